@@ -53,14 +53,20 @@ from controller.loops.scheduler.problems import AppProblems
 from controller.loops.sleep import SleepManager
 from controller.loops.trash import TrashManager
 from controller.loops.webhooks import DeliveryRunner
+from controller.model.builds import SOURCE_KIND
 from controller.model.changes import Submitter
+from controller.model.compose import DOWN_KIND, UP_KIND
 from controller.server.api.app import create_application
 from controller.server.api.local import LocalApi
 from controller.server.api.routing import ApiBackend
 from controller.server.auth.authenticator import Authenticator, parse_keys
 from controller.server.changes import patch
 from controller.server.changes.appconfig import apply
+from controller.server.changes.compose.down import run_down
+from controller.server.changes.compose.up import run_up
 from controller.server.changes.executor import ChangeExecutor
+from controller.server.changes.run import ChangeFunction
+from controller.server.changes.source import run_source
 from controller.state.builds import BuildClient
 from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
@@ -83,8 +89,6 @@ from hostd.types import MIB, TERMINAL_JOB_STATUSES, VOLUME_MAX_BYTES, VOLUME_MIN
 from router.routes import Routes
 
 log = logging.getLogger(__name__)
-
-CHANGE_FUNCTIONS = {patch.KIND: patch.run_patch, apply.KIND: apply.run_apply}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -245,8 +249,18 @@ class ControllerDaemon:
             self._start_edge(supervisor, informers, scheduler)
             self._start_resources(supervisor, informers)
             self._start_reporting(supervisor, informers)
-            ChangeExecutor(self.store.raw, self.tasks, self._open_api, CHANGE_FUNCTIONS).start(supervisor, informers)
+            self._start_changes(supervisor, informers)
             await term.lost.wait()
+
+    def _start_changes(self, supervisor: Supervisor, informers: Informers) -> None:
+        functions: dict[str, ChangeFunction] = {
+            patch.KIND: patch.run_patch,
+            apply.KIND: apply.run_apply,
+            SOURCE_KIND: run_source,
+            UP_KIND: partial(run_up, self.backend.compose, self.hosts),
+            DOWN_KIND: run_down,
+        }
+        ChangeExecutor(self.store.raw, self.tasks, self._open_api, functions).start(supervisor, informers)
 
     def _start_scheduling(self, supervisor: Supervisor, informers: Informers) -> Scheduler:
         scheduler = Scheduler(self.store, self.desired, self.hosts)

@@ -63,14 +63,14 @@ def deploy(session: Session, source: str | None, image: str | None, commit: str)
         raise Invalid(f"{path}: no such file or directory", hint="for an image, use `flynn deploy --image REF`")
 
 
-def deploy_directory(session: Session, directory: Path, commit: str = "", *, staged_release_id: str = "") -> None:
+def deploy_directory(session: Session, directory: Path, commit: str = "") -> None:
     """Build and deploy a directory, printing the output. Raises `ServiceError` unless the app was deployed."""
-    _upload(session, partial(archive.pack, archive.directory_files(directory)), commit, staged_release_id)
+    _upload(session, partial(archive.pack, archive.directory_files(directory)), commit)
 
 
-def deploy_image(session: Session, reference: str, *, staged_release_id: str = "") -> None:
+def deploy_image(session: Session, reference: str) -> None:
     """Deploy an image, printing the output. Raises `ServiceError` unless the app was deployed."""
-    deploy_build(session, NewBuild(image_reference=reference, staged_release_id=staged_release_id))
+    deploy_build(session, NewBuild(image_reference=reference))
 
 
 def deploy_build(session: Session, build: NewBuild) -> None:
@@ -105,12 +105,10 @@ def _pack_stream(tarball: IO[bytes], label: str, destination: IO[bytes]) -> Uplo
         return archive.pack_tarball(copy, label, destination)
 
 
-def _upload(
-    session: Session, pack: Callable[[IO[bytes]], UploadInfo], commit: str, staged_release_id: str = ""
-) -> None:
+def _upload(session: Session, pack: Callable[[IO[bytes]], UploadInfo], commit: str) -> None:
     session.send(GET_APP(session.app))  # Report a wrong key or app before the upload.
     with tempfile.TemporaryFile() as file:
-        info = msgspec.structs.replace(pack(file), commit=commit, staged_release_id=staged_release_id)
+        info = msgspec.structs.replace(pack(file), commit=commit)
         print(f"-----> Uploading {output.format_bytes(file.tell())}...", flush=True)
         query = {name: str(value) for name, value in msgspec.structs.asdict(info).items()}
         _follow(session, UPLOAD_BUILD(session.app, query=query), file)

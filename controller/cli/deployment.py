@@ -1,119 +1,28 @@
-"""`flynn deployment`, and functions that create a release, deploy it and print its progress."""
+"""`flynn deployment`, and the progress of a deployment."""
 
 from __future__ import annotations
 
 import math
 import time
-from typing import Any
 
 import click
-import msgspec
-from msgspec import UNSET, UnsetType
 
 from controller.cli import output
-from controller.cli.app import get_release, release_label
+from controller.cli.app import release_label
 from controller.cli.change import STREAM_READ_TIMEOUT_S
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
-from controller.model.apps import COMPOSE_PROJECT_META_KEY, AppChange
-from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S, Deployment, DeploymentEvent, NewDeployment
+from controller.model.apps import AppChange
+from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S, Deployment, DeploymentEvent
 from controller.model.endpoints.apps import GET_APP, UPDATE_APP
-from controller.model.endpoints.base import JsonCall
-from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, GET_DEPLOYMENT, LIST_DEPLOYMENTS, WATCH_DEPLOYMENT
-from controller.model.endpoints.releases import CREATE_RELEASE, GET_RELEASE, LIST_RELEASES, SET_CURRENT_RELEASE
-from controller.model.errors import DeploymentInProgress
+from controller.model.endpoints.deployments import GET_DEPLOYMENT, LIST_DEPLOYMENTS, WATCH_DEPLOYMENT
+from controller.model.endpoints.releases import LIST_RELEASES
 from controller.model.progress import deployment_lines
-from controller.model.releases import NewRelease, Release, ReleaseRef, initial_counts
 from discovery import clock
-from discovery.kit.cli import CliGroup, CommandFailed
-from discovery.wire.errors import Invalid, NotFound, Unavailable
-from discovery.wire.fields import refuse_unknown_fields
+from discovery.kit.cli import CliGroup
+from discovery.wire.errors import Invalid, Unavailable
 
 group = CliGroup("deployment", help="Inspect deployments and set their timeout.", default_command="list")
-
-
-def deploy(
-    session: Session, release: Release, base_id: str | UnsetType = UNSET, counts: dict[str, int] | None = None
-) -> None:
-    """Deploy `release` and print every step. `counts` start the process types that are new.
-
-    Raises `CommandFailed` if the deployment was rolled back, and `ReleaseOutdated` if the app's current release is
-    no longer `base_id`.
-    """
-    started_s = clock.monotonic_s()
-    body = NewDeployment(release_id=release.id, base_id=base_id, processes=counts or {})
-    deployment = session.send(CREATE_DEPLOYMENT(session.app, body=body))
-    if deployment.new_release_id != release.id:  # A rollback creates a new release.
-        release = get_release(session, deployment.new_release_id)
-    error = watch_deployment(session, deployment)
-    if error is not None:
-        raise CommandFailed(
-            f"deploying v{release.number} failed: {error}",
-            "the previous release and its settings remain active; see `flynn log -n 50`",
-        )
-    if not deployment.processes:
-        print(f"v{release.number} is current, but no processes are running")
-        return
-    # `flynn compose up` reports a deploy only at its end, once the services have started and answered.
-    is_compose_app = COMPOSE_PROJECT_META_KEY in session.send(GET_APP(session.app)).meta
-    print(
-        f"{'Rolled out' if is_compose_app else 'Deployed'} v{release.number} in {clock.monotonic_s() - started_s:.1f} s"
-    )
-
-
-def next_release(current: Release | None, **changes: Any) -> NewRelease:
-    """Return a copy of `current`, or an empty release, with `changes` applied."""
-    if current is None:
-        return NewRelease(artifact_ids=(), **changes)
-    inherited_fields: dict[str, Any] = {"env": current.env, "processes": current.processes, "meta": current.meta}
-    return NewRelease(artifact_ids=current.artifact_ids, **(inherited_fields | changes))
-
-
-def create_release(session: Session, new: NewRelease) -> Release:
-    """Create a release that is about to be deployed. Raises `DeploymentInProgress` if it could not be deployed now.
-
-    The controller itself accepts releases during a deployment, because a push waits until that deployment ends.
-    """
-    deployments = session.send(LIST_DEPLOYMENTS(session.app))
-    if any(deployment.status in ("pending", "running") for deployment in deployments):
-        raise DeploymentInProgress(
-            "a deployment of this app is in progress",
-            hint="check it with `flynn deployment`, and try again when it has finished",
-        )
-    _check_process_settings_are_known(session)
-    return session.send(CREATE_RELEASE(session.app, body=new))
-
-
-def _check_process_settings_are_known(session: Session) -> None:
-    """Raise `CommandFailed` if a copy of the current release would lose settings that a newer version added."""
-    release_id = session.send(GET_APP(session.app)).release_id
-    if not release_id:
-        return
-    try:
-        call: JsonCall[Any] = GET_RELEASE(session.app, release_id, query=WITHOUT_SECRETS)
-        call.result_type = dict  # Decoding it as a release would drop the unknown fields.
-        document = session.send(call)
-    except NotFound:
-        return
-    release = msgspec.convert(document, Release)
-    try:
-        refuse_unknown_fields(document.get("processes"), release.processes)
-    except msgspec.ValidationError as error:
-        raise CommandFailed(
-            f"v{release.number} has a process setting that this version of flynn would remove: {error}",
-            "update flynn to the cluster's version",
-        ) from None
-
-
-def apply_release(session: Session, current: Release | None, new: NewRelease) -> None:
-    """Create a release and deploy it in place of `current`. Before the first push, only make it the current one."""
-    release = create_release(session, new)
-    print(f"Created release v{release.number}", flush=True)
-    base_id = current.id if current else ""
-    if release.artifact_ids:
-        deploy(session, release, base_id, initial_counts(release, current))
-    else:
-        session.send(SET_CURRENT_RELEASE(session.app, body=ReleaseRef(release_id=release.id, base_id=base_id)))
 
 
 def watch_deployment(session: Session, deployment: Deployment) -> str | None:

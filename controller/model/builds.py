@@ -11,6 +11,7 @@ import msgspec
 
 from discovery.wire.errors import Invalid, NotFound
 from discovery.wire.limits import LineStr, NameStr, TextStr
+from hostd.types import Variables
 
 _URL_PATTERN = re.compile(r"(?P<scheme>https?)://(?P<host>\w[\w.-]{0,252})(:\d{1,5})?/[\w.~%+/-]{1,500}", re.ASCII)
 _FORBIDDEN_IN_BRANCH = re.compile(r"[ ~^:?*\[\\]|\.\.|@\{|//|(^|/)\.|\.lock(/|$)|[/.]$|^[/-]|^refs/")
@@ -26,6 +27,8 @@ PULL_VARIABLES = frozenset({"PULL_IMAGE", "PULL_BASES", "BLOBSTORE_CA", "KNOWN_L
 """The only variables that a client may set for a job that gets the registry passwords."""
 
 
+SOURCE_KIND = "source"
+"""The kind of the change of a `SourceRequest`."""
 UPLOAD_MAX_BYTES = 1024**3
 COMMIT_PATTERN = r"^([0-9a-f]{7,64})?\Z"
 SOURCE_META_KEY, SOURCE_DIGEST_META_KEY = "source", "source.digest"
@@ -99,6 +102,14 @@ class NewBuild(msgspec.Struct, frozen=True, kw_only=True):
     skip_commit: NameStr = ""
     staged_release_id: NameStr = ""
     """See `UploadInfo`."""
+
+
+class SourceRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """A request for a change that deploys a build. The variables in `env` are set only together with its code."""
+
+    build: NewBuild
+    env: Variables = {}
+    request_id: NameStr = ""
 
 
 class BuildOutcome(msgspec.Struct, frozen=True, kw_only=True):

@@ -29,7 +29,7 @@ from controller.model.endpoints.users import LIST_TEAMS
 from controller.model.permissions import Permission
 from controller.web import security, views
 from controller.web.assets import StaticAssets
-from controller.web.creations import AppCreations
+from controller.web.drafts import AppDrafts
 from controller.web.pacing import UpdatePacer
 from controller.web.pages import PageRequest, WebPage
 from controller.web.rendering import create_templates
@@ -74,7 +74,7 @@ class WebFrontend:
         self._templates = create_templates(self._assets)
         self._origins = security.KnownOrigins(controller)
         self._pacer = UpdatePacer()
-        self.creations = AppCreations(supervisor)
+        self.drafts = AppDrafts()
         self._unfinished_forms = UnfinishedBodies()
         self._pages = all_pages()
         self._permissions = {page.path: page.permission for page in self._pages if page.method == "GET"}
@@ -94,7 +94,7 @@ class WebFrontend:
             api=self._api(http.raw),
             templates=self._templates,
             page_permissions=self._permissions,
-            creations=self.creations,
+            drafts=self.drafts,
         )
         try:
             request.origin = await self._origins.origin_of(http.raw)

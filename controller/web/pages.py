@@ -25,7 +25,7 @@ from controller.model.apps import App
 from controller.model.auth import Team
 from controller.model.endpoints.base import quote_segment
 from controller.model.permissions import Permission
-from controller.web.creations import AppCreations
+from controller.web.drafts import AppDrafts
 from controller.web.security import local_url, read_cookie, set_cookie
 from controller.web.viewer import Viewer
 from discovery.wire.errors import Invalid
@@ -42,7 +42,7 @@ class PageRequest:
     http: RequestContext
     api: ControllerClient
     templates: jinja2.Environment
-    creations: AppCreations
+    drafts: AppDrafts
     page_permissions: Mapping[str, Permission]
     """The permission of each page that can be opened, by path pattern."""
     origin: str = ""

@@ -172,6 +172,11 @@ async def new_release(
     )
 
 
+def next_release(current: Release, env: dict[str, str]) -> NewRelease:
+    """Return a copy of a release with other variables."""
+    return NewRelease(artifact_ids=current.artifact_ids, env=env, processes=current.processes, meta=current.meta)
+
+
 async def running_app(client: FullControllerClient, host: FakeHost, count: int = 2, name: str = "example") -> App:
     """Create and deploy an app, and wait until its web jobs are up."""
     app = await client.create_app(NewApp(name=name))

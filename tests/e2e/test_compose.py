@@ -1,4 +1,4 @@
-"""`flynn compose` with five shapes of compose file, Debian 13's Compose and stand-in images."""
+"""`flynn compose` with five shapes of compose file, a client without Compose, and stand-in images."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.debian import debian13_program
 from tests.support.waiting import wait_until
 from vagrant.lab.registry import LabRegistry
 from vagrant.lab.sandbox import ProcessResult, Sandbox
@@ -61,7 +60,8 @@ class ComposeDirectory:
 
 @pytest.fixture
 def project(sandbox: Sandbox, registry: LabRegistry, tmp_path: Path) -> Iterator[ComposeDirectory]:
-    (tmp_path / "docker-compose").symlink_to(debian13_program("docker-compose"))
+    for name in ("docker", "docker-compose"):
+        (tmp_path / name).symlink_to("/bin/false")
     sandbox.run("flynn", "registry", "add", registry.address, "--insecure")
     environment = {"PATH": f"{tmp_path}:{sandbox.environment['PATH']}", "REGISTRY": f"{registry.address}/library"}
     directory = ComposeDirectory(sandbox, tmp_path / "shop", environment)
@@ -142,6 +142,14 @@ def test_refused_files_change_nothing(project: ComposeDirectory) -> None:
     project.sandbox.run("flynn", "-a", "shop-b", "delete", "--purge", "-y")
 
 
+def test_compose_cannot_open_the_nodes_files(project: ComposeDirectory) -> None:
+    # The client runs on the node. This path leaves the directory of the uploaded copies, and names the original.
+    root = "../" * (len(project.path.parts) + 4)
+    project.write("compose.yaml", f"services: {{a: {{image: a, env_file: {root}{project.path}/node.env}}}}")
+    project.write("node.env", "A=1")
+    assert "node.env not found" in project.fail()
+
+
 def test_crashing_client_is_retried_and_a_silent_port_is_not_deployed(project: ComposeDirectory) -> None:
     text = """
         services:
@@ -209,6 +217,7 @@ def test_built_service_and_tcp_profile_survive_a_killed_client(project: ComposeD
     ) as client:
         wait_until("the first app", project.releases, timeout_s=120)
         client.kill()
+    wait_until("the site answers without a client", lambda: project.get("site") == "one\n", timeout_s=600)
     project.compose("up")
     assert (project.get("site"), list(project.releases())) == ("one\n", ["shop-site"])
     assert "No changes" in project.compose("up")

@@ -19,7 +19,9 @@ USER_FILES = (".flynnrc", ".ssh", "hello")
 ADD_VOLUME_SCRIPT = """
 import msgspec
 from controller.cli.app import current_release
-from controller.cli.deployment import deploy
+from controller.cli.deployment import watch_deployment
+from controller.model.deployments import NewDeployment
+from controller.model.endpoints.deployments import CREATE_DEPLOYMENT
 from controller.cli.session import Session
 from controller.model.endpoints.releases import CREATE_RELEASE
 from controller.model.releases import NewRelease
@@ -31,7 +33,8 @@ current = current_release(session)
 volume = VolumeMount(name="data", path="/data", size_bytes=64 * MIB)
 web = msgspec.structs.replace(current.processes["web"], volumes=(volume,))
 new = NewRelease(artifact_ids=current.artifact_ids, processes={"web": web})
-deploy(session, session.send(CREATE_RELEASE(session.app, body=new)))
+body = NewDeployment(release_id=session.send(CREATE_RELEASE(session.app, body=new)).id)
+assert watch_deployment(session, session.send(CREATE_DEPLOYMENT(session.app, body=body))) is None
 """
 INTERRUPTED_RESTORE_SCRIPT = """
 hostd restore "$1" >log 2>&1 &

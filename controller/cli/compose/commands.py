@@ -2,12 +2,34 @@
 
 from __future__ import annotations
 
+import os
+
 import click
+from msgspec.structs import replace
 
 from controller.cli import output
+from controller.cli.change import new_request_id, run_change
+from controller.cli.compose.paths import to_local
+from controller.cli.deploy import source_digest, upload_directory
 from controller.cli.options import CommandCallback, with_cluster, yes_option
 from controller.cli.session import Session
-from controller.model.endpoints.deletion import DELETE_APP
+from controller.model.compose import (
+    BuildContext,
+    ComposeDownRequest,
+    ComposePlan,
+    ComposeRequest,
+    project_apps,
+    refuse_project,
+)
+from controller.model.endpoints.apps import LIST_APPS
+from controller.model.endpoints.compose import (
+    COMPOSE_TIMEOUT_S,
+    DEPLOY_PROJECT,
+    PLAN_PROJECT,
+    RESOLVE_PROJECT,
+    STOP_PROJECT,
+)
+from controller.model.endpoints.resources import LIST_APP_RESOURCES
 from controller.model.endpoints.volumes import LIST_VOLUMES
 from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, NotFound
@@ -71,33 +93,41 @@ def up(
     """Show a plan for a compose file, and apply it.
 
     Each service becomes the app PROJECT-SERVICE. PostgreSQL, Redis and MySQL become resources where that is possible.
-    Repeating the command changes only what differs, and completes an interrupted run. This computer needs Docker
-    Compose 2 or later to read the file, but no Docker daemon.
+    The cluster reads the files and applies the plan, so this computer needs neither Docker nor Compose. The deploy
+    continues if the command ends, and repeating the command changes only what differs.
     """
-    # Imported here to keep `flynn --help` and shell completion fast.
-    from controller.cli.compose.deployer import ProjectDeployer
-    from controller.server.changes.compose.reader import read_project
-    from controller.server.changes.compose.report import format_plan, format_remarks
+    from controller.cli.compose.project import LocalProject  # YAML would slow down `flynn --help` and completion.
 
-    project = read_project(files, name=_checked_name(name), profiles=profiles, env_files=env_files)
-    for warning in project.warnings:
+    local = LocalProject(files, name=_checked_name(name), profiles=profiles, env_files=env_files)
+    resolution = session.send(RESOLVE_PROJECT(body=local.inputs), timeout_s=COMPOSE_TIMEOUT_S)
+    for warning in resolution.warnings:
         output.print_notice(f"Compose: {warning}")
-    deployer = ProjectDeployer(session, project, kept_images, pulls=pulls)
-    plans, tasks = deployer.plan(), deployer.pending_tasks()
-    has_changes = bool(tasks) or any(plan.changes for plan in plans.values())
-    print(f"Plan for {project.name}:" if has_changes else f"No changes to {project.name}")
-    if has_changes:
-        print("\n".join(format_plan(deployer.translation, plans, tasks)))
-    remarks = deployer.translation.remarks
-    if notes := (remarks.notes if has_changes or is_dry_run else {}) | remarks.leftovers:
-        print(f"Notes:\n{format_remarks(notes)}", flush=True)
+    project, directories = local.complete(resolution)
+    contexts = tuple(BuildContext(directory=path, digest=source_digest(to_local(path))) for path in directories)
+    team = os.environ.get("FLYNN_TEAM", "")
+    request = ComposeRequest(project=project, contexts=contexts, kept_images=kept_images, pulls=pulls, team=team)
+    plan = session.send(PLAN_PROJECT(body=request), timeout_s=COMPOSE_TIMEOUT_S)
+    _print_plan(project.name, plan, is_dry_run=is_dry_run)
     if is_dry_run:
         return
-    if has_changes:
-        if not is_confirmed and not output.confirm(f"Apply this plan to {project.name}?"):
-            raise CommandFailed("cancelled; nothing was changed")
-        deployer.apply(plans)
-    deployer.verify()
+    if plan.lines and not is_confirmed and not output.confirm(f"Apply this plan to {project.name}?"):
+        raise CommandFailed("cancelled; nothing was changed")
+    contexts = tuple(_uploaded(session, item) if item.directory in plan.uploads else item for item in contexts)
+    confirmed = None if is_confirmed else plan.keys
+    request = replace(request, contexts=contexts, confirmed=confirmed, request_id=new_request_id())
+    run_change(session, DEPLOY_PROJECT(body=request))
+
+
+def _print_plan(name: str, plan: ComposePlan, *, is_dry_run: bool) -> None:
+    if plan.refusals:
+        refuse_project(name, plan.refusals, output.print_notice)
+    print(f"Plan for {name}:" if plan.lines else f"No changes to {name}", *plan.lines, sep="\n", flush=True)
+    if notes := (plan.notes if plan.lines or is_dry_run else ()) + plan.leftovers:
+        print("Notes:", *notes, sep="\n  ", flush=True)
+
+
+def _uploaded(session: Session, context: BuildContext) -> BuildContext:
+    return replace(context, upload_id=upload_directory(session, to_local(context.directory)))
 
 
 @group.command("down", example="flynn compose down -p shop")
@@ -120,31 +150,30 @@ def down(
 
     The apps keep their data and domains, and `flynn compose up` starts them again. With -p, no file is read.
     """
-    from controller.cli.apply import read_config
-    from controller.cli.compose.deployer import project_apps, stop_types
-    from controller.server.changes.compose.reader import read_project
+    from controller.cli.compose.project import LocalProject
 
-    name = _checked_name(name) or read_project(files, env_files=env_files).name
-    apps = sorted(project_apps(session, name).values(), key=lambda app: -app.created_at)  # clients first
+    if not (name := _checked_name(name)):
+        inputs = LocalProject(files, env_files=env_files).inputs
+        name = session.send(RESOLVE_PROJECT(body=inputs), timeout_s=COMPOSE_TIMEOUT_S).project.name
+    apps = list(project_apps(session.send(LIST_APPS()), name).values())
+    apps.sort(key=lambda app: -app.created_at)  # clients first
     if not apps:
         raise NotFound(f"the project {name} has no apps", hint="select another project with -p")
     for app in apps:
-        app_session = session.for_app(app.id)
-        volumes = app_session.send(LIST_VOLUMES(app_session.app))
-        data = [f"volume {volume.name}" for volume in volumes]
-        data += [f"resource {resource.name}" for resource in read_config(app_session).resources.values()]
+        data = [f"volume {volume.name}" for volume in session.send(LIST_VOLUMES(app.id))]
+        data += [f"resource {resource.name}" for resource in session.send(LIST_APP_RESOURCES(app.id))]
         print(f"  {app.name}" + (f" ({', '.join(data)})" if data else ""), flush=True)
     deletes |= purge
     question = f"Delete these apps with their data{' permanently' if purge else ''}?" if deletes else "Stop these apps?"
     if not is_confirmed and not output.confirm(question):
         raise CommandFailed("cancelled; nothing was changed")
-    for app in apps:
-        app_session = session.for_app(app.id)
-        if deletes:
-            app_session.send(DELETE_APP(app_session.app, query={"volumes": "", "purge": str(purge)}))
-        else:
-            stop_types(app_session, read_config(app_session).processes)
-        print(f"{'Deleted' if deletes else 'Stopped'} {app.name}", flush=True)
+    request = ComposeDownRequest(
+        name=name,
+        app_ids=tuple(app.id for app in apps),
+        operation="purge" if purge else "delete" if deletes else "stop",
+        request_id=new_request_id(),
+    )
+    run_change(session, STOP_PROJECT(body=request))
     if deletes and not purge:
         print("To restore an app within 7 days: flynn trash restore NAME")
     elif not deletes:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from controller.model.builds import BuildEvent, NewBuild, UploadReceipt
-from controller.model.endpoints.base import StreamEndpoint, UrlPath
+from controller.model.builds import BuildEvent, NewBuild, SourceRequest, UploadReceipt
+from controller.model.changes import Change
+from controller.model.endpoints.base import JsonEndpoint, StreamEndpoint, UrlPath
 from controller.model.permissions import Permission
 
 _ARCHIVE_QUERY = {
@@ -23,4 +24,7 @@ UPLOAD_BUILD = StreamEndpoint(
 )
 STORE_UPLOAD = StreamEndpoint(
     "POST", UrlPath[()]("/uploads"), Permission.SOURCE_UPLOAD, event=UploadReceipt, query=_ARCHIVE_QUERY
+)
+DEPLOY_SOURCE = JsonEndpoint(
+    "POST", UrlPath[str]("/apps/{app}/source"), Permission.BUILD_CREATE, body=SourceRequest, response=Change
 )

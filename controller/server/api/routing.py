@@ -44,6 +44,7 @@ from controller.server.auth.directory import DirectorySnapshot, UserDirectory, t
 from controller.server.auth.signin.service import SigninService
 from controller.server.certificates import CertificateService
 from controller.server.changes.caller import CallerApi
+from controller.server.changes.compose.sandbox import ComposeSandbox
 from controller.server.metrics.service import MetricsService
 from controller.server.status import AppStatusCache
 from controller.server.tunnels import TunnelService
@@ -108,6 +109,7 @@ class ApiBackend:
         self.certificates = CertificateService(store.raw)
         self.statuses = AppStatusCache(store, hosts)
         self.changes = ChangeFeed(store.raw, hosts)
+        self.compose = ComposeSandbox(store, hosts, jobs)
         self.deployments = DeploymentStore(store)
         self.metrics = MetricsService(store, hosts)
         self.directory = UserDirectory(store)

@@ -80,6 +80,10 @@ class ChangeRun:
             journal = replace(journal, done=(*journal.done, journal.active), active="")
         self._journal = replace(journal, pending=journal.pending | {app_name: labels})
 
+    def add_done(self, app_name: str, description: str) -> None:
+        """Report work that was done outside `perform`, because a failure would have undone it until now."""
+        self._journal = replace(self._journal, done=(*self._journal.done, step_label(app_name, description)))
+
     async def perform(self, app_name: str, steps: Sequence[ChangeStep], later: Iterable[str] = ()) -> None:
         """Run an app's remaining steps, except those that `later` describes."""
         self.expect(app_name, [*(step.description for step in steps), *later])

@@ -2,35 +2,49 @@
 
 from __future__ import annotations
 
-import asyncio
+import re
+import secrets
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import aclosing, suppress
+from dataclasses import replace
 
+import msgspec
 from msgspec import UNSET
-from msgspec.structs import replace
 from starlette.responses import Response
 
-from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App, NewApp
 from controller.model.auth import PrincipalKind, RoleChoice
-from controller.model.builds import GitBranch, NewBuild, check_git_branch
-from controller.model.endpoints.apps import CREATE_APP, GET_APP
+from controller.model.builds import SOURCE_KIND, GitBranch, NewBuild, SourceRequest, check_git_branch
+from controller.model.changes import Change
+from controller.model.compose import UP_KIND, ComposeInputs, ComposeRequest, ComposeResolution, project_apps
+from controller.model.endpoints.apps import CREATE_APP, GET_APP, LIST_APPS
+from controller.model.endpoints.builds import DEPLOY_SOURCE
+from controller.model.endpoints.changes import GET_CHANGE, LIST_CHANGES, WATCH_CHANGE
+from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, DEPLOY_PROJECT, PLAN_PROJECT, RESOLVE_PROJECT
+from controller.model.endpoints.routes import LIST_URLS
 from controller.model.endpoints.users import LIST_TEAMS
 from controller.model.envfile import parse_env_file
 from controller.model.names import parse_app_name
 from controller.model.permissions import Permission, has_role
-from controller.server.changes.appconfig.creation import ControllerAccess, CreationOrder
-from controller.web.creations import OUTPUT_LENGTH_MAX, AppCreation
+from controller.web.drafts import AppDraft
 from controller.web.pages import PageGroup, PageRequest
-from controller.web.viewer import Viewer
-from discovery import clock
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 
 pages = PageGroup()
 
 SOURCES = {"git": "Git repository", "image": "Image", "compose": "Compose file"}
 SOURCE_FORM_MAX_BYTES = 192 * 1024
-ACCESS_CHECK_INTERVAL_S = 1.5
+OUTPUT_LENGTH_MAX = 200_000
+_TERMINAL_CONTROL = re.compile(r"\x1b\[[0-9;:?]*[A-Za-z]|[\x00-\x08\x0b-\x1f\x7f]")
+_DOTENV_ESCAPES = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": "\\n", "\r": "\\r", "$": "$$"})
+
+
+class OutputEvent(msgspec.Struct, frozen=True):
+    """Output for the browser. `position` is the number of the change's event."""
+
+    text: str
+    position: int
+    has_ended: bool
 
 
 def _owner(request: PageRequest) -> str:
@@ -48,38 +62,88 @@ async def _team_choices(request: PageRequest) -> dict[str, str]:
     return choices | {team.name: team.name for team in teams if request.viewer.can(Permission.APP_CREATE, team)}
 
 
-async def _find(request: PageRequest) -> AppCreation:
-    for creation in request.creations.owned_by(_owner(request)):
-        if creation.id == request.http.path["creation"] and creation.order.team in await _team_choices(request):
-            return creation
-    hint = "Output is kept for its author, for up to an hour or until the dashboard restarts. Check the overview."
-    raise NotFound("This deploy's output is not available.", hint=hint)
+def _is_own_deploy(request: PageRequest, change: Change) -> bool:
+    assert request.viewer is not None
+    return change.kind in (SOURCE_KIND, UP_KIND) and change.actor == request.viewer.me.principal.name
 
 
-def _with_source(request: PageRequest, order: CreationOrder, source: str) -> CreationOrder:
-    """Return the order with the form's source and variables. Raises `Invalid`."""
-    order = replace(order, variables=request.text("variables"), confirmed_plan="")
-    parse_env_file(order.variables.encode(), "the variables")
+async def _own_deploys(request: PageRequest) -> list[Change]:
+    return [change for change in await request.api.send(LIST_CHANGES()) if _is_own_deploy(request, change)]
+
+
+def _not_available() -> NotFound:
+    hint = "A plan and its form are kept for their author, for up to an hour or until the dashboard sleeps."
+    return NotFound("This deploy is not available.", hint=hint)
+
+
+async def _find_change(request: PageRequest) -> Change:
+    with suppress(NotFound):
+        change = await request.api.send(GET_CHANGE(request.http.path["creation"]))
+        if _is_own_deploy(request, change):
+            return change
+    raise _not_available()
+
+
+async def _find_draft(request: PageRequest) -> AppDraft | None:
+    draft = request.drafts.get(_owner(request), request.http.path["creation"])
+    if draft and draft.team not in await _team_choices(request):
+        raise _not_available()
+    return draft
+
+
+def _with_source(request: PageRequest, draft: AppDraft, source: str) -> AppDraft:
+    """Return the draft with the form's source and variables. Raises `Invalid`."""
+    draft = replace(draft, variables=request.text("variables"), plan=None)
+    _variables(draft)
     if source == "git":
         git = GitBranch(url=request.text("url"), branch=request.text("branch") or "main", token=request.text("token"))
-        if (old := order.build.git if order.build else None) and old.url == git.url:
-            git = replace(git, token=git.token or old.token)
+        if (old := draft.build.git if draft.build else None) and old.url == git.url:
+            git = msgspec.structs.replace(git, token=git.token or old.token)
         check_git_branch(git)
-        return replace(order, build=NewBuild(git=git))
+        return replace(draft, build=NewBuild(git=git))
     if source == "image" and request.text("image"):
-        return replace(order, build=NewBuild(image_reference=request.text("image")))
+        return replace(draft, build=NewBuild(image_reference=request.text("image")))
     if source == "compose" and request.text("compose"):
-        return replace(order, compose_file=request.form["compose"])
+        return replace(draft, compose_file=request.form["compose"])
     raise Invalid("the source is empty", hint="enter a git URL, an image or a compose file")
 
 
-def _source_of(order: CreationOrder) -> str:
-    return "compose" if order.build is None else "git" if order.build.git else "image"
+def _variables(draft: AppDraft) -> dict[str, str]:
+    return parse_env_file(draft.variables.encode(), "the variables")
 
 
-async def _start(request: PageRequest, order: CreationOrder) -> Response:
-    creation = request.creations.start(_owner(request), order, await _delegate(request.api), request.origin)
-    return request.redirect(f"/new/{creation.id}")
+def pasted_inputs(name: str, text: str, variables: dict[str, str]) -> ComposeInputs:
+    """Return a project that consists of one compose file, with the variables as its `.env`."""
+    dotenv = "".join(f'{key}="{value.translate(_DOTENV_ESCAPES)}"\n' for key, value in variables.items())
+    file, env_file = "/pasted/compose.yaml", "/pasted/.env"
+    contents = ((file, text.encode()), (env_file, dotenv.encode()))
+    return ComposeInputs(contents=contents, files=(file,), env_files=(env_file,), name=name)
+
+
+async def _resolve(request: PageRequest, draft: AppDraft) -> ComposeResolution:
+    inputs = pasted_inputs(draft.name, draft.compose_file, _variables(draft))
+    return await request.api.send(RESOLVE_PROJECT(body=inputs), timeout_s=COMPOSE_TIMEOUT_S)
+
+
+def _show(request: PageRequest, id: str, draft: AppDraft) -> Response:
+    request.drafts.put(_owner(request), id, draft)
+    return request.redirect(f"/new/{id}")
+
+
+async def _start(request: PageRequest, draft: AppDraft) -> Response:
+    """Deploy an image or a branch, or show the plan of a compose file."""
+    if draft.build:
+        if any(change.app_id == draft.app_id and not change.outcome for change in await _own_deploys(request)):
+            raise Conflict(f"{draft.name} is already in progress", hint="follow it under New app")
+        body = SourceRequest(build=draft.build, env=_variables(draft))
+        return _show(request, (await request.api.send(DEPLOY_SOURCE(draft.app_id, body=body))).id, draft)
+    resolution = await _resolve(request, draft)
+    call = PLAN_PROJECT(body=ComposeRequest(project=resolution.project, team=draft.team))
+    plan = await request.api.send(call, timeout_s=COMPOSE_TIMEOUT_S)
+    notes = [*resolution.warnings, *plan.notes]
+    if project_apps(await request.api.send(LIST_APPS()), draft.name):
+        notes.insert(0, f"{draft.name}: this project exists, and the plan changes its apps")
+    return _show(request, secrets.token_hex(16), replace(draft, plan=msgspec.structs.replace(plan, notes=tuple(notes))))
 
 
 @pages.add("GET", "/new", Permission.APP_CREATE)
@@ -90,26 +154,26 @@ async def show_form(request: PageRequest) -> Response:
         sources=SOURCES,
         source=source if source in SOURCES else "git",
         teams=await _team_choices(request),
-        order=CreationOrder(),
-        recent={item.order.name: item for item in request.creations.owned_by(_owner(request))},
+        draft=AppDraft(),
+        recent=await _own_deploys(request),
     )
 
 
 @pages.add("POST", "/new", Permission.APP_CREATE, form_max_bytes=SOURCE_FORM_MAX_BYTES)
 async def create(request: PageRequest) -> Response:
-    order = CreationOrder(name=parse_app_name(request.text("name")), team=request.text("team"))
-    order = _with_source(request, order, request.text("source"))
-    if order.team not in await _team_choices(request):
+    draft = AppDraft(name=parse_app_name(request.text("name")), team=request.text("team"))
+    draft = _with_source(request, draft, request.text("source"))
+    if draft.team not in await _team_choices(request):
         raise Invalid("you cannot create apps in this team", hint="select one of your teams")
-    if order.build:
-        order = replace(order, app_id=(await _empty_app(request, order)).id)
+    if draft.build:
+        draft = replace(draft, app_id=(await _empty_app(request, draft)).id)
     else:
-        await _check_compose_access(request, order.team)
-    return await _start(request, order)
+        await _check_compose_access(request, draft.team)
+    return await _start(request, draft)
 
 
 async def _check_compose_access(request: PageRequest, team_name: str) -> None:
-    """Raise `Forbidden` now rather than halfway. The deployer changes routes and compares variables."""
+    """Raise `Forbidden` now rather than after the plan. A project changes routes and compares variables."""
     assert request.viewer is not None
     teams = {team.name: team for team in await request.api.send(LIST_TEAMS())}
     if not has_role(request.viewer.me.principal, RoleChoice(role="admin", can_read_secrets=True), teams.get(team_name)):
@@ -119,62 +183,70 @@ async def _check_compose_access(request: PageRequest, team_name: str) -> None:
         )
 
 
-async def _empty_app(request: PageRequest, order: CreationOrder) -> App:
+async def _empty_app(request: PageRequest, draft: AppDraft) -> App:
     """Create the app, or return the one that a failed attempt left without a release in the same team."""
     with suppress(NotFound):
-        app = await request.api.send(GET_APP(order.name))
+        app = await request.api.send(GET_APP(draft.name))
         teams = {team.id: team.name for team in await request.api.send(LIST_TEAMS())}
-        if not app.release_id and (teams.get(app.team_id) if app.team_id else "") == order.team:
+        if not app.release_id and (teams.get(app.team_id) if app.team_id else "") == draft.team:
             return app
-    return await request.api.send(CREATE_APP(body=NewApp(name=order.name, team=order.team or UNSET)))
+    return await request.api.send(CREATE_APP(body=NewApp(name=draft.name, team=draft.team or UNSET)))
 
 
 @pages.add("GET", "/new/{creation}", Permission.APP_CREATE)
 async def show_progress(request: PageRequest) -> Response:
-    creation = await _find(request)
+    id, draft = request.http.path["creation"], await _find_draft(request)
+    if draft and draft.plan:
+        return request.render("new_app/plan.html", id=id, draft=draft, plan=draft.plan)
+    change = await _find_change(request)
     return request.render(
-        "new_app/progress.html", creation=creation, source=_source_of(creation.order), length_max=OUTPUT_LENGTH_MAX
+        "new_app/progress.html",
+        change=change,
+        draft=draft,
+        output="".join([event.text async for event in _output(request, id, 0)]) if change.outcome else "",
+        urls=await _urls(request, change, draft) if change.state == "succeeded" else {},
+        length_max=OUTPUT_LENGTH_MAX,
     )
+
+
+async def _urls(request: PageRequest, change: Change, draft: AppDraft | None) -> dict[str, str]:
+    """Return the URL of each deployed app by its name. It is empty without a route."""
+    all_apps, urls = await request.api.send(LIST_APPS()), {}
+    apps = [app for app in all_apps if app.id == change.app_id]
+    if draft and draft.compose_file:
+        apps += project_apps(all_apps, draft.name).values()
+    for app in apps:
+        urls[app.name] = next((item.url for item in await request.api.send(LIST_URLS(app.id))), "")
+    return urls
 
 
 @pages.add("POST", "/new/{creation}/retry", Permission.APP_CREATE, form_max_bytes=SOURCE_FORM_MAX_BYTES)
 async def retry(request: PageRequest) -> Response:
-    order = (await _find(request)).order
-    return await _start(request, _with_source(request, order, _source_of(order)))
+    if (draft := await _find_draft(request)) is None:
+        raise _not_available()
+    return await _start(request, _with_source(request, draft, draft.source))
 
 
 @pages.add("POST", "/new/{creation}/apply", Permission.APP_CREATE)
 async def apply_plan(request: PageRequest) -> Response:
-    creation = await _find(request)
-    if not (creation.result and creation.result.plan):
-        raise Conflict(f"{creation.order.name} has no plan to apply", hint="reload the page")
-    return await _start(request, replace(creation.order, confirmed_plan=creation.result.plan))
+    if (draft := await _find_draft(request)) is None:
+        raise _not_available()
+    if draft.plan is None or draft.plan.refusals:
+        raise Conflict(f"{draft.name} has no plan to apply", hint="reload the page")
+    project, plan_id = (await _resolve(request, draft)).project, request.http.path["creation"]
+    body = ComposeRequest(project=project, team=draft.team, confirmed=draft.plan.keys, request_id=plan_id)
+    return _show(request, (await request.api.send(DEPLOY_PROJECT(body=body))).id, replace(draft, plan=None))
 
 
 @pages.add("GET", "/new/{creation}/output", Permission.APP_CREATE, kind="stream")
 async def stream_output(request: PageRequest) -> Response:
-    text = request.http.query.get("position", "")[:18]
-    return await request.stream(_follow(request, await _find(request), int(text) if text.isdecimal() else 0))
+    change, text = await _find_change(request), request.http.query.get("position", "")[:9]
+    return await request.stream(_output(request, change.id, int(text) if text.isdecimal() else 0))
 
 
-async def _follow(request: PageRequest, creation: AppCreation, position: int) -> AsyncIterator[dict[str, object]]:
-    """Yield new output. The controller does not carry this stream, so revoked access must be detected here."""
-    checked_s = clock.monotonic_s()
-    while True:
-        changed, has_ended = creation.changed, creation.result is not None
-        text, position = creation.output_from(position), creation.output_length
-        yield {"text": text, "position": position, "has_ended": has_ended}
-        if has_ended:
-            return
-        with suppress(TimeoutError):
-            await asyncio.wait_for(changed.wait(), ACCESS_CHECK_INTERVAL_S)
-        if clock.monotonic_s() - checked_s >= ACCESS_CHECK_INTERVAL_S:
-            request.viewer, checked_s = await Viewer.load(request.api), clock.monotonic_s()
-            await _find(request)
-
-
-async def _delegate(api: ControllerClient) -> ControllerAccess:
-    """Return what a child process needs to send requests as this user."""
-    assert api.peer is not None
-    async with api._connection() as http:
-        return ControllerAccess(url=http.address, ca_file=str(api.peer.files.ca_file), headers=api.headers)
+async def _output(request: PageRequest, id: str, position: int) -> AsyncIterator[OutputEvent]:
+    async with aclosing(request.api.stream(WATCH_CHANGE(id, query={"after": str(position)}))) as events:
+        async for event in events:
+            lines = [*(line.text for line in event.lines), *(event.outcome.report() if event.outcome else ())]
+            text = _TERMINAL_CONTROL.sub("", "".join(f"{line}\n" for line in lines))
+            yield OutputEvent(text, event.number, has_ended=event.outcome is not None)

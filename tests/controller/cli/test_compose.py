@@ -1,179 +1,108 @@
-"""`flynn compose`, the dashboard's deployer and `flynn apply` of an image, against a real controller and store.
-
-Stand-ins replace Docker Compose, so the files are in its canonical form, and git-receive, which pulls the images.
-"""
+"""`flynn compose` and `flynn apply` of an image, against a real controller, store and Compose."""
 
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
-import os
-import signal
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
-from msgspec.structs import replace
-from starlette.responses import Response
 
-from buildpack.receive.pipeline import images
-from controller.cli import unattended
+from controller.cli.compose.project import LocalProject
 from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
-from controller.model.builds import BuildEvent, BuildOutcome, NewBuild
-from controller.model.deployments import NewDeployment
-from controller.model.releases import NewArtifact, NewRelease, ProcessType
-from controller.server.changes.appconfig.creation import ControllerAccess, CreationOrder, CreationResult
-from controller.state.builds import BUILD_SERVICE
-from discovery.client import Services
-from discovery.types import Instance
-from discovery.wire.attach import frames
+from controller.model.auth import RoleGrant
+from controller.model.changes import Change
+from controller.model.compose import ComposeRequest
+from controller.model.endpoints.changes import CANCEL_CHANGE, WATCH_CHANGE
+from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, DEPLOY_PROJECT, RESOLVE_PROJECT
+from controller.server.changes.compose import sandbox, verification
 from discovery.wire.errors import Invalid
-from discovery.wire.http import server
-from discovery.wire.tls.certificates import create_self_signed
+from tests.controller import compose_cluster
 from tests.controller.cli import test_integration
 from tests.controller.cli.scripted import rows
 from tests.controller.cli.test_integration import AsyncFlynnRunner
 from tests.controller.client import FullControllerClient
+from tests.controller.compose_cluster import ComposeHost, FakeBuilds
 from tests.controller.conftest import KEY
-from tests.controller.fake_host import DIGEST, LAYERS, FakeHost
 from tests.support.memory_store import MemoryDiscovery
-from tests.support.virtual_time import real_time
+from tests.support.users import sign_in
 
 flynn, real_controller = test_integration.flynn, test_integration.real_controller
-COMPOSE_SCRIPT = '#!/bin/sh\n[ "$1" = version ] && echo Docker Compose version 2 || cat compose.yaml\n'
-
-
-class TaskHost(FakeHost):
-    """A host whose attached jobs exit at once. `tasks` has the process types that were up during each."""
-
-    task_status = 0
-    tasks: list[list[str]]
-
-    async def attach(self, request: server.RequestContext) -> Response:
-        self.end(request.path["id"], status="done", exit_status=self.task_status)
-        self.tasks.append([job.spec.labels["type"] for job in self.up_jobs()])
-        async with server.open_websocket(request) as websocket:
-            await websocket.send_bytes(frames.encode(frames.ExitFrame(self.task_status)))
-        return server.RESPONSE_SENT
-
-
-@pytest.fixture
-async def host(discovery: MemoryDiscovery) -> AsyncIterator[TaskHost]:
-    host = TaskHost("one", discovery.directory, discovery.address)
-    host.tasks = []
-    async with host.serve(), host.register():
-        yield host
+host = compose_cluster.host
 
 
 @pytest.fixture
 async def client(
-    real_controller: ControllerDaemon,
-    discovery: MemoryDiscovery,
-    host: TaskHost,
-    home: Path,
-    monkeypatch: pytest.MonkeyPatch,
+    real_controller: ControllerDaemon, discovery: MemoryDiscovery, host: ComposeHost, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[FullControllerClient]:
-    """A client of a cluster that can pull every image except `missing`."""
+    monkeypatch.setattr(verification, "STABLE_S", 0)  # Commands run in real time.
     client = FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY)
-
-    async def deploy(app_id: str, build: NewBuild) -> AsyncIterator[BuildEvent]:
-        if build.image_reference == "missing":
-            raise Invalid("no such image")
-        staged = await client.staged_release(app_id, build.staged_release_id)
-        artifact = await client.create_artifact(NewArtifact(kind="image", layers=LAYERS))
-        meta, processes = (
-            images.release_meta(build.image_reference, DIGEST),
-            staged.processes or {"web": ProcessType(args=("serve",))},
-        )
-        new = NewRelease(artifact_ids=(artifact.id,), env=staged.env, processes=processes, meta=meta)
-        deployment = await client.create_deployment(
-            app_id, NewDeployment(release_id=(await client.create_release(app_id, new)).id)
-        )
-        assert [event.status async for event in client.deployment_events(deployment.id)][-1] == "complete"
-        yield BuildEvent(outcome=BuildOutcome())
-
-    async def handle(request: server.RequestContext) -> Response | None:
-        return await server.send_events(request, deploy(request.path["app"], request.body)) if request.body else None
-
-    (home / "docker-compose").write_text(COMPOSE_SCRIPT)
-    (home / "docker-compose").chmod(0o755)
-    monkeypatch.setenv("PATH", f"{home}:{os.environ['PATH']}")
-    sleep = time.sleep  # Skip the long wait in which the command checks that the jobs stay up.
-    monkeypatch.setattr(time, "sleep", lambda delay_s: sleep(delay_s if delay_s < 1 else 0))
-    endpoints = [
-        server.Endpoint("GET", "/ready", handle, ""),
-        server.Endpoint("POST", "/apps/{app}/builds", handle, "", request=NewBuild),
-    ]
-    async with (
-        client,
-        server.listen_tcp(server.application("git-receive", "1", endpoints), "127.0.0.1", 0) as port,
-        Services(discovery.address) as services,
-    ):
-        await services.register(
-            Instance(service=BUILD_SERVICE, id="one", host="127.0.0.1", port=port), lease=host.lease
-        )
+    async with client, FakeBuilds(client, host).serve(discovery):
         yield client
 
 
 def compose_file(**services: dict[str, Any]) -> str:
     defaults = {"image": "app:1", "entrypoint": ["serve"]}
-    text = json.dumps({"name": "shop", "services": {name: defaults | service for name, service in services.items()}})
+    text = json.dumps(
+        {
+            "name": "shop",
+            "volumes": {"data": {}},
+            "services": {name: defaults | service for name, service in services.items()},
+        }
+    )
     Path("compose.yaml").write_text(text)
     return text
 
 
 async def app_names(client: FullControllerClient) -> list[str]:
-    return sorted(app.name for app in await client.apps())
+    return sorted(app.name for app in await client.apps() if app.name != "dashboard")
 
 
 async def test_project_is_deployed_once_stopped_and_deleted(
-    flynn: AsyncFlynnRunner, client: FullControllerClient, host: TaskHost
+    flynn: AsyncFlynnRunner, client: FullControllerClient, host: ComposeHost
 ) -> None:
     await client.create_app(NewApp(name="unrelated"))
-    compose_file(api={"depends_on": {"queue": {}}}, queue={"image": "queue:1"})
+    compose_file(api={"depends_on": ["queue"]}, queue={"image": "queue:1"})
     assert "+ shop-api from app:1" in (await flynn("compose", "-p", "shop", "up", code=64)).out
     assert await app_names(client) == ["unrelated"]
     assert sorted(rows((await flynn("compose", "up", "-y")).out)[-2:]) == ["shop-api|running", "shop-queue|running"]
     assert "pull app:1 again" in (await flynn("compose", "up", "--pull", "--dry-run")).out
-    assert [spec.labels["app_name"] for spec in host.starts] == ["shop-queue", "shop-api"]
+    assert [spec.labels["app_name"] for spec in host.app_starts()] == ["shop-queue", "shop-api"]
 
     for options in (["-v", "-p", "shop"], ["-y", "-p", ""]):
         await flynn("compose", "down", *options, code=64)
     await flynn("compose", "down", "-y")
-    assert host.stops == [spec.id for spec in reversed(host.starts)]
+    assert [id for id in host.stops if id.startswith("shop")] == [spec.id for spec in reversed(host.app_starts())]
     await flynn("compose", "down", "-v", "-y")
     assert await app_names(client) == ["unrelated"]
     assert "shop-api" in (await flynn("trash")).out
 
 
 async def test_project_with_a_missing_image_or_a_port_conflict_leaves_no_app(
-    flynn: AsyncFlynnRunner, client: FullControllerClient, host: TaskHost
+    flynn: AsyncFlynnRunner, client: FullControllerClient, host: ComposeHost
 ) -> None:
     ports = {"ports": [{"target": 53, "published": "5353", "protocol": "udp"}]}
     compose_file(a=ports, b=ports | {"image": "other"})
     assert "5353/udp is published by several services" in (await flynn("compose", "up", "-y", code=64)).err
     compose_file(a={}, b={"image": "missing"})
     assert "no such image" in (await flynn("compose", "up", "-y", code=64)).err
-    assert (await app_names(client), host.starts) == ([], [])
+    assert (await app_names(client), host.app_starts()) == ([], [])
     await flynn("compose", "down", "-y", code=66)
 
 
 @pytest.mark.usefixtures("client")
 async def test_service_runs_new_code_only_after_its_migration_has_succeeded(
-    flynn: AsyncFlynnRunner, host: TaskHost, monkeypatch: pytest.MonkeyPatch
+    flynn: AsyncFlynnRunner, host: ComposeHost
 ) -> None:
     def write(image: str) -> None:
         depends_on = {"migrate": {"condition": "service_completed_successfully"}}
         shared = {"image": image, "volumes": [{"type": "volume", "source": "data", "target": "/data"}]}  # one app
         compose_file(api=shared | {"depends_on": depends_on}, migrate=shared | {"command": ["migrate"]})
 
-    set_handler = signal.signal
-    for name in ("signal", "set_wakeup_fd"):  # The command does not run in the main thread.
-        monkeypatch.setattr(signal, name, lambda *_, **__: -1)
     write("app:1")
     await flynn("compose", "up", "-y")
     assert (await flynn("compose", "up")).out.startswith("No changes to shop\n")
@@ -182,38 +111,87 @@ async def test_service_runs_new_code_only_after_its_migration_has_succeeded(
     assert (host.tasks, len(host.up_jobs())) == ([[]], 1)
     write("app:2")
     host.task_status = 3
-    assert "migrate exited with status 3" in (await flynn("compose", "up", "-y", code=1)).err
+    failure = await flynn("compose", "up", "-y", code=1)
+    assert ("migrating" in failure.out, "migrate exited with status 3" in failure.err) == (True, True)
+    assert "Changed:\n  shop-api: stop api\n  shop-api: deploy app:2" in failure.err
+    assert "Not changed:\n  shop-api: start api\n" in failure.err
     assert (host.tasks, host.up_jobs()) == ([[], []], [])
-    monkeypatch.setattr(signal, "signal", set_handler)  # asyncio restores its handler before the fixtures end.
 
 
-async def test_dashboard_deploys_only_a_confirmed_plan_and_sets_variables_only_with_the_code(
-    flynn: AsyncFlynnRunner, client: FullControllerClient, home: Path
+async def submit(client: FullControllerClient, **options: Any) -> Change:
+    project = (await client.send(RESOLVE_PROJECT(body=LocalProject().inputs))).project
+    return await client.send(DEPLOY_PROJECT(body=ComposeRequest(project=project, **options)))
+
+
+async def error_of(client: FullControllerClient, change: Change) -> str:
+    outcome = [event async for event in client.stream(WATCH_CHANGE(change.id))][-1].outcome
+    assert outcome is not None
+    return outcome.error.message if outcome.error else ""
+
+
+@pytest.mark.usefixtures("home")
+async def test_whole_project_is_checked_before_its_first_write(
+    client: FullControllerClient, real_controller: ControllerDaemon, host: ComposeHost
 ) -> None:
-    (home / "ca.pem").write_bytes(create_self_signed("CA", ["ca.test"]).certificate_pem)
-    headers = {"Authorization": "Basic " + base64.b64encode(f":{KEY}".encode()).decode()}
-    access = ControllerAccess(url=client.address, ca_file="ca.pem", headers=headers)
+    team = await real_controller.backend.directory.add_team("sales")
+    token = await sign_in(real_controller, "ann", RoleGrant(role="deployer", team_id=team.id))
+    compose_file(api={}, queue={"ports": ["5353:53/udp"]})
+    host.on_step = steps = AsyncMock()
+    async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", token) as ann:
+        assert "lacks the permission route_write" in await error_of(ann, await submit(ann))
+    assert "modified after its plan" in await error_of(client, await submit(client, confirmed=()))
+    compose_file(api={}, queue={"privileged": True})
+    assert "nothing was changed" in await error_of(client, await submit(client))
+    assert (await app_names(client), {call.args for call in steps.await_args_list}) == ([], {("read",)})
 
-    async def carry_out(order: CreationOrder) -> CreationResult:
-        with real_time():
-            return await asyncio.to_thread(unattended._carry_out, access, order)  # `main` limits its process.
 
-    await flynn("team", "create", "sales")
-    order = CreationOrder(name="shop", team="sales", compose_file=compose_file(api={}), confirmed_plan="outdated")
-    plan = (await carry_out(order)).plan
-    assert (plan.splitlines()[0], await app_names(client)) == ("+ shop-api from app:1", [])
-    refused = await carry_out(
-        replace(order, compose_file='{"include": [], ' + order.compose_file[1:], confirmed_plan=plan)
-    )
-    assert (len(refused.refusals), await app_names(client)) == (1, [])
-    assert await carry_out(replace(order, confirmed_plan=plan)) == CreationResult(urls={"shop-api": ""})
-    assert (await client.app("shop-api")).team_id
+@pytest.mark.usefixtures("home")
+async def test_links_and_a_shared_resource_of_new_apps_pass_the_check(
+    client: FullControllerClient, real_controller: ControllerDaemon
+) -> None:
+    team = await real_controller.backend.directory.add_team("sales")
+    token = await sign_in(real_controller, "ann", RoleGrant(role="admin", team_id=team.id, can_read_secrets=True))
+    service = {"image": "missing", "ports": ["80:80"], "environment": {"URL": "redis://cache"}}
+    compose_file(api=service, web=service, cache={"image": "redis", "entrypoint": None})
+    async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", token) as ann:
+        assert (await error_of(ann, await submit(ann)), await app_names(ann)) == ("no such image", [])
 
-    app = await client.create_app(NewApp(name="blog"))
-    failed = await carry_out(CreationOrder(app_id=app.id, variables="A=1", build=NewBuild(image_reference="missing")))
-    deployed = await carry_out(CreationOrder(app_id=app.id, variables="B=2", build=NewBuild(image_reference="app:1")))
-    assert (failed.error, [*deployed.urls]) == ("no such image", ["blog"])
-    assert (await client.current_release("blog")).env == {"B": "2"}
+
+@pytest.mark.usefixtures("home")
+@pytest.mark.parametrize(("step", "apps"), [("pull", []), ("task", ["shop-migrate"])])
+async def test_cancelled_change_leaves_no_empty_app_and_its_task_is_not_run_twice(
+    client: FullControllerClient, host: ComposeHost, step: str, apps: list[str]
+) -> None:
+    is_reached = asyncio.Event()
+
+    async def on_step(name: str) -> None:
+        if name == step and not is_reached.is_set():
+            is_reached.set()
+            await asyncio.sleep(10)
+
+    compose_file(migrate={})
+    host.on_step = on_step
+    change = await submit(client)
+    await is_reached.wait()
+    await client.send(CANCEL_CHANGE(change.id))
+    assert (await error_of(client, change), await app_names(client)) == ("the change was cancelled", apps)
+    assert (await error_of(client, await submit(client)), host.tasks) == ("", [[]])
+
+
+@pytest.mark.usefixtures("home")
+async def test_compose_job_has_no_rights_and_is_stopped_at_its_limits(
+    client: FullControllerClient, host: ComposeHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    compose_file(api={"environment": {"A": "leaked"}})
+    monkeypatch.setattr(sandbox, "REPLY_MAX_BYTES", 10)
+    with pytest.raises(Invalid, match="expands"):
+        await submit(client)
+    host.on_step = lambda _: asyncio.sleep(sandbox.TIMEOUT_S + 1)
+    with pytest.raises(Invalid, match="not read within"):
+        await client.send(RESOLVE_PROJECT(body=LocalProject().inputs), timeout_s=COMPOSE_TIMEOUT_S)
+    spec = host.starts[-1]
+    assert (spec.id in host.stops, "leaked" in repr(spec), spec.user) == (True, False, "65534:65534")
+    assert not any((spec.labels, spec.mounts, spec.volumes, spec.store_prefixes, spec.has_host_network, spec.has_log))
 
 
 async def test_apply_changes_nothing_if_the_new_image_cannot_be_pulled(
@@ -231,4 +209,4 @@ async def test_apply_changes_nothing_if_the_new_image_cannot_be_pulled(
     links = [{"hostname": "api", "port": 80, "service": "api-web"}]
     Path("flynn.yaml").write_text(json.dumps(document | {"source": {"image": "missing"}, "links": links}))
     await flynn("apply", "-y", code=64)
-    assert await client.apps() == [app]
+    assert (await app_names(client), await client.app("example")) == (["example"], app)

@@ -7,8 +7,6 @@ import json
 import re
 import shlex
 import tarfile
-from collections.abc import Callable
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -16,33 +14,28 @@ import pytest
 from msgspec.structs import replace
 
 from controller.cli import ssh
-from controller.cli.compose.deployer import ProjectDeployer
 from controller.cli.config import ClientConfig, ClusterProfile
-from controller.cli.deploy_checks import WARM_UP_S, probe_app
 from controller.cli.resources.backups import format_gap, format_restorable
 from controller.cli.resources.operations import format_destination
-from controller.cli.session import RECONNECT_TIMEOUT_S, Session
+from controller.cli.session import RECONNECT_TIMEOUT_S
 from controller.model.apps import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App, DeletedApp
 from controller.model.auth import CallerInfo, Principal, PrincipalKind, UserInfo
 from controller.model.builds import ImageRegistry
 from controller.model.deployments import Deployment, RenamePlan
 from controller.model.formations import AutoscaleChange, AutoscaleRule, AutoscaleStatus, SleepStatus
 from controller.model.jobs import AppJob
-from controller.model.logs import AccessLogSetting
 from controller.model.metrics import DeployMark, MetricSeries
 from controller.model.releases import HIDDEN_VALUE, IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY, ProcessType
 from controller.model.resources import BackupKey, BackupReport, ResourceInfo, StoredBackup
-from controller.model.routes import AppProbe, RouteUrl
+from controller.model.routes import RouteUrl
 from controller.model.ssh_keys import SshKey
 from controller.model.volume_backups import VolumeBackupReport
 from controller.model.volumes import AppVolume
-from controller.server.changes.compose.types import ComposePort, ComposeProject, ComposeService
 from discovery import clock
-from discovery.kit.cli import CommandFailed
 from discovery.wire.errors import DeadlineExceeded, Forbidden, Invalid, Unavailable
-from hostd.types import HealthCheck, Port, VolumeMount
+from hostd.types import HealthCheck, Port
 from router.types import Route
-from tests.controller.cli.conftest import CommandResult, FlynnRunner
+from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.scripted import ScriptedController, rows
 
 pytestmark = pytest.mark.usefixtures("instant_sleep")
@@ -205,15 +198,6 @@ def test_wait_ends_after_a_long_outage(
     controller.script(f"GET {path}", *[DOWN] * 200, Invalid("waited too long"))
     failure(flynn, line, 69)
     assert clock.monotonic_s() == pytest.approx(RECONNECT_TIMEOUT_S, abs=1)
-
-
-@pytest.mark.usefixtures("flynn")
-def test_probe_waits_only_for_an_app_that_answers_with_an_error(controller: ScriptedController) -> None:
-    good, bad, down = AppProbe(url=URL, status=200), AppProbe(url=URL, status=500), AppProbe(error="no job")
-    for responses, expected in (((bad, good, bad), good), ((down, good), down), ((*[bad] * 30, good), bad)):
-        controller.script(f"GET {APP}/probe", *responses)
-        assert probe_app(Session()) == expected
-    assert clock.monotonic_s() > WARM_UP_S
 
 
 def test_backup_and_test_restore_succeed_only_with_evidence(flynn: FlynnRunner, controller: ScriptedController) -> None:
@@ -571,49 +555,6 @@ def test_deploy_packs_a_directory_or_tarball_only_for_an_existing_app(
         result = flynn("deploy", source, "--commit", "a" * 40)
         assert ("Uploading" in result.out, bool(result.code)) == (True, True)  # This controller cannot build.
     assert not flynn("deploy", "code", "-a", "unknown").out
-
-
-@pytest.fixture
-def apply_text(flynn: FlynnRunner, controller: ScriptedController) -> Callable[..., CommandResult]:
-    """Run `flynn apply` for a deployed app without further settings."""
-    controller.add_release(
-        "shop",
-        meta={IMAGE_REFERENCE_META_KEY: "app:1"},
-        processes={"worker": ProcessType(args=("work",), volumes=(VolumeMount(name="shop.data", path="/data"),))},
-    )
-    for path in ("/routes", "/resources", f"{APP}/autoscaling", f"{APP}/volume-backups"):
-        controller.script(f"GET {path}", [])
-    controller.script(f"GET {APP}/sleep", SleepStatus(after_s=0))
-    controller.script(f"GET {APP}/access-log", AccessLogSetting(is_enabled=False))
-    controller.script(f"POST {APP}", controller.apps["shop"])
-
-    def run(text: str, code: int = 0) -> CommandResult:
-        Path("flynn.yaml").write_text(text)
-        result = flynn("apply", "-y")
-        assert result.code == code, result
-        return result
-
-    return run
-
-
-@pytest.mark.usefixtures("apply_text")
-def test_compose_project_is_deployed_only_if_its_jobs_stay_up_and_answer(controller: ScriptedController) -> None:
-    controller.apps["shop"] = replace(controller.apps["shop"], meta={"compose.project": "p", "compose.service": "web"})
-    project = ComposeProject("p", {"web": ComposeService(image="app", ports=(ComposePort(80),))})
-    deployer, good = ProjectDeployer(Session(), project, (), pulls=False), AppProbe(url=URL, status=200)
-    for probe, later_job, problem in (
-        (good, JOB, ""),
-        (AppProbe(is_asleep=True), replace(JOB, state="down"), ""),
-        (good, replace(JOB, id="j2"), "no web job stays up"),
-        (good, replace(JOB, state="starting"), "no web job stays up"),
-        (AppProbe(), JOB, "does not answer HTTP"),
-        (AppProbe(error="crashed"), JOB, "crashed(?!.*protocol)"),
-        (AppProbe(url=URL, error="reset"), JOB, "another protocol"),
-    ):
-        controller.script(f"GET {APP}/probe", probe)
-        controller.script(f"GET {APP}/jobs", [JOB], [later_job])
-        with pytest.raises(CommandFailed, match=problem) if problem else nullcontext():
-            deployer.verify()
 
 
 def test_ssh_settings_are_included_once_and_keep_the_users_own(home: Path) -> None:

@@ -108,6 +108,7 @@ async def test_cluster_key_cannot_change_system_apps(
         ("POST", "/apps/{app}/rename"): {"name": "other"},
         ("POST", "/apps/{app}/restart"): {},
         ("POST", "/apps/{app}/builds"): {},
+        ("POST", "/apps/{app}/source"): {"build": {}},
         ("POST", "/apps/{app}/builds/upload"): None,
         ("PUT", "/apps/{app}/webhook"): {"url": ""},
         ("DELETE", "/apps/{app}/webhook"): None,

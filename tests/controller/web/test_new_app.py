@@ -1,29 +1,46 @@
-"""Creating an app in the dashboard, with the real child process and the real Compose."""
+"""Creating an app in the dashboard, with real changes and the real Compose."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
-from pathlib import Path
-from typing import Any
 
 import pytest
 from playwright.async_api import expect
 
+from controller import tables
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App
 from controller.model.auth import RoleGrant
 from controller.model.builds import BuildEvent, BuildOutcome, GitBranch, NewBuild
-from controller.server.changes.appconfig.creation import ControllerAccess, CreationOrder, CreationResult
-from controller.web import creations
-from controller.web.creations import OUTPUT_LENGTH_MAX, AppCreation
-from discovery.kit.supervisor import supervise
-from discovery.wire.errors import Conflict, Invalid
+from controller.model.endpoints.releases import GET_CURRENT_RELEASE
+from controller.server.changes.compose.reader import decode_project, resolve_project
+from controller.web.drafts import KEPT_MAX, RETENTION_S, AppDraft, AppDrafts
+from controller.web.views.new_app import pasted_inputs
+from discovery.wire.errors import Invalid
+from tests.controller import compose_cluster
+from tests.controller.client import FullControllerClient
+from tests.controller.compose_cluster import ComposeHost, FakeBuilds
 from tests.support.browser import assert_accessible, browser_page
 from tests.support.dashboard_client import PageClient
-from tests.support.debian import debian13_program
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
+from tests.support.waiting import async_wait_until
+
+host = compose_cluster.host
+
+
+async def finish(web: PageClient, controller: ControllerDaemon, path: str, form: dict[str, str]) -> str:
+    """Post a form, and return the page of its change once that has ended."""
+    location = (await web.post(path, form)).headers["Location"]
+
+    async def has_ended() -> bool:
+        record = await tables.CHANGES.get(controller.store.raw, location.removeprefix("/new/"))
+        return bool(record and record.change.outcome)
+
+    await async_wait_until("the change has ended", has_ended, 60)
+    return location
 
 
 @pytest.mark.real_time
@@ -71,10 +88,8 @@ async def test_build_survives_a_reload_is_private_and_can_be_retried(
 
 @pytest.mark.real_time
 async def test_plan_changes_nothing_and_cannot_interpolate_the_dashboards_environment(
-    web: PageClient, controller: ControllerDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    web: PageClient, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "docker-compose").symlink_to(debian13_program("docker-compose"))
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     monkeypatch.setenv("DASHBOARD_KEY", "leaked")
     apps = await controller.store.apps()
     text = "services: {web: {image: '$IMAGE:${DASHBOARD_KEY:-unset}', ports: ['80:80']}}"
@@ -86,66 +101,78 @@ async def test_plan_changes_nothing_and_cannot_interpolate_the_dashboards_enviro
     assert await controller.store.apps() == apps
 
 
-def test_output_is_bounded_and_can_be_resumed() -> None:
-    creation = AppCreation(owner="", order=CreationOrder())
-    creation.append("x" * 2 * OUTPUT_LENGTH_MAX)
-    position = creation.output_length
-    creation.append("\x1b[31mend")
-    assert len(creation.output_from(0)) == OUTPUT_LENGTH_MAX
-    assert creation.output_from(position) == "end"
+@pytest.mark.usefixtures("host")
+async def test_pasted_values_keep_their_meaning_and_mounted_paths_are_not_read() -> None:
+    variables = {"A": "a\\", "B": "$HOME ${A} \\$ \\n \"'\n#é"}
+    text = "services:\n web:\n  image: a\n  restart: no\n  env_file: .env\n  ports:\n  - 22:22\n  environment: {C: 🙂}"
+    text += f"\n  volumes: ['./.env:/env:ro', '{__file__}:/file:ro']"
+    project = decode_project(resolve_project(pasted_inputs("shop", text, variables)).project)
+    service = project.services["web"]
+    assert (service.restart, service.ports[0].target, service.env) == ("no", 22, variables | {"C": "🙂"})
+    assert {path.kind for path in project.paths.values()} == {"missing"}
 
 
-async def test_attempts_are_limited_for_each_owner_and_in_total() -> None:
-    def start(owner: str, name: str) -> str:
-        return attempts.start(
-            owner, CreationOrder(name=name), ControllerAccess(url="", ca_file="", headers={}), ""
-        ).state
+async def test_only_a_confirmed_plan_is_deployed_and_variables_are_set_only_with_the_code(
+    web: PageClient,
+    controller: ControllerDaemon,
+    client: FullControllerClient,
+    host: ComposeHost,
+    discovery: MemoryDiscovery,
+) -> None:
+    async def plan(service: str) -> str:
+        return (await web.post("/new", form | {"compose": f"services: {{api: {service}}}"})).headers["Location"]
 
-    async with supervise() as supervisor:
-        attempts = creations.AppCreations(supervisor)  # No process starts, because the test never yields.
-        assert [start("ann", name) for name in "abcdefghijk"] == ["planning"] * 2 + ["failed"] * 9
-        assert "".join(item.order.name for item in attempts.owned_by("ann")) == "abdefghijk"
-        with pytest.raises(Conflict):
-            start("ann", "a")
-        assert [start(owner, "a") for owner in "12345"] == ["planning"] * 4 + ["failed"]
-    assert not attempts.owned_by("ann")
+    async def deploy(path: str, **fields: str) -> str:
+        return (await web.get(await finish(web, controller, path, fields))).text
+
+    team = await controller.backend.directory.add_team("sales")
+    form = {"name": "shop", "team": "sales", "source": "compose"}
+    for malformed in ("[", "include: [other.yaml]"):
+        assert "cannot read the compose file" in (await web.post("/new", form | {"compose": malformed})).text
+    refused = await plan("{build: .}")
+    assert "./Dockerfile does not exist" in (await web.get(refused)).text
+    assert (await web.post(f"{refused}/apply")).status == 412
+    async with FakeBuilds(client, host).serve(discovery):
+        outdated = await plan("{image: a, entrypoint: serve}")
+        assert "Go to app" in await deploy(await plan("{image: a, entrypoint: serve, environment: [A=1]}") + "/apply")
+        assert (await controller.store.app("shop-api")).team_id == team.id
+        assert "modified after its plan" in await deploy(f"{outdated}/apply")
+        assert "no such image" in await deploy("/new", name="blog", source="image", image="missing", variables="A=1")
+        assert "Go to app" in await deploy("/new", name="blog", source="image", image="app:1", variables="B=2")
+    assert (await client.send(GET_CURRENT_RELEASE("blog"))).env == {"B": "2"}
+    assert (await web.get("/new")).text.count('id="creation-') == 4
 
 
-def test_state_follows_the_order_and_its_result() -> None:
-    for order, result, state in (
-        (CreationOrder(build=NewBuild()), CreationResult(), "done"),
-        (CreationOrder(confirmed_plan="old"), CreationResult(plan="new"), "planned"),
-    ):
-        creation = AppCreation(owner="", order=order)
-        before, changed = creation.state, creation.changed
-        creation.finish(result)
-        assert (before, creation.state, changed.is_set(), creation.changed.is_set()) == (
-            "deploying",
-            state,
-            True,
-            False,
-        )
+async def test_drafts_are_limited_for_each_owner_in_total_and_in_time() -> None:
+    drafts, names = AppDrafts(), "abcdefghijk"
+    for name in names:
+        drafts.put("ann", name, AppDraft())
+    assert "".join(name for name in names if drafts.get("ann", name)) == names[1:]
+    for number in range(KEPT_MAX - 1):
+        drafts.put(str(number), "a", AppDraft())
+    assert [name for name in names if drafts.get("ann", name)] == ["k"]
+    await asyncio.sleep(RETENTION_S + 1)
+    assert not drafts.get("ann", "k")
 
 
 async def test_attempt_is_private_and_keeps_its_token_only_for_the_same_repository(
     web: PageClient, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    started, start = list[AppCreation](), creations.AppCreations.start
+    builds = []
 
-    def record(*args: Any) -> AppCreation:
-        started.append(start(*args))
-        return started[-1]
+    def build(app: App, new: NewBuild, requester: str) -> None:
+        builds.append(new)
+        raise Invalid("no such repository")
 
-    monkeypatch.setattr(creations, "RUNNING_MAX", 0)  # Each attempt fails without a process.
-    monkeypatch.setattr(creations.AppCreations, "start", record)
+    monkeypatch.setattr(controller.backend.builds, "build", build)
     grant = RoleGrant(role="deployer", team_id=(await controller.backend.directory.add_team("shop")).id)
     ann, bob = [replace(web, token=await sign_in(controller, name, grant)) for name in ("ann", "bob")]
     form = {"name": "site", "team": "shop", "source": "git", "url": "https://a.test/a", "token": "t"}
     for wrong in ({"team": ""}, {"url": "file:///a"}, {"variables": "?"}, {"source": "image"}, {"source": "compose"}):
         assert (await ann.post("/new", form | wrong)).status == 400
     assert (await ann.post("/new", form | {"source": "compose", "compose": "x"})).status == 403
-    await ann.post("/new", form)
-    path = (await ann.post("/new", form)).headers["Location"]
+    await finish(ann, controller, "/new", form)
+    path = await finish(ann, controller, "/new", form)
     assert (await web.post("/new", form | {"team": ""})).status == 409
     assert [(await user.get(url)).status for user, url in ((ann, path), (bob, path), (ann, "/new/1"))] == [
         200,
@@ -154,17 +181,11 @@ async def test_attempt_is_private_and_keeps_its_token_only_for_the_same_reposito
     ]
     assert (await ann.post(f"{path}/apply")).status == 412
     for url in (form["url"], "https://b.test/a"):
-        await ann.post(f"{path}/retry", {"url": url})
-    assert [item.order.build for item in started[2:]] == [
+        await finish(ann, controller, f"{path}/retry", {"url": url})
+    assert builds[2:] == [
         NewBuild(git=GitBranch(url=form["url"], branch="main", token="t")),
         NewBuild(git=GitBranch(url="https://b.test/a", branch="main")),
     ]
-    started[1].finish(CreationResult(plan="plan"))
-    await ann.post(f"{path}/apply")
-    assert (started[-1].order.confirmed_plan, started[-1].order.app_id) == (
-        "plan",
-        (await controller.store.app("site")).id,
-    )
     other_team = await controller.backend.directory.add_team("other")
     await controller.backend.directory.change_grants(
         "ann", lambda _: [RoleGrant(role="deployer", team_id=other_team.id)]

@@ -1,115 +1,138 @@
-"""Read a compose file through `docker compose config`, together with the local files that it mounts.
+"""Resolve a project's files through `docker compose config`, and decode the result.
 
-Compose resolves variables, `env_file`, `extends`, `include`, profiles and overrides. It needs no daemon for that.
+Compose resolves variables, `env_file`, `extends`, `include`, profiles and overrides. It needs no daemon for that. A
+project can make it open any file, so this module must run only in the job of `sandbox.py`.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
-import os
+import posixpath
 import re
+import shutil
 import subprocess
+import tempfile
 from collections.abc import Iterator, Sequence
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 import msgspec
 
-from controller.model.releases import PROCESS_FILES_MAX, RELEASE_FILES_MAX_BYTES
-from controller.server.changes.compose.types import ComposeProject, LocalFile, LocalPath, OtherKey
+from controller.model.compose import ComposeInputs, ComposeResolution, LocalPath, ResolvedProject, is_system_path
+from controller.server.changes.compose.types import ComposeProject, OtherKey
 from discovery.wire.errors import Invalid, NotFound
 
-TIMEOUT_S = 60.0
-_DEFAULT_FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
-_PLACEHOLDER_FILES = (".gitkeep", ".gitignore", ".keep", ".DS_Store")
-_SYSTEM_PATH = re.compile(
-    r"/(etc|var|usr|home|tmp|var/log|etc/(passwd|group|shadow|hosts|hostname|resolv\.conf|machine-id|os-release))?"
-    r"|/(proc|sys|dev|run|boot|cgroup|s?bin|lib|usr/(s?bin|lib)|var/run|var/lib/docker)(/.*)?|.*\.sock"
-)
+SERVICES_MAX = 100
 _LOG_LINE = re.compile(r'time="[^"]*" level=\w+ msg="(.*)"')
 
 
-def find_compose() -> tuple[str, ...]:
-    """Return the command of Docker Compose 2 or later. Raises `NotFound`."""
-    for command in (("docker-compose",), ("docker", "compose")):
-        with contextlib.suppress(OSError, subprocess.SubprocessError):
-            result = subprocess.run([*command, "version"], capture_output=True, check=True, timeout=TIMEOUT_S)
-            if b"Docker Compose version" in result.stdout:  # Version 1 calls itself docker-compose.
-                return command
-    raise NotFound(
-        "Docker Compose 2 or later is not installed on this computer; it reads the file, and needs no Docker daemon",
-        hint="on Debian 13, run `apt install --no-install-recommends docker-compose`; Debian 12's package is too old, "
-        "so install Docker's docker-compose-plugin or conda-forge's docker-compose there (see docs/compose.md)",
-    )
-
-
-def read_project(
-    files: Sequence[str] = (),
-    *,
-    name: str = "",
-    profiles: Sequence[str] = (),
-    env_files: Sequence[str] = (),
-    reads_paths: bool = True,
-) -> ComposeProject:
-    """Read a project. Raises `NotFound` or `Invalid`.
-
-    Without `reads_paths`, every file that it mounts counts as missing. The other arguments are Compose's own options.
-    """
-    directory = _project_directory(files)
-    command = [*find_compose(), *(f"--env-file={path}" for path in env_files)]
-    options = [*(f"--file={path}" for path in files), *(f"--profile={profile}" for profile in profiles)]
-    document, warnings = _run_config([*command, *options, *([f"--project-name={name}"] if name else [])])
-    try:
-        project = msgspec.convert(document, ComposeProject, strict=False)
-    except msgspec.ValidationError as error:
-        raise Invalid(f"the compose file has an unsupported value: {error}") from error
-    sources, services = [*project.secrets.values(), *project.configs.values()], project.services.values()
-    paths = {mount.source for service in services for mount in service.volumes if mount.type == "bind"}
-    paths |= {str(Path(service.build.context, service.build.dockerfile)) for service in services if service.build}
-    paths |= {source.file for source in sources if source.file}
-    return msgspec.structs.replace(
-        project,
-        directory=str(directory),
-        paths={path: _read_path(Path(path), directory, is_readable=reads_paths) for path in paths},
-        variables=_read_variables(command, directory, [item.environment for item in sources if item.environment]),
-        other_keys=tuple(_other_keys(document, msgspec.to_builtins(project))),
+def resolve_project(inputs: ComposeInputs) -> ComposeResolution:
+    """Run Compose on a copy of the client's files. Raises `Invalid` or `NotFound`."""
+    if not inputs.files:
+        raise Invalid("the request names no compose file")
+    directory = posixpath.dirname(inputs.files[0])
+    with tempfile.TemporaryDirectory() as root:
+        _write_files(root, inputs)
+        options = [f"--file={root}{path}" for path in inputs.files]
+        options += [f"--profile={profile}" for profile in inputs.profiles]
+        document, warnings = _run_config(root, inputs, [*options, f"--project-name={inputs.name}"])
+        project = _convert(document)
+        sources = [*project.secrets.values(), *project.configs.values()]
+        variables = _read_variables(root, inputs, [item.environment for item in sources if item.environment])
+    builds = [service.build for service in project.services.values() if service.build]
+    local_builds = {(posixpath.normpath(item.context), item.dockerfile) for item in builds if item.context[:1] == "/"}
+    text = msgspec.json.encode(document).decode()
+    return ComposeResolution(
+        project=ResolvedProject(name=project.name, directory=directory, document=text, variables=variables),
+        mounts=tuple(sorted(set(map(posixpath.normpath, _mounted_paths(project))))),
+        builds=tuple(sorted(local_builds)),
         warnings=warnings,
     )
 
 
-def _project_directory(files: Sequence[str]) -> Path:
-    if first_file := files[0] if files else os.environ.get("COMPOSE_FILE", "").partition(os.pathsep)[0]:
-        return Path(os.path.normpath(Path(first_file).absolute())).parent
-    candidates = (Path.cwd(), *Path.cwd().parents)
-    return next((path for path in candidates if any((path / name).exists() for name in _DEFAULT_FILES)), Path.cwd())
-
-
-def _run_config(command: Sequence[str], stdin: bytes | None = None) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Return Compose's canonical document and its warnings."""
-    # With PWD, Compose would keep the symbolic links in the working directory, and its paths would differ from ours.
-    env = {**os.environ, "PWD": str(Path.cwd())}
-    args = [*command, "config", "--format=json"]
+def decode_project(resolved: ResolvedProject) -> ComposeProject:
+    """Combine Compose's document with the client's files. Raises `Invalid`."""
     try:
-        result = subprocess.run(args, input=stdin, env=env, capture_output=True, check=False, timeout=TIMEOUT_S)
-    except subprocess.TimeoutExpired as error:
-        raise Invalid(f"Compose did not read the file within {TIMEOUT_S:g} s") from error
-    lines = result.stderr.decode(errors="replace").splitlines()
+        document = msgspec.json.decode(resolved.document, type=dict[str, Any])
+    except msgspec.DecodeError as error:
+        raise Invalid(f"the project's document is not the output of Compose: {error}") from error
+    project, uploaded = _convert(document), dict(resolved.paths)
+    builds = [service.build for service in project.services.values() if service.build]
+    paths = {}
+    for path in _mounted_paths(project) | {str(PurePosixPath(item.context, item.dockerfile)) for item in builds}:
+        source = posixpath.normpath(path)
+        default = LocalPath("system" if is_system_path(source, resolved.directory) else "missing")
+        paths[path] = uploaded.get(source, default)
+    return msgspec.structs.replace(
+        project,
+        name=resolved.name,
+        directory=resolved.directory,
+        paths=paths,
+        variables=resolved.variables,
+        other_keys=tuple(_other_keys(document, msgspec.to_builtins(project))),
+    )
+
+
+def _convert(document: dict[str, Any]) -> ComposeProject:
+    try:
+        project = msgspec.convert(document, ComposeProject, strict=False)
+    except msgspec.ValidationError as error:
+        raise Invalid(f"the compose file has an unsupported value: {error}") from error
+    if len(project.services) > SERVICES_MAX:
+        raise Invalid(f"the compose file has more than {SERVICES_MAX} services", hint="split it into several projects")
+    return project
+
+
+def _mounted_paths(project: ComposeProject) -> set[str]:
+    mounts = [mount for service in project.services.values() for mount in service.volumes]
+    sources = [*project.secrets.values(), *project.configs.values()]
+    return {mount.source for mount in mounts if mount.type == "bind"} | {item.file for item in sources if item.file}
+
+
+def _write_files(root: str, inputs: ComposeInputs) -> None:
+    contents = dict(inputs.contents)
+    for path in (*inputs.directories, *contents):
+        if not posixpath.isabs(path) or posixpath.normpath(path) != path or "\0" in path:
+            raise Invalid(f"{path[:200]!r} is not a normalized absolute path")
+        copy = Path(root + path)
+        try:
+            (copy.parent if path in contents else copy).mkdir(parents=True, exist_ok=True)
+            if path in contents:
+                copy.write_bytes(contents[path])
+        except OSError as error:
+            raise Invalid(f"cannot store a copy of {path[:200]}: {error.strerror}") from error
+
+
+def _run_config(
+    root: str, inputs: ComposeInputs, options: Sequence[str], stdin: bytes = b""
+) -> tuple[dict[str, Any], tuple[str, ...]]:
+    """Return Compose's canonical document and its warnings, with the paths that they would have on the client."""
+    if (program := shutil.which("docker-compose")) is None:
+        raise NotFound("the image system-dashboard lacks Compose", hint="run `hostd update` on a node")
+    env_options = [f"--env-file={root}{path}" for path in inputs.env_files]
+    args = [program, *env_options, *options, "config", "--format=json"]
+    cwd = root + posixpath.dirname(inputs.files[0])
+    result = subprocess.run(args, input=stdin, env=inputs.variables, cwd=cwd, capture_output=True, check=False)
+    output, log = (
+        re.sub(f"{re.escape(root)}/?", "/", data.decode(errors="replace")) for data in (result.stdout, result.stderr)
+    )
+    lines = log.splitlines()
     if result.returncode:
-        reason = " ".join(line.strip() for line in lines if not _LOG_LINE.fullmatch(line))
-        raise Invalid(f"cannot read the compose file: {reason}", hint="fix it, or select another file with -f")
+        reason = " ".join(line.strip() for line in lines if not _LOG_LINE.fullmatch(line))[:2000]
+        message = f"cannot read the compose file: {reason or 'Compose was killed, probably for lack of memory'}"
+        raise Invalid(message, hint="correct the file")
     warnings = {match[1].replace('\\"', '"') for line in lines if (match := _LOG_LINE.fullmatch(line))}
     # The output is itself a compose file, so every dollar sign is doubled.
-    return json.loads(result.stdout.replace(b"$$", b"$")), tuple(sorted(warnings))
+    return json.loads(output.replace("$$", "$")), tuple(sorted(warnings))
 
 
-def _read_variables(command: Sequence[str], directory: Path, names: Sequence[str]) -> dict[str, str]:
+def _read_variables(root: str, inputs: ComposeInputs, names: Sequence[str]) -> dict[str, str]:
     """Look up variables as Compose does, including `.env`. Version 2.26 lacks `config --environment`."""
     if not names:
         return {}
     query = {"name": "query", "services": {"query": {"image": "query", "environment": dict.fromkeys(names)}}}
-    document, _ = _run_config([*command, f"--project-directory={directory}", "--file=-"], json.dumps(query).encode())
-    return msgspec.convert(document, ComposeProject).services["query"].env
+    document, _ = _run_config(root, inputs, ["--file=-"], json.dumps(query).encode())
+    return _convert(document).services["query"].env
 
 
 def _other_keys(document: dict[str, Any], decoded: dict[str, Any]) -> Iterator[OtherKey]:
@@ -132,36 +155,3 @@ def _missing_keys(original: Any, decoded: Any, path: tuple[str, ...] = ()) -> It
     elif isinstance(original, list):
         for item, decoded_item in zip(original, decoded, strict=True):
             yield from _missing_keys(item, decoded_item, path)
-
-
-def _read_path(path: Path, project_directory: Path, *, is_readable: bool) -> LocalPath:
-    is_in_project = path.is_relative_to(project_directory) and project_directory != Path("/")
-    if _SYSTEM_PATH.fullmatch(str(path)) and not is_in_project:
-        return LocalPath("system")
-    try:
-        if not is_readable or not path.exists():
-            return LocalPath("missing")
-        result, size_bytes = LocalPath("directory" if path.is_dir() else "file"), 0
-        for file in _walk(path) if path.is_dir() else [path]:
-            # In a container, a link cannot lead out of the mounted directory.
-            if not file.is_file() or not file.resolve().is_relative_to(path.resolve()):
-                return LocalPath(result.kind, problem=f"includes {file.name}, which is not a regular file")
-            size_bytes += file.stat().st_size
-            if size_bytes > RELEASE_FILES_MAX_BYTES or len(result.files) == PROCESS_FILES_MAX:
-                limit = f"{PROCESS_FILES_MAX} files or {RELEASE_FILES_MAX_BYTES // 1024} KiB"
-                return LocalPath(result.kind, problem=f"has more than {limit}")
-            name = "/".join(file.relative_to(path).parts)
-            local_file = LocalFile(name, file.read_bytes(), bool(file.stat().st_mode & 0o100))
-            result = LocalPath(result.kind, (*result.files, local_file))
-    except OSError as error:
-        return LocalPath("file", problem=f"cannot be read ({error.strerror})")
-    return result
-
-
-def _walk(directory: Path) -> Iterator[Path]:
-    """Yield the files below a directory. Unlike `Path.rglob`, it does not skip unreadable directories."""
-    for path in sorted(directory.iterdir()):
-        if path.is_dir() and not path.is_symlink():
-            yield from _walk(path)
-        elif path.name not in _PLACEHOLDER_FILES:
-            yield path

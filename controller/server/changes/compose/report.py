@@ -12,9 +12,9 @@ from controller.server.changes.appconfig.planning import ConfigPlan
 from controller.server.changes.compose.types import ProjectTranslation, ServiceStep
 
 
-def format_remarks(remarks: Mapping[str, Collection[str]]) -> str:
-    """Return one indented line for each note or refusal, starting with the services that it concerns."""
-    return "\n".join(f"  {', '.join(sorted(subjects))}: {text}" for text, subjects in remarks.items())
+def remark_lines(remarks: Mapping[str, Collection[str]]) -> tuple[str, ...]:
+    """Return one line for each note or refusal, starting with the services that it concerns."""
+    return tuple(f"{', '.join(sorted(subjects))}: {text}" for text, subjects in remarks.items())
 
 
 def format_plan(

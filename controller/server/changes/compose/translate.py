@@ -77,9 +77,12 @@ class _ProjectTranslator:
             command = f"flynn -a {self._app(main).config.name} delete"
             self._remarks.leftovers[f"its app is no longer in the plan, and is kept; `{command}` removes it"] = {main}
         order = self._start_order()
-        steps = tuple(ServiceStep(name, self._main[name], self._type(name), self._runs_once(name)) for name in order)
         apps = {main: self._config(main) for main in order if main in self._groups}
-        return ProjectTranslation(apps, steps, self._remarks)
+        return ProjectTranslation(apps, tuple(map(self._step, order)), self._remarks)
+
+    def _step(self, name: str) -> ServiceStep:
+        has_restart_policy = self._services[name].restart not in ("", "no")
+        return ServiceStep(name, self._main[name], self._type(name), self._runs_once(name), has_restart_policy)
 
     # Groups and names
 
@@ -198,7 +201,7 @@ class _ProjectTranslator:
         elif relative_path.startswith("../"):
             problem = "the Dockerfile is outside its context"
         else:
-            return replace(build, dockerfile=relative_path)
+            return replace(build, context=posixpath.normpath(build.context), dockerfile=relative_path)
         if service.image:
             self._remarks.note(name, f"build is ignored and the image is pulled: {problem}")
         else:

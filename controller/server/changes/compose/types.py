@@ -7,12 +7,16 @@ here is listed in `ComposeProject.other_keys`, so add a field only together with
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Generic, Literal, TypeVar
 
 from msgspec import Struct
 
 from controller.model.app_config import AppConfig
+from controller.model.compose import ComposeInputs, LocalPath, ResolvedProject
+from discovery.wire.errors import ErrorBody
 from hostd.types import ImageDefaults
+
+T = TypeVar("T")
 
 
 class ComposeBuild(Struct, frozen=True):
@@ -161,22 +165,6 @@ class ComposeService(Struct, frozen=True):
         return path.partition(":")[0].removeprefix("library/")
 
 
-class LocalFile(Struct, frozen=True):
-    """A file on the client. `name` is relative to its `LocalPath`, and empty if that is the file itself."""
-
-    name: str
-    content: bytes
-    is_executable: bool = False
-
-
-class LocalPath(Struct, frozen=True):
-    """A path on the client. `problem` completes a sentence about the path if its files cannot be copied."""
-
-    kind: Literal["missing", "file", "directory", "system"]
-    files: tuple[LocalFile, ...] = ()
-    problem: str = ""
-
-
 class OtherKey(Struct, frozen=True):
     """A key that the model lacks. `key` is a dotted path below the entry `name` of a top-level `section`."""
 
@@ -201,7 +189,6 @@ class ComposeProject(Struct, frozen=True):
     paths: dict[str, LocalPath] = {}
     variables: dict[str, str] = {}
     other_keys: tuple[OtherKey, ...] = ()
-    warnings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -248,6 +235,7 @@ class ServiceStep:
     main_service: str
     process_type: str
     runs_once: bool
+    has_restart_policy: bool
 
 
 @dataclass(frozen=True)
@@ -257,3 +245,24 @@ class ProjectTranslation:
     apps: dict[str, AppConfig]
     steps: tuple[ServiceStep, ...]
     remarks: Remarks
+
+
+class ResolveOrder(Struct, frozen=True, tag="resolve"):
+    """Asks the compose job for a `ComposeResolution`."""
+
+    inputs: ComposeInputs
+
+
+class TranslateOrder(Struct, frozen=True, tag="translate"):
+    """Asks the compose job for a `ProjectTranslation`."""
+
+    project: ResolvedProject
+    state: ProjectState
+    kept_images: tuple[str, ...]
+
+
+class ComposeReply(Struct, Generic[T], frozen=True):
+    """The output of the compose job."""
+
+    result: T | None = None
+    error: ErrorBody | None = None

@@ -11,7 +11,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing
 import pytest
 from msgspec.structs import replace
 
-from controller.cli.deployment import next_release
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App
 from controller.model.auth import RoleGrant
@@ -20,7 +19,7 @@ from controller.server.auth.directory import UserDirectory
 from controller.state.validation import parse_ssh_key
 from discovery.store.state import TXN_OPS_MAX
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound, Unauthorized
-from tests.controller.conftest import DOMAIN, KEY
+from tests.controller.conftest import DOMAIN, KEY, next_release
 from tests.controller.server.api.access import connect
 from tests.controller.server.api.test_tenancy import APP, assert_refused
 from tests.support.users import sign_in

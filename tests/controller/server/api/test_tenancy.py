@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.admin.backup.selection import portable_records
-from controller.cli.deployment import next_release
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App, NewApp
 from controller.model.audit import AuditPage
@@ -20,7 +19,7 @@ from controller.model.ssh_keys import SshKey
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound, Unauthorized
 from router.errors import RouteExists
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DOMAIN, KEY
+from tests.controller.conftest import DOMAIN, KEY, next_release
 from tests.controller.server.api.access import SECRET, connect
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until

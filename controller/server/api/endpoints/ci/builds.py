@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
+from functools import partial
 from typing import Any
 
 import msgspec
 
-from controller.model.builds import BuildEvent, NewBuild, UploadInfo, UploadReceipt
-from controller.model.endpoints.builds import CREATE_BUILD, STORE_UPLOAD, UPLOAD_BUILD
+from controller.model.builds import SOURCE_KIND, BuildEvent, NewBuild, SourceRequest, UploadInfo, UploadReceipt
+from controller.model.changes import Change
+from controller.model.endpoints.builds import CREATE_BUILD, DEPLOY_SOURCE, STORE_UPLOAD, UPLOAD_BUILD
+from controller.server.api.endpoints.changes import submit
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
+from controller.server.changes.source import prepare_source
 from controller.server.uploads import add_upload, find_upload
 from discovery.wire.errors import Invalid, ServiceError
 from discovery.wire.fields import convert_query
@@ -37,6 +41,14 @@ async def upload_build(request: ApiRequest[None]) -> SentEvents[BuildEvent]:
     """Build and deploy the request body, a tar archive that may be compressed with gzip."""
     info, archive = _upload_info(request), iter_body(request.http)
     return await _relay(request, request.backend.builds.upload(request.app, info, archive, request.principal.name))
+
+
+@endpoints.add(DEPLOY_SOURCE)
+async def deploy_source(request: ApiRequest[SourceRequest]) -> Change:
+    """Start a change that deploys an image, a branch or a stored upload. It continues without the client."""
+    return await submit(
+        request, SOURCE_KIND, request.body.request_id, partial(prepare_source, request.app, request.body)
+    )
 
 
 @endpoints.add(STORE_UPLOAD)

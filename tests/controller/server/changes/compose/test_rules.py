@@ -11,15 +11,13 @@ from msgspec.structs import replace
 
 from controller.model.app_config import AppConfig, ProcessConfig
 from controller.model.apps import Link
+from controller.model.compose import LocalFile, LocalPath
 from controller.server.changes.compose import names
 from controller.server.changes.compose.keys import check_keys
-from controller.server.changes.compose.report import format_remarks
 from controller.server.changes.compose.translate import translate_project
 from controller.server.changes.compose.types import (
     ComposeProject,
     DeployedApp,
-    LocalFile,
-    LocalPath,
     OtherKey,
     ProjectState,
     ProjectTranslation,
@@ -27,6 +25,7 @@ from controller.server.changes.compose.types import (
 )
 from controller.state.ownership import JOB_PORT_MIN
 from hostd.types import HealthCheck, ImageDefaults, Resources, SecretFile
+from tests.support.compose import format_remarks
 
 TEXT, BINARY = LocalFile("a", b"text"), LocalFile("b", b"\0\xff", is_executable=True)
 PATHS = {

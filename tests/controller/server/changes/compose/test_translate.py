@@ -9,23 +9,24 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from controller.cli.compose.project import LocalProject
+from controller.model.compose import LocalFile, LocalPath
 from controller.model.releases import PROCESS_FILES_MAX, RELEASE_FILES_MAX_BYTES
 from controller.model.routes import NewRoute
 from controller.server.changes.compose.keys import JOB_CAPABILITIES
-from controller.server.changes.compose.reader import find_compose, read_project
-from controller.server.changes.compose.report import format_new_app, format_remarks
+from controller.server.changes.compose.reader import resolve_project
+from controller.server.changes.compose.report import format_new_app
 from controller.server.changes.compose.translate import translate_project
 from controller.server.changes.compose.types import (
     ComposeProject,
     DeployedApp,
-    LocalFile,
-    LocalPath,
     ProjectState,
     ProjectTranslation,
 )
 from discovery.wire.errors import Invalid, NotFound
 from hostd.admission import DEFAULT_CAPABILITIES
 from hostd.types import ImageDefaults
+from tests.support.compose import format_remarks, read_project
 from tests.support.debian import debian13_program
 
 POSTGRES = {"image": "postgres:16", "environment": {"POSTGRES_USER": "shop", "POSTGRES_PASSWORD": "shop"}}
@@ -65,8 +66,8 @@ def test_capabilities_match_hostd() -> None:
 
 def test_missing_compose_is_explained() -> None:
     Path("docker-compose").unlink()
-    with pytest.raises(NotFound, match="Compose 2 or later"):
-        find_compose()
+    with pytest.raises(NotFound, match="lacks Compose"):
+        read(a={})
 
 
 @pytest.mark.parametrize(("text", "reason"), [("services: [", "line 1"), ("services: {a: {imgae: a}}", "imgae")])
@@ -238,4 +239,4 @@ def test_directory_is_read_recursively_and_within_the_limits() -> None:
     paths = {Path(path).name: local for path, local in project.paths.items()}
     assert paths.pop("site") == LocalPath("directory", (LocalFile("sub/run", b"", is_executable=True),))
     assert all("more than" in local.problem for local in paths.values())
-    assert "NOT_SET" in "".join(project.warnings)
+    assert "NOT_SET" in "".join(resolve_project(LocalProject().inputs).warnings)

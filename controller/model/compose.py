@@ -1,0 +1,160 @@
+r"""What a client sends to deploy a compose project, and what it gets back.
+
+Every path is an absolute path on the client, in POSIX form. The Windows path `C:\shop` is `/C/shop`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from typing import Annotated, Literal, NoReturn
+
+from msgspec import Struct
+
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, App
+from controller.model.releases import PROCESS_FILES_MAX
+from discovery.wire.errors import Invalid
+from discovery.wire.limits import LineStr, NameList, NameStr, TextStr, max_chars, max_entries, max_items
+
+UP_KIND, DOWN_KIND = "compose-up", "compose-down"
+PROJECT_MAX_BYTES = 768 * 1024
+"""The limit for `ComposeInputs` and for `ResolvedProject` as JSON, in which files grow by a third."""
+PATHS_MAX = 256
+_SYSTEM_PATH = re.compile(
+    r"/(etc|var|usr|home|tmp|var/log|etc/(passwd|group|shadow|hosts|hostname|resolv\.conf|machine-id|os-release))?"
+    r"|/(proc|sys|dev|run|boot|cgroup|s?bin|lib|usr/(s?bin|lib)|var/run|var/lib/docker)(/.*)?|.*\.sock"
+)
+
+_Paths = Annotated[tuple[LineStr, ...], max_items(PATHS_MAX)]
+_Content = Annotated[bytes, max_chars(PROJECT_MAX_BYTES)]
+_Variables = Annotated[dict[str, TextStr], max_entries(1024)]
+
+
+def is_system_path(path: str, project_directory: str) -> bool:
+    """Return whether the source of a mount means a part of Docker's host. Such a path is never read."""
+    return bool(_SYSTEM_PATH.fullmatch(path)) and not f"{path}/".startswith(f"{project_directory}/")
+
+
+class ComposeInputs(Struct, frozen=True, kw_only=True):
+    """All that Compose needs to resolve a project.
+
+    Attributes:
+        contents: The path and the content of each compose file and env file.
+        directories: The directories of the project and of those that it includes.
+        variables: The client's environment variables that these files refer to.
+        files, env_files, profiles, name: Compose's own options.
+    """
+
+    contents: Annotated[tuple[tuple[LineStr, _Content], ...], max_items(PATHS_MAX)]
+    files: _Paths
+    directories: _Paths = ()
+    variables: _Variables = {}
+    env_files: _Paths = ()
+    profiles: NameList = ()
+    name: NameStr = ""
+
+
+class LocalFile(Struct, frozen=True):
+    """A file on the client. `name` is relative to its `LocalPath`, and empty if that is the file itself."""
+
+    name: LineStr
+    content: _Content
+    is_executable: bool = False
+
+
+class LocalPath(Struct, frozen=True):
+    """A path on the client. `problem` completes a sentence about the path if its files cannot be copied."""
+
+    kind: Literal["missing", "file", "directory", "system"]
+    files: Annotated[tuple[LocalFile, ...], max_items(PROCESS_FILES_MAX)] = ()
+    problem: LineStr = ""
+
+
+class ResolvedProject(Struct, frozen=True, kw_only=True):
+    """A project in Compose's canonical form.
+
+    Attributes:
+        document: The output of `docker compose config`, as JSON.
+        variables: The values of the secrets and configs that come from the environment.
+        paths: The mounted paths and the Dockerfiles, which the client adds. Any other path counts as missing.
+    """
+
+    name: NameStr
+    directory: LineStr
+    document: Annotated[str, max_chars(PROJECT_MAX_BYTES)]
+    variables: _Variables = {}
+    paths: Annotated[tuple[tuple[LineStr, LocalPath], ...], max_items(PATHS_MAX)] = ()
+
+
+class ComposeResolution(Struct, frozen=True, kw_only=True):
+    """A resolved project, with the `mounts` and the `builds` (context and Dockerfile) of its active services."""
+
+    project: ResolvedProject
+    mounts: tuple[str, ...] = ()
+    builds: tuple[tuple[str, str], ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+class BuildContext(Struct, frozen=True, kw_only=True):
+    """A directory to build. `digest` is that of `UploadInfo`. It needs an upload only if the plan says so."""
+
+    directory: LineStr
+    digest: NameStr
+    upload_id: NameStr = ""
+
+
+class ComposeRequest(Struct, frozen=True, kw_only=True):
+    """A request to plan or to deploy a project.
+
+    Attributes:
+        kept_images: The database services that must not become resources.
+        pulls: Deploy the images again, in case their tags have moved.
+        team: The team of new apps.
+        confirmed: The `keys` of a plan. The change fails if it would do more than that plan.
+    """
+
+    project: ResolvedProject
+    contexts: Annotated[tuple[BuildContext, ...], max_items(PATHS_MAX)] = ()
+    kept_images: NameList = ()
+    pulls: bool = False
+    team: NameStr = ""
+    confirmed: Annotated[tuple[NameStr, ...], max_items(16384)] | None = None
+    request_id: NameStr = ""
+
+
+class ComposePlan(Struct, frozen=True, kw_only=True):
+    """What deploying a project would change, without secret values. A plan with `refusals` cannot be applied.
+
+    `leftovers` are notes on apps that have left the project. `uploads` are the directories that have to be built.
+    """
+
+    lines: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    leftovers: tuple[str, ...] = ()
+    refusals: tuple[str, ...] = ()
+    uploads: tuple[str, ...] = ()
+    keys: tuple[str, ...] = ()
+
+
+class ComposeDownRequest(Struct, frozen=True, kw_only=True):
+    """A request to stop or delete apps of the project `name`, in this order."""
+
+    name: NameStr
+    app_ids: NameList
+    operation: Literal["stop", "delete", "purge"] = "stop"
+    request_id: NameStr = ""
+
+
+def project_apps(apps: Iterable[App], project_name: str) -> dict[str, App]:
+    """Return the apps that were created for a project, by main service."""
+    own_apps = (app for app in apps if app.meta.get(COMPOSE_PROJECT_META_KEY) == project_name)
+    return {app.meta.get(COMPOSE_SERVICE_META_KEY, app.name): app for app in own_apps}
+
+
+def refuse_project(name: str, refusals: Iterable[str], print_notice: Callable[[str], object]) -> NoReturn:
+    """Print all reasons to refuse a project, and raise `Invalid`."""
+    print_notice("Not possible on this cluster:")
+    for refusal in refusals:
+        print_notice(f"  {refusal}")
+    hint = "change these settings in the file, or in a compose.override.yaml"
+    raise Invalid(f"cannot deploy {name}; nothing was changed", hint=hint)

@@ -1,0 +1,63 @@
+"""Handlers for compose projects."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from controller.model.changes import Change
+from controller.model.compose import (
+    DOWN_KIND,
+    UP_KIND,
+    ComposeDownRequest,
+    ComposeInputs,
+    ComposePlan,
+    ComposeRequest,
+    ComposeResolution,
+)
+from controller.model.endpoints.compose import DEPLOY_PROJECT, PLAN_PROJECT, RESOLVE_PROJECT, STOP_PROJECT
+from controller.server.api.endpoints.changes import submit
+from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.changes.caller import CallerApi
+from controller.server.changes.compose.down import prepare_down
+from controller.server.changes.compose.planner import ProjectPlanner
+from controller.server.changes.compose.up import prepare_up
+from controller.server.changes.records import NewChange
+from controller.server.uploads import find_upload
+from discovery.wire.errors import Invalid
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add(RESOLVE_PROJECT)
+async def resolve_project(request: ApiRequest[ComposeInputs]) -> ComposeResolution:
+    """Run Compose on a project's files, in a job without keys."""
+    return await request.backend.compose.resolve(request.principal.name, request.body)
+
+
+@endpoints.add(PLAN_PROJECT)
+async def plan_project(request: ApiRequest[ComposeRequest]) -> ComposePlan:
+    """Validate a project and list its differences from the deployed apps, without changing anything."""
+    request.audit.details["name"] = request.body.project.name
+    planner = ProjectPlanner(request.as_caller(), request.backend.compose, request.principal.name, request.body)
+    return (await planner.plan()).summary()
+
+
+@endpoints.add(DEPLOY_PROJECT)
+async def deploy_project(request: ApiRequest[ComposeRequest]) -> Change:
+    """Start a change that deploys a whole project."""
+
+    async def prepare(api: CallerApi) -> NewChange:
+        for context in (context for context in request.body.contexts if context.upload_id):
+            upload = await find_upload(request.backend.store.raw, request.principal, context.upload_id)
+            if upload.info.digest != context.digest:
+                raise Invalid(f"{context.directory} has changed since the plan was made", hint="repeat the command")
+        return await prepare_up(request.body, api)
+
+    request.audit.details["name"] = request.body.project.name
+    return await submit(request, UP_KIND, request.body.request_id, prepare)
+
+
+@endpoints.add(STOP_PROJECT)
+async def stop_project(request: ApiRequest[ComposeDownRequest]) -> Change:
+    """Start a change that stops or deletes the apps of a project."""
+    return await submit(request, DOWN_KIND, request.body.request_id, partial(prepare_down, request.body))

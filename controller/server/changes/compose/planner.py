@@ -1,0 +1,142 @@
+"""Compare a compose project with its deployed apps, as one caller sees them. Changes nothing."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter
+
+from controller.model.app_config import AppConfig, ConfigChange
+from controller.model.apps import App
+from controller.model.compose import BuildContext, ComposePlan, ComposeRequest, project_apps
+from controller.model.endpoints.apps import LIST_APPS
+from controller.model.endpoints.artifacts import GET_IMAGE_DEFAULTS
+from controller.model.endpoints.resources import LIST_RESOURCES
+from controller.model.endpoints.volumes import LIST_VOLUMES
+from controller.server.changes.appconfig.diff import without_secrets
+from controller.server.changes.appconfig.planning import ConfigPlan
+from controller.server.changes.appconfig.reading import plan_config, read_config
+from controller.server.changes.caller import CallerApi
+from controller.server.changes.compose.report import format_plan, remark_lines, replaces_jobs
+from controller.server.changes.compose.sandbox import ComposeSandbox
+from controller.server.changes.compose.tasks import has_run
+from controller.server.changes.compose.types import (
+    DeployedApp,
+    ProjectState,
+    ProjectTranslation,
+    ServiceStep,
+    TranslateOrder,
+)
+from controller.server.changes.records import digest
+from discovery.wire.errors import Invalid
+from discovery.wire.limits import check_maxima
+from hostd.types import ImageDefaults
+
+_PRUNED_SECTIONS = ("env", "processes", "routes", "links")
+
+
+@dataclasses.dataclass(frozen=True)
+class ProjectPlan:
+    """A translation, and the plan of each of its apps by main service. A refused app has no plan."""
+
+    translation: ProjectTranslation
+    apps: dict[str, ConfigPlan]
+
+    def tasks(self) -> list[ServiceStep]:
+        """Return the services that have to run once."""
+        plans = {step: self.apps[step.main_service] for step in self.translation.steps if step.runs_once}
+        return [step for step, plan in plans.items() if replaces_jobs(plan) or not has_run(plan.snapshot.app, step)]
+
+    def summary(self) -> ComposePlan:
+        """Describe the plan for a client."""
+        remarks = self.translation.remarks
+        notes, leftovers = remark_lines(remarks.notes), remark_lines(remarks.leftovers)
+        if remarks.refusals:
+            return ComposePlan(notes=notes, leftovers=leftovers, refusals=remark_lines(remarks.refusals))
+        keys = [f"{main} {change.key}" for main, plan in self.apps.items() for change in plan.changes]
+        keys += [step.service for step in self.tasks()]
+        sources = [plan.target.source for plan in self.apps.values() if plan.needs_upload]
+        return ComposePlan(
+            lines=tuple(format_plan(self.translation, self.apps, self.tasks())),
+            notes=notes,
+            leftovers=leftovers,
+            uploads=tuple(sorted({source.directory for source in sources if source})),
+            keys=tuple(digest(key, 8) for key in keys),
+        )
+
+
+class ProjectPlanner:
+    """Plans one request. Its methods raise `ServiceError`.
+
+    Attributes:
+        fetched_images: By main service, the settings of an image that has been fetched but may not be deployed yet.
+        pulled_services: The main services for which `ComposeRequest.pulls` has been carried out.
+    """
+
+    def __init__(self, api: CallerApi, sandbox: ComposeSandbox, caller: str, request: ComposeRequest) -> None:
+        self._api = api
+        self._sandbox = sandbox
+        self._caller = caller
+        self._request = request
+        self.fetched_images: dict[str, ImageDefaults] = {}
+        self.pulled_services: set[str] = set()
+
+    async def plan(self) -> ProjectPlan:
+        """Plan all apps. The translation's remarks receive every reason to refuse the project."""
+        order = TranslateOrder(self._request.project, await self._read_state(), self._request.kept_images)
+        translation = await self._sandbox.translate(self._caller, order)
+        plans, remarks = {}, translation.remarks
+        ports = Counter(port for config in translation.apps.values() for port in _fixed_ports(config))
+        for main, config in translation.apps.items():
+            for port in (port for port in _fixed_ports(config) if ports[port] > 1):
+                remarks.refuse(main, f"ports: {port} is published by several services")
+            try:
+                check_maxima(config)
+                plans[main] = await self.plan_app(main, config)
+            except Invalid as error:
+                remarks.refuse(main, "; ".join(filter(None, (error.message, error.hint))))
+        return ProjectPlan(translation, plans)
+
+    async def plan_app(self, main: str, config: AppConfig) -> ConfigPlan:
+        """Plan one app."""
+        source_digest = self.context_of(config).digest
+        plan = await plan_config(
+            self._api, config, _PRUNED_SECTIONS, source_digest=source_digest, has_default_route=False
+        )
+        pulls = self._request.pulls and main not in self.pulled_services
+        if pulls and config.source and config.source.image and not plan.deploys_source:
+            change = ConfigChange(action="~", path="source.image", detail=f"pull {config.source.image} again")
+            return dataclasses.replace(plan, deploys_source=True, changes=[*plan.changes, change])
+        return plan
+
+    def context_of(self, config: AppConfig) -> BuildContext:
+        """Return what an app is built from. All fields are empty for an image."""
+        directory = config.source.directory if config.source else ""
+        matches = (context for context in self._request.contexts if context.directory == directory)
+        return next(matches, BuildContext(directory=directory, digest=""))
+
+    async def _read_state(self) -> ProjectState:
+        apps = await self._api.send(LIST_APPS())
+        own_apps = project_apps(apps, self._request.project.name)
+        return ProjectState(
+            {main: await self._read_app(main, app) for main, app in own_apps.items()},
+            frozenset(app.name for app in apps),
+            frozenset(resource.name for resource in await self._api.send(LIST_RESOURCES())),
+        )
+
+    async def _read_app(self, main: str, app: App) -> DeployedApp:
+        volumes = await self._api.send(LIST_VOLUMES(app.id))
+        return DeployedApp(
+            without_secrets(await read_config(self._api, app.id)),
+            self.fetched_images.get(main) or await read_image(self._api, app.id),
+            frozenset(volume.name for volume in volumes if volume.state != "new"),
+        )
+
+
+async def read_image(api: CallerApi, app: str) -> ImageDefaults:
+    """Return the settings of an app's image that affect the translation."""
+    image = await api.send(GET_IMAGE_DEFAULTS(app))
+    return ImageDefaults(exposed_ports=image.exposed_ports, volumes=image.volumes)
+
+
+def _fixed_ports(config: AppConfig) -> set[str]:
+    return {f"{route.port}/{route.kind}" for route in config.routes if route.port and not route.domain}

@@ -1,0 +1,272 @@
+"""The change that deploys a compose project: check it, fetch all new code, start the services in order, verify them.
+
+Each attempt plans again and does only what remains. The journal records which phases are complete.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from controller.model.app_config import AppConfig
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, App, NewApp
+from controller.model.compose import ComposeRequest, project_apps, refuse_project
+from controller.model.endpoints.apps import CREATE_APP, GET_APP, LIST_APPS
+from controller.model.endpoints.deletion import DELETE_APP
+from controller.model.endpoints.jobs import RUN_JOB
+from controller.model.errors import ChangeFailed, ReleaseOutdated
+from controller.model.jobs import NewJob
+from controller.server.changes import operations
+from controller.server.changes.appconfig.apply import apply_plan, check_plan, describe_plan, fetch_only
+from controller.server.changes.appconfig.planning import ConfigPlan
+from controller.server.changes.appconfig.steps import plan_steps
+from controller.server.changes.caller import CallerApi
+from controller.server.changes.compose.down import project_queue, stop_types
+from controller.server.changes.compose.planner import ProjectPlan, ProjectPlanner, read_image
+from controller.server.changes.compose.report import remark_lines, replaces_jobs
+from controller.server.changes.compose.sandbox import ComposeSandbox
+from controller.server.changes.compose.tasks import has_run, run_task
+from controller.server.changes.compose.types import ServiceStep
+from controller.server.changes.compose.verification import verify_project
+from controller.server.changes.records import NewChange
+from controller.server.changes.run import ChangeRun, ChangeStep
+from controller.state.fleet.hosts import HostTracker
+from discovery import clock
+from discovery.wire.errors import Invalid, ServiceError
+from hostd.types import ImageDefaults
+
+_CREATOR_META_KEY = "compose.change"
+"""The change that created an app. It is stored with the app, so that no crash can separate the two."""
+_CHECKED_KEY, _FETCHED_KEY = "checked", "fetched"
+_RETRY_WINDOW_S, _RETRY_DELAY_S = 60.0, 5.0
+
+
+async def prepare_up(request: ComposeRequest, api: CallerApi) -> NewChange:
+    """Describe the change. It is checked when its turn comes, because an earlier run may be changing the same apps."""
+    name = request.project.name
+    apps = project_apps(await api.send(LIST_APPS()), name).values()
+    queues = (project_queue(name), *(app.name for app in apps))
+    return NewChange(summary=f"deploy the compose project {name}", input=request, queues=queues)
+
+
+async def run_up(sandbox: ComposeSandbox, hosts: HostTracker, run: ChangeRun) -> None:
+    """Carry out one attempt."""
+    await _ProjectDeployer(sandbox, hosts, run).deploy()
+
+
+class _ProjectDeployer:
+    def __init__(self, sandbox: ComposeSandbox, hosts: HostTracker, run: ChangeRun) -> None:
+        self._run, self._api, self._hosts = run, run.api, hosts
+        self._request = run.input(ComposeRequest)
+        self._name = self._request.project.name
+        self._planner = ProjectPlanner(run.api, sandbox, run.change.actor, self._request)
+        self._trial_name = f"compose-check-{run.derived_id('trial')[:8]}"
+        self._retry_deadline_s = clock.monotonic_s() + _RETRY_WINDOW_S if run.is_resumed else 0.0
+
+    async def deploy(self) -> None:
+        if fetched := self._run.recall(_FETCHED_KEY):
+            self._planner.fetched_images = msgspec.json.decode(fetched, type=dict[str, ImageDefaults])
+            plan = await self._plan()
+        else:
+            plan = await self._check_and_fetch()
+        if plan.summary().lines or self._run.is_resumed:
+            try:
+                await self._start_all(plan)
+                plan = await self._plan()
+                if any(item.changes for item in plan.apps.values()):  # A new build declares other ports or volumes.
+                    await self._start_all(plan)
+            except ServiceError as error:
+                if not error.retry:
+                    self._notice("The plan was not applied completely. `flynn compose up` continues with the rest.")
+                raise
+        await verify_project(self._run, self._name, plan.translation)
+
+    def _notice(self, text: str) -> None:
+        self._run.print(text, is_notice=True)
+
+    def _heading(self, text: str) -> None:
+        self._run.print("")
+        self._run.print(text)
+
+    async def _apps(self) -> dict[str, App]:
+        return project_apps(await self._api.send(LIST_APPS()), self._name)
+
+    def _is_new(self, app: App) -> bool:
+        return app.meta.get(_CREATOR_META_KEY) == self._run.change.id
+
+    def _new_app(self, name: str, main: str) -> NewApp:
+        meta = {COMPOSE_PROJECT_META_KEY: self._name, COMPOSE_SERVICE_META_KEY: main}
+        return NewApp(name=name, meta=meta | {_CREATOR_META_KEY: self._run.change.id}, team=self._request.team or UNSET)
+
+    async def _plan(self) -> ProjectPlan:
+        for main, app in (await self._apps()).items():
+            await operations.wait_for_deployments(self._run, app.id)
+            if self._is_new(app) or self._run.recall(f"pulled {main}"):
+                self._planner.pulled_services.add(main)
+        plan = await self._planner.plan()
+        if refusals := remark_lines(plan.translation.remarks.refusals):
+            if self._run.recall(_FETCHED_KEY):
+                raise Invalid(f"cannot deploy the rest of {self._name}: {'; '.join(refusals)}", hint="change the file")
+            refuse_project(self._name, refusals, self._notice)
+        return plan
+
+    async def _plan_app(self, main: str, config: AppConfig, service: str = "") -> ConfigPlan:
+        """Plan an app that exists. It is found by name, and another team can take the name of a deleted app."""
+        plan = await self._planner.plan_app(main, config)
+        if (service or main) not in project_apps([plan.snapshot.app], self._name):
+            raise ChangeFailed(f"{config.name} was deleted or renamed during the change", hint="repeat the command")
+        return plan
+
+    def _expect(self, plan: ProjectPlan) -> None:
+        for item in plan.apps.values():
+            self._run.expect(item.target.name, describe_plan(item))
+        self._run.expect(project_queue(self._name), map(_describe_task, plan.tasks()))
+
+    # Checking and fetching
+
+    async def _check_and_fetch(self) -> ProjectPlan:
+        """Pull or build before any service changes. If that fails, delete the apps that this change has created."""
+        try:
+            await self._delete_trial_app()
+            plan = await self._plan()
+            if not self._run.recall(_CHECKED_KEY):
+                await self._check(plan)
+                self._expect(plan)
+                await self._run.remember(_CHECKED_KEY, "yes")
+            await self._fetch_all(plan)
+            if self._planner.fetched_images:
+                plan = await self._plan()
+        except BaseException:
+            await self._delete_new_apps()
+            raise
+        images = msgspec.json.encode(self._planner.fetched_images).decode()
+        self._expect(plan)
+        for item in plan.apps.values():
+            if self._is_new(item.snapshot.app):
+                self._run.add_done(item.target.name, "create the app and fetch its code")
+        await self._run.remember(_FETCHED_KEY, images)
+        return plan
+
+    async def _check(self, plan: ProjectPlan) -> None:
+        confirmed, tasks = self._request.confirmed, plan.tasks()
+        lacks_upload = any(item.needs_upload and not self._upload_id(item) for item in plan.apps.values())
+        if lacks_upload or (confirmed is not None and {*plan.summary().keys} - {*confirmed}):
+            message = f"{self._name} was modified after its plan was made; nothing was changed"
+            raise ReleaseOutdated(message, hint="try again", retry=False)
+        for main, item in plan.apps.items():
+            app = item.snapshot.app
+            if not app.id:
+                app = await self._api.check_new_app(self._new_app(app.name, main))
+            if item.changes:
+                await check_plan(self._api, item, team=self._request.team)
+            for step in (step for step in tasks if step.main_service == main):
+                await self._api.check(RUN_JOB(app.id, body=NewJob(args=(), process_type=step.process_type)), app)
+
+    def _upload_id(self, plan: ConfigPlan) -> str:
+        return self._planner.context_of(plan.target).upload_id
+
+    async def _fetch_all(self, project: ProjectPlan) -> None:
+        with_tasks = {step.main_service for step in project.translation.steps if step.runs_once}
+        is_one_change = sum(bool(plan.changes) for plan in project.apps.values()) == 1
+        for main, plan in project.apps.items():
+            config = plan.target
+            if not plan.snapshot.app.id:
+                await self._api.send(CREATE_APP(body=self._new_app(config.name, main)))
+            # A single deployment fails harmlessly by itself. A trial build would have no cache.
+            is_harmless = is_one_change and not plan.has_early_changes
+            checks_image = config.source and config.source.image and not is_harmless
+            stops_for_task = main in with_tasks and len(config.processes) > 1
+            if not plan.snapshot.deployed_types:
+                await self._fetch(main, await self._plan_app(main, fetch_only(config)))
+            elif plan.deploys_source and (checks_image or stops_for_task):
+                name = self._trial_name
+                await self._api.send(CREATE_APP(body=self._new_app(name, name)))
+                await self._fetch(main, await self._plan_app(main, fetch_only(replace(config, name=name)), name))
+                await self._delete_trial_app()
+
+    async def _fetch(self, main: str, plan: ConfigPlan) -> None:
+        self._heading(f"Fetching {main}")
+        if self._is_new(plan.snapshot.app):  # A failure deletes the app, so its steps do not belong in the report.
+            for step in plan_steps(plan, self._upload_id(plan)):
+                await step.action(self._run)
+        else:
+            await apply_plan(self._run, plan, upload_id=self._upload_id(plan))
+        self._planner.fetched_images[main] = await read_image(self._api, plan.snapshot.app.id)
+
+    async def _delete_trial_app(self) -> None:
+        if app := (await self._apps()).get(self._trial_name):
+            await self._api.send(DELETE_APP(app.id, query={"temporary": ""}))
+
+    async def _delete_new_apps(self) -> None:
+        try:
+            for app in filter(self._is_new, (await self._apps()).values()):
+                await self._api.send(DELETE_APP(app.id, query={"temporary": ""}))
+        except ServiceError as error:
+            self._notice(f"New apps of {self._name} may remain, without jobs: {error.message}")
+
+    # Starting
+
+    async def _start_all(self, plan: ProjectPlan) -> None:
+        self._expect(plan)
+        steps, tasks = plan.translation.steps, plan.tasks()
+        for index, step in enumerate(steps):
+            remaining = [other for other in steps[index:] if other.main_service == step.main_service]
+            later_tasks = [other for other in steps[index + 1 :] if other in tasks]
+            # A file that sets `restart` may rely on it to wait for a service that has only just started.
+            deadline_s = self._retry_deadline_s if step.has_restart_policy else 0
+            config = plan.translation.apps[step.main_service]
+            while True:
+                try:
+                    await self._start(step, config, remaining)
+                    if step.runs_once:
+                        await self._run_once(step, config, later_tasks)
+                    break
+                except ChangeFailed as error:
+                    if clock.monotonic_s() > deadline_s:
+                        raise
+                    self._notice(error.message)
+                    self._notice(f"Retrying {step.service}, as the other services may not be ready")
+                    await asyncio.sleep(_RETRY_DELAY_S)
+
+    async def _start(self, step: ServiceStep, config: AppConfig, remaining: Sequence[ServiceStep]) -> None:
+        """Bring one service up to date. `remaining` are the steps of the same app, from this one on."""
+        main, later_types = step.main_service, [other.process_type for other in remaining[1:]]
+        plan = await self._plan_app(main, config)
+        app, held_types = plan.snapshot.app, [type for type in later_types if not plan.snapshot.counts.get(type)]
+        if later_types and replaces_jobs(plan) and any(other.runs_once for other in remaining):
+            # They must not run the new code before its migration.
+            description = f"stop {', '.join(later_types)}" if held_types != later_types else ""
+            stop = ChangeStep(description, partial(stop_types, self._run, app.id, later_types))
+            await self._run.perform(app.name, [stop], later=describe_plan(plan))
+            held_types = later_types
+        if held_types:
+            held = {type: replace(config.processes[type], count=0) for type in held_types}
+            plan = await self._plan_app(main, replace(config, processes=config.processes | held))
+        if plan.changes:
+            self._heading(f"{'Preparing' if step.runs_once else 'Starting'} {step.service} (app {app.name})")
+            await apply_plan(self._run, plan, upload_id=self._upload_id(plan))
+            self._planner.pulled_services.add(main)
+            await self._run.remember(f"pulled {main}", "yes")
+            self._retry_deadline_s = clock.monotonic_s() + _RETRY_WINDOW_S
+        self._run.expect(app.name, [f"start {type}" for type in held_types if config.processes[type].count])
+        count = plan.snapshot.counts.get(step.process_type)
+        if self._run.is_resumed and count and count == config.processes[step.process_type].count:
+            # An earlier attempt may have requested these jobs without waiting for them.
+            await operations.scale_and_wait(
+                self._run, plan.snapshot.release, {step.process_type: count}, app.deploy_timeout_s
+            )
+
+    async def _run_once(self, step: ServiceStep, config: AppConfig, later_tasks: Sequence[ServiceStep]) -> None:
+        app = await self._api.send(GET_APP(config.name))
+        if not has_run(app, step):
+            task = ChangeStep(_describe_task(step), partial(run_task, self._run, self._hosts, app, step))
+            await self._run.perform(project_queue(self._name), [task], later=map(_describe_task, later_tasks))
+
+
+def _describe_task(step: ServiceStep) -> str:
+    return f"run {step.service} once"

@@ -1,0 +1,157 @@
+"""Stand-ins for the host and for git-receive, with which a real controller deploys compose projects.
+
+The compose job's program and Compose are real. Both stand-ins call `ComposeHost.on_step` while the controller waits for
+them, so that a test can inject a fault at a known point.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from starlette.responses import Response
+
+from buildpack.receive.pipeline import images
+from controller import tables
+from controller.blobstore.types import Blob
+from controller.client.asynchronous import ControllerClient
+from controller.model.apps import App
+from controller.model.builds import SOURCE_DIGEST_META_KEY, BuildEvent, BuildOutcome, NewBuild
+from controller.model.deployments import NewDeployment
+from controller.model.endpoints.artifacts import CREATE_ARTIFACT
+from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, WATCH_DEPLOYMENT
+from controller.model.endpoints.releases import CREATE_RELEASE, GET_RELEASE
+from controller.model.releases import Artifact, NewArtifact, NewRelease, ProcessType, Release
+from controller.server.changes.compose import job
+from controller.server.changes.compose.sandbox import JOB_COMMAND
+from controller.state.builds import BUILD_SERVICE
+from controller.state.store import ControllerStore
+from discovery.client import Services
+from discovery.types import Instance
+from discovery.wire.attach import frames
+from discovery.wire.errors import Invalid
+from discovery.wire.http import server
+from hostd import cluster_version
+from hostd.types import JobSpec
+from tests.controller.fake_host import DIGEST, LAYERS, FakeHost
+from tests.support.compose import install_compose
+from tests.support.memory_store import MemoryDiscovery
+
+
+async def no_fault(step: str) -> None:
+    pass
+
+
+class ComposeHost(FakeHost):
+    """A host whose one-off jobs exit at once. `tasks` has the process types that were up during each."""
+
+    def __init__(self, discovery: MemoryDiscovery) -> None:
+        super().__init__("one", discovery.directory, discovery.address)
+        self.task_status = 0
+        self.tasks: list[list[str]] = []
+        self.on_step: Callable[[str], Awaitable[None]] = no_fault
+
+    def app_starts(self) -> list[JobSpec]:
+        return [spec for spec in self.starts if spec.args != JOB_COMMAND]
+
+    def up_types(self) -> list[str]:
+        return sorted(filter(None, (item.spec.labels.get("type") for item in self.up_jobs())))
+
+    async def _simulate(self, spec: JobSpec) -> None:
+        if spec.labels.get("type"):
+            await self.on_step(f"start {spec.labels['type']}")
+        await super()._simulate(spec)
+        if spec.labels.get("type") == "":
+            self.tasks.append(self.up_types())
+            self.write_log(spec.id, "migrating")
+            await self.on_step("task")
+            self.end(spec.id, status="crashed" if self.task_status else "done", exit_status=self.task_status)
+
+    async def attach(self, request: server.RequestContext) -> Response:
+        async with server.open_websocket(request) as websocket:
+            order = b""
+            while (frame := frames.decode((await websocket.receive())["bytes"])) != frames.DataFrame(frames.STDIN, b""):
+                assert isinstance(frame, frames.DataFrame)
+                order += frame.payload
+            await self.on_step("read")
+            reply = await asyncio.to_thread(job.answer, order)
+            self.end(request.path["id"], status="done", exit_status=0)
+            await websocket.send_bytes(frames.encode(frames.DataFrame(frames.STDOUT, reply)))
+            await websocket.send_bytes(frames.encode(frames.ExitFrame(0)))
+        return server.RESPONSE_SENT
+
+
+@pytest.fixture
+async def host(
+    discovery: MemoryDiscovery, store: ControllerStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[ComposeHost]:
+    install_compose(tmp_path, monkeypatch)
+    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
+    app = await store.create_app(App(id="id-dashboard", name="dashboard", meta={"system": "true"}))
+    await store.create_artifact(Artifact(id="dashboard", kind="image", layers=LAYERS))
+    env = {"DASHBOARD_KEY": "leaked"}
+    await store.create_release(Release(id="dashboard", app_id=app.id, number=0, artifact_ids=("dashboard",), env=env))
+    await tables.APPS.put(store.raw, app.id, replace(app, release_id="dashboard"))
+    host = ComposeHost(discovery)
+    async with host.serve(), host.register():
+        yield host
+
+
+class FakeBuilds:
+    """git-receive's API. It builds every upload, and pulls every image except `missing`."""
+
+    def __init__(self, client: ControllerClient, host: ComposeHost) -> None:
+        self._client = client
+        self._host = host
+
+    @asynccontextmanager
+    async def serve(self, discovery: MemoryDiscovery) -> AsyncIterator[None]:
+        endpoints = [
+            server.Endpoint("GET", "/ready", self._ready, ""),
+            server.Endpoint("POST", "/uploads", self._store, "", request=bytes),
+            server.Endpoint("POST", "/apps/{app}/builds", self._pull, "", request=NewBuild),
+            server.Endpoint("POST", "/apps/{app}/builds/stored/{digest}", self._build, ""),
+        ]
+        application = server.application("git-receive", "1", endpoints)
+        async with server.listen_tcp(application, "127.0.0.1", 0) as port, Services(discovery.address) as services:
+            instance = Instance(service=BUILD_SERVICE, id="one", host="127.0.0.1", port=port)
+            await services.register(instance, lease=self._host.lease)
+            yield
+
+    async def _ready(self, request: server.RequestContext) -> None:
+        pass
+
+    async def _store(self, request: server.RequestContext) -> Blob:
+        content = b"".join([chunk async for chunk in server.iter_body(request)])
+        await self._host.on_step("upload")
+        return Blob(digest=f"sha256:{hashlib.sha256(content).hexdigest()}", size_bytes=len(content))
+
+    async def _pull(self, request: server.RequestContext) -> Response:
+        await self._host.on_step("pull")
+        if request.body.image_reference == "missing":
+            raise Invalid("no such image")
+        meta = images.release_meta(request.body.image_reference, DIGEST)
+        return await server.send_events(
+            request, self._deploy(request.path["app"], request.body.staged_release_id, meta)
+        )
+
+    async def _build(self, request: server.RequestContext) -> Response:
+        await self._host.on_step("build")
+        staged_id, meta = request.query["staged_release_id"], {SOURCE_DIGEST_META_KEY: request.query["digest"]}
+        return await server.send_events(request, self._deploy(request.path["app"], staged_id, meta))
+
+    async def _deploy(self, app_id: str, staged_id: str, meta: dict[str, str]) -> AsyncIterator[BuildEvent]:
+        client = self._client
+        staged = await client.send(GET_RELEASE(app_id, staged_id))
+        artifact = await client.send(CREATE_ARTIFACT(body=NewArtifact(kind="image", layers=LAYERS)))
+        processes = staged.processes or {"web": ProcessType(args=("serve",))}
+        new = NewRelease(artifact_ids=(artifact.id,), env=staged.env, processes=processes, meta=meta)
+        release = await client.send(CREATE_RELEASE(app_id, body=new))
+        deployment = await client.send(CREATE_DEPLOYMENT(app_id, body=NewDeployment(release_id=release.id)))
+        assert [event.status async for event in client.stream(WATCH_DEPLOYMENT(deployment.id))][-1] == "complete"
+        yield BuildEvent(outcome=BuildOutcome())
