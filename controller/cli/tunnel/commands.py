@@ -168,7 +168,9 @@ def local(
         withheld_names = sorted(name for name in env.keys() - {*allowed_names, *overrides} if is_withheld(name))
         if withheld_names:
             output.print_notice(f"Withheld, because they could control this computer: {', '.join(withheld_names)}")
-        return run_child(command, {name: env[name] for name in env if name not in withheld_names} | overrides)
+        status = run_child(command, {name: env[name] for name in env if name not in withheld_names} | overrides)
+        forwarder.drain()
+        return status
 
 
 def _job_env(session: Session, type: str, resource_env: dict[str, str]) -> dict[str, str]:

@@ -27,6 +27,7 @@ from discovery.wire.http.sync_client import SyncHttpClient
 
 CONNECTIONS_MAX = 64
 """Each takes two descriptors, and macOS gives a process 256."""
+DRAIN_TIMEOUT_S = 3.0
 NOTICE_INTERVAL_S = 10.0
 _ACCEPT_RETRY_DELAY_S = 0.5
 _INTERRUPT_POLL_INTERVAL_S = 0.5 if sys.platform == "win32" else None
@@ -83,7 +84,8 @@ class PortForwarder:
         self._dialer = TunnelDialer(http)
         self._loop = asyncio.SelectorEventLoop()  # The default loop of Windows has no `add_reader`.
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._acceptors: list[asyncio.Task[None]] = []
+        self._connections: set[asyncio.Task[None]] = set()
         self._listeners = ExitStack()
         self._slots = asyncio.Semaphore(CONNECTIONS_MAX)
         self._last_notice = "", 0.0
@@ -114,6 +116,14 @@ class PortForwarder:
             pass
         raise Forbidden("closed the tunnel, because you no longer have access to its target")
 
+    def drain(self) -> None:
+        """Wait up to `DRAIN_TIMEOUT_S` for the connections to end, so that a program's last bytes still arrive."""
+        asyncio.run_coroutine_threadsafe(self._drain(), self._loop).result()
+
+    async def _drain(self) -> None:
+        if self._connections:
+            await asyncio.wait(self._connections, timeout=DRAIN_TIMEOUT_S)
+
     async def _add(self, listener: socket.socket, call: WebSocketCall) -> LocalTunnel:
         check = copy.copy(call)
         check.query = call.query | {"check": "1"}
@@ -125,7 +135,7 @@ class PortForwarder:
             raise Conflict("the cluster's version has no tunnels", hint="ask its operator to update it") from error
         connection.close()
         tunnel = LocalTunnel(call, listener.getsockname()[1], target)
-        self._tasks.add(self._loop.create_task(self._accept(listener, tunnel)))
+        self._acceptors.append(self._loop.create_task(self._accept(listener, tunnel)))
         return tunnel
 
     async def _accept(self, listener: socket.socket, tunnel: LocalTunnel) -> None:
@@ -141,8 +151,8 @@ class PortForwarder:
                 self._notify(f"flynn: {CONNECTIONS_MAX} tunnel connections are open; further ones wait")
             await self._slots.acquire()
             task = self._loop.create_task(self._forward(sock, tunnel))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._connections.add(task)
+            task.add_done_callback(self._connections.discard)
 
     async def _forward(self, sock: socket.socket, tunnel: LocalTunnel) -> None:
         try:

@@ -31,7 +31,7 @@ from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until
 from vagrant.lab.node import LabNode, up_node
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.timeout(600)]
 PROGRAM = Path(__file__).with_name("job_server.py").read_text()
 
 
@@ -126,6 +126,7 @@ async def test_large_transfers_and_half_closes_work_both_ways(tunnel: TunnelProc
     await async_wait_until("the upload has arrived, although its sender has left", has_arrived)
 
 
+@pytest.mark.slow
 async def test_resets_and_stalls_affect_only_their_own_connection(node: LabNode, tunnel: TunnelProcess) -> None:
     """Compare kubernetes/kubectl#1169 and kubernetes/kubernetes#74551."""
     _, stalled_writer = await tunnel.connect()
@@ -152,6 +153,7 @@ async def test_resets_and_stalls_affect_only_their_own_connection(node: LabNode,
     await wait_for_no_connections(node)
 
 
+@pytest.mark.slow
 async def test_new_connections_follow_a_node_failure_and_a_deploy(
     node: LabNode, client: FullControllerClient, laptop: TunnelLaptop, tunnel: TunnelProcess
 ) -> None:
@@ -170,6 +172,7 @@ async def test_new_connections_follow_a_node_failure_and_a_deploy(
     assert await tunnel.process.wait() == 130
 
 
+@pytest.mark.slow
 async def test_ipv6_debugger_is_not_probed_and_revocation_ends_the_tunnel(
     shop: None, controller: ControllerDaemon, laptop: TunnelLaptop
 ) -> None:

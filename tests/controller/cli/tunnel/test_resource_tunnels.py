@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from controller.appliances.providers.base import LocalMember
+from controller.appliances.providers.postgres.client import query, socket_env
 from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.auth import RoleGrant
@@ -25,6 +26,7 @@ from controller.model.releases import ProcessType, ReleaseRef
 from controller.model.resources import NewResource
 from controller.server import tunnels
 from controller.state.resources import records
+from discovery.wire.tls.certificates import create_self_signed
 from tests.controller import conftest as controller_fixtures
 from tests.controller.appliances.providers import test_postgres_server as postgres
 from tests.controller.cli.tunnel.conftest import TunnelLaptop
@@ -76,6 +78,20 @@ async def test_psql_copies_a_large_table_in_and_out_with_the_printed_url(laptop:
     assert hash(await psql(url, "COPY (TABLE t ORDER BY n) TO STDOUT")) == hash(rows)
     parts = urlsplit((await laptop.tunnel("-a", "shop", "postgres", "--no-password")).url)
     assert (parts.username, parts.password) == (urlsplit(url).username, None)
+
+
+async def test_tunnel_outlasts_sessions_with_tls(member: LocalMember, laptop: TunnelLaptop) -> None:
+    """psql ends such a session with a reset. Compare kubernetes/kubectl#1169."""
+    pem = create_self_signed("postgres", ["router.internal"]).pem.decode()
+    statements = f"""
+        COPY (SELECT string_to_table('{pem}', E'\\n')) TO PROGRAM 'tee server.crt > server.key';
+        ALTER SYSTEM SET ssl = on;
+        SELECT pg_reload_conf();
+    """
+    await query(socket_env(member.run_dir, member.ports[0]), statements)
+    url = (await laptop.tunnel("shop-postgres")).url
+    for parameters in ("", "?sslmode=require", ""):
+        assert b"TLSv1" in await psql(url + parameters, r"\conninfo")
 
 
 async def test_local_command_gets_variables_and_tunnels_but_keeps_its_path(laptop: TunnelLaptop) -> None:
