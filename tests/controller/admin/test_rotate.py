@@ -24,6 +24,7 @@ from controller.admin.bootstrap.steps import BootstrapManifest, LogStep, SecretS
 from controller.appliances import store_keys
 from controller.cli import config
 from controller.client.asynchronous import ControllerClient
+from controller.model.cluster import ClusterInfo
 from controller.model.endpoints.base import JsonCall
 from controller.model.endpoints.deployments import GET_DEPLOYMENT, WATCH_DEPLOYMENT
 from controller.model.resources import MemberReport, MemberRole
@@ -87,7 +88,7 @@ class RotatingHost(InProcessControllerHost):
         path.write_text(certificate["certificate"] + certificate["private_key"])
         self.router_context.load_cert_chain(path)
 
-    async def route_request(self, request: server.RequestContext) -> None:
+    async def route_request(self, request: server.RequestContext) -> ClusterInfo:
         """Accept the stored key, and each of `accepted_keys` once."""
         key = server.password_of(request.raw.headers["Authorization"]) or ""
         self.router_requests.append(key)
@@ -95,6 +96,7 @@ class RotatingHost(InProcessControllerHost):
             self.accepted_keys.remove(key)
         elif key != (await self.output("controller-key"))["value"]:
             raise Unauthorized("wrong key")
+        return ClusterInfo(version="", domain="", git_address="")
 
     async def output(self, step: str) -> dict[str, str]:
         item = await self.store.get(f"/bootstrap/{step}")

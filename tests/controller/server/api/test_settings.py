@@ -33,11 +33,11 @@ from tests.support.dashboard import add_dashboard_route
 from tests.support.users import sign_in
 
 APP = "/apps/shop"
-JsonCall = Callable[..., Awaitable[Any]]
+RawRequester = Callable[..., Awaitable[Any]]
 
 
 @pytest.fixture
-async def call(controller: ControllerDaemon) -> AsyncIterator[JsonCall]:
+async def call(controller: ControllerDaemon) -> AsyncIterator[RawRequester]:
     """Send `METHOD PATH` with a JSON body, to a cluster that has the app `shop`."""
     async with connect(controller, KEY) as http:
 
@@ -50,7 +50,7 @@ async def call(controller: ControllerDaemon) -> AsyncIterator[JsonCall]:
 
 
 async def test_app_changes_are_validated_and_keep_the_other_fields(
-    call: JsonCall, controller: ControllerDaemon, client: FullControllerClient
+    call: RawRequester, controller: ControllerDaemon, client: FullControllerClient
 ) -> None:
     link = {"hostname": "a", "port": 80, "service": "a-web"}
     await call(f"POST {APP}/releases", artifact_ids=[])
@@ -86,7 +86,7 @@ async def test_app_changes_are_validated_and_keep_the_other_fields(
 
 
 async def test_only_an_unused_app_is_purged_as_temporary(
-    call: JsonCall, controller: ControllerDaemon, client: FullControllerClient
+    call: RawRequester, controller: ControllerDaemon, client: FullControllerClient
 ) -> None:
     apps = {name: await client.create_app(NewApp(name=name)) for name in ("fetched", "code", "data", "pushed")}
     await call("POST /apps/fetched/releases", artifact_ids=[])
@@ -104,7 +104,7 @@ async def test_only_an_unused_app_is_purged_as_temporary(
     ]
 
 
-async def test_changes_at_the_edge_are_announced(call: JsonCall, client: FullControllerClient) -> None:
+async def test_changes_at_the_edge_are_announced(call: RawRequester, client: FullControllerClient) -> None:
     await call(f"PUT {APP}/access-log", is_enabled=True)
     await call(f"PUT {APP}/sleep", after_s=30 * 86400)
     route = await client.add_route("shop", NewRoute(kind="tcp"))
@@ -126,7 +126,7 @@ async def test_changes_at_the_edge_are_announced(call: JsonCall, client: FullCon
 
 
 async def test_rule_for_a_deleted_app_is_dropped_only_at_the_limit(
-    call: JsonCall, monkeypatch: pytest.MonkeyPatch
+    call: RawRequester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.server.api.endpoints.edge.network.ALLOWED_CLIENTS_MAX", 2)
     for name in "abcd":
@@ -144,7 +144,7 @@ async def test_rule_for_a_deleted_app_is_dropped_only_at_the_limit(
 
 
 async def test_roles_cannot_be_ambiguous_or_taken_from_a_stronger_user(
-    call: JsonCall, controller: ControllerDaemon
+    call: RawRequester, controller: ControllerDaemon
 ) -> None:
     teams = [await call("POST /teams", name=name) for name in "ab"]
     await add_dashboard_route(controller.store)
@@ -190,7 +190,7 @@ async def test_roles_cannot_be_ambiguous_or_taken_from_a_stronger_user(
     assert sorted(item["user"] for item in await call("GET /tokens", {"all": ""})) == ["ann", "bob", "cat"]
 
 
-async def test_image_defaults_have_no_secrets(call: JsonCall) -> None:
+async def test_image_defaults_have_no_secrets(call: RawRequester) -> None:
     layers, secret = [{"digest": DIGEST, "size_bytes": 1}], {"A": "hunter2"}
     images = [
         await call(
@@ -204,7 +204,7 @@ async def test_image_defaults_have_no_secrets(call: JsonCall) -> None:
 
 
 async def test_audit_entry_names_the_result(
-    call: JsonCall, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
+    call: RawRequester, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def build(app: App, new: NewBuild, requester: str) -> AsyncIterator[BuildEvent]:
         yield BuildEvent(lines=("building",))
@@ -230,7 +230,7 @@ async def test_audit_entry_names_the_result(
     assert details["add_user", "ok"]["role"] == "admin of app shop with secrets"
 
 
-async def test_certificate_changes_are_listed_and_announced(call: JsonCall, client: FullControllerClient) -> None:
+async def test_certificate_changes_are_listed_and_announced(call: RawRequester, client: FullControllerClient) -> None:
     app_id, wildcard, names = (await client.app("shop")).id, f"*.{DOMAIN}", ["a.test", "b.test"]
     for name in names:
         await client.add_route("shop", NewRoute(domain=name))
@@ -255,7 +255,7 @@ async def test_certificate_changes_are_listed_and_announced(call: JsonCall, clie
     ]
 
 
-async def test_cluster_wide_drain_belongs_to_no_app(call: JsonCall) -> None:
+async def test_cluster_wide_drain_belongs_to_no_app(call: RawRequester) -> None:
     drain = await call("POST /drains", url="https://a.test")
     assert [len(await call(f"GET {prefix}/drains")) for prefix in ("", APP)] == [1, 0]
     await call(f"DELETE /drains/{drain['id']}")
@@ -263,7 +263,7 @@ async def test_cluster_wide_drain_belongs_to_no_app(call: JsonCall) -> None:
 
 
 async def test_volume_backups_are_disabled_and_only_an_existing_one_is_restored(
-    call: JsonCall, client: FullControllerClient
+    call: RawRequester, client: FullControllerClient
 ) -> None:
     process = ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/data"),))
     await client.set_release(
