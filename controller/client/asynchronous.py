@@ -119,8 +119,7 @@ class ControllerClient:
         ping_valid_s: float = 0.0,
     ) -> None:
         self.address = address
-        self.peer = peer
-        self.headers = {API_VERSION_HEADER: str(API_VERSION)}
+        self._headers = {API_VERSION_HEADER: str(API_VERSION)}
         self._instances = _ControllerInstances(address, key, peer, ping_valid_s)
         self._connect_timeout_s = connect_timeout_s
 
@@ -133,7 +132,7 @@ class ControllerClient:
     def with_headers(self, headers: Mapping[str, str]) -> Self:
         """Return a client that adds `headers` to every request. It shares this client's connections."""
         client = copy.copy(self)
-        client.headers = self.headers | dict(headers)
+        client._headers = self._headers | dict(headers)
         return client
 
     async def send(self, call: JsonCall[T], *, timeout_s: float | None = None) -> T:
@@ -170,7 +169,7 @@ class ControllerClient:
         """Yield a client for one instance. If that instance turns out to be unavailable, stop preferring it."""
         http = await self._instances.choose(self._connect_timeout_s)
         try:
-            yield http.with_headers(self.headers)
+            yield http.with_headers(self._headers)
         except Unavailable:
             self._instances.forget_preference()
             raise
