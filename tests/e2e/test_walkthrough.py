@@ -68,6 +68,7 @@ def test_up_prints_progress_and_logs_details_without_the_key(installation: Insta
     assert "Starting the platform" in progress
     assert str(sandbox.up_log) in next_steps
     assert "git push flynn main" in next_steps
+    assert next_steps.count("/client/files/install.py") == 2  # for POSIX shells and for PowerShell
     assert sandbox.up_log.stat().st_mode & 0o777 == 0o600
     log = sandbox.up_log.read_text()
     assert re.search(r"^\d+/\d+ build: sha256:", log, re.MULTILINE)  # image build progress
