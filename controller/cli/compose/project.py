@@ -13,6 +13,7 @@ import os
 import posixpath
 import re
 import sys
+from collections import ChainMap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
@@ -66,7 +67,7 @@ class _FileScope:
 
     file: _ComposeFile
     directory: str
-    variables: Mapping[str, str]
+    variables: ChainMap[str, str]
     project_directory: str
     """It differs from `directory` in a file that is extended."""
 
@@ -94,7 +95,7 @@ class LocalProject:
         self, files: Sequence[str] = (), *, name: str = "", profiles: Sequence[str] = (), env_files: Sequence[str] = ()
     ) -> None:
         self._cwd = to_posix(str(Path.cwd()))
-        self._environment = {**os.environ, "PWD": self._cwd}
+        self._environment = ChainMap({"PWD": self._cwd}, os.environ)  # A copy would not ignore case on Windows.
         self._compose_files: dict[str, _ComposeFile] = {}
         self._env_files: dict[str, str] = {}
         self._directories: set[str] = set()
@@ -107,7 +108,7 @@ class LocalProject:
         paths, env_paths = self._select_files(files, env_files or _list_setting("COMPOSE_ENV_FILES"))
         self._directory = posixpath.dirname(paths[0])
         name = name or os.environ.get("COMPOSE_PROJECT_NAME", "")
-        variables = dict(self._add_env_files(env_paths, self._environment))
+        variables = self._add_env_files(env_paths, self._environment).new_child()
         try:
             variables["COMPOSE_PROJECT_NAME"] = name or self._default_name(paths, variables)
             self._add_project(paths, self._directory, variables)
@@ -119,7 +120,7 @@ class LocalProject:
             contents=tuple(contents.items()),
             files=tuple(paths),
             directories=tuple(sorted(self._directories)),
-            variables={key: value for key, value in self._environment.items() if key in self._variable_names},
+            variables={key: self._environment[key] for key in sorted(self._variable_names) if key in self._environment},
             env_files=tuple(env_paths),
             profiles=tuple(profiles or _list_setting("COMPOSE_PROFILES")),
             name=name,
@@ -157,13 +158,13 @@ class LocalProject:
         defaults = [_join(directory, ".env") for directory in (posixpath.dirname(paths[0]), *env_directories)]
         return paths, env_paths or [path for path in dict.fromkeys(defaults) if to_local(path).is_file()]
 
-    def _default_name(self, paths: Sequence[str], variables: Mapping[str, str]) -> str:
+    def _default_name(self, paths: Sequence[str], variables: ChainMap[str, str]) -> str:
         name = posixpath.basename(self._directory)
         for scope, sections in self._documents(paths, self._directory, variables):
             name = scope.text(sections.get("name")) or name
         return variables.get("COMPOSE_PROJECT_NAME") or re.sub(r"[^a-z0-9_-]", "", name.lower()).lstrip("_-")
 
-    def _add_env_files(self, paths: Sequence[str], variables: Mapping[str, str]) -> Mapping[str, str]:
+    def _add_env_files(self, paths: Sequence[str], variables: ChainMap[str, str]) -> ChainMap[str, str]:
         """Add the files that exist, and return `variables` together with theirs."""
         for path in paths:
             if path not in self._env_files and (text := _read(path)) is not None:
@@ -173,7 +174,7 @@ class LocalProject:
         return with_env_file(variables, "\n".join(self._env_files.get(path, "") for path in paths))
 
     def _documents(
-        self, paths: Sequence[str], directory: str, variables: Mapping[str, str]
+        self, paths: Sequence[str], directory: str, variables: ChainMap[str, str]
     ) -> Iterator[tuple[_FileScope, dict[str, yaml.Node]]]:
         """Add compose files, and yield the top-level sections of each of their documents."""
         for path in paths:
@@ -186,7 +187,7 @@ class LocalProject:
             for document in self._compose_files[path].documents:
                 yield _FileScope(self._compose_files[path], directory, variables, directory), _entries(document)
 
-    def _add_project(self, paths: Sequence[str], directory: str, variables: Mapping[str, str]) -> None:
+    def _add_project(self, paths: Sequence[str], directory: str, variables: ChainMap[str, str]) -> None:
         self._directories.add(directory)
         for scope, sections in self._documents(paths, directory, variables):
             for include in _items(sections.get("include")):
@@ -211,7 +212,7 @@ class LocalProject:
         for extends in _items(service.get("extends")):
             self._add_base(scope, name, _entries(extends) or {"service": extends})
         for entry in (*_items(service.get("env_file")), *_items(service.get("label_file"))):
-            self._add_env_files([scope.path(_entries(entry).get("path", entry), is_input=True)], {})
+            self._add_env_files([scope.path(_entries(entry).get("path", entry), is_input=True)], ChainMap())
         self._add_inherited_variables(scope, service.get("environment"))
         for mount in _items(service.get("volumes")):
             if match := _SHORT_BIND.fullmatch(scope.text(mount)):

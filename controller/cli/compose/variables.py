@@ -61,10 +61,10 @@ def env_file_templates(text: str) -> Iterator[tuple[str, str | None]]:
             yield match["name"], match["plain"] and match["plain"].partition(" #")[0].rstrip()
 
 
-def with_env_file(variables: Mapping[str, str], text: str) -> Mapping[str, str]:
+def with_env_file(variables: ChainMap[str, str], text: str) -> ChainMap[str, str]:
     """Return `variables` together with those of an env file, which have lower precedence."""
     from_file: dict[str, str] = {}
-    combined = ChainMap(dict(variables), from_file)
+    combined = ChainMap(variables, from_file)
     for name, template in env_file_templates(text):
         if template is not None:
             from_file[name] = substitute(template, combined)
