@@ -95,7 +95,7 @@ class ComposeResolution(Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
 
 
-class BuildContext(Struct, frozen=True, kw_only=True):
+class ComposeContext(Struct, frozen=True, kw_only=True):
     """A directory to build. `digest` is that of `UploadInfo`. It needs an upload only if the plan says so."""
 
     directory: LineStr
@@ -114,7 +114,7 @@ class ComposeRequest(Struct, frozen=True, kw_only=True):
     """
 
     project: ResolvedProject
-    contexts: Annotated[tuple[BuildContext, ...], max_items(PATHS_MAX)] = ()
+    contexts: Annotated[tuple[ComposeContext, ...], max_items(PATHS_MAX)] = ()
     kept_images: NameList = ()
     pulls: bool = False
     team: NameStr = ""

@@ -14,7 +14,7 @@ from controller.cli.deploy import source_digest, upload_directory
 from controller.cli.options import CommandCallback, with_cluster, yes_option
 from controller.cli.session import Session
 from controller.model.compose import (
-    BuildContext,
+    ComposeContext,
     ComposeDownRequest,
     ComposePlan,
     ComposeRequest,
@@ -103,7 +103,7 @@ def up(
     for warning in resolution.warnings:
         output.print_notice(f"Compose: {warning}")
     project, directories = local.complete(resolution)
-    contexts = tuple(BuildContext(directory=path, digest=source_digest(to_local(path))) for path in directories)
+    contexts = tuple(ComposeContext(directory=path, digest=source_digest(to_local(path))) for path in directories)
     team = os.environ.get("FLYNN_TEAM", "")
     request = ComposeRequest(project=project, contexts=contexts, kept_images=kept_images, pulls=pulls, team=team)
     plan = session.send(PLAN_PROJECT(body=request), timeout_s=COMPOSE_TIMEOUT_S)
@@ -126,7 +126,7 @@ def _print_plan(name: str, plan: ComposePlan, *, is_dry_run: bool) -> None:
         print("Notes:", *notes, sep="\n  ", flush=True)
 
 
-def _uploaded(session: Session, context: BuildContext) -> BuildContext:
+def _uploaded(session: Session, context: ComposeContext) -> ComposeContext:
     return replace(context, upload_id=upload_directory(session, to_local(context.directory)))
 
 

@@ -7,7 +7,7 @@ from collections import Counter
 
 from controller.model.app_config import AppConfig, ConfigChange
 from controller.model.apps import App
-from controller.model.compose import BuildContext, ComposePlan, ComposeRequest, project_apps
+from controller.model.compose import ComposeContext, ComposePlan, ComposeRequest, project_apps
 from controller.model.endpoints.apps import LIST_APPS
 from controller.model.endpoints.artifacts import GET_IMAGE_DEFAULTS
 from controller.model.endpoints.resources import LIST_RESOURCES
@@ -108,11 +108,11 @@ class ProjectPlanner:
             return dataclasses.replace(plan, deploys_source=True, changes=[*plan.changes, change])
         return plan
 
-    def context_of(self, config: AppConfig) -> BuildContext:
+    def context_of(self, config: AppConfig) -> ComposeContext:
         """Return what an app is built from. All fields are empty for an image."""
         directory = config.source.directory if config.source else ""
         matches = (context for context in self._request.contexts if context.directory == directory)
-        return next(matches, BuildContext(directory=directory, digest=""))
+        return next(matches, ComposeContext(directory=directory, digest=""))
 
     async def _read_state(self) -> ProjectState:
         apps = await self._api.send(LIST_APPS())
