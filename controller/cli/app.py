@@ -113,6 +113,10 @@ def _appliance_note(app: App) -> str:
 @with_app
 def info(session: Session, is_json: bool) -> None:
     """Show an app's URLs, release and scale."""
+    print_info(session, is_json=is_json)
+
+
+def print_info(session: Session, *, is_json: bool = False) -> None:
     app = session.send(GET_APP(session.app))
     routes = session.send(LIST_ROUTES(session.app))
     formations = session.send(LIST_FORMATIONS(session.app))

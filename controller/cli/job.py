@@ -64,7 +64,7 @@ def ps(
         for job in jobs:
             print(job.id)
         return
-    _print_jobs(session, jobs, show_exit=show_all, show_command=show_command)
+    print_jobs(session, jobs, show_exit=show_all, show_command=show_command)
     for name, reason in waiting_reasons(session).items():
         if process_type in (None, name):
             print(f"{name} is waiting: {reason}")
@@ -78,7 +78,7 @@ def waiting_reasons(session: Session) -> dict[str, str]:
     return session.send(GET_WAITING_REASONS(session.app))
 
 
-def _print_jobs(session: Session, jobs: list[AppJob], *, show_exit: bool, show_command: bool) -> None:
+def print_jobs(session: Session, jobs: list[AppJob], *, show_exit: bool, show_command: bool) -> None:
     releases = session.send(LIST_RELEASES(session.app, query=WITHOUT_SECRETS)) if jobs else []
     columns = {
         "ID": [job.id for job in jobs],

@@ -76,7 +76,7 @@ def log(
         if is_json:
             text = msgspec.json.encode(line).decode()
         else:
-            text = line.text if is_raw else f"{_prefix(line, is_access=is_access)} {line.text}"
+            text = line.text if is_raw else f"{line_prefix(line, is_access=is_access)} {line.text}"
         print(text, file=sys.stderr if split_stderr and line.stream == STDERR_STREAM else sys.stdout, flush=follow)
 
 
@@ -115,7 +115,7 @@ def _read_lines(
             query.pop("lines", None)  # Request the whole log. Lines that were already printed are skipped above.
 
 
-def _prefix(line: LogLine, *, is_access: bool) -> str:
+def line_prefix(line: LogLine, *, is_access: bool) -> str:
     """Return `2026-11-23T08:18:38.123Z app[web.ID]:`. Messages from the platform have `flynn` instead of `app`."""
     if is_access:
         return f"{output.format_utc(line.timestamp)} router[{line.labels['node']}]:"

@@ -44,6 +44,10 @@ def list_releases(session: Session, is_json: bool) -> None:
     if is_json:
         output.print_json(releases)
         return
+    print_releases(session, releases)
+
+
+def print_releases(session: Session, releases: list[Release]) -> None:
     current_id = session.send(GET_APP(session.app)).release_id
     rows = [
         (
@@ -104,6 +108,11 @@ def rollback(session: Session, reference: str | None, is_confirmed: bool) -> Non
     This creates a new release with the earlier one's code and variables. The app keeps its volumes and limits. New
     jobs start before the old ones stop. When run from a terminal, the command asks for confirmation.
     """
+    roll_back(session, reference, is_confirmed=is_confirmed)
+
+
+def roll_back(session: Session, reference: str | None, *, is_confirmed: bool) -> None:
+    """Deploy the release with this ID or version, by default the previous successful one, and print the progress."""
     current = current_release(session)
     target = _find_release(session, reference) if reference else _previous_release(session, current)
     if current is not None and target.id == current.id:

@@ -32,10 +32,10 @@ def restart(session: Session, target: str | None) -> None:
     """
     if target == "":
         raise Invalid("the process type or job is empty", hint="omit it to restart all process types")
-    _restart(session, target or "")
+    restart_jobs(session, target or "")
 
 
-def _restart(session: Session, target: str) -> None:
+def restart_jobs(session: Session, target: str) -> None:
     started_s = clock.monotonic_s()
     deployment = session.send(RESTART_JOBS(session.app, body=NewRestart(target=target)))
     if (error := watch_deployment(session, deployment)) is not None:

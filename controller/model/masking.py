@@ -27,6 +27,7 @@ _CREDENTIAL_NAME = re.compile("PASS|PWD|SECRET|TOKEN|KEY|PIN|AUTH|TICKET|CREDENT
 _URL_PASSWORD = re.compile(r"://[^\s/:@]{0,256}:([^\s/]{1,1024})@")
 _ACCESS_TOKEN = re.compile(rf"({TOKEN_PREFIX}[0-9a-f]{{16}}_[0-9a-f]{{1,64}})")
 _PATTERN_CHARS_MAX = 2048
+_ELLIPSIS = "[...]"
 _SETTING = re.compile(r"""(?<![\w.-])([\w.-]{1,64})["']? ?[=:] ?(?:"([^"\n]+)"|'([^'\n]+)'|([^\s&;,?"'{\[]+))""")
 """A setting inside a value: in JSON, YAML, a dotenv file, a query or a connection string."""
 
@@ -100,5 +101,5 @@ def shorten_output(line: str, chars_max: int) -> str:
     """Shorten a line of job output between two words, because a mask would not recognize half of a secret."""
     if len(line) <= chars_max:
         return line
-    end = max(line.rfind(separator, 0, chars_max) for separator in ' \t"')
-    return line[: end + 1] + "[...]"
+    end = max(line.rfind(separator, 0, chars_max - len(_ELLIPSIS)) for separator in ' \t"')
+    return line[: end + 1] + _ELLIPSIS

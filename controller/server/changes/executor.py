@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from controller import tables
 from controller.model.changes import Change, ChangeJournal, Submitter
 from controller.model.errors import ChangeFailed
+from controller.model.masking import shorten_output
 from controller.server.changes import records
 from controller.server.changes.caller import CallerApi
 from controller.server.changes.output import ChangeOutput
@@ -194,5 +195,5 @@ class ChangeExecutor:
 
 
 def _failure(error: ServiceError) -> AttemptEnded:
-    body = replace(error.to_body(), message=error.message[:_ERROR_CHARS_MAX])
+    body = replace(error.to_body(), message=shorten_output(error.message, _ERROR_CHARS_MAX))
     return AttemptEnded(error.code, records.AttemptResult(body), is_retryable=error.retry)

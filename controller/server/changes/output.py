@@ -9,6 +9,7 @@ import msgspec
 
 from controller import tables
 from controller.model.changes import ChangeEvent, ChangeLine
+from controller.model.masking import shorten_output
 from controller.server.changes.records import event_name
 from discovery.client import Store
 from discovery.types import Delete, Put
@@ -36,7 +37,7 @@ class ChangeOutput:
         self._has_lines = asyncio.Event()
 
     def add(self, line: ChangeLine) -> None:
-        line = msgspec.structs.replace(line, text=line.text[:LINE_CHARS_MAX])
+        line = msgspec.structs.replace(line, text=shorten_output(line.text, LINE_CHARS_MAX))
         self._lines.append(line)
         self._buffered_bytes += len(msgspec.json.encode(line))
         while self._buffered_bytes > BATCH_MAX_BYTES:
