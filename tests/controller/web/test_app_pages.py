@@ -8,6 +8,7 @@ import re
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from urllib.parse import unquote
 
 import pytest
 from msgspec.json import encode
@@ -136,8 +137,8 @@ async def test_rollout_is_shown_and_stale_forms_do_not_undo_it(
     await web.post(f"{APP}/restart", {"target": "web"})
     for tab in ("", "/releases"):
         assert "0 of 1 new jobs up" in (await web.get(APP + tab)).text
-    assert (await apply(web, client, name="B", value="1")).status == 303
-    assert "Waiting for the deployment in progress" in (await web.get(f"{APP}/releases")).text
+    reply = await apply(web, client, name="B", value="1")
+    assert "Waiting for the deployment in progress" in unquote(reply.headers["Set-Cookie"])
     assert len(await client.releases("example")) == 2
 
 
