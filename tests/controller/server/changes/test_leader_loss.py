@@ -38,7 +38,9 @@ def cut_off_after(controller: ControllerDaemon, write_count: int, monkeypatch: p
 
     async def counted(compares: Sequence[Compare], then: Sequence[WriteOperation]) -> TransactionResult:
         task = asyncio.current_task()
-        is_for_change = (task and task.get_name() == "change") or any("/change" in write.key for write in then)
+        is_for_change = (task and task.get_name().startswith("change ")) or any(
+            "/change" in write.key for write in then
+        )
         if not is_cut_off.is_set():
             result = await txn(compares, then)
             is_audit = any("/audit/" in write.key for write in then)
@@ -87,4 +89,4 @@ async def test_change_is_deployed_once(
                 assert (await client.current_release(name)).env == ({"A": "1"} if kind == "env" else {}), name
             await client.delete_app(name, purges=True)
     print(f"{kind}: interrupted after each of {write_count - 1} writes")
-    assert write_count > (20 if kind == "apply" else 6)
+    assert write_count > (25 if kind == "apply" else 8)
