@@ -15,10 +15,11 @@ from controller.model.compose import ComposeInputs, LocalFile, ResolvedProject
 from controller.server.changes.compose.reader import decode_project
 from controller.server.changes.compose.sandbox import JOB_COMMAND
 from controller.server.changes.compose.types import ResolveOrder
+from tests.support import machine
 from tests.support.compose import install_compose
 from tests.support.wine import start_windows
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.needs(machine.X86_64), pytest.mark.timeout(1800)]
 
 ROOT = Path(__file__).parents[3]
 FILES = {
