@@ -8,7 +8,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,14 +16,11 @@ from typing import IO
 import msgspec
 import pytest
 
-from controller.client.blocking import SyncControllerClient
 from controller.model.cluster import InstallCommands
-from controller.model.endpoints.credentials import APPROVE_CLI_LOGIN, CREATE_SETUP_LINK
-from controller.model.endpoints.signin import OPEN_SETUP_LINK, SET_UP_ACCOUNT
-from controller.model.signin import AccountSetup, CliLoginCode, LinkToken, NewFactor
-from discovery.wire.http.sync_client import SyncHttpClient
+from controller.model.endpoints.credentials import APPROVE_CLI_LOGIN
+from controller.model.signin import CliLoginCode
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
-from tests.support.signin import totp_code
+from tests.lab.users import browser_session
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
@@ -72,21 +68,6 @@ def running(laptop: Machine, script: str) -> Iterator[IO[str]]:
             yield process.stdout
         finally:
             os.killpg(process.pid, signal.SIGKILL)
-
-
-def browser_session(node: Machine) -> SyncControllerClient[SyncHttpClient]:
-    """Invite alice to a team, and set up her account with the requests that the dashboard sends."""
-    node.run("flynn", "team", "create", "shop")
-    node.run("flynn", "user", "add", "alice", "--role", "admin", "--team", "shop", "--secrets")
-    (profile,) = tomllib.loads(node.run("cat", ".flynnrc"))["cluster"]
-    http = SyncHttpClient(profile["url"], key=profile["key"], pin=profile["pin"], connect_to=node.address)
-    api = SyncControllerClient(http)
-    link = api.send(CREATE_SETUP_LINK("alice")).url.partition("#")[2]
-    offer = api.send(OPEN_SETUP_LINK(body=LinkToken(link=link)))
-    factor = NewFactor(ticket=offer.ticket, code=totp_code(offer.totp_secret))
-    setup = AccountSetup(link=link, password="violet-anchor-gravel-91", factor=factor)
-    http.key = api.send(SET_UP_ACCOUNT(body=setup)).token
-    return api
 
 
 def test_one_line_from_a_joined_node_installs_the_client_and_signs_in(lab: Lab, laptop: Machine) -> None:
