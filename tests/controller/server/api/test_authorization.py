@@ -27,6 +27,7 @@ ALL_ENDPOINTS = {f"{endpoint.method} {endpoint.path}" for endpoint in api.ENDPOI
 PUBLIC_ENDPOINTS = {name for name, rule in ACCESS_TABLE.items() if "public" in rule}
 CLUSTER_KEY_ENDPOINTS = {name for name, rule in ACCESS_TABLE.items() if not {"user", "git-receive"} & set(rule)}
 PUSH_KEY_SYSTEM_APP_ENDPOINTS = PUBLIC_ENDPOINTS | {
+    "GET /client",
     "GET /cluster",
     "GET /cluster/ca",
     "GET /apps/{app}",
