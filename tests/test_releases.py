@@ -38,6 +38,7 @@ def test_every_type_survives_a_round_trip_from_release_0_3_0(tmp_path: Path) -> 
         return msgspec.json.decode(output, type=dict[str, str])
 
     types, samples = wire_types.wire_types(ROOT), run_in_release("samples", {})
+    del samples["ComposeProject"]  # It is never stored or sent. It only decodes the output of Compose.
     shared_names = sorted(types.keys() & samples.keys())
     assert {"App", "ApplianceConfig", "Instance", "JobSpec", "Release", "Route", "UpdateRequest"} <= set(shared_names)
     rewritten, errors = {}, {}
@@ -61,6 +62,7 @@ def test_appliance_programs_exist_in_this_code_and_in_release_0_3_0(tmp_path: Pa
         return set(re.findall(r'"python3", "-m", "(controller\.[\w.]+)"', source))
 
     assert len(programs(tmp_path)) == 3
-    assert programs(ROOT) == programs(tmp_path)
+    # The compose job is started only from cluster version 2 on.
+    assert programs(ROOT) == programs(tmp_path) | {"controller.server.changes.compose.job"}
     for name in programs(ROOT):
         assert 'if __name__ == "__main__":' in inspect.getsource(importlib.import_module(name))

@@ -19,7 +19,12 @@ from tests.support import machine
 from tests.support.compose import install_compose
 from tests.support.wine import start_windows
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.needs(machine.X86_64), pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.needs_root,
+    pytest.mark.needs(machine.X86_64, machine.MICROMAMBA),
+    pytest.mark.timeout(1800),
+]
 
 ROOT = Path(__file__).parents[3]
 FILES = {
