@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -151,12 +152,15 @@ class PlanSummary(msgspec.Struct, frozen=True, kw_only=True):
     needs_upload: bool
 
 
+_fields_of = cache(msgspec.structs.fields)  # Each call evaluates the annotations.
+
+
 def to_document(value: Any, field_name: str = "") -> Any:
     """Convert a configuration, or a part of one, to dicts and lists. Fields that have their default are omitted."""
     if isinstance(value, msgspec.Struct):
         return {
             field.name: to_document(getattr(value, field.name), field.name)
-            for field in msgspec.structs.fields(value)
+            for field in _fields_of(type(value))
             if getattr(value, field.name)
             != (field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
         }

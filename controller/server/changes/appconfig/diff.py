@@ -26,6 +26,7 @@ T = TypeVar("T")
 _PUBLIC_VARIABLES = ("PORT", "APP_BASE", "APP_JSON_PATH", "DOCKERFILE_PATH", "DOCKERFILE_CONTEXT", "DOCKERFILE_TARGET")
 _KEY_FIELDS = {"routes": ("kind", "domain", "path", "port"), "links": ("hostname", "port"), "cron": ("name",)}
 _SECRET_LENGTH_MIN = 6
+_SEARCHED_CHARS_MAX, _SEARCH_OVERHEAD_CHARS = 10_000_000, 50
 _EXPORT_HINT = "add it to the file, or export the file with `flynn export --secrets`"
 
 
@@ -86,7 +87,7 @@ def resolve(current: AppConfig, wanted: AppConfig, prune: Collection[str] = ()) 
         name: replace(current.volume_backups.get(name, item), **_given_fields(item))
         for name, item in wanted.volume_backups.items()
     }
-    routes = tuple(_resolve_route(current, wanted, route, prunes="routes" in prune) for route in wanted.routes)
+    routes = tuple(_resolve_routes(current, wanted, prunes="routes" in prune))
     old_lists, new_lists = _keyed_lists(current), _keyed_lists(replace(wanted, routes=routes))
     return replace(
         replace(current, **_given_fields(wanted)),
@@ -188,13 +189,18 @@ def _resolve_resource(old: ResourceConfig | None, new: ResourceConfig, variable:
     return replace(old, memory_bytes=memory_bytes, volume_bytes=volume_bytes)
 
 
-def _resolve_route(current: AppConfig, wanted: AppConfig, new: NewRoute, *, prunes: bool) -> NewRoute:
-    if new.kind != "http" and not new.port:
-        fixed_labels = set(map(route_label, wanted.routes))
-        candidates = [route for route in current.routes if route_label(route) not in fixed_labels]
-        ports = (route.port for route in candidates if route_label(replace(route, port=0)) == route_label(new))
-        new = replace(new, port=next(ports, 0))
-    users = next((route.basic_auth for route in current.routes if route_label(route) == route_label(new)), {})
+def _resolve_routes(current: AppConfig, wanted: AppConfig, *, prunes: bool) -> Iterator[NewRoute]:
+    fixed_labels = set(map(route_label, wanted.routes))
+    candidates = [route for route in current.routes if route_label(route) not in fixed_labels]
+    first_ports = {route_label(replace(route, port=0)): route.port for route in reversed(candidates)}
+    users = {route_label(route): route.basic_auth for route in current.routes}
+    for route in wanted.routes:
+        needs_port = route.kind != "http" and not route.port
+        new = replace(route, port=first_ports.get(route_label(route), 0)) if needs_port else route
+        yield _with_users(new, users.get(route_label(new), {}), prunes=prunes)
+
+
+def _with_users(new: NewRoute, users: Collection[str], *, prunes: bool) -> NewRoute:
     if missing := [user for user, password in new.basic_auth.items() if not password and user not in users]:
         raise Invalid(
             f"the new user {missing[0]!r} of the route {route_label(new)} has no password",
@@ -208,7 +214,7 @@ def diff(current: AppConfig, target: AppConfig) -> list[ConfigChange]:
     """List the differences between two complete configurations, without variable values, files or passwords."""
     scopes = [env for item in (current, target) for env in (item.env, *(p.env for p in item.processes.values()))]
     values = {value for env in scopes for value in env.values() if value and len(value) >= _SECRET_LENGTH_MIN}
-    return list(_changes((), _tree(current), _tree(target), sorted(values, key=len, reverse=True)))
+    return list(_changes((), _tree(current), _tree(target), _CommandMask(values)))
 
 
 def _tree(config: AppConfig) -> dict[str, Any]:
@@ -228,7 +234,7 @@ def _without(entry: dict[str, Any], fields: Collection[str]) -> dict[str, Any]:
     return {name: value for name, value in entry.items() if name not in fields}
 
 
-def _changes(path: tuple[str, ...], old: Any, new: Any, secrets: Sequence[str]) -> Iterator[ConfigChange]:
+def _changes(path: tuple[str, ...], old: Any, new: Any, mask: _CommandMask) -> Iterator[ConfigChange]:
     if old == new:
         return
     is_removed_entry = new is None and len(path) > 1 and (len(path) == 2 or path[-2] in ("volumes", "ports"))
@@ -236,17 +242,27 @@ def _changes(path: tuple[str, ...], old: Any, new: Any, secrets: Sequence[str]) 
     if is_tree and (old or new) and not is_removed_entry:
         old, new = old or {}, new or {}
         for key in new | old:
-            yield from _changes((*path, key), old.get(key), new.get(key), secrets)
+            yield from _changes((*path, key), old.get(key), new.get(key), mask)
         return
     is_secret = len(path) > 1 and path[-2] in ("env", "files", "basic_auth")
     values = [] if is_tree or is_secret else [value for value in (old, new) if value is not None]
     if path[-1] in (*COMMAND_FIELDS, "entrypoint"):
-        values = [[_mask(arg, secrets) for arg in value] if isinstance(value, list) else value for value in values]
+        values = [mask.apply(value) if isinstance(value, list) else value for value in values]
     detail = " -> ".join(value if isinstance(value, str) else json.dumps(value) for value in values)
     yield ConfigChange(action="+" if old is None else "-" if new is None else "~", path=".".join(path), detail=detail)
 
 
-def _mask(text: str, secrets: Sequence[str]) -> str:
-    for secret in secrets:
-        text = text.replace(secret, "***")
-    return text
+class _CommandMask:
+    """Hides secrets in the commands of one plan. Once the search gets too costly, it hides whole commands."""
+
+    def __init__(self, secrets: Collection[str]) -> None:
+        self._secrets = sorted(secrets, key=len, reverse=True)
+        self._searched_chars = 0
+
+    def apply(self, args: list[str]) -> list[str]:
+        self._searched_chars += len(self._secrets) * sum(_SEARCH_OVERHEAD_CHARS + len(arg) for arg in args or [""])
+        if self._searched_chars > _SEARCHED_CHARS_MAX:
+            return ["***"]
+        for secret in self._secrets:
+            args = [arg.replace(secret, "***") for arg in args]
+        return args

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -40,6 +40,8 @@ from router.validation import validate_route
 
 _PLACEHOLDER_PORT = 3000
 """The port with which a route is validated if the controller has yet to choose one."""
+_ROUTE_COMPARISONS_MAX = 10_000
+"""Planning blocks the event loop. `check_plan` finds the remaining conflicts, one route at a time."""
 RESTART_META_KEY = "apply.restart"
 """App metadata key: the ID of a release whose jobs lack the links or resources that an interrupted apply added."""
 
@@ -151,26 +153,29 @@ def _normalize(snapshot: AppSnapshot, current: AppConfig, wanted: AppConfig) -> 
     if not wanted.source and not snapshot.deployed_types and any(p.autoscale for p in wanted.processes.values()):
         notes.append("Autoscaling needs a deployed app. Apply the file again after the first deploy.")
         wanted = replace(wanted, processes={type: replace(p, autoscale=None) for type, p in wanted.processes.items()})
-    return replace(wanted, routes=tuple(_normalize_route(snapshot, current, route) for route in routes)), notes
+    return replace(wanted, routes=tuple(_normalize_routes(snapshot, current, routes))), notes
 
 
-def _normalize_route(snapshot: AppSnapshot, current: AppConfig, new: NewRoute) -> NewRoute:
-    app = replace(snapshot.app, id=snapshot.app.id or "(new)")
-    with _section(f"routes.{route_label(new)}"):
-        if new.certificate or new.private_key:
-            raise Invalid("certificates are not part of the file", hint="add it with `flynn cert add`")
-        route = validation.build_route(route_request(snapshot, new), app, 0)
-        port = new.port or (0 if new.kind == "http" else _PLACEHOLDER_PORT)
-        route = replace(validate_route(replace(route, port=port)), port=new.port)
-        ownership.check_services([route.service], app, [item.service for item in current.routes])
-        ownership.check_route_port(new)
-        normalized = replace(route_config(snapshot, route), basic_auth=new.basic_auth)
-        others = [other for other in snapshot.routes if other.owner != app.id]
-        conflict = find_conflict(route, others, EdgeSettings(domain=snapshot.domain), is_default=not normalized.domain)
-        if conflict and route_label(normalized) not in map(route_label, current.routes):
-            owner = snapshot.app_names.get(conflict.owner, "the platform")
-            raise Invalid(f"it conflicts with a route of {owner}", hint="choose another domain or port")
-    return normalized
+def _normalize_routes(snapshot: AppSnapshot, current: AppConfig, routes: Iterable[NewRoute]) -> Iterator[NewRoute]:
+    app, settings = replace(snapshot.app, id=snapshot.app.id or "(new)"), EdgeSettings(domain=snapshot.domain)
+    old_services, old_labels = {item.service for item in current.routes}, set(map(route_label, current.routes))
+    others, comparison_count = [other for other in snapshot.routes if other.owner != app.id], 0
+    for new in routes:
+        with _section(f"routes.{route_label(new)}"):
+            if new.certificate or new.private_key:
+                raise Invalid("certificates are not part of the file", hint="add it with `flynn cert add`")
+            route = validation.build_route(route_request(snapshot, new), app, 0)
+            port = new.port or (0 if new.kind == "http" else _PLACEHOLDER_PORT)
+            route = replace(validate_route(replace(route, port=port)), port=new.port)
+            ownership.check_services([route.service], app, old_services)
+            ownership.check_route_port(new)
+            normalized = replace(route_config(snapshot, route), basic_auth=new.basic_auth)
+            if route_label(normalized) not in old_labels and comparison_count < _ROUTE_COMPARISONS_MAX:
+                comparison_count += len(others)
+                if conflict := find_conflict(route, others, settings, is_default=not normalized.domain):
+                    owner = snapshot.app_names.get(conflict.owner, "the platform")
+                    raise Invalid(f"it conflicts with a route of {owner}", hint="choose another domain or port")
+        yield normalized
 
 
 def _check_processes(snapshot: AppSnapshot, current: AppConfig, target: AppConfig, *, deploys_source: bool) -> None:
