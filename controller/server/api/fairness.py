@@ -86,7 +86,8 @@ class RequestFlow:
         surcharge_units = max(0, size_bytes - LARGE_MESSAGE_BYTES) / LARGE_MESSAGE_BYTES_PER_UNIT
         self._balance_units = self.balance_units() - 1 - size_bytes / TRANSFER_BYTES_PER_UNIT - surcharge_units
 
-    async def _repay(self) -> None:
+    async def repay(self) -> None:
+        """Wait until the flow is out of debt."""
         while (balance_units := self.balance_units()) <= -1:
             await asyncio.sleep(-balance_units / self.units_per_s)
 
@@ -99,7 +100,7 @@ class RequestFlow:
                     await stack.enter_async_context(self._seats)
                     if self.balance_units() < LOW_BALANCE_UNITS:
                         await stack.enter_async_context(self._single_seat)
-                        await self._repay()
+                        await self.repay()
             except TimeoutError:
                 message = "your requests exceed your share of the controller"
                 raise TooManyRequests(message, hint="wait a minute, and send fewer or smaller requests") from None
@@ -134,7 +135,7 @@ class RequestFlow:
         """Return a `send` for a stream, which pays for its bytes and waits while the flow is in debt."""
 
         async def send_paced(message: Message) -> None:
-            await self._repay()
+            await self.repay()
             self._balance_units -= len(message.get("body", b"")) / TRANSFER_BYTES_PER_UNIT
             await send(message)
 

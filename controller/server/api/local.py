@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AsyncExitStack, aclosing, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import aclosing, asynccontextmanager, nullcontext
 from typing import Any, cast
 
 import msgspec
@@ -26,6 +26,7 @@ from controller.server.api import auditing
 from controller.server.api.app import ENDPOINTS, call_endpoint, check_content, check_target, flow_name
 from controller.server.api.endpoints import apps, releases, resources
 from controller.server.api.endpoints.edge import routes
+from controller.server.api.fairness import RequestFlow
 from controller.server.api.routing import ApiBackend, ApiEndpoint, ApiRequest
 from controller.server.auth.authenticator import Authenticator
 from controller.server.uploads import find_upload
@@ -40,7 +41,7 @@ _ENDPOINTS_BY_PATH = {(endpoint.method, endpoint.path): endpoint for endpoint in
 class LocalApi:
     """The implementation of `controller.server.changes.caller.CallerApi`.
 
-    `has_seat` is set within a request, which already pays for the calls. Waiting for another seat could deadlock.
+    `has_seat` is set within a request. Its calls wait only for credit, because waiting for a seat could deadlock.
     """
 
     def __init__(
@@ -62,6 +63,20 @@ class LocalApi:
     async def can(self, permission: Permission, target: AccessTarget) -> bool:
         return is_allowed(await self._authenticator.principal_of(self._submitter), permission, target)
 
+    @asynccontextmanager
+    async def _share(self) -> AsyncIterator[RequestFlow | None]:
+        """Wait until the caller has credit, and charge it for the block. One request can cause thousands of calls."""
+        name = flow_name(await self._authenticator.principal_of(self._submitter))
+        with self._backend.flows.open(name) if name else nullcontext() as flow:
+            if flow:
+                await flow.repay()
+            yield flow
+
+    async def charge(self, document: msgspec.Struct) -> None:
+        async with self._share() as flow:
+            if flow:
+                flow.charge_body(len(msgspec.json.encode(document)))
+
     async def _new_request(self, call: EndpointCall[Any]) -> tuple[ApiEndpoint, ApiRequest[Any]]:
         endpoint, submitter = _ENDPOINTS_BY_PATH[call.method, call.endpoint.path.template], self._submitter
         raw = Request({"type": "http", "method": call.method, "path": call.path, "headers": []})
@@ -75,10 +90,8 @@ class LocalApi:
 
     async def _serve(self, call: EndpointCall[Any], on_event: Callable[[Any], object] | None) -> object:
         endpoint, request = await self._new_request(call)
-        async with request.audit.recorded(self._backend.audit), AsyncExitStack() as stack:
-            name = "" if self._has_seat else flow_name(request.principal)
-            flow = stack.enter_context(self._backend.flows.open(name)) if name else None
-            async with flow.seat() if flow else nullcontext():
+        async with request.audit.recorded(self._backend.audit), self._share() as flow:
+            async with flow.seat() if flow and not self._has_seat else nullcontext():
                 principal = await self._authenticator.principal_of(self._submitter)  # The wait may have been long.
                 request = await check_target(endpoint, dataclasses.replace(request, principal=principal))
                 request = await check_content(endpoint, request, msgspec.json.encode(call.body))
@@ -108,7 +121,10 @@ class LocalApi:
         return await check_content(endpoint, request, msgspec.json.encode(call.body))
 
     async def check(self, call: EndpointCall[Any], app: App) -> None:
-        request = await self._authorized(call, app)
+        async with self._share():
+            await self._admit(await self._authorized(call, app), app)
+
+    async def _admit(self, request: ApiRequest[Any], app: App) -> None:
         match request.body:
             case AppChange():
                 apply_change = await apps.admit_app_change(request)
@@ -122,14 +138,19 @@ class LocalApi:
             case ApplianceResize():
                 await resources.check_server_access(request)
 
+    async def team_id_of(self, new: NewApp) -> str:
+        return await apps.admit_app(await self._authorized(CREATE_APP(body=new), None))
+
     async def check_new_app(self, new: NewApp) -> App:
-        team_id = await apps.admit_app(await self._authorized(CREATE_APP(body=new), None))
-        return await self._backend.provisioner.create_app(new, team_id=team_id, is_dry_run=True)
+        async with self._share():
+            team_id = await self.team_id_of(new)
+            return await self._backend.provisioner.create_app(new, team_id=team_id, is_dry_run=True)
 
     async def check_release(
         self, app: App, new: NewRelease, counts: Mapping[str, int], autoscale_counts: Mapping[str, int] | None = None
     ) -> None:
-        release = await releases.admit_release(await self._authorized(CREATE_RELEASE(app.id, body=new), app))
+        async with self._share():
+            release = await releases.admit_release(await self._authorized(CREATE_RELEASE(app.id, body=new), app))
 
         def deployed(old: AppFootprint) -> AppFootprint:
             formations, old_id = dict(old.counts), old.app.release_id

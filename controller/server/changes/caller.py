@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
+import msgspec
+
 from controller.model.apps import App, NewApp
 from controller.model.endpoints.base import EndpointCall, JsonCall, ResultT, StreamCall
 from controller.model.permissions import AccessTarget, Permission
@@ -32,6 +34,12 @@ class CallerApi(Protocol):
 
     async def can(self, permission: Permission, target: AccessTarget) -> bool:
         """Return whether the caller holds a permission."""
+
+    async def charge(self, document: msgspec.Struct) -> None:
+        """Charge the caller's share for work on a document, as if it were the body of a request."""
+
+    async def team_id_of(self, new: NewApp) -> str:
+        """Return the ID of the team that a new app would get, which is empty for none."""
 
     async def check(self, call: EndpointCall[Any], app: App) -> None:
         """Raise the error with which a call would be refused."""

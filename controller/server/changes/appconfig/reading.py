@@ -89,6 +89,7 @@ async def plan_config(
 ) -> planning.ConfigPlan:
     """Validate a configuration and compare it with the app `config.name`. See `planning.plan`."""
     snapshot = await read_snapshot(api, parse_app_name(config.name))
+    await api.charge(config)
     return planning.plan(
         snapshot, config, prune=prune, source_digest=source_digest, has_default_route=has_default_route
     )
