@@ -18,6 +18,7 @@ from controller import tables
 from controller.model.apps import App
 from controller.model.changes import Change, ChangeEvent, ChangeJournal, ChangeOutcome, StoredChange, Submitter
 from controller.model.errors import BudgetExceeded, ChangeCancelled, ChangeFailed, ChangeNotFound
+from controller.model.masking import shorten_output
 from controller.state.store import new_id
 from discovery import clock
 from discovery.client import Store, compare_missing
@@ -97,6 +98,15 @@ async def read_change(store: Store, id: str) -> StoredChange:
     if record is None:
         raise change_not_found(id)
     return record
+
+
+async def with_whole_outcome(store: Store, change: Change) -> Change:
+    """Return a change with the outcome from its last event."""
+    if not (change.outcome and change.outcome.error):
+        return change
+    last_number = max(await event_sizes(store, change.id), default=0)
+    event = await tables.CHANGE_EVENTS.get(store, event_name(change.id, last_number))
+    return replace(change, outcome=event.outcome) if event and event.outcome else change
 
 
 async def store_change(
@@ -186,8 +196,8 @@ async def finish_change(store: Store, id: str) -> None:
         sizes = await event_sizes(store, id)
         event = ChangeEvent(number=max(sizes, default=0) + 1, outcome=outcome)
         state = "failed" if task.state == "timed_out" else task.state
-        change = replace(record.change, state=state, outcome=outcome, finished_at=clock.now_s())
-        size_bytes = sum(sizes.values()) + 2 * len(tables.CHANGE_EVENTS.encode(event))
+        change = replace(record.change, state=state, outcome=_brief(outcome), finished_at=clock.now_s())
+        size_bytes = sum(sizes.values()) + len(tables.CHANGE_EVENTS.encode(event))
         await transaction.put(tables.CHANGES, id, replace(record, change=change, size_bytes=size_bytes))
         await transaction.put(tables.CHANGE_EVENTS, event_name(id, event.number), event)
         transaction.delete(tables.CHANGE_INPUTS, id)
@@ -211,6 +221,14 @@ def _outcome(task: StoredTask, journal: ChangeJournal) -> ChangeOutcome:
     active = journal.active if task.attempt.id else ""
     pending = [step for steps in journal.pending.values() for step in steps if step != active]
     return ChangeOutcome(error=error, changed=_listed(journal.done), interrupted=active, unchanged=_listed(pending))
+
+
+def _brief(outcome: ChangeOutcome) -> ChangeOutcome:
+    """Shorten an outcome for a change's record, because every tenant's list reads all records."""
+    if outcome.error is None:
+        return outcome
+    message = shorten_output(outcome.error.message, _SUMMARY_CHARS_MAX)
+    return ChangeOutcome(error=replace(outcome.error, message=message, hint="see `flynn change follow`", detail={}))
 
 
 def _listed(steps: Sequence[str]) -> tuple[str, ...]:

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from controller import tables
@@ -21,6 +22,9 @@ from controller.server.changes.records import digest, step_label
 from discovery.wire.http.server import decode_request
 
 T = TypeVar("T")
+
+_JOURNAL_BYTES_PER_STEP = 8192
+"""A larger journal is not saved at every step, or the bytes written would grow with the square of the steps."""
 
 
 @dataclass(frozen=True)
@@ -51,6 +55,7 @@ class ChangeRun:
         self._content = content
         self._saved_journal: ChangeJournal | None = journal
         self._journal = journal if is_resumed else replace(journal, active="")
+        self._allowance_bytes = 0
         self._inherited_step = self._journal.active
 
     def input(self, input_type: type[T]) -> T:
@@ -93,8 +98,11 @@ class ChangeRun:
     async def _perform_recorded(self, app_name: str, step: ChangeStep) -> None:
         label, write_count = step_label(app_name, step.description), self.api.write_count
         self._journal = replace(self._journal, active=label)
+        self._allowance_bytes += _JOURNAL_BYTES_PER_STEP
         try:
-            await self.save_journal()
+            if len(msgspec.json.encode(self._journal)) <= self._allowance_bytes:
+                self._allowance_bytes = 0
+                await self.save_journal()
             await step.action()
         except BaseException as error:
             is_untouched = self.api.write_count == write_count and label != self._inherited_step

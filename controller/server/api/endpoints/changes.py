@@ -32,7 +32,7 @@ async def submit(
     id = records.change_id(submitter, f"{kind} {app.id if app else ''}", request_id)
     if existing := await tables.CHANGES.get(store, id):
         request.audit.details["change"] = id
-        return existing.change
+        return await records.with_whole_outcome(store, existing.change)
     new = await prepare(request.as_caller())
     request.audit.app = new.app
     request.audit.details["change"] = id
@@ -62,7 +62,7 @@ async def patch_config(request: ApiRequest[ConfigPatch]) -> Change:
 
 @endpoints.add(LIST_CHANGES)
 async def list_changes(request: ApiRequest[None]) -> list[Change]:
-    """List the running and recent changes that the caller may see, newest first."""
+    """List the running and recent changes that the caller may see, newest first and with shortened outcomes."""
     store, selected = request.backend.store, request.target_app
     apps = {app.id: app for app in await store.apps()}
     changes = [
@@ -77,7 +77,9 @@ async def list_changes(request: ApiRequest[None]) -> list[Change]:
 @endpoints.add(GET_CHANGE)
 async def get_change(request: ApiRequest[None]) -> Change:
     """Get a change."""
-    return (await records.read_change(request.backend.store.raw, request.http.path["change"])).change
+    store = request.backend.store.raw
+    record = await records.read_change(store, request.http.path["change"])
+    return await records.with_whole_outcome(store, record.change)
 
 
 @endpoints.add(WATCH_CHANGE)
