@@ -16,7 +16,7 @@ from controller.model.changes import Change, ChangeOutcome
 from controller.model.config_patch import ConfigPatch
 from controller.model.endpoints.base import JsonCall
 from controller.model.endpoints.changes import CANCEL_CHANGE, GET_CHANGE, LIST_CHANGES, PATCH_CONFIG, WATCH_CHANGE
-from controller.model.errors import ChangeCancelled, DeploymentRolledBack
+from controller.model.errors import ChangeCancelled, ChangeNotFound, DeploymentRolledBack
 from discovery import clock
 from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import ServiceError, Unavailable
@@ -139,7 +139,11 @@ def cancel(session: Session, change_id: str) -> None:
     Completed steps are not undone. A build is stopped, but a deployment that has started continues.
     """
     session.send(CANCEL_CHANGE(change_id))
-    outcome = follow_change(session, change_id, is_quiet=True)
+    try:
+        outcome = follow_change(session, change_id, is_quiet=True)
+    except ChangeNotFound:  # The output of another user's compose project can concern apps that are hidden.
+        print(f"Asked change {change_id} to stop")
+        return
     if outcome.error is None or outcome.error.code != ChangeCancelled.code:
         state = "failed" if outcome.error else "succeeded"
         raise CommandFailed(f"change {change_id} has already {state}", f"see `flynn change follow {change_id}`")

@@ -9,6 +9,7 @@ from controller import tables
 from controller.model.apps import App
 from controller.model.auth import PrincipalKind, Team
 from controller.model.changes import StoredChange
+from controller.model.endpoints.changes import CANCEL_CHANGE
 from controller.model.permissions import AccessTarget, Permission
 from controller.model.resources import Resource
 from controller.server.api.routing import ApiEndpoint, ApiRequest
@@ -48,6 +49,8 @@ async def _find_target(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> tuple
     if name := path.get("change"):
         record = await read_change(backend.store.raw, name)
         app = await app_by_id(backend.store, record.change.app_id) if record.change.app_id else None
+        if endpoint.path == CANCEL_CHANGE.path.template and (held_app := await _held_app(request, record)):
+            return held_app, None
         return app, None if can_see_change(request, record, app) else change_not_found(name)
     if name := path.get("team"):
         return (await backend.directory.read()).team(name), team_not_found(name)
@@ -58,6 +61,12 @@ async def _find_target(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> tuple
     if "app" in endpoint.query and (name := request.http.query.get("app")):
         return await backend.store.app(name), app_not_found(name)
     return None, None
+
+
+async def _held_app(request: ApiRequest[Any], record: StoredChange) -> App | None:
+    """Return an app that the caller may deploy, and whose later changes wait for this one."""
+    apps = (app for app in await request.backend.store.apps() if app.id in record.queues)
+    return next((app for app in apps if request.can(Permission.DEPLOYMENT_CREATE, app)), None)
 
 
 def is_own_change(request: ApiRequest[Any], record: StoredChange) -> bool:

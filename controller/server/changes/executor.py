@@ -182,7 +182,7 @@ class ChangeExecutor:
         earlier_changes = partial(
             self._running_before, self._changes.revisions[id], {*self._changes.readable[id].queues}
         )
-        for change in earlier_changes()[-1:]:
+        if change := min(earlier_changes(), key=lambda item: self._changes.revisions[item.id], default=None):
             run.print(f"Waiting for change {change.id} by {change.actor}", is_notice=True)
         await self._notifier.wait_until(lambda: not earlier_changes(), None)
 
