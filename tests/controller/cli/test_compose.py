@@ -13,13 +13,16 @@ import pytest
 
 from controller.cli.compose.project import LocalProject
 from controller.daemon import ControllerDaemon
-from controller.model.apps import NewApp
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, AppChange, NewApp
 from controller.model.auth import RoleGrant
 from controller.model.changes import Change
 from controller.model.compose import ComposeRequest
+from controller.model.endpoints.apps import UPDATE_APP
 from controller.model.endpoints.changes import CANCEL_CHANGE, WATCH_CHANGE
-from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, DEPLOY_PROJECT, RESOLVE_PROJECT
-from controller.server.changes.compose import sandbox, verification
+from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, DEPLOY_PROJECT, PLAN_PROJECT, RESOLVE_PROJECT
+from controller.model.endpoints.routes import LIST_ROUTES, REMOVE_ROUTE
+from controller.server.changes import records
+from controller.server.changes.compose import network, sandbox, verification
 from discovery.wire.errors import Invalid
 from tests.controller import compose_cluster
 from tests.controller.cli import test_integration
@@ -210,3 +213,32 @@ async def test_apply_changes_nothing_if_the_new_image_cannot_be_pulled(
     Path("flynn.yaml").write_text(json.dumps(document | {"source": {"image": "missing"}, "links": links}))
     await flynn("apply", "-y", code=64)
     assert (await app_names(client), await client.app("example")) == (["example"], app)
+
+
+@pytest.mark.usefixtures("home")
+async def test_failure_keeps_the_apps_of_an_earlier_change_with_the_same_request_id(
+    client: FullControllerClient, real_controller: ControllerDaemon
+) -> None:
+    compose_file(api={})
+    first = await submit(client, request_id="nightly")
+    assert await error_of(client, first) == ""
+    await records.remove_change(real_controller.store.raw, first.id)  # As its retention does.
+    compose_file(api={}, queue={"image": "missing"})
+    assert await error_of(client, await submit(client, request_id="nightly")) == "no such image"
+    assert await app_names(client) == ["shop-api"]
+
+
+@pytest.mark.usefixtures("home")
+async def test_confirmed_new_app_is_not_one_that_another_team_has_created_since(
+    client: FullControllerClient, real_controller: ControllerDaemon
+) -> None:
+    compose_file(api={})
+    project = (await client.send(RESOLVE_PROJECT(body=LocalProject().inputs))).project
+    plan = await client.send(PLAN_PROJECT(body=ComposeRequest(project=project)))
+    await real_controller.backend.directory.add_team("sales")
+    meta = {COMPOSE_PROJECT_META_KEY: "shop", COMPOSE_SERVICE_META_KEY: "api"}
+    app = await client.create_app(NewApp(name="shop-api", team="sales", meta=meta))
+    await client.send(UPDATE_APP(app.id, body=AppChange(deploy_timeout_s=network.START_TIMEOUT_S)))
+    for route in await client.send(LIST_ROUTES(app.id)):
+        await client.send(REMOVE_ROUTE(app.id, route.id))
+    assert "another team" in await error_of(client, await submit(client, confirmed=plan.keys))

@@ -33,6 +33,8 @@ from discovery.wire.errors import Invalid, ServiceError
 from router.validation import validate_route
 
 KIND = "apply"
+CREATION_KEY = "+ app"
+"""The `ConfigChange.key` of a plan that creates its app."""
 _CREATION = "create the app"
 _CHECKED_KEY = "checked"
 _PULL_LINES_MAX = 200
@@ -62,11 +64,23 @@ async def prepare_apply(request: ApplyRequest, api: CallerApi) -> NewChange:
 
 
 async def _check_request(api: CallerApi, request: ApplyRequest, plan: ConfigPlan) -> None:
+    if CREATION_KEY in (request.confirmed or ()):
+        await check_not_taken(api, plan.snapshot.app, request.team)
     if request.confirmed is not None and {change.key for change in plan.changes} - {*request.confirmed}:
         raise _outdated(plan.target.name)
     if plan.needs_upload and not request.upload_id:
         raise Invalid("source.directory has to be built, and the request has no upload", hint="apply the file again")
     await check_plan(api, plan, team=request.team, upload_id=request.upload_id)
+
+
+async def check_not_taken(api: CallerApi, app: App, team: str) -> None:
+    """Raise `ReleaseOutdated` if an app that was planned as new now exists in another team.
+
+    That team would receive the code and the secrets. In the same team, an earlier run of the command has created it.
+    """
+    if app.id and (app.team_id or "") != await api.team_id_of(NewApp(name=app.name, team=team or UNSET)):
+        message = f"another team has created {app.name} after the changes were computed"
+        raise ReleaseOutdated(message, hint="choose another name", retry=False)
 
 
 def _outdated(name: str) -> ReleaseOutdated:
@@ -82,6 +96,8 @@ async def run_apply(run: ChangeRun) -> None:
     if run.change.app_id not in ("", app and app.id):  # It must not create a deleted or renamed app again.
         raise _outdated(run.change.app)
     plan = await plan_request(api, request)
+    if not run.change.app_id:
+        await check_not_taken(api, plan.snapshot.app, request.team)
     name, source = plan.target.name, request.config.source
     run.expect(name, describe_plan(plan))
     if not run.recall(_CHECKED_KEY):

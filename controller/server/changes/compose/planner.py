@@ -34,6 +34,11 @@ from hostd.types import ImageDefaults
 _PRUNED_SECTIONS = ("env", "processes", "routes", "links")
 
 
+def plan_key(service: str, action: str) -> str:
+    """Return an entry of `ComposePlan.keys`."""
+    return digest(f"{service} {action}", 8)
+
+
 @dataclasses.dataclass(frozen=True)
 class ProjectPlan:
     """A translation, and the plan of each of its apps by main service. A refused app has no plan."""
@@ -52,15 +57,15 @@ class ProjectPlan:
         notes, leftovers = remark_lines(remarks.notes), remark_lines(remarks.leftovers)
         if remarks.refusals:
             return ComposePlan(notes=notes, leftovers=leftovers, refusals=remark_lines(remarks.refusals))
-        keys = [f"{main} {change.key}" for main, plan in self.apps.items() for change in plan.changes]
-        keys += [step.service for step in self.tasks()]
+        keys = [plan_key(main, change.key) for main, plan in self.apps.items() for change in plan.changes]
+        keys += [plan_key(step.service, "run") for step in self.tasks()]
         sources = [plan.target.source for plan in self.apps.values() if plan.needs_upload]
         return ComposePlan(
             lines=tuple(format_plan(self.translation, self.apps, self.tasks())),
             notes=notes,
             leftovers=leftovers,
             uploads=tuple(sorted({source.directory for source in sources if source})),
-            keys=tuple(digest(key, 8) for key in keys),
+            keys=tuple(keys),
         )
 
 

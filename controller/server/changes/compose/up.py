@@ -22,12 +22,19 @@ from controller.model.endpoints.jobs import RUN_JOB
 from controller.model.errors import ChangeFailed, ReleaseOutdated
 from controller.model.jobs import NewJob
 from controller.server.changes import operations
-from controller.server.changes.appconfig.apply import apply_plan, check_plan, describe_plan, fetch_only
+from controller.server.changes.appconfig.apply import (
+    CREATION_KEY,
+    apply_plan,
+    check_not_taken,
+    check_plan,
+    describe_plan,
+    fetch_only,
+)
 from controller.server.changes.appconfig.planning import ConfigPlan
 from controller.server.changes.appconfig.steps import plan_steps
 from controller.server.changes.caller import CallerApi
 from controller.server.changes.compose.down import project_queue, stop_types
-from controller.server.changes.compose.planner import ProjectPlan, ProjectPlanner, read_image
+from controller.server.changes.compose.planner import ProjectPlan, ProjectPlanner, plan_key, read_image
 from controller.server.changes.compose.report import remark_lines, replaces_jobs
 from controller.server.changes.compose.sandbox import ComposeSandbox
 from controller.server.changes.compose.tasks import has_run, run_task
@@ -65,6 +72,7 @@ class _ProjectDeployer:
         self._request = run.input(ComposeRequest)
         self._name = self._request.project.name
         self._planner = ProjectPlanner(run.api, sandbox, run.change.actor, self._request)
+        self._creator_id = run.derived_id("creator")  # A reused request ID gives a later change the same ID.
         self._trial_name = f"compose-check-{run.derived_id('trial')[:8]}"
         self._retry_deadline_s = clock.monotonic_s() + _RETRY_WINDOW_S if run.is_resumed else 0.0
 
@@ -97,11 +105,11 @@ class _ProjectDeployer:
         return project_apps(await self._api.send(LIST_APPS()), self._name)
 
     def _is_new(self, app: App) -> bool:
-        return app.meta.get(_CREATOR_META_KEY) == self._run.change.id
+        return app.meta.get(_CREATOR_META_KEY) == self._creator_id
 
     def _new_app(self, name: str, main: str) -> NewApp:
         meta = {COMPOSE_PROJECT_META_KEY: self._name, COMPOSE_SERVICE_META_KEY: main}
-        return NewApp(name=name, meta=meta | {_CREATOR_META_KEY: self._run.change.id}, team=self._request.team or UNSET)
+        return NewApp(name=name, meta=meta | {_CREATOR_META_KEY: self._creator_id}, team=self._request.team or UNSET)
 
     async def _plan(self) -> ProjectPlan:
         for main, app in (await self._apps()).items():
@@ -162,6 +170,8 @@ class _ProjectDeployer:
             app = item.snapshot.app
             if not app.id:
                 app = await self._api.check_new_app(self._new_app(app.name, main))
+            elif plan_key(main, CREATION_KEY) in (confirmed or ()):
+                await check_not_taken(self._api, app, self._request.team)
             if item.changes:
                 await check_plan(self._api, item, team=self._request.team)
             for step in (step for step in tasks if step.main_service == main):
