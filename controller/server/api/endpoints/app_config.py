@@ -27,7 +27,7 @@ async def export_config(request: ApiRequest[None]) -> AppConfig:
     check_changeable(request.app)
     await request.backend.provisioner.require_readable_routes(request.app)
     snapshot = await read_snapshot(request.as_caller(), request.app.id)
-    if not request.http.query_flag("secrets"):
+    if request.is_masked or not request.http.query_flag("secrets"):
         return without_secrets(exported_config(snapshot))
     if has_hidden_values(snapshot.release):
         raise hidden_values_error(request.app.name)
