@@ -113,6 +113,6 @@ class TunnelService:
         while True:
             await asyncio.sleep(ATTACHMENT_CHECK_INTERVAL_S)
             with suppress(Unavailable):
-                await self.resource_port(app, name)
+                await self.resource_port(await self._store.app(app.id), name)  # The trash keeps attachments.
                 if await self._store.raw.get(SUSPENSIONS.key(app.id)) is not None:
                     raise AppSuspended(f"app {app.name} is suspended", hint="ask the cluster's operator")

@@ -14,6 +14,7 @@ from controller.daemon import ControllerDaemon
 from controller.model.auth import RoleGrant
 from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES
 from controller.model.endpoints.base import WebSocketCall
+from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.tunnels import TUNNEL_TO_JOB, TUNNEL_TO_RESOURCE
 from controller.model.errors import AppJobNotFound, ResourceNotFound, TooManyRequests
 from controller.server import tunnels
@@ -86,7 +87,7 @@ async def test_old_node_and_sleeping_app_are_named(
         await open_tunnel(client, call)
 
 
-@pytest.mark.parametrize("code", ["unauthorized", "resource_not_found", "app_suspended"])
+@pytest.mark.parametrize("code", ["unauthorized", "resource_not_found", "app_not_found", "app_suspended"])
 async def test_loss_of_access_resets_a_session_within_5_s_and_is_audited(
     controller: ControllerDaemon, client: FullControllerClient, own: dict[str, str], database: socket.socket, code: str
 ) -> None:
@@ -97,6 +98,8 @@ async def test_loss_of_access_resets_a_session_within_5_s_and_is_audited(
             await controller.backend.directory.revoke_tokens(lambda _: True)
         elif code == "resource_not_found":
             await controller.backend.resources.detach(await controller.store.app("apricot"), "apricot-db")
+        elif code == "app_not_found":
+            await client.send(DELETE_APP("apricot", query={"volumes": ""}))
         else:
             await SUSPENSIONS.put(controller.store.raw, own["app"], Suspension(app_name="apricot"))
         await asyncio.sleep(5)
