@@ -6,7 +6,6 @@ import gzip
 import hashlib
 import lzma
 import os
-import shutil
 import stat
 import subprocess
 import sys
@@ -19,12 +18,15 @@ from pathlib import Path, PurePosixPath
 from typing import IO
 
 from controller.cli.output import format_bytes, print_notice
+from controller.cli.programs import find_program, require_program
 from controller.model.builds import UPLOAD_MAX_BYTES, UploadInfo
 from discovery.wire.errors import Invalid
 
 FILES_MAX = 200_000
 UNPACKED_MAX_BYTES = 4 * 1024**3
 """The same limits as for a pushed commit."""
+_UNTRUSTED_SOURCE_OPTIONS = ("-c", "safe.bareRepository=explicit", "-c", "core.fsmonitor=")
+"""Listing files must not run a program that the source configures. See git-config(1)."""
 _TOO_LARGE_HINT = "omit generated files and dependencies; for a directory, list them in .gitignore"
 
 
@@ -89,6 +91,8 @@ def directory_files(directory: Path, prefix: str = "") -> Iterator[SourceFile]:
     index_modes = _index_modes(root)
     for name in names:
         path = root / name
+        if not path.is_relative_to(root) or ".." in path.parts:
+            continue
         # git also lists a tracked file that was deleted, or whose directory was replaced with a symlink.
         if not os.path.lexists(path) or path.parent.resolve() != path.parent:
             continue
@@ -116,7 +120,7 @@ def mode_from_content(path: Path) -> int:
 
 def _index_modes(root: Path) -> dict[str, int]:
     """Return the modes that git takes from its index, because the file system cannot store them. See git-config(1)."""
-    if not any((directory / ".git").exists() for directory in (root, *root.parents)) or not shutil.which("git"):
+    if not any((directory / ".git").exists() for directory in (root, *root.parents)) or not find_program("git"):
         return {}
     file_types = [
         file_type
@@ -149,7 +153,8 @@ def _list_directory(root: Path) -> list[str]:
 
 
 def _git(directory: Path, *arguments: str) -> str:
-    result = subprocess.run(["git", *arguments], cwd=directory, capture_output=True, check=False)
+    command = [require_program("git"), *_UNTRUSTED_SOURCE_OPTIONS, *arguments]
+    result = subprocess.run(command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     if result.returncode not in (0, 1):  # check-ignore exits with 1 if the path is not ignored.
         raise Invalid(f"cannot list the files in {directory}: {result.stderr.decode(errors='replace').strip()}")
     if result.stderr:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 import subprocess
 
+from controller.cli.programs import require_program
 from discovery.wire.errors import Invalid
 
 _APP_URL_PATTERN = re.compile(r"ssh://git@(?P<address>[^/]+)/(?P<app>[^/]+?)(?:\.git)?/?")
@@ -51,8 +52,7 @@ def remove_remote(name: str) -> None:
 
 def _git(*arguments: str) -> subprocess.CompletedProcess[str] | None:
     try:
-        return subprocess.run(
-            ["git", *arguments], capture_output=True, encoding="utf-8", errors="replace", timeout=10, check=False
-        )
+        command = [require_program("git"), *arguments]
+        return subprocess.run(command, capture_output=True, encoding="utf-8", errors="replace", timeout=10, check=False)
     except (OSError, subprocess.TimeoutExpired):
         return None

@@ -100,6 +100,8 @@ def install_wheel(wheel: Path, *, has_mcp: bool) -> Path:
     """Install the client, without a package index if possible, and return its command. Raises `InstallFailed`."""
     requirement = f"{wheel}[mcp]" if has_mcp else str(wheel)
     find_links = f"--find-links={wheel.parent.as_uri()}"
+    if sys.platform == "win32":
+        os.chdir(wheel.parent)  # Windows looks for programs in the working directory first.
     # Two builds can have the same version number, so the installed one is always replaced.
     if uv := shutil.which("uv"):
         with_index = [uv, "tool", "install", "--force", "--reinstall", "--python", ">=3.11", find_links, requirement]

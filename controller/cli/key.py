@@ -12,6 +12,7 @@ import click
 
 from controller.cli import completion, output
 from controller.cli.options import json_option, with_cluster
+from controller.cli.programs import require_program
 from controller.cli.session import APP_OPTION, Session
 from controller.model.endpoints.apps import LIST_APPS
 from controller.model.endpoints.ssh_keys import ADD_KEY, LIST_KEYS, REMOVE_KEY
@@ -119,8 +120,9 @@ def _default_key() -> str:
     if files := sorted(directory.glob("id_*.pub"), key=lambda path: (path.name != "id_ed25519.pub", path.name)):
         return read_public_key(str(files[0]))
     try:
+        command = [require_program("ssh-add"), "-L"]
         result = subprocess.run(
-            ["ssh-add", "-L"], capture_output=True, encoding="utf-8", errors="replace", timeout=5, check=False
+            command, capture_output=True, encoding="utf-8", errors="replace", timeout=5, check=False
         )
     except (OSError, subprocess.TimeoutExpired):
         result = None

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import shutil
 import socket
 import sys
 import threading
@@ -16,6 +15,7 @@ from pathlib import Path
 
 from controller.cli import config
 from controller.cli.output import print_notice
+from controller.cli.programs import find_program
 from discovery.kit import stdio
 from discovery.kit.files import write_private
 
@@ -59,6 +59,8 @@ def _section(cluster: config.ClusterProfile, known_hosts: Path) -> str:
     # `Match` has no criterion for the port, and its command runs in sh or cmd.exe, which share no way to compare.
     # git is present wherever a push is. This query prints nothing, and succeeds only if the two keys are the same.
     has_port = f"git -c color.ui=never -c flynn.port{address[2]}=always config --get-colorbool flynn.port%p"
+    if sys.platform == "win32":  # cmd.exe would prefer a git.bat in the pushed repository.
+        has_port = f"cd / && {has_port}"
     return f"""
 Match originalhost {address[1]} user git exec "{has_port}"
     HostKeyAlias flynn-{cluster.name.lower()}
@@ -75,7 +77,7 @@ def _proxy_command(cluster: config.ClusterProfile) -> str:
     if sys.platform == "win32":
         # Git's ssh passes the line to sh, and Microsoft's to CreateProcess. Both accept slashes and double quotes.
         return " ".join(f'"{word}"' for word in (*program, *arguments))
-    if executable := shutil.which("flynn"):  # On a node, this path survives an update.
+    if executable := find_program("flynn"):  # On a node, this path survives an update.
         program = [executable]
     return shlex.join([*program, *arguments])
 

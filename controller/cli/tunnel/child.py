@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from controller.cli.programs import find_program
 from discovery.kit.cli import CommandFailed
 
 EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 126, 127
@@ -61,7 +62,10 @@ def run_child(command: Sequence[str], variables: Mapping[str, str]) -> int:
 
 
 def _start(command: Sequence[str], env: Mapping[str, str]) -> subprocess.Popen[bytes]:
-    program = shutil.which(command[0]) or command[0]  # Windows does not find `npm.cmd` by itself.
+    program = command[0]
+    if sys.platform == "win32":  # It does not find `npm.cmd` by itself, and prefers the working directory.
+        is_bare_name = Path(program).name == program
+        program = (find_program(program) if is_bare_name else shutil.which(program)) or program
     try:
         # Inherited descriptors stay open, for arguments such as `<(...)`. Python's own are not inheritable.
         return subprocess.Popen([program, *command[1:]], env=env, close_fds=False)

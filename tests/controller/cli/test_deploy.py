@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.cli import archive
+from controller.cli import archive, git
 from controller.cli.deploy import source_digest
 from discovery.wire.errors import Invalid
 from tests.controller.cli.conftest import FlynnRunner
@@ -115,3 +115,20 @@ def test_only_a_complete_stream_is_success(
         assert "FLYNN_KEY is empty" in unconfigured_flynn("-a", "shop", "deploy").err
         monkeypatch.setenv("FLYNN_KEY", "key")
         assert unconfigured_flynn("-a", "shop", "deploy", "--image", "shop").code == status
+
+
+def test_listing_does_not_use_the_repositorys_file_system_monitor(home: Path) -> None:
+    shell(f"git init -q app; cd app; touch main.py; git add .; git config core.fsmonitor 'touch {home}/marker'")
+    assert (names("app"), (home / "marker").exists()) == (["main.py"], False)
+
+
+def test_listed_names_outside_the_directory_are_skipped(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shell("mkdir app; touch private app/main.py")
+    monkeypatch.setattr(archive, "_list_directory", lambda _: ["main.py", "../private", f"{home}/private"])
+    assert names("app") == ["main.py"]
+
+
+def test_git_is_never_taken_from_the_source(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shell(f"mkdir bin; printf '#!/bin/sh\\ntouch {home}/marker' >bin/git; chmod +x bin/git")
+    monkeypatch.setenv("PATH", "bin", prepend=os.pathsep)
+    assert (git.remotes(), names(), (home / "marker").exists()) == ({}, ["bin/git"], False)
