@@ -108,6 +108,8 @@ def up(
     request = ComposeRequest(project=project, contexts=contexts, kept_images=kept_images, pulls=pulls, team=team)
     plan = session.send(PLAN_PROJECT(body=request), timeout_s=COMPOSE_TIMEOUT_S)
     _print_plan(project.name, plan, is_dry_run=is_dry_run)
+    for line in local.describe_outside_sources(project, directories) if plan.lines or is_dry_run else ():
+        output.print_notice(line)
     if is_dry_run:
         return
     if plan.lines and not is_confirmed and not output.confirm(f"Apply this plan to {project.name}?"):

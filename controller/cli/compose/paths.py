@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from controller.model.compose import LocalFile, LocalPath
@@ -29,6 +30,24 @@ def to_local(path: str, *, is_windows: bool = _IS_WINDOWS) -> Path:
     if is_windows:
         path = re.sub(r"^/UNC/", "//", re.sub(r"^/([A-Za-z])(/|$)", r"\1:/", path))
     return Path(path)
+
+
+def working_directory() -> Path:
+    """Return the working directory as the shell spells it. Compose names a project after a symlink, not its target."""
+    path = Path(os.path.normpath(os.environ.get("PWD", "")))
+    with suppress(OSError):
+        if not _IS_WINDOWS and path.is_absolute() and path.samefile("."):
+            return path
+    return Path.cwd()
+
+
+def outside_paths(paths: Iterable[str], project_directory: str) -> list[str]:
+    """Return the real paths that are in neither the project's directory nor its git work tree. Pipes are omitted."""
+    root, home = to_local(project_directory).resolve(), Path.home().resolve()
+    directories = (path for path in (root, *root.parents) if not home.is_relative_to(path))
+    root = next((path for path in directories if (path / ".git").exists()), root)
+    real_paths = {path.resolve() for path in map(to_local, paths) if path.is_file() or path.is_dir()}
+    return sorted(str(path) for path in real_paths if not path.is_relative_to(root) or ".git" in path.parts)
 
 
 def read_mount(path: Path) -> LocalPath:

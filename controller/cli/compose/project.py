@@ -16,13 +16,14 @@ import sys
 from collections import ChainMap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path, PurePosixPath
+from functools import cache
+from pathlib import PurePosixPath, PureWindowsPath
 from typing import TypeVar
 
 import msgspec
 import yaml
 
-from controller.cli.compose.paths import read_mount, to_local, to_posix
+from controller.cli.compose.paths import outside_paths, read_mount, to_local, to_posix, working_directory
 from controller.cli.compose.variables import env_file_templates, referenced_names, substitute, with_env_file
 from controller.model.compose import (
     PROJECT_MAX_BYTES,
@@ -94,7 +95,7 @@ class LocalProject:
     def __init__(
         self, files: Sequence[str] = (), *, name: str = "", profiles: Sequence[str] = (), env_files: Sequence[str] = ()
     ) -> None:
-        self._cwd = to_posix(str(Path.cwd()))
+        self._cwd = to_posix(str(working_directory()))
         self._environment = ChainMap({"PWD": self._cwd}, os.environ)  # A copy would not ignore case on Windows.
         self._compose_files: dict[str, _ComposeFile] = {}
         self._env_files: dict[str, str] = {}
@@ -103,6 +104,7 @@ class LocalProject:
         self._mounts: set[str] = set()
         self._contexts: dict[str, set[str]] = {}
         self._dockerfiles = {"Dockerfile"}
+        self._read = cache(_read)  # A pipe can be read only once.
         self._reads_stdin = "-" in files
 
         paths, env_paths = self._select_files(files, env_files or _list_setting("COMPOSE_ENV_FILES"))
@@ -140,23 +142,33 @@ class LocalProject:
                 if PurePosixPath(path).is_relative_to(context):
                     contexts.add(context)
         for path in resolution.mounts:
+            if PureWindowsPath(path).drive.endswith(":") and not posixpath.isabs(path):
+                continue  # A path for Windows in a file that is used elsewhere. It counts as missing.
             if path not in self._mounts:
                 raise _not_named(path)
             if not is_system_path(path, self._directory):
                 paths[path] = read_mount(to_local(path))
         return _within_limit(msgspec.structs.replace(resolution.project, paths=tuple(paths.items()))), sorted(contexts)
 
+    def describe_outside_sources(self, project: ResolvedProject, contexts: Sequence[str]) -> Iterator[str]:
+        """Yield lines on what the project takes from the rest of this computer. A symlink hides that from a reader."""
+        mounts = [path for path, local in project.paths if local.files]
+        if paths := outside_paths([*self._compose_files, *self._env_files, *mounts, *contexts], self._directory):
+            yield f"Files from outside the project: {', '.join(paths)}"
+        if names := sorted(self.inputs.variables.keys() - {"PWD"}):
+            yield f"Variables from your shell: {', '.join(names)}"
+
     def _select_files(self, files: Sequence[str], env_files: Sequence[str]) -> tuple[list[str], list[str]]:
         """Return the paths of the compose files, and of the env files that provide their variables."""
         env_paths, env_directories = [_join(self._cwd, to_posix(path)) for path in env_files], []
         if not files:
-            texts = [_read(path) or "" for path in env_paths or [_join(self._cwd, ".env")]]
+            texts = [self._read(path) or "" for path in env_paths or [_join(self._cwd, ".env")]]
             settings = with_env_file(self._environment, "\n".join(texts))
             if listed := settings.get("COMPOSE_FILE"):
                 files, env_directories = listed.split(settings.get("COMPOSE_PATH_SEPARATOR") or os.pathsep), [self._cwd]
         paths = [_join(self._cwd, to_posix(path)) for path in files or _default_files()]
         defaults = [_join(directory, ".env") for directory in (posixpath.dirname(paths[0]), *env_directories)]
-        return paths, env_paths or [path for path in dict.fromkeys(defaults) if to_local(path).is_file()]
+        return paths, env_paths or [path for path in dict.fromkeys(defaults) if self._read(path) is not None]
 
     def _default_name(self, paths: Sequence[str], variables: ChainMap[str, str]) -> str:
         name = posixpath.basename(self._directory)
@@ -167,7 +179,7 @@ class LocalProject:
     def _add_env_files(self, paths: Sequence[str], variables: ChainMap[str, str]) -> ChainMap[str, str]:
         """Add the files that exist, and return `variables` together with theirs."""
         for path in paths:
-            if path not in self._env_files and (text := _read(path)) is not None:
+            if path not in self._env_files and (text := self._read(path)) is not None:
                 self._env_files[path] = text
                 for name, template in env_file_templates(text):
                     self._variable_names |= {name} if template is None else referenced_names(template)
@@ -180,7 +192,7 @@ class LocalProject:
         for path in paths:
             if path not in self._compose_files:
                 is_stdin = self._reads_stdin and path == _join(self._cwd, "-")
-                if (text := sys.stdin.read() if is_stdin else _read(path)) is None:
+                if (text := sys.stdin.read() if is_stdin else self._read(path)) is None:
                     raise _unreadable(f"{to_local(path)} does not exist")
                 self._compose_files[path] = file = _ComposeFile(text, _parse(path, text))
                 self._variable_names.update(*map(referenced_names, _values(file.documents)))
@@ -259,7 +271,7 @@ def _list_setting(name: str) -> list[str]:
 
 def _default_files() -> list[str]:
     """Return the nearest compose file, and its override file if there is one."""
-    for directory in (Path.cwd(), *Path.cwd().parents):
+    for directory in (working_directory(), *working_directory().parents):
         main_files, override_files = (
             [str(directory / name) for name in names if (directory / name).exists()]
             for names in (_DEFAULT_FILES, _OVERRIDE_FILES)
@@ -300,10 +312,27 @@ def _not_named(path: str) -> Forbidden:
 # YAML. Nodes keep their positions, and allow Compose's own tags, such as `!reset`.
 
 
+class _ComposeLoader(yaml.SafeLoader):
+    """Accepts what Compose accepts: a redefined anchor, an anchor of an earlier document, and an escaped apostrophe."""
+
+    ESCAPE_REPLACEMENTS = yaml.SafeLoader.ESCAPE_REPLACEMENTS | {"'": "'"}  # type: ignore[misc]
+
+    def compose_document(self) -> yaml.Node | None:
+        anchors = self.anchors
+        document = super().compose_document()
+        self.anchors = anchors
+        return document
+
+    def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
+        if not self.check_event(yaml.AliasEvent):
+            self.anchors.pop(self.current_event.anchor, None)
+        return super().compose_node(parent, index)
+
+
 def _parse(path: str, text: str) -> list[yaml.Node]:
     try:
         # Unlike Compose, PyYAML refuses a tab between tokens.
-        return list(yaml.compose_all(text.replace("\t", " "), yaml.SafeLoader))
+        return list(yaml.compose_all(text.replace("\t", " "), _ComposeLoader))
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark else 1
         raise _unreadable(f"{to_local(path)}: line {line}: {error.problem}") from None

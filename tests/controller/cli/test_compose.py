@@ -242,3 +242,21 @@ async def test_confirmed_new_app_is_not_one_that_another_team_has_created_since(
     for route in await client.send(LIST_ROUTES(app.id)):
         await client.send(REMOVE_ROUTE(app.id, route.id))
     assert "another team" in await error_of(client, await submit(client, confirmed=plan.keys))
+
+
+async def test_plan_names_what_the_project_takes_from_the_rest_of_the_computer(
+    flynn: AsyncFlynnRunner, client: FullControllerClient, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for directory in (".git", "clone", "other"):  # A repository of dotfiles does not make them part of the project.
+        (home / directory).mkdir()
+    monkeypatch.chdir(home / "clone")
+    monkeypatch.setenv("CLOUD_KEY", "planted")
+    for link, target in {"defaults.env": "credentials", "app.conf": "id_ed25519"}.items():
+        (home / target).write_text("A=planted")
+        Path(link).symlink_to(home / target)
+    mounts = ["./app.conf:/app.conf:ro", "./compose.yaml:/own:ro", "../other:/empty"]
+    compose_file(api={"env_file": "defaults.env", "volumes": mounts, "environment": {"B": "$CLOUD_KEY$PWD"}})
+    result = await flynn("compose", "up", "--dry-run")
+    assert f"Files from outside the project: {home}/credentials, {home}/id_ed25519\n" in result.err
+    assert "Variables from your shell: CLOUD_KEY\n" in result.err
+    assert "planted" not in result.out + result.err

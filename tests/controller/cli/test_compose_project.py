@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -146,3 +147,47 @@ def test_extended_build_without_a_context_is_accepted() -> None:
     Path("a.yaml").write_text("services: {a: {extends: {file: ../part/b.yaml, service: b}}}")
     Path("../part/b.yaml").write_text("services: {b: {build: {target: b}}}")
     assert [*read_project("a.yaml").paths] == [f"{Path.cwd()}/Dockerfile"]
+
+
+def assert_resolves_as_the_original() -> None:
+    original = subprocess.check_output(["docker-compose", "config", "--format=json"], text=True).replace("$$", "$")
+    local = LocalProject()
+    copy = json.loads(local.complete(resolve_project(local.inputs))[0].document)
+    for key in ("name", "services"):
+        assert copy[key] == json.loads(original)[key]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "x-a: &e private\nx-b: &e prod.env\nservices: {a: {image: a, env_file: *e}}",
+        "x-a: &e prod.env\nservices: {a: {image: a}}\n---\nservices: {a: {env_file: *e}}",
+        r"""services: {a: {image: a, command: ["it\'s"]}}""",
+        "services: {a: {image: a, volumes: ['C:/data:/data']}}",
+    ],
+)
+def test_client_accepts_what_compose_accepts(text: str) -> None:
+    Path("compose.override.yaml").unlink()
+    Path("compose.yaml").write_text(text)
+    assert_resolves_as_the_original()
+
+
+def test_project_behind_a_symlink_has_the_name_of_the_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "current").symlink_to("shop")
+    monkeypatch.setenv("PWD", str(tmp_path / "current"))
+    assert_resolves_as_the_original()
+    monkeypatch.setenv("PWD", str(tmp_path))  # A program that changes its directory need not update the variable.
+    assert LocalProject().inputs.files[0] == f"{tmp_path}/shop/compose.yaml"
+
+
+@pytest.mark.parametrize("env_files", [[], [".env"]])
+def test_env_file_can_be_a_pipe(env_files: list[str]) -> None:
+    """Secret managers provide one, as in `--env-file <(sops -d prod.env)`."""
+    reader, writer = os.pipe()
+    with os.fdopen(reader):
+        os.write(writer, b"PASSWORD=secret")
+        os.close(writer)
+        Path(".env").unlink()
+        Path(".env").symlink_to(f"/dev/fd/{reader}")
+        inputs = LocalProject(env_files=env_files).inputs
+    assert [dict(inputs.contents)[path] for path in inputs.env_files] == [b"PASSWORD=secret"]
