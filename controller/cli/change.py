@@ -16,10 +16,10 @@ from controller.model.changes import Change, ChangeOutcome
 from controller.model.config_patch import ConfigPatch
 from controller.model.endpoints.base import JsonCall
 from controller.model.endpoints.changes import CANCEL_CHANGE, GET_CHANGE, LIST_CHANGES, PATCH_CONFIG, WATCH_CHANGE
-from controller.model.errors import ChangeCancelled, ChangeNotFound, DeploymentRolledBack
+from controller.model.errors import ChangeCancelled, ChangeNotFound, DeploymentRolledBack, TooManyRequests
 from discovery import clock
 from discovery.kit.cli import CliGroup, CommandFailed
-from discovery.wire.errors import ServiceError, Unavailable
+from discovery.wire.errors import ServiceError, Unauthorized, Unavailable
 
 STREAM_READ_TIMEOUT_S = 20.0
 """The idle time after which an event stream is reopened. A healthy controller sends a keepalive every 15 s."""
@@ -63,8 +63,11 @@ def follow_change(session: Session, id: str, *, is_quiet: bool = False) -> Chang
     try:
         with output.Spinner("the change") as spinner:
             return _read_events(session, id, None if is_quiet else spinner)
-    except (KeyboardInterrupt, Unavailable):
+    except (KeyboardInterrupt, Unavailable, TooManyRequests):
         output.print_notice(f"The change continues. Use `flynn change follow {id}` or `flynn change cancel {id}`.")
+        raise
+    except Unauthorized:
+        output.print_notice(f"The cluster has accepted the change. `flynn change follow {id}` shows its outcome.")
         raise
 
 
@@ -83,7 +86,7 @@ def _read_events(session: Session, id: str, spinner: output.Spinner | None) -> C
                 number, deadline_s = event.number, math.inf
                 if event.outcome:
                     return event.outcome
-        except Unavailable:
+        except (Unavailable, TooManyRequests):
             now_s = clock.monotonic_s()
             was_only_quiet = now_s - opened_s > RECONNECT_TIMEOUT_S + STREAM_READ_TIMEOUT_S
             deadline_s = min(math.inf if was_only_quiet else deadline_s, now_s + RECONNECT_TIMEOUT_S)

@@ -233,9 +233,10 @@ class SyncHttpClient:
             if error.errno:  # ETIMEDOUT from the kernel, as opposed to the socket timeout.
                 raise Unavailable(f"{self.address}: connection lost: the peer stopped responding") from error
             raise DeadlineExceeded(f"{method} {self.address}{path}: no response within {timeout_s:g} s") from error
-        except ssl.SSLError as error:
-            raise Unauthorized(f"{self.address}: TLS: {error}", hint=_TLS_HINT) from error
         except (OSError, http.client.HTTPException) as error:
+            # After the handshake, only a client certificate can still be rejected.
+            if self.tls is not None and isinstance(error, ssl.SSLError):
+                raise Unauthorized(f"{self.address}: TLS: {error}", hint=_TLS_HINT) from error
             # With TLS 1.3, a rejected client certificate is indistinguishable from a close without a response.
             may_be_tls_rejection = self.tls is not None and isinstance(
                 error, http.client.RemoteDisconnected | ConnectionError

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import ssl
 from contextlib import closing, suppress
 from pathlib import Path
@@ -94,3 +95,21 @@ async def test_connection_is_reused_only_while_it_is_recent_open_and_fully_read(
         assert [await connection_number(), await connection_number()] == [3, 4]
         for writer in writers:
             writer.transport.abort()
+
+
+async def test_corrupted_connection_is_not_taken_for_a_refused_key(tmp_path: Path) -> None:
+    """Otherwise nothing is retried, and `flynn logout` believes that the token has already been revoked."""
+
+    async def corrupt(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        os.write(writer.get_extra_info("socket").fileno(), b"not a TLS record")
+        writer.transport.abort()
+
+    certificate, context = create_self_signed("server"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    (tmp_path / "cert.pem").write_bytes(certificate.pem)
+    context.load_cert_chain(tmp_path / "cert.pem")
+    pin = certificate_pin(ssl.PEM_cert_to_DER_cert(certificate.certificate_pem.decode()))
+    with closing(await asyncio.start_server(corrupt, "127.0.0.1", 0, ssl=context)) as server:
+        client = SyncHttpClient(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}", pin=pin)
+        with pytest.raises(Unavailable, match="connection lost"):
+            await asyncio.to_thread(lambda: client.request("GET", "/"))
