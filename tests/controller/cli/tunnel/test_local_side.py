@@ -57,7 +57,8 @@ def test_each_resource_has_its_own_tunnel_and_only_its_address_is_replaced() -> 
 def test_variables_that_run_code_are_withheld_and_ordinary_ones_are_not() -> None:
     dangerous = (
         "Path LD_AUDIT DYLD_INSERT_LIBRARIES BASH_ENV BASH_FUNC_ls%% NODE_OPTIONS npm_config_script_shell PYTHONPATH "
-        "_JAVA_OPTIONS JDK_JAVA_OPTIONS RUBYOPT PERL5OPT GIT_SSH_COMMAND PSQL_PAGER https_proxy ComSpec FLYNN_DOMAIN"
+        "_JAVA_OPTIONS JDK_JAVA_OPTIONS RUBYOPT PERL5OPT GIT_SSH_COMMAND PSQL_PAGER https_proxy ComSpec FLYNN_DOMAIN "
+        "UWSGI_EXEC_ASAP GUNICORN_CMD_ARGS ESBUILD_BINARY_PATH TS_NODE_COMPILER PIPENV_PYPI_MIRROR SPEC_OPTS RM"
     )
     ordinary = (
         "NODE_ENV RAILS_ENV PORT SECRET_KEY PGHOST LDAP_URL GITHUB_TOKEN GOOGLE_KEY TRUST_PROXY CORS_ORIGIN BASE_PATH"
