@@ -100,7 +100,9 @@ class RouterDaemon:
         self._metrics = RouteMetrics(self._haproxy, self._records.routes.values())
         self._udp = UdpRouter(settings, self._status_changed)
         self._internal = InternalRouter(settings, internal_address, store, self._instances.registered, host_ip)
-        self._holder = RequestHolder(settings, store, self._instances.known, self._service_changed)
+        self._holder = RequestHolder(
+            settings, store, self._instances.known, self._instances.is_removed, self._service_changed
+        )
         self._load = LoadReporter(self._haproxy, self._holder, store, host_ip)
         self._table: RoutingTable | None = None
         """The desired table, apart from the servers of `_changed_services`. `None` if it must be built again."""

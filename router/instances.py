@@ -51,6 +51,10 @@ class InstanceTracker:
         """Return the instances of all services, including the expired ones."""
         return [*self._expired.all(), *self._removed.values(), *self._informer.instances.values()]
 
+    def is_removed(self, instance: Instance) -> bool:
+        """Return whether a known instance has left discovery, and has not been found to have only expired."""
+        return (instance.service, instance.id) in self._removed
+
     def routable(self, service: str, owners: Collection[str]) -> list[Instance]:
         """Return the instances for the routes to a service. `owners` are the apps that these routes belong to."""
         instances = self.registered(service)

@@ -42,6 +42,7 @@ class RequestHolder:
     """The requests that this router holds.
 
     `instances` returns the known instances, and `on_change` gets the service of each one whose `is_usable` changes.
+    No request is released to an instance that `is_removed`, because its job may have ended.
     Held requests may take half of HAProxy's connections in total, and an eighth for one app.
     """
 
@@ -50,11 +51,13 @@ class RequestHolder:
         settings: HaproxySettings,
         store: Store,
         instances: Callable[[], list[Instance]],
+        is_removed: Callable[[Instance], bool],
         on_change: Callable[[str], None],
     ) -> None:
         self._settings = settings
         self._store = store
         self._instances = instances
+        self._is_removed = is_removed
         self._on_change = on_change
         self._stopping: dict[str, tuple[list[Instance], float]] = {}
         """By app ID, the instances at the time when it fell asleep, and when they may be used again."""
@@ -154,9 +157,10 @@ class RequestHolder:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(OSError, ValueError):
             try:
-                async with asyncio.timeout(UNKNOWN_ROUTE_TIMEOUT_S):
+                async with asyncio.timeout(HOLD_TIMEOUT_S):
                     hex_id, server_count = (await reader.readline()).decode().split()
-                    route_id = bytes.fromhex(hex_id).decode()
+                route_id = bytes.fromhex(hex_id).decode()
+                async with asyncio.timeout(UNKNOWN_ROUTE_TIMEOUT_S):
                     while route_id not in self._backends_by_route:
                         await self.changed.wait()
             except TimeoutError:
@@ -207,5 +211,7 @@ class RequestHolder:
 
     def _registered_servers(self, backend: Backend) -> list[BackendServer]:
         """The table can be seconds old after a reload, and a deployment may have stopped its servers meanwhile."""
-        addresses = {(instance.host, instance.port) for instance in self._instances()} if backend.servers else set()
+        addresses = (
+            {(i.host, i.port) for i in self._instances() if not self._is_removed(i)} if backend.servers else set()
+        )
         return [server for server in backend.servers if (server.host, server.port) in addresses]

@@ -183,6 +183,41 @@ async def test_held_request_skips_an_instance_that_stopped_during_a_slow_reload(
         assert await responses == [(200, "web http")]
 
 
+async def test_held_request_skips_a_removed_instance_while_discovery_is_slow(
+    app: SleepingApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    responses = app.send(3)
+    await app.wait_for_load(3)
+    haproxy, apply = app.router._haproxy, app.router._haproxy.apply
+    is_applying, is_querying, may_apply = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    async def apply_slowly(table: RoutingTable) -> None:
+        if any(backend.servers for backend in table.backends):
+            is_applying.set()
+            await may_apply.wait()
+        await apply(table)
+
+    async def never_answer(_: str) -> None:
+        is_querying.set()
+        await asyncio.Future()
+
+    await app.reload()
+    monkeypatch.setattr(haproxy, "apply", apply_slowly)
+    monkeypatch.setattr(app.services, "instances", never_answer)
+    async with backend("web") as instance:
+        async with backend("replaced") as replaced:
+            await app.register(msgspec.structs.replace(replaced, service="web"))
+            await is_applying.wait()
+            await app.services.deregister("web", replaced.id)
+        await is_querying.wait()
+        may_apply.set()
+        await async_wait_until(
+            "the outdated table is applied", lambda: any(b.servers for b in app.router._holder._table.backends)
+        )
+        await app.register(instance)
+        assert await responses == [(200, "web http")] * 3
+
+
 async def test_connection_from_before_a_reload_reaches_the_app_after_it_slept(app: SleepingApp) -> None:
     async with app.connect() as (reader, writer), backend("web") as second:
         async with backend("web") as first:
@@ -366,7 +401,7 @@ async def running_holder(
     settings: HaproxySettings, changed: asyncio.Event
 ) -> AsyncIterator[tuple[RequestHolder, Store]]:
     async with memory_discovery(settings.directory) as discovery, Store(discovery.address) as store:
-        holder = RequestHolder(settings, store, lambda: INSTANCES, lambda _: changed.set())
+        holder = RequestHolder(settings, store, lambda: INSTANCES, lambda _: False, lambda _: changed.set())
         async with supervise() as supervisor:
             informers = Informers(store, supervisor)
             holder.start(supervisor, informers)
@@ -404,6 +439,21 @@ def test_request_is_passed_back_if_its_route_is_gone_or_its_cookie_matters(setti
                     holder.update(build_table([routed], {"web": INSTANCES[:count]}))
                     assert (await ask_holder(settings, server_count)).endswith(ending)
                 assert (holder.held_by_service["web"], holder.request_counts["web"]) == (0, 5)
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(asyncio.wait_for(scenario(), 600))
+
+
+def test_request_is_held_if_haproxy_stalls_after_connecting(settings: HaproxySettings) -> None:
+    async def scenario() -> None:
+        async with running_holder(settings, asyncio.Event()) as (request_holder, _):
+            request_holder.update(build_table([route("web", "a.test")], {"web": INSTANCES[:1]}))
+            reader, writer = await asyncio.open_unix_connection(settings.hold_socket)
+            with closing(writer):
+                reply = asyncio.ensure_future(reader.read())
+                await asyncio.sleep(2 * holder.UNKNOWN_ROUTE_TIMEOUT_S)
+                writer.write(f"{b'a.test/'.hex()} 0\n".encode())
+                assert await reply == b"::1/0/http1\n"
 
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(asyncio.wait_for(scenario(), 600))
