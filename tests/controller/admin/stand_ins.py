@@ -139,7 +139,7 @@ class ResourceApi:
             ("POST", "/apps/{app}/resources", self.create, NewResource),
             ("POST", "/apps/{app}/resources/{name}/jobs", self.start_job, NewResourceJob),
             ("POST", "/resources/{name}/backups", self.record, None),
-            ("DELETE", "/apps/{app}/resources/{name}", self.record, None),
+            ("DELETE", "/apps/{app}/resources/{name}", self.detach, None),
             ("DELETE", "/resources/{name}", self.record, None),
         ]
 
@@ -163,6 +163,10 @@ class ResourceApi:
         attachments = {request.path["app"]: request.body.variable}
         await self._inventory.update(lambda inventory: add_resource(inventory, "new", attachments))
         return self._info("new")
+
+    async def detach(self, request: RequestContext) -> ResourceInfo:
+        await self.record(request)
+        return self._info(request.path["name"])
 
     async def start_job(self, request: RequestContext) -> AppJob:
         name, operation = request.path["name"], request.body.operation

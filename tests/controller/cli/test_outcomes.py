@@ -156,12 +156,17 @@ def test_contradictory_or_empty_arguments_are_refused_without_a_request(
         "cp web:a web:b": "must be local",
         "cp web:a ''": "must be local",
         "info -a --json": "needs a name",
-        "healthcheck set web --command a --host a": "cannot be combined",
-        "healthcheck set web --command a --status 200": "cannot be combined",
-        "healthcheck set web --command a --path /": "cannot be combined",
     }.items():
         assert reason in failure(flynn, line, 64)
     assert not controller.requests
+
+
+@pytest.mark.parametrize("option", ["--host a", "--status 200", "--path /"])
+def test_server_refuses_a_health_check_with_a_command_and_http_options(
+    flynn: FlynnRunner, controller: ScriptedController, option: str
+) -> None:
+    assert "cannot be combined" in failure(flynn, f"healthcheck set web --command a {option}", 64)
+    assert controller.requests == ["PATCH /apps/shop/config"]
 
 
 def test_failed_restart_or_rename_is_an_error(flynn: FlynnRunner, controller: ScriptedController) -> None:

@@ -97,6 +97,9 @@ async def test_cluster_key_cannot_change_system_apps(
         ("DELETE", "/apps/{app}/jobs/{job}"): None,
         ("GET", "/apps/{app}/jobs/{job}/attach"): None,
         ("GET", "/apps/{app}/jobs/{job}/exec"): None,
+        ("GET", "/apps/{app}/ports/{port}/tunnel"): None,
+        ("GET", "/apps/{app}/resources/{resource}/tunnel"): None,
+        ("PATCH", "/apps/{app}/config"): {"env": {"values": {"A": "1"}}},
         ("POST", "/apps/{app}/drains"): {"url": ""},
         ("DELETE", "/apps/{app}/drains/{drain}"): None,
         ("POST", "/apps/{app}/network/allow"): {"kind": "app", "name": "x"},
@@ -134,7 +137,7 @@ async def test_cluster_key_cannot_change_system_apps(
     async with HttpClient(client.address, key=KEY) as http:
         for (method, path), body in bodies.items():
             with pytest.raises(AppProtected):
-                await http.request(method, path.format(app="router", drain="x", **names), body=body)
+                await http.request(method, path.format(app="router", drain="x", port=80, **names), body=body)
 
 
 async def test_system_app_can_be_scaled_only_above_zero_and_in_its_current_release(

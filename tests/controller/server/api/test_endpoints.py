@@ -59,7 +59,7 @@ async def test_only_public_endpoints_need_no_key(controller: ControllerDaemon) -
         assert await anonymous_client.request("GET", "/ping") == b"ok\n"
         document = msgspec.json.decode(await anonymous_client.request("GET", "/openapi.json"))
         for path, operations in document["paths"].items():
-            if path.startswith(("/signin", "/dashboard")):
+            if path.startswith(("/signin", "/dashboard", "/client/files")):
                 continue
             for method in operations:
                 for http in (anonymous_client, wrong_key_client):
