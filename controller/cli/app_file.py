@@ -13,7 +13,7 @@ import click
 from msgspec.structs import replace
 
 from controller.cli import output
-from controller.cli.change import new_request_id, run_change
+from controller.cli.change import new_request_id, report_denial, run_change
 from controller.cli.deploy import source_digest, upload_directory
 from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.session import Session
@@ -77,6 +77,7 @@ def apply(session: Session, file: str, is_dry_run: bool, prunes: bool, is_confir
     print(f"Changes to {plan.app}:" if plan.changes else f"No changes to {plan.app}")
     for line in (*(f"  {change}" for change in plan.changes), *plan.notes):
         print(line, flush=True)
+    report_denial(plan.denial, is_dry_run=is_dry_run)
     if is_dry_run or not (plan.changes or config.source):  # With a source, the change checks that the app serves.
         return
     if not is_confirmed:

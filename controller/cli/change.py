@@ -19,7 +19,7 @@ from controller.model.endpoints.changes import CANCEL_CHANGE, GET_CHANGE, LIST_C
 from controller.model.errors import ChangeCancelled, ChangeNotFound, DeploymentRolledBack, TooManyRequests
 from discovery import clock
 from discovery.kit.cli import CliGroup, CommandFailed
-from discovery.wire.errors import ServiceError, Unauthorized, Unavailable
+from discovery.wire.errors import ErrorBody, ServiceError, Unauthorized, Unavailable
 
 STREAM_READ_TIMEOUT_S = 20.0
 """The idle time after which an event stream is reopened. A healthy controller sends a keepalive every 15 s."""
@@ -35,6 +35,15 @@ def new_request_id() -> str:
 def patch_config(session: Session, patch: ConfigPatch) -> None:
     """Edit the settings of the selected app, as `run_change` does."""
     run_change(session, PATCH_CONFIG(session.app, body=msgspec.structs.replace(patch, request_id=new_request_id())))
+
+
+def report_denial(denial: ErrorBody | None, *, is_dry_run: bool) -> None:
+    """Raise the error that applying a plan would cause. A dry run only mentions it."""
+    if denial is None:
+        return
+    if not is_dry_run:
+        raise ServiceError.from_body(denial)
+    print(f"You cannot apply this: {denial.message}")
 
 
 def run_change(session: Session, call: JsonCall[Change], *, failure_notice: str = "") -> None:

@@ -13,6 +13,7 @@ from controller.model.releases import PROCESS_FILES_MAX, PROCESS_TYPES_MAX, Rele
 from controller.model.routes import NewRoute
 from controller.model.schedules import NewSchedule
 from controller.model.volume_backups import NewVolumeBackupPolicy
+from discovery.wire.errors import ErrorBody
 from discovery.wire.limits import LineStr, Metadata, NameStr, TextStr, max_entries, max_items
 from hostd.types import JOB_PORTS_MAX, LINKS_MAX, ArgumentList, Port, Resources, SecretFile, VolumeMount
 
@@ -144,12 +145,16 @@ class ApplyRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PlanSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """What applying a configuration to the app with this name would do. It has no secret values."""
+    """What applying a configuration to the app with this name would do. It has no secret values.
+
+    `denial` is the error that the caller would get for applying it now.
+    """
 
     app: str
     changes: tuple[ConfigChange, ...]
     notes: tuple[str, ...]
     needs_upload: bool
+    denial: ErrorBody | None = None
 
 
 _fields_of = cache(msgspec.structs.fields)  # Each call evaluates the annotations.

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, App
 from controller.model.releases import PROCESS_FILES_MAX
-from discovery.wire.errors import Invalid
+from discovery.wire.errors import ErrorBody, Invalid
 from discovery.wire.limits import LineStr, NameList, NameStr, TextStr, max_chars, max_entries, max_items
 
 UP_KIND, DOWN_KIND = "compose-up", "compose-down"
@@ -126,6 +126,7 @@ class ComposePlan(Struct, frozen=True, kw_only=True):
     """What deploying a project would change, without secret values. A plan with `refusals` cannot be applied.
 
     `leftovers` are notes on apps that have left the project. `uploads` are the directories that have to be built.
+    `denial` is the error that the caller would get for applying a valid plan now, such as a missing permission.
     """
 
     lines: tuple[str, ...] = ()
@@ -134,6 +135,7 @@ class ComposePlan(Struct, frozen=True, kw_only=True):
     refusals: tuple[str, ...] = ()
     uploads: tuple[str, ...] = ()
     keys: tuple[str, ...] = ()
+    denial: ErrorBody | None = None
 
 
 class ComposeDownRequest(Struct, frozen=True, kw_only=True):

@@ -8,7 +8,7 @@ import click
 from msgspec.structs import replace
 
 from controller.cli import output
-from controller.cli.change import new_request_id, run_change
+from controller.cli.change import new_request_id, report_denial, run_change
 from controller.cli.compose.paths import to_local
 from controller.cli.deploy import source_digest, upload_directory
 from controller.cli.options import CommandCallback, with_cluster, yes_option
@@ -110,6 +110,7 @@ def up(
     _print_plan(project.name, plan, is_dry_run=is_dry_run)
     for line in local.describe_outside_sources(project, directories) if plan.lines or is_dry_run else ():
         output.print_notice(line)
+    report_denial(plan.denial, is_dry_run=is_dry_run)
     if is_dry_run:
         return
     if plan.lines and not is_confirmed and not output.confirm(f"Apply this plan to {project.name}?"):

@@ -148,6 +148,21 @@ async def test_whole_project_is_checked_before_its_first_write(
     assert (await app_names(client), {call.args for call in steps.await_args_list}) == ([], {("read",)})
 
 
+async def test_forbidden_plan_is_refused_before_the_question_and_the_upload(
+    flynn: AsyncFlynnRunner, client: FullControllerClient, real_controller: ControllerDaemon
+) -> None:
+    team = await real_controller.backend.directory.add_team("sales")
+    token = await sign_in(real_controller, "ann", RoleGrant(role="deployer", team_id=team.id))
+    await flynn("cluster", "add", "ann", f"http://127.0.0.1:{real_controller.port}", token)
+    Path("app").mkdir()
+    Path("app/Dockerfile").write_text("FROM base")
+    Path("flynn.yaml").write_text("{name: site, source: {directory: app}, routes: [{domain: www.example.test}]}")
+    compose_file(api={"build": "app"})
+    for command in (("-c", "ann", "apply"), ("-c", "ann", "compose", "up")):
+        assert "You cannot apply this: ann lacks" in (await flynn(*command, "--dry-run")).out
+        assert "needs the admin role" in (await flynn(*command, code=77)).err
+
+
 @pytest.mark.usefixtures("home")
 async def test_links_and_a_shared_resource_of_new_apps_pass_the_check(
     client: FullControllerClient, real_controller: ControllerDaemon

@@ -40,14 +40,18 @@ async def plan_config(request: ApiRequest[ApplyRequest]) -> PlanSummary:
     request.audit.kind = "read"
     api = request.as_caller()
     plan = await apply.plan_request(api, request.body)
-    notes = list(plan.notes)
+    denial = None
     try:
         if plan.changes:
             await apply.check_plan(api, plan, team=request.body.team)
     except (Forbidden, AppSuspended) as error:  # A viewer may compare a file with the app.
-        notes.append(f"You cannot apply this: {error.message}")
+        denial = error.to_body()
     return PlanSummary(
-        app=plan.target.name, changes=tuple(plan.changes), notes=tuple(notes), needs_upload=plan.needs_upload
+        app=plan.target.name,
+        changes=tuple(plan.changes),
+        notes=tuple(plan.notes),
+        needs_upload=plan.needs_upload,
+        denial=denial,
     )
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
+from msgspec.structs import replace
+
 from controller.model.changes import Change
 from controller.model.compose import (
     DOWN_KIND,
@@ -15,15 +17,16 @@ from controller.model.compose import (
     ComposeResolution,
 )
 from controller.model.endpoints.compose import DEPLOY_PROJECT, PLAN_PROJECT, RESOLVE_PROJECT, STOP_PROJECT
+from controller.model.errors import AppSuspended, LimitExceeded
 from controller.server.api.endpoints.changes import submit
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.changes.caller import CallerApi
 from controller.server.changes.compose.down import prepare_down
 from controller.server.changes.compose.planner import ProjectPlanner
-from controller.server.changes.compose.up import prepare_up
+from controller.server.changes.compose.up import check_project, prepare_up
 from controller.server.changes.records import NewChange
 from controller.server.uploads import find_upload
-from discovery.wire.errors import Invalid
+from discovery.wire.errors import Forbidden, Invalid
 
 endpoints = EndpointGroup()
 
@@ -38,8 +41,18 @@ async def resolve_project(request: ApiRequest[ComposeInputs]) -> ComposeResoluti
 async def plan_project(request: ApiRequest[ComposeRequest]) -> ComposePlan:
     """Validate a project and list its differences from the deployed apps, without changing anything."""
     request.audit.details["name"] = request.body.project.name
-    planner = ProjectPlanner(request.as_caller(), request.backend.compose, request.principal.name, request.body)
-    return (await planner.plan()).summary()
+    api = request.as_caller()
+    planner = ProjectPlanner(api, request.backend.compose, request.principal.name, request.body)
+    plan = await planner.plan()
+    summary = plan.summary()
+    try:
+        if not summary.refusals:
+            await check_project(api, plan, request.body)
+    except (Forbidden, AppSuspended, LimitExceeded) as error:
+        if error.retry:
+            raise
+        return replace(summary, denial=error.to_body())
+    return summary
 
 
 @endpoints.add(DEPLOY_PROJECT)

@@ -61,6 +61,24 @@ async def prepare_up(request: ComposeRequest, api: CallerApi) -> NewChange:
     return NewChange(summary=f"deploy the compose project {name}", input=request, queues=queues)
 
 
+def _project_app(request: ComposeRequest, name: str, main: str) -> NewApp:
+    meta = {COMPOSE_PROJECT_META_KEY: request.project.name, COMPOSE_SERVICE_META_KEY: main}
+    return NewApp(name=name, meta=meta, team=request.team or UNSET)
+
+
+async def check_project(api: CallerApi, plan: ProjectPlan, request: ComposeRequest) -> None:
+    """Raise the error of the first step that would be refused. Changes nothing."""
+    tasks = plan.tasks()
+    for main, item in plan.apps.items():
+        app = item.snapshot.app
+        if not app.id:
+            app = await api.check_new_app(_project_app(request, app.name, main))
+        if item.changes:
+            await check_plan(api, item, team=request.team)
+        for step in (step for step in tasks if step.main_service == main):
+            await api.check(RUN_JOB(app.id, body=NewJob(args=(), process_type=step.process_type)), app)
+
+
 async def run_up(sandbox: ComposeSandbox, hosts: HostTracker, run: ChangeRun) -> None:
     """Carry out one attempt."""
     await _ProjectDeployer(sandbox, hosts, run).deploy()
@@ -108,8 +126,8 @@ class _ProjectDeployer:
         return app.meta.get(_CREATOR_META_KEY) == self._creator_id
 
     def _new_app(self, name: str, main: str) -> NewApp:
-        meta = {COMPOSE_PROJECT_META_KEY: self._name, COMPOSE_SERVICE_META_KEY: main}
-        return NewApp(name=name, meta=meta | {_CREATOR_META_KEY: self._creator_id}, team=self._request.team or UNSET)
+        new = _project_app(self._request, name, main)
+        return replace(new, meta=new.meta | {_CREATOR_META_KEY: self._creator_id})
 
     async def _plan(self) -> ProjectPlan:
         for main, app in (await self._apps()).items():
@@ -161,21 +179,15 @@ class _ProjectDeployer:
         return plan
 
     async def _check(self, plan: ProjectPlan) -> None:
-        confirmed, tasks = self._request.confirmed, plan.tasks()
+        confirmed = self._request.confirmed
         lacks_upload = any(item.needs_upload and not self._upload_id(item) for item in plan.apps.values())
         if lacks_upload or (confirmed is not None and {*plan.summary().keys} - {*confirmed}):
             message = f"{self._name} was modified after its plan was made; nothing was changed"
             raise ReleaseOutdated(message, hint="try again", retry=False)
         for main, item in plan.apps.items():
-            app = item.snapshot.app
-            if not app.id:
-                app = await self._api.check_new_app(self._new_app(app.name, main))
-            elif plan_key(main, CREATION_KEY) in (confirmed or ()):
-                await check_not_taken(self._api, app, self._request.team)
-            if item.changes:
-                await check_plan(self._api, item, team=self._request.team)
-            for step in (step for step in tasks if step.main_service == main):
-                await self._api.check(RUN_JOB(app.id, body=NewJob(args=(), process_type=step.process_type)), app)
+            if item.snapshot.app.id and plan_key(main, CREATION_KEY) in (confirmed or ()):
+                await check_not_taken(self._api, item.snapshot.app, self._request.team)
+        await check_project(self._api, plan, self._request)
 
     def _upload_id(self, plan: ConfigPlan) -> str:
         return self._planner.context_of(plan.target).upload_id
