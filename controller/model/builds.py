@@ -26,7 +26,8 @@ PULL_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.builder.pull.job")
 PULL_VARIABLES = frozenset({"PULL_IMAGE", "PULL_BASES", "BLOBSTORE_CA", "KNOWN_LAYERS", "LAYERS_URL", "RESULT_URL"})
 """The only variables that a client may set for a job that gets the registry passwords."""
 
-
+UNRELEASED_DETAIL = "is_unreleased"
+"""Set in the `detail` of an error that ended a deploy before it had a release, and so before its release command."""
 SOURCE_KIND = "source"
 """The kind of the change of a `SourceRequest`."""
 UPLOAD_MAX_BYTES = 1024**3

@@ -21,7 +21,7 @@ from controller import tables
 from controller.blobstore.types import Blob
 from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App
-from controller.model.builds import SOURCE_DIGEST_META_KEY, BuildEvent, BuildOutcome, NewBuild
+from controller.model.builds import SOURCE_DIGEST_META_KEY, UNRELEASED_DETAIL, BuildEvent, BuildOutcome, NewBuild
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.artifacts import CREATE_ARTIFACT
 from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, WATCH_DEPLOYMENT
@@ -134,7 +134,9 @@ class FakeBuilds:
     async def _pull(self, request: server.RequestContext) -> Response:
         await self._host.on_step("pull")
         if request.body.image_reference == "missing":
-            raise Invalid("no such image")
+            error = Invalid("no such image")
+            error.detail[UNRELEASED_DETAIL] = True
+            raise error
         meta = images.release_meta(request.body.image_reference, DIGEST)
         return await server.send_events(
             request, self._deploy(request.path["app"], request.body.staged_release_id, meta)

@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 import io
 import logging
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
 from typing import IO
 
@@ -24,7 +24,14 @@ from buildpack.receive.repositories import CHUNK_BYTES
 from buildpack.receive.review_resources import wait_for_resources
 from controller.client.asynchronous import ControllerClient
 from controller.model.apps import REVIEW_PARENT_META_KEY
-from controller.model.builds import SOURCE_DIGEST_META_KEY, SOURCE_META_KEY, BuildOutcome, NewBuild, UploadInfo
+from controller.model.builds import (
+    SOURCE_DIGEST_META_KEY,
+    SOURCE_META_KEY,
+    UNRELEASED_DETAIL,
+    BuildOutcome,
+    NewBuild,
+    UploadInfo,
+)
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.jobs import LIST_JOBS
 from discovery import clock
@@ -65,14 +72,18 @@ class RemoteDeploys:
             if new.git is None:
                 source = replace(base, image_reference=new.image_reference, meta={SOURCE_META_KEY: "image"})
                 return await self._build_and_deploy(source, report)
-            async with self._fetcher.fetched(base, new.git, report) as source:
+            async with AsyncExitStack() as stack:
+                with _before_release():
+                    source = await stack.enter_async_context(self._fetcher.fetched(base, new.git, report))
                 if source.commit == new.skip_commit:
                     await report(f"=====> Commit {source.commit[:12]} is not new, keeping the current release")
                     return BuildOutcome(commit=source.commit)
                 return await self._build_and_deploy(replace(source, meta={SOURCE_META_KEY: "git"}), report)
 
     async def _build_and_deploy(self, source: BuildSource, report: ProgressCallback) -> BuildOutcome:
-        release = await self._builder.releaser.deploy(source, await self._builder.build(source, report), report)
+        with _before_release():
+            output = await self._builder.build(source, report)
+        release = await self._builder.releaser.deploy(source, output, report)
         log.info("deploy to %s by %s is release %d", source.app.name, source.pusher, release.number)
         is_running = any(
             job.type and job.state == "up" for job in await self._controller.send(LIST_JOBS(source.app.id))
@@ -122,6 +133,16 @@ class RemoteDeploys:
                     if clock.monotonic_s() > deadline_s:
                         raise
             yield
+
+
+@contextmanager
+def _before_release() -> Iterator[None]:
+    """Let the caller know that a failure in this block has deployed nothing."""
+    try:
+        yield
+    except AppBuildFailed as error:
+        error.detail[UNRELEASED_DETAIL] = True
+        raise
 
 
 async def file_chunks(file: IO[bytes]) -> AsyncIterator[bytes]:

@@ -14,11 +14,13 @@ import msgspec
 from msgspec.structs import replace
 
 from controller import tables
+from controller.model.builds import UNRELEASED_DETAIL
 from controller.model.changes import Change, ChangeJournal, ChangeLine
 from controller.model.errors import DeploymentRolledBack
 from controller.server.changes.caller import CallerApi
 from controller.server.changes.output import ChangeOutput
 from controller.server.changes.records import digest, step_label
+from discovery.wire.errors import ServiceError
 from discovery.wire.http.server import decode_request
 
 T = TypeVar("T")
@@ -105,7 +107,8 @@ class ChangeRun:
                 await self.save_journal()
             await step.action()
         except BaseException as error:
-            is_untouched = self.api.write_count == write_count and label != self._inherited_step
+            is_unreleased = isinstance(error, ServiceError) and UNRELEASED_DETAIL in error.detail
+            is_untouched = (self.api.write_count == write_count or is_unreleased) and label != self._inherited_step
             if is_untouched or isinstance(error, DeploymentRolledBack):
                 self._journal = replace(self._journal, active="")
             raise

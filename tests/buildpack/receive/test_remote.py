@@ -18,7 +18,7 @@ from controller import tables
 from controller.cli import archive
 from controller.model.apps import REVIEW_PARENT_META_KEY, App
 from controller.model.auth import Principal, PrincipalKind
-from controller.model.builds import BuildEvent, GitBranch, NewBuild, UploadInfo
+from controller.model.builds import UNRELEASED_DETAIL, BuildEvent, GitBranch, NewBuild, UploadInfo
 from controller.model.errors import BudgetExceeded
 from controller.server import uploads
 from controller.state import builds
@@ -94,8 +94,9 @@ async def test_bad_upload_changes_nothing(
 ) -> None:
     for content in (b"not a tar archive" * 100_000, site[:-4]):
         await read_until(events := upload(client, app, content), "Failed to unpack the source")
-        with pytest.raises(AppBuildFailed):
+        with pytest.raises(AppBuildFailed) as failure:
             await output_of(events)
+        assert UNRELEASED_DETAIL in failure.value.detail
     monkeypatch.setattr(builds, "UPLOAD_MAX_BYTES", 10)
     for content, message in ((site, "larger than"), (b"", "no body")):
         with pytest.raises(Invalid, match=message):
@@ -191,8 +192,9 @@ async def test_failed_fetch_names_the_cause_and_token_does_not_follow_a_redirect
             (GitBranch(url=moved_url, token=TOKEN), "could not read Username"),
         ):
             await read_until(events := client.build(app, NewBuild(git=git), "tester"), cause)
-            with pytest.raises(AppBuildFailed, match="failed to fetch"):
+            with pytest.raises(AppBuildFailed, match="failed to fetch") as failure:
                 await output_of(events)
+            assert UNRELEASED_DETAIL in failure.value.detail
     assert not server.controller.releases
 
 

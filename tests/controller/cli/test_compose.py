@@ -228,6 +228,8 @@ async def test_apply_changes_nothing_if_the_new_image_cannot_be_pulled(
     Path("flynn.yaml").write_text(json.dumps(document | {"source": {"image": "missing"}, "links": links}))
     await flynn("apply", "-y", code=64)
     assert (await app_names(client), await client.app("example")) == (["example"], app)
+    Path("flynn.yaml").write_text(json.dumps(document | {"source": {"image": "missing"}}))  # needs no trial app
+    assert "Not changed:\n  example: deploy missing" in (await flynn("apply", "-y", code=64)).err
 
 
 @pytest.mark.usefixtures("home")
