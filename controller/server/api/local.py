@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, nullcontext
 from typing import Any, cast
 
@@ -31,7 +31,7 @@ from controller.server.api.routing import ApiBackend, ApiEndpoint, ApiRequest
 from controller.server.auth.authenticator import Authenticator
 from controller.server.uploads import find_upload
 from controller.state import validation
-from controller.state.admission.usage import AppFootprint
+from controller.state.admission.usage import AppFootprint, UsageForecast
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.server import RequestContext
 
@@ -148,7 +148,7 @@ class LocalApi:
 
     async def check_release(
         self, app: App, new: NewRelease, counts: Mapping[str, int], autoscale_counts: Mapping[str, int] | None = None
-    ) -> None:
+    ) -> UsageForecast:
         async with self._share():
             release = await releases.admit_release(await self._authorized(CREATE_RELEASE(app.id, body=new), app))
 
@@ -181,8 +181,11 @@ class LocalApi:
                 is_deleted=False,
             )
 
-        async with self._backend.admission.changing(app, deployed, release):
-            pass
+        async with self._backend.admission.changing(app, deployed, release) as forecast:
+            return forecast
+
+    async def check_quotas(self, forecasts: Sequence[UsageForecast]) -> None:
+        await self._backend.admission.check_quotas(forecasts)
 
     async def wait_until(self, app_id: str, predicate: Callable[[], Awaitable[bool]], timeout_s: float | None) -> bool:
         try:

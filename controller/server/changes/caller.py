@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 import msgspec
@@ -11,6 +11,7 @@ from controller.model.apps import App, NewApp
 from controller.model.endpoints.base import EndpointCall, JsonCall, ResultT, StreamCall
 from controller.model.permissions import AccessTarget, Permission
 from controller.model.releases import NewRelease
+from controller.state.admission.usage import UsageForecast
 from controller.state.store import ControllerStore
 
 
@@ -49,8 +50,11 @@ class CallerApi(Protocol):
 
     async def check_release(
         self, app: App, new: NewRelease, counts: Mapping[str, int], autoscale_counts: Mapping[str, int] | None = None
-    ) -> None:
+    ) -> UsageForecast:
         """Check that a release can be created, and can run with the app's counts as changed by `counts`."""
+
+    async def check_quotas(self, forecasts: Sequence[UsageForecast]) -> None:
+        """Check that the releases of several apps fit the quotas together."""
 
     async def wait_until(self, app_id: str, predicate: Callable[[], Awaitable[bool]], timeout_s: float | None) -> bool:
         """Call `predicate` now and after changes that may concern the app. Return `False` on timeout."""

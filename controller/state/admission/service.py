@@ -20,7 +20,7 @@ from controller.model.releases import Release
 from controller.model.resources import Inventory
 from controller.state.admission import specs, usage
 from controller.state.admission.footprints import FootprintReader, HostHoldings, TeamFootprint
-from controller.state.admission.usage import AppFootprint
+from controller.state.admission.usage import AppFootprint, UsageForecast
 from controller.state.fleet.hosts import HostTracker
 from controller.state.record_check import RecordCheck
 from controller.state.store import ControllerStore
@@ -79,10 +79,10 @@ class AppAdmission:
     @asynccontextmanager
     async def changing(
         self, app: App, change: Callable[[AppFootprint], AppFootprint], release: Release | None = None
-    ) -> AsyncIterator[None]:
+    ) -> AsyncIterator[UsageForecast]:
         """Admit a change of what an app runs. `change` predicts its effect, which may involve `release`."""
         if is_system(app):
-            yield
+            yield UsageForecast(app, usage.Amounts(), usage.Amounts())
             return
         async with self._local_lock(f"app {app.id}"), self._locked_teams([app.team_id or ""]) as team_ids:
             holdings = await self.footprints.holdings() if team_ids else HostHoldings()
@@ -98,7 +98,17 @@ class AppAdmission:
                     team = await self.footprints.of_team(team_id, holdings)
                     check = await self._quota_check(team_id, replace(team, apps=team.apps | {app.id: old_usage}))
                     check(replace(team, apps=team.apps | {app.id: new_usage}))
-            yield
+            yield UsageForecast(app, old_usage, new_usage)
+
+    async def check_quotas(self, forecasts: Sequence[UsageForecast]) -> None:
+        """Check that the changes of several apps fit their teams' quotas together. This reserves nothing."""
+        growing_team_ids = [item.app.team_id or "" for item in forecasts if item.after - item.before]
+        async with self._locked_teams(growing_team_ids) as team_ids:
+            for team_id in team_ids:
+                team = await self.footprints.of_team(team_id, await self.footprints.holdings())
+                planned = {item.app.id: item.after for item in forecasts if item.app.team_id == team_id}
+                check = await self._quota_check(team_id, team)
+                check(replace(team, apps=team.apps | planned))
 
     async def _check_growing_types(self, before: AppFootprint, after: AppFootprint) -> None:
         """Check the types that get more jobs. An older version may have stored their release without these checks."""

@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from controller import tables
 from controller.cli.compose.project import LocalProject
 from controller.daemon import ControllerDaemon
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, AppChange, NewApp
@@ -21,6 +22,7 @@ from controller.model.endpoints.apps import UPDATE_APP
 from controller.model.endpoints.changes import CANCEL_CHANGE, WATCH_CHANGE
 from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, DEPLOY_PROJECT, PLAN_PROJECT, RESOLVE_PROJECT
 from controller.model.endpoints.routes import LIST_ROUTES, REMOVE_ROUTE
+from controller.model.quotas import Quota
 from controller.server.changes import records
 from controller.server.changes.compose import network, sandbox, verification
 from discovery.wire.errors import Invalid
@@ -146,6 +148,17 @@ async def test_whole_project_is_checked_before_its_first_write(
     compose_file(api={}, queue={"privileged": True})
     assert "nothing was changed" in await error_of(client, await submit(client))
     assert (await app_names(client), {call.args for call in steps.await_args_list}) == ([], {("read",)})
+
+
+@pytest.mark.usefixtures("home")
+async def test_services_must_fit_the_quota_together(
+    client: FullControllerClient, real_controller: ControllerDaemon
+) -> None:
+    team = await real_controller.backend.directory.add_team("sales")
+    compose_file(api={"image": "missing"}, queue={"image": "missing"})
+    for job_count, error in ((1, "would use jobs=2"), (2, "no such image")):
+        await tables.QUOTAS.put(real_controller.store.raw, team.id, Quota(job_count=job_count))
+        assert error in await error_of(client, await submit(client, team="sales"))
 
 
 async def test_forbidden_plan_is_refused_before_the_question_and_the_upload(

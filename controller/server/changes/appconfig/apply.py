@@ -28,6 +28,7 @@ from controller.server.changes.caller import CallerApi
 from controller.server.changes.records import NewChange
 from controller.server.changes.run import ChangeRun, ChangeStep
 from controller.state import validation
+from controller.state.admission.usage import UsageForecast
 from controller.state.store import new_id
 from discovery.wire.errors import Invalid, ServiceError
 from router.validation import validate_route
@@ -149,7 +150,7 @@ def describe_plan(plan: ConfigPlan) -> list[str]:
     return [step.description for step in plan_steps(plan)] if plan.changes else []
 
 
-async def check_plan(api: CallerApi, plan: ConfigPlan, *, team: str = "", upload_id: str = "") -> None:
+async def check_plan(api: CallerApi, plan: ConfigPlan, *, team: str = "", upload_id: str = "") -> UsageForecast:
     """Raise the error of the first step that would be refused. `team` is that of a new app. Changes nothing."""
     if not plan.snapshot.app.id:
         plan = _after_creation(plan, await api.check_new_app(NewApp(name=plan.target.name, team=team or UNSET)))
@@ -157,10 +158,11 @@ async def check_plan(api: CallerApi, plan: ConfigPlan, *, team: str = "", upload
     running = plan.target.processes if plan.snapshot.deployed_types or plan.deploys_source else {}
     counts = {type: process.count for type, process in running.items() if process.count is not None}
     autoscale_counts = {type: process.autoscale.max_count for type, process in running.items() if process.autoscale}
-    await api.check_release(app, target_release(plan.snapshot, plan.target), counts, autoscale_counts)
+    forecast = await api.check_release(app, target_release(plan.snapshot, plan.target), counts, autoscale_counts)
     for step in plan_steps(plan, upload_id) if plan.changes else ():
         if step.call:
             await api.check(step.call, app)
+    return forecast
 
 
 async def apply_plan(run: ChangeRun, plan: ConfigPlan, *, team: str = "", upload_id: str = "") -> None:

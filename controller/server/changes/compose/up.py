@@ -68,15 +68,16 @@ def _project_app(request: ComposeRequest, name: str, main: str) -> NewApp:
 
 async def check_project(api: CallerApi, plan: ProjectPlan, request: ComposeRequest) -> None:
     """Raise the error of the first step that would be refused. Changes nothing."""
-    tasks = plan.tasks()
+    tasks, forecasts = plan.tasks(), []
     for main, item in plan.apps.items():
         app = item.snapshot.app
         if not app.id:
             app = await api.check_new_app(_project_app(request, app.name, main))
         if item.changes:
-            await check_plan(api, item, team=request.team)
+            forecasts.append(await check_plan(api, item, team=request.team))
         for step in (step for step in tasks if step.main_service == main):
             await api.check(RUN_JOB(app.id, body=NewJob(args=(), process_type=step.process_type)), app)
+    await api.check_quotas(forecasts)
 
 
 async def run_up(sandbox: ComposeSandbox, hosts: HostTracker, run: ChangeRun) -> None:
