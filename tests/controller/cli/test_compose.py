@@ -161,6 +161,22 @@ async def test_services_must_fit_the_quota_together(
         assert error in await error_of(client, await submit(client, team="sales"))
 
 
+@pytest.mark.usefixtures("home")
+async def test_deployer_can_fetch_images_without_the_permission_for_routes(
+    client: FullControllerClient, real_controller: ControllerDaemon
+) -> None:
+    team = await real_controller.backend.directory.add_team("sales")
+    token = await sign_in(real_controller, "ann", RoleGrant(role="deployer", team_id=team.id))
+    async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", token) as ann:
+        compose_file(web={"image": "missing", "ports": ["80:80"]})
+        assert await error_of(ann, await submit(ann)) == "no such image"
+        compose_file(api={}, queue={})
+        assert await error_of(client, await submit(client, team="sales")) == ""
+        compose_file(api={"image": "app:2"}, queue={"image": "app:2"})  # Each is first pulled into a trial app.
+        assert await error_of(ann, await submit(ann)) == ""
+        assert not await ann.send(LIST_ROUTES("shop-api"))
+
+
 async def test_forbidden_plan_is_refused_before_the_question_and_the_upload(
     flynn: AsyncFlynnRunner, client: FullControllerClient, real_controller: ControllerDaemon
 ) -> None:

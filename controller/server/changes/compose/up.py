@@ -6,6 +6,7 @@ Each attempt plans again and does only what remains. The journal records which p
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import Sequence
 from functools import partial
 
@@ -30,6 +31,7 @@ from controller.server.changes.appconfig.apply import (
     describe_plan,
     fetch_only,
 )
+from controller.server.changes.appconfig.diff import route_label
 from controller.server.changes.appconfig.planning import ConfigPlan
 from controller.server.changes.appconfig.steps import plan_steps
 from controller.server.changes.caller import CallerApi
@@ -205,11 +207,13 @@ class _ProjectDeployer:
             checks_image = config.source and config.source.image and not is_harmless
             stops_for_task = main in with_tasks and len(config.processes) > 1
             if not plan.snapshot.deployed_types:
-                await self._fetch(main, await self._plan_app(main, fetch_only(config)))
+                fetch = await self._plan_app(main, fetch_only(config))
+                await self._fetch(main, _keeping_routes(fetch, config))
             elif plan.deploys_source and (checks_image or stops_for_task):
                 name = self._trial_name
                 await self._api.send(CREATE_APP(body=self._new_app(name, name)))
-                await self._fetch(main, await self._plan_app(main, fetch_only(replace(config, name=name)), name))
+                fetch = await self._plan_app(main, fetch_only(replace(config, name=name)), name)
+                await self._fetch(main, _keeping_routes(fetch, fetch.current))
                 await self._delete_trial_app()
 
     async def _fetch(self, main: str, plan: ConfigPlan) -> None:
@@ -289,6 +293,16 @@ class _ProjectDeployer:
         if not has_run(app, step):
             task = ChangeStep(_describe_task(step), partial(run_task, self._run, self._hosts, app, step))
             await self._run.perform(project_queue(self._name), [task], later=map(_describe_task, later_tasks))
+
+
+def _keeping_routes(fetch: ConfigPlan, wanted: AppConfig) -> ConfigPlan:
+    """Keep the existing routes that `wanted` has too, because a deployer may neither remove nor add one.
+
+    The others are removed with the fetch, so that a private service is never public.
+    """
+    labels = set(map(route_label, wanted.routes))
+    routes = tuple(route for route in fetch.current.routes if route_label(route) in labels)
+    return dataclasses.replace(fetch, target=replace(fetch.target, routes=routes))
 
 
 def _describe_task(step: ServiceStep) -> str:
