@@ -6,6 +6,7 @@ therefore holds what counts against that account's budget, and no other account 
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing
@@ -16,7 +17,15 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.model.apps import App
-from controller.model.changes import Change, ChangeEvent, ChangeJournal, ChangeOutcome, StoredChange, Submitter
+from controller.model.changes import (
+    Change,
+    ChangeEvent,
+    ChangeJournal,
+    ChangeLine,
+    ChangeOutcome,
+    StoredChange,
+    Submitter,
+)
 from controller.model.errors import BudgetExceeded, ChangeCancelled, ChangeFailed, ChangeNotFound
 from controller.model.masking import shorten_output
 from controller.state.store import new_id
@@ -36,6 +45,11 @@ ATTEMPT_TIMEOUT_S = 6 * 3600
 ATTEMPTS_MAX = 8
 UPDATE_INPUT_TTL_S = 3600
 """Release 0.3.0 runs no changes. If the cluster returns to it, an update weeks later must not apply one."""
+_UPDATE_NOTICE_DELAY_S = 3.0
+_UPDATE_NOTICE = (
+    "Waiting for an updated controller to lead, because release 0.3.0 runs no changes. "
+    "Finish the update with `hostd update`. The change expires an hour after it was submitted"
+)
 _ACCOUNT_CHARS = 10
 _SUMMARY_CHARS_MAX = 200
 _REPORTED_STEPS_MAX = 100
@@ -161,7 +175,12 @@ async def cancel_change(store: Store, id: str) -> None:
 
 
 async def watch_events(store: Store, id: str, after: int) -> AsyncIterator[ChangeEvent]:
-    """Yield the events with a higher number than `after`, and always the outcome."""
+    """Yield the events with a higher number than `after`, and always the outcome.
+
+    An event with the number 0 is not stored. It says why the change has not started.
+    """
+    if not after and await _waits_for_update(store, id):
+        yield ChangeEvent(number=0, lines=(ChangeLine(_UPDATE_NOTICE, is_notice=True),))
     table = tables.CHANGE_EVENTS
     async with aclosing(store.watch(table.key(f"{id}/"))) as writes:
         async for write in writes:
@@ -174,6 +193,20 @@ async def watch_events(store: Store, id: str, after: int) -> AsyncIterator[Chang
                 yield event
             if event.outcome:
                 return
+
+
+async def _waits_for_update(store: Store, id: str) -> bool:
+    """The leader's key has no version, but an updated leader starts an attempt at once, even for a queued change."""
+    if await cluster_version.current(store) >= cluster_version.TOLERANT_RECORDS:
+        return False
+    name = task_name(id)
+    try:
+        async with asyncio.timeout(_UPDATE_NOTICE_DELAY_S), aclosing(store.watch(tables.TASKS.key(name))) as writes:
+            while (task := await tables.TASKS.get(store, name)) and not task.attempt.id:
+                await anext(writes)
+    except TimeoutError:
+        return True
+    return False
 
 
 async def event_sizes(store: Store, id: str) -> dict[int, int]:
