@@ -191,12 +191,14 @@ class Routes:
         is_default: bool = False,
         count_max: int | None = None,
         replacing: bytes | None = None,
+        claims: Sequence[Route] | None = None,
     ) -> Route:
         """Add a route. A TCP or UDP route with port 0 gets the lowest free port of `AUTOMATIC_PORTS`.
 
         The owner of a domain owns all its paths, and a wildcard claims every name that it matches. The owner of
         `NAME.DOMAIN` also owns its aliases. An app's default domain (`is_default`) is exempt from other owners'
-        wildcards. `replacing` is an earlier stored value of the route, whose unknown fields are kept.
+        wildcards. `replacing` is an earlier stored value of the route, whose unknown fields are kept. `claims` stands
+        in for the stored routes, in a transaction that will not be committed.
 
         Raises:
             InvalidRoute: The owner already has `count_max` routes of this kind. See also `validate_route`.
@@ -204,7 +206,7 @@ class Routes:
                 `detail["owner"]` is the owner of the existing route.
         """
         await transaction.exists(tables.LAST_ADDED)
-        routes = await self.claims()
+        routes = await self.claims() if claims is None else claims
         count = sum((other.owner, other.kind) == (route.owner, route.kind) for other in routes)
         if count_max is not None and count >= count_max:
             raise InvalidRoute(

@@ -11,6 +11,7 @@ from controller.model.apps import App, NewApp
 from controller.model.errors import AppNotFound
 from controller.model.routes import NewRoute
 from controller.state import validation
+from controller.state.admission.forecast import PlanForecast
 from controller.state.store import ControllerStore, add_app, require_app
 from controller.tables import APP_NAMES
 from discovery import clock
@@ -71,18 +72,30 @@ class AppProvisioner:
 
         return await transact(self._store.raw, add)
 
-    async def check_route(self, app: App, new: NewRoute) -> None:
-        """Raise what `add_route` would raise, in a transaction that is not committed."""
-        await self._add(Transaction(self._store.raw), validation.build_route(new, app, clock.now_s()), is_default=False)
+    async def predicted_routes(self, forecast: PlanForecast) -> list[Route]:
+        """Return all routes as a plan's steps so far would leave them."""
+        if forecast.routes is None:
+            forecast.routes = list(await self._routes.claims())
+        return forecast.routes
 
-    async def _add(self, transaction: Transaction, route: Route, *, is_default: bool) -> Route:
+    async def check_route(self, app: App, new: NewRoute, forecast: PlanForecast) -> None:
+        """Raise what `add_route` would raise, in a transaction that is not committed."""
+        routes, route = await self.predicted_routes(forecast), validation.build_route(new, app, clock.now_s())
+        routes.append(await self._add(Transaction(self._store.raw), route, is_default=False, forecast=forecast))
+
+    async def _add(
+        self, transaction: Transaction, route: Route, *, is_default: bool, forecast: PlanForecast | None = None
+    ) -> Route:
+        forecast = forecast or PlanForecast()
         try:
             count_max = ROUTES_PER_APP_MAX[route.kind]
-            return await self._routes.add_in(transaction, route, is_default=is_default, count_max=count_max)
+            return await self._routes.add_in(
+                transaction, route, is_default=is_default, count_max=count_max, claims=forecast.routes
+            )
         except RouteExists as error:
             if not error.detail["owner"]:
                 raise
-            owner = await self._find_app(error.detail["owner"])
+            owner = forecast.apps.get(error.detail["owner"]) or await self._find_app(error.detail["owner"])
             name = owner.name if owner else "an app that is being deleted"
             raise RouteExists(f"{error.message}, to {name}", hint=error.hint, app=name) from error
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing, asynccontextmanager, nullcontext
 from typing import Any, cast
 
@@ -18,9 +18,10 @@ from controller.model.deployments import Deployment
 from controller.model.endpoints.apps import CREATE_APP
 from controller.model.endpoints.base import EndpointCall, JsonCall, ResultT, StreamCall
 from controller.model.endpoints.releases import CREATE_RELEASE
+from controller.model.endpoints.routes import REMOVE_ROUTE
 from controller.model.permissions import AccessTarget, Permission, check_permission, is_allowed
 from controller.model.releases import NewRelease
-from controller.model.resources import ApplianceResize, NewResource
+from controller.model.resources import ApplianceResize, NewAttachment, NewResource
 from controller.model.routes import NewRoute
 from controller.server.api import auditing
 from controller.server.api.app import ENDPOINTS, call_endpoint, check_content, check_target, flow_name
@@ -31,7 +32,8 @@ from controller.server.api.routing import ApiBackend, ApiEndpoint, ApiRequest
 from controller.server.auth.authenticator import Authenticator
 from controller.server.uploads import find_upload
 from controller.state import validation
-from controller.state.admission.usage import AppFootprint, UsageForecast
+from controller.state.admission.forecast import PlanForecast
+from controller.state.admission.usage import AppFootprint
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.server import RequestContext
 
@@ -120,11 +122,14 @@ class LocalApi:
             request = await check_target(endpoint, request)
         return await check_content(endpoint, request, msgspec.json.encode(call.body))
 
-    async def check(self, call: EndpointCall[Any], app: App) -> None:
+    async def check(self, call: EndpointCall[Any], app: App, forecast: PlanForecast | None = None) -> None:
         async with self._share():
-            await self._admit(await self._authorized(call, app), app)
+            await self._admit(await self._authorized(call, app), app, forecast or PlanForecast())
+            if forecast and call.endpoint is REMOVE_ROUTE:
+                claims = await self._backend.provisioner.predicted_routes(forecast)
+                forecast.routes = [route for route in claims if route.id != call.segments["route"]]
 
-    async def _admit(self, request: ApiRequest[Any], app: App) -> None:
+    async def _admit(self, request: ApiRequest[Any], app: App, forecast: PlanForecast) -> None:
         match request.body:
             case AppChange():
                 apply_change = await apps.admit_app_change(request)
@@ -132,11 +137,15 @@ class LocalApi:
             case NewBuild() if request.body.upload_id:
                 await find_upload(self.store.raw, request.principal, request.body.upload_id)
             case NewRoute():
-                await self._backend.provisioner.check_route(app, await routes.admit_route(request))
+                await self._backend.provisioner.check_route(app, await routes.admit_route(request, forecast), forecast)
             case NewResource():
-                await self._backend.resources.check_addition(app, request.body)
+                await self._backend.resources.check_addition(app, request.body, forecast)
+            case NewAttachment():
+                name = request.http.path["resource"]
+                await self._backend.resources.check_attachment(app, name, request.body, forecast)
             case ApplianceResize():
                 await resources.check_server_access(request)
+                await self._backend.resources.check_resize(request.http.path["resource"], request.body, forecast)
 
     async def team_id_of(self, new: NewApp) -> str:
         return await apps.admit_app(await self._authorized(CREATE_APP(body=new), None))
@@ -147,8 +156,13 @@ class LocalApi:
             return await self._backend.provisioner.create_app(new, team_id=team_id, is_dry_run=True)
 
     async def check_release(
-        self, app: App, new: NewRelease, counts: Mapping[str, int], autoscale_counts: Mapping[str, int] | None = None
-    ) -> UsageForecast:
+        self,
+        app: App,
+        new: NewRelease,
+        counts: Mapping[str, int],
+        autoscale_counts: Mapping[str, int] | None = None,
+        forecast: PlanForecast | None = None,
+    ) -> None:
         async with self._share():
             release = await releases.admit_release(await self._authorized(CREATE_RELEASE(app.id, body=new), app))
 
@@ -181,11 +195,8 @@ class LocalApi:
                 is_deleted=False,
             )
 
-        async with self._backend.admission.changing(app, deployed, release) as forecast:
-            return forecast
-
-    async def check_quotas(self, forecasts: Sequence[UsageForecast]) -> None:
-        await self._backend.admission.check_quotas(forecasts)
+        async with self._backend.admission.changing(app, deployed, release, forecast):
+            pass
 
     async def wait_until(self, app_id: str, predicate: Callable[[], Awaitable[bool]], timeout_s: float | None) -> bool:
         try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
 import msgspec
@@ -11,7 +11,7 @@ from controller.model.apps import App, NewApp
 from controller.model.endpoints.base import EndpointCall, JsonCall, ResultT, StreamCall
 from controller.model.permissions import AccessTarget, Permission
 from controller.model.releases import NewRelease
-from controller.state.admission.usage import UsageForecast
+from controller.state.admission.forecast import PlanForecast
 from controller.state.store import ControllerStore
 
 
@@ -19,7 +19,8 @@ class CallerApi(Protocol):
     """Calls endpoints with the rights that one credential has at that moment. Its methods raise `ServiceError`.
 
     A change writes only through this, so it is authorized, admitted and audited like the requests that it replaces.
-    The `check` methods change nothing. Their `app` may be one that `check_new_app` has returned.
+    The `check` methods change nothing. Their `app` may be one that `check_new_app` has returned. Checks that
+    share a `forecast` assume that the earlier ones have been carried out.
     """
 
     store: ControllerStore
@@ -42,19 +43,21 @@ class CallerApi(Protocol):
     async def team_id_of(self, new: NewApp) -> str:
         """Return the ID of the team that a new app would get, which is empty for none."""
 
-    async def check(self, call: EndpointCall[Any], app: App) -> None:
+    async def check(self, call: EndpointCall[Any], app: App, forecast: PlanForecast | None = None) -> None:
         """Raise the error with which a call would be refused."""
 
     async def check_new_app(self, new: NewApp) -> App:
         """Check that an app can be created, and return it with a provisional ID."""
 
     async def check_release(
-        self, app: App, new: NewRelease, counts: Mapping[str, int], autoscale_counts: Mapping[str, int] | None = None
-    ) -> UsageForecast:
+        self,
+        app: App,
+        new: NewRelease,
+        counts: Mapping[str, int],
+        autoscale_counts: Mapping[str, int] | None = None,
+        forecast: PlanForecast | None = None,
+    ) -> None:
         """Check that a release can be created, and can run with the app's counts as changed by `counts`."""
-
-    async def check_quotas(self, forecasts: Sequence[UsageForecast]) -> None:
-        """Check that the releases of several apps fit the quotas together."""
 
     async def wait_until(self, app_id: str, predicate: Callable[[], Awaitable[bool]], timeout_s: float | None) -> bool:
         """Call `predicate` now and after changes that may concern the app. Return `False` on timeout."""

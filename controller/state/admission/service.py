@@ -20,7 +20,8 @@ from controller.model.releases import Release
 from controller.model.resources import Inventory
 from controller.state.admission import specs, usage
 from controller.state.admission.footprints import FootprintReader, HostHoldings, TeamFootprint
-from controller.state.admission.usage import AppFootprint, UsageForecast
+from controller.state.admission.forecast import PlanForecast
+from controller.state.admission.usage import AppFootprint
 from controller.state.fleet.hosts import HostTracker
 from controller.state.record_check import RecordCheck
 from controller.state.store import ControllerStore
@@ -50,12 +51,12 @@ class AppAdmission:
         reserve_bytes = usage.TEAM_STORE_RESERVE_BYTES if is_recovery else 0
         usage.check_team_bytes(stored_bytes - reserve_bytes, listed_bytes - reserve_bytes if is_listed else 0)
 
-    async def team_app_ids(self, app: App) -> set[str]:
+    async def team_app_ids(self, app: App, forecast: PlanForecast | None = None) -> set[str]:
         """Return the IDs of the apps in an app's team, including deleted ones. Without a team, there are none."""
         if not app.team_id:
             return set()
         app_ids, _ = await self.records.team_contents(app.team_id)
-        return set(app_ids)
+        return {*app_ids, *(forecast.team_usages(app.team_id) if forecast else ())}
 
     async def job_maximum(self) -> JobMaximum:
         return await tables.JOB_MAXIMUM.get(self._store.raw) or DEFAULT_JOB_MAXIMUM
@@ -78,37 +79,33 @@ class AppAdmission:
 
     @asynccontextmanager
     async def changing(
-        self, app: App, change: Callable[[AppFootprint], AppFootprint], release: Release | None = None
-    ) -> AsyncIterator[UsageForecast]:
+        self,
+        app: App,
+        change: Callable[[AppFootprint], AppFootprint],
+        release: Release | None = None,
+        forecast: PlanForecast | None = None,
+    ) -> AsyncIterator[None]:
         """Admit a change of what an app runs. `change` predicts its effect, which may involve `release`."""
         if is_system(app):
-            yield UsageForecast(app, usage.Amounts(), usage.Amounts())
+            yield
             return
+        forecast = forecast or PlanForecast()
         async with self._local_lock(f"app {app.id}"), self._locked_teams([app.team_id or ""]) as team_ids:
             holdings = await self.footprints.holdings() if team_ids else HostHoldings()
             before = await self.footprints.of_app(app, holdings, release)
             if before.app.team_id != app.team_id:
                 raise Conflict(f"{app.name} has just moved to another team", hint="try again", retry=True)
             after = change(before)
-            old_usage, new_usage = before.usage(), after.usage()
+            old_usage, new_usage = forecast.usages.get(app.id, before.usage()), after.usage()
             if new_usage - old_usage:  # Shrinking must work even if another record of the team is unreadable.
                 usage.check_budgets(app, old_usage, new_usage)
                 await self._check_growing_types(before, after)
                 for team_id in team_ids:
-                    team = await self.footprints.of_team(team_id, holdings)
+                    team = forecast.applied_to(team_id, await self.footprints.of_team(team_id, holdings))
                     check = await self._quota_check(team_id, replace(team, apps=team.apps | {app.id: old_usage}))
                     check(replace(team, apps=team.apps | {app.id: new_usage}))
-            yield UsageForecast(app, old_usage, new_usage)
-
-    async def check_quotas(self, forecasts: Sequence[UsageForecast]) -> None:
-        """Check that the changes of several apps fit their teams' quotas together. This reserves nothing."""
-        growing_team_ids = [item.app.team_id or "" for item in forecasts if item.after - item.before]
-        async with self._locked_teams(growing_team_ids) as team_ids:
-            for team_id in team_ids:
-                team = await self.footprints.of_team(team_id, await self.footprints.holdings())
-                planned = {item.app.id: item.after for item in forecasts if item.app.team_id == team_id}
-                check = await self._quota_check(team_id, team)
-                check(replace(team, apps=team.apps | planned))
+            forecast.set_usage(app, new_usage)
+            yield
 
     async def _check_growing_types(self, before: AppFootprint, after: AppFootprint) -> None:
         """Check the types that get more jobs. An older version may have stored their release without these checks."""
@@ -144,17 +141,24 @@ class AppAdmission:
             yield
 
     @asynccontextmanager
-    async def changing_databases(self, app_ids: Iterable[str]) -> AsyncIterator[Callable[[Inventory], None]]:
+    async def changing_databases(
+        self, app_ids: Iterable[str], forecast: PlanForecast | None = None
+    ) -> AsyncIterator[Callable[[Inventory], None]]:
         """Yield a function that admits a changed inventory for the teams of these apps."""
-        owner_teams = []
+        owner_teams, forecast = [], forecast or PlanForecast()
         for app_id in filter(None, app_ids):
             deleted = await tables.TRASH.get(self._store.raw, app_id)
-            if app := deleted.app if deleted else await tables.APPS.get(self._store.raw, app_id):
+            if (
+                app := deleted.app
+                if deleted
+                else forecast.apps.get(app_id) or await tables.APPS.get(self._store.raw, app_id)
+            ):
                 owner_teams.append(app.team_id or "")
         async with self._locked_teams(owner_teams) as team_ids:
             checks = []
             for team_id in team_ids:
                 team = await self.footprints.of_team(team_id, await self.footprints.holdings())
+                team = forecast.applied_to(team_id, team)
                 checks.append((team, await self._quota_check(team_id, team)))
 
             def check_inventory(inventory: Inventory) -> None:

@@ -141,15 +141,6 @@ class AppFootprint:
         return usage
 
 
-@dataclass(frozen=True)
-class UsageForecast:
-    """An app's usage now, and after a change that is only planned."""
-
-    app: App
-    before: Amounts
-    after: Amounts
-
-
 def is_platform_work(spec: JobSpec) -> bool:
     """Return whether a job is a build or part of a backup. They have their own limits, and must work at the quota."""
     return spec.labels.get("purpose") in ("build", ROOT_TRANSFER_PURPOSE) or "volume_backup" in spec.labels

@@ -35,6 +35,7 @@ from controller.model.resources import (
     TaskRequest,
     format_time,
 )
+from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.usage import APP_DATABASES_MAX, check_database_ports, check_job_maximum
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.translate import app_job_of
@@ -144,14 +145,37 @@ class ResourceService:
         await self._record_event("resource", app, name)
         return await self._wait_until_applied(name, ADD_TIMEOUT_S)
 
-    async def check_addition(self, app: App, new: NewResource) -> None:
-        """Raise what `add` would raise, without changing anything."""
-        add, inventory = await self._addition(app, new, math.inf), copy_inventory(await self.inventory.read())
-        add(inventory)
-        async with self._jobs.admission.changing_databases([app.id]) as check:
-            check(inventory)
+    async def check_addition(self, app: App, new: NewResource, forecast: PlanForecast) -> None:
+        """Raise what `add` would raise. If another app of the plan creates the resource, this one will attach it."""
+        if new.name in forecast.resource_names:
+            await self.check_attachment(app, new.name, NewAttachment(variable=new.variable), forecast)
+            return
+        await self._predict([app.id], await self._addition(app, new, math.inf, forecast), forecast)
+        if new.name:
+            forecast.resource_names.add(new.name)
 
-    async def _addition(self, app: App, new: NewResource, attachments_max: float) -> Callable[[Inventory], str]:
+    async def check_attachment(self, app: App, name: str, new: NewAttachment, forecast: PlanForecast) -> None:
+        """Raise what `attach` would raise."""
+        inventory = forecast.inventory or await self.inventory.read()
+        await self._predict([app.id], await self._attachment(inventory, app, name, new), forecast)
+
+    async def check_resize(self, name: str, limits: ApplianceResize, forecast: PlanForecast) -> None:
+        """Raise what `resize` would raise."""
+        app_ids, change = await self._resizing(forecast.inventory or await self.inventory.read(), name, limits)
+        await self._predict(app_ids, change, forecast)
+
+    async def _predict(
+        self, app_ids: Collection[str], change: Callable[[Inventory], object], forecast: PlanForecast
+    ) -> None:
+        inventory = copy_inventory(forecast.inventory or await self.inventory.read())
+        change(inventory)
+        async with self._jobs.admission.changing_databases(app_ids, forecast) as check:
+            check(inventory)
+        forecast.inventory = inventory
+
+    async def _addition(
+        self, app: App, new: NewResource, attachments_max: float, forecast: PlanForecast | None = None
+    ) -> Callable[[Inventory], str]:
         """Check a request, and return the function that adds the resource to an inventory and returns its name."""
         provider = find_provider(new.provider)
         if new.name:
@@ -169,7 +193,7 @@ class ResourceService:
             name for name, item in inventory.appliances.items() if item.is_shared and await self._is_lost(item)
         ]
         await self._check_memory(new.memory_bytes)
-        team_app_ids = await self._jobs.admission.team_app_ids(app)
+        team_app_ids = await self._jobs.admission.team_app_ids(app, forecast)
 
         def add_within_share(current: Inventory) -> str:
             before = copy_inventory(current)
@@ -241,7 +265,15 @@ class ResourceService:
 
     async def attach(self, app: App, name: str, new: NewAttachment) -> ResourceInfo:
         """Attach a resource to an app, and recover it if it was removed. Raises `Conflict` if the variable is set."""
-        provider = find_provider(find_resource(await self.inventory.read(), name).provider)
+        await self._update_within_quota([app.id], await self._attachment(await self.inventory.read(), app, name, new))
+        await self._record_event("resource", app, name)
+        return await self._wait_until_applied(name, ADD_TIMEOUT_S)
+
+    async def _attachment(
+        self, current: Inventory, app: App, name: str, new: NewAttachment
+    ) -> Callable[[Inventory], None]:
+        """Check a request, and return the function that attaches the resource in an inventory."""
+        provider = find_provider(find_resource(current, name).provider)
         variable = new.variable or provider.variable
         await self._check_variable(app, variable)
 
@@ -262,9 +294,7 @@ class ResourceService:
             attachments = resource.attachments | {app.id: variable}
             inventory.resources[name] = replace(resource, attachments=attachments, database=database, expires_in_s=0)
 
-        await self._update_within_quota([app.id], attach)
-        await self._record_event("resource", app, name)
-        return await self._wait_until_applied(name, ADD_TIMEOUT_S)
+        return attach
 
     async def detach(self, app: App, name: str) -> ResourceInfo:
         """Detach a resource from an app. Without any app, it is kept for `RETENTION_S` and then deleted."""
@@ -317,6 +347,14 @@ class ResourceService:
 
     async def resize(self, name: str, limits: ApplianceResize) -> ResourceInfo:
         """Change the limits of a resource's appliance. Raises `Invalid` if out of range or the volume would shrink."""
+        app_ids, change = await self._resizing(await self.inventory.read(), name, limits)
+        await self._update_within_quota(app_ids, change)
+        return await self.get(name)
+
+    async def _resizing(
+        self, inventory: Inventory, name: str, limits: ApplianceResize
+    ) -> tuple[Collection[str], Callable[[Inventory], None]]:
+        """Check a request. Return the IDs of the apps that it counts for, and the function that applies it."""
         records.check_limits(limits.memory_bytes, limits.volume_bytes)
 
         def resize(appliance: Appliance) -> Appliance:
@@ -331,13 +369,11 @@ class ResourceService:
             appliance = current.appliances[find_resource(current, name).appliance]
             current.appliances[appliance.name] = resize(appliance)
 
-        inventory = await self.inventory.read()
         resource = find_resource(inventory, name)
         server = inventory.appliances[resource.appliance]
         if limits.memory_bytes > server.memory_bytes and not server.is_shared:
             await self._check_memory(limits.memory_bytes)
-        await self._update_within_quota(resource.attachments or [resource.last_app_id], apply)
-        return await self.get(name)
+        return resource.attachments or [resource.last_app_id], apply
 
     async def promote(self, name: str) -> ResourceInfo:
         """Make the last member of a resource's appliance its primary. See `retire_lost_members`."""

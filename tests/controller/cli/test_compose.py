@@ -33,6 +33,7 @@ from tests.controller.cli.test_integration import AsyncFlynnRunner
 from tests.controller.client import FullControllerClient
 from tests.controller.compose_cluster import ComposeHost, FakeBuilds
 from tests.controller.conftest import KEY
+from tests.controller.server.changes.helpers import outcome_of
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
 
@@ -306,3 +307,21 @@ async def test_plan_names_what_the_project_takes_from_the_rest_of_the_computer(
     assert f"Files from outside the project: {home}/credentials, {home}/id_ed25519\n" in result.err
     assert "Variables from your shell: CLOUD_KEY\n" in result.err
     assert "planted" not in result.out + result.err
+
+
+@pytest.mark.slow
+async def test_quota_covers_the_sum_of_a_project_in_the_order_of_starting(
+    flynn: AsyncFlynnRunner, client: FullControllerClient, real_controller: ControllerDaemon
+) -> None:
+    def write(queue_count: int, api_count: int) -> None:
+        api = {"depends_on": ["queue"], "deploy": {"replicas": api_count}}
+        compose_file(api=api, queue={"image": "queue:1", "deploy": {"replicas": queue_count}})
+
+    team = await real_controller.backend.directory.add_team("sales")
+    await tables.QUOTAS.put(real_controller.store.raw, team.id, Quota(job_count=3))
+    write(2, 2)
+    assert "its quota is 3" in await error_of(client, await submit(client, team="sales"))
+    assert await app_names(client) == []
+    for counts in ((2, 1), (1, 2)):
+        write(*counts)
+        assert (await outcome_of(client, await submit(client, team="sales"))).error is None

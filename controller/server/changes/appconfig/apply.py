@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import deque
+from collections.abc import Iterable
 from functools import partial
 
 from msgspec import UNSET
@@ -19,7 +20,7 @@ from controller.model.errors import ReleaseOutdated
 from controller.model.releases import PLACEHOLDER_PROCESS
 from controller.model.routes import NewRoute
 from controller.server.changes import operations
-from controller.server.changes.appconfig.diff import for_app
+from controller.server.changes.appconfig.diff import for_app, route_label
 from controller.server.changes.appconfig.planning import ConfigPlan
 from controller.server.changes.appconfig.reading import find_app, plan_config, read_snapshot
 from controller.server.changes.appconfig.snapshot import AppSnapshot, current_config, target_release
@@ -28,7 +29,8 @@ from controller.server.changes.caller import CallerApi
 from controller.server.changes.records import NewChange
 from controller.server.changes.run import ChangeRun, ChangeStep
 from controller.state import validation
-from controller.state.admission.usage import UsageForecast
+from controller.state.admission.forecast import PlanForecast
+from controller.state.admission.usage import Amounts
 from controller.state.store import new_id
 from discovery.wire.errors import Invalid, ServiceError
 from router.validation import validate_route
@@ -74,6 +76,16 @@ async def _check_request(api: CallerApi, request: ApplyRequest, plan: ConfigPlan
     await check_plan(api, plan, team=request.team, upload_id=request.upload_id)
 
 
+def _prunes_unconfirmed(request: ApplyRequest, plan: ConfigPlan) -> bool:
+    """Compare only the removals of a resumed change. Its own steps can turn an addition into a modification."""
+    if not request.prunes or request.confirmed is None:
+        return False
+    confirmed = set(request.confirmed)
+    if CREATION_KEY in confirmed:  # The app was created with this route.
+        confirmed.add(f"- routes.{route_label(NewRoute())}")
+    return any(change.action == "-" and change.key not in confirmed for change in plan.changes)
+
+
 async def check_not_taken(api: CallerApi, app: App, team: str) -> None:
     """Raise `ReleaseOutdated` if an app that was planned as new now exists in another team.
 
@@ -106,6 +118,8 @@ async def run_apply(run: ChangeRun) -> None:
         if plan.deploys_source and plan.has_early_changes and source and source.image:
             await _check_image(run, AppConfig(source=source), request.team or plan.snapshot.app.team_id or "")
         await run.remember(_CHECKED_KEY, "yes")
+    elif _prunes_unconfirmed(request, plan):
+        raise _outdated(name)
     await apply_plan(run, plan, team=request.team, upload_id=request.upload_id)
     if run.is_resumed:
         await _complete_waits(run, request.config, await read_snapshot(api, name))
@@ -150,19 +164,33 @@ def describe_plan(plan: ConfigPlan) -> list[str]:
     return [step.description for step in plan_steps(plan)] if plan.changes else []
 
 
-async def check_plan(api: CallerApi, plan: ConfigPlan, *, team: str = "", upload_id: str = "") -> UsageForecast:
+async def check_plan(api: CallerApi, plan: ConfigPlan, *, team: str = "", upload_id: str = "") -> None:
     """Raise the error of the first step that would be refused. `team` is that of a new app. Changes nothing."""
+    forecast, new_app = PlanForecast(), NewApp(name=plan.target.name, team=team or UNSET)
+    await check_jobs(api, await check_steps(api, plan, forecast, new_app, upload_id), forecast)
+
+
+async def check_steps(
+    api: CallerApi, plan: ConfigPlan, forecast: PlanForecast, new_app: NewApp, upload_id: str = ""
+) -> ConfigPlan:
+    """Check all but the release and its jobs. Return the plan, in which a new app has a provisional ID."""
     if not plan.snapshot.app.id:
-        plan = _after_creation(plan, await api.check_new_app(NewApp(name=plan.target.name, team=team or UNSET)))
-    app = plan.snapshot.app
-    running = plan.target.processes if plan.snapshot.deployed_types or plan.deploys_source else {}
-    counts = {type: process.count for type, process in running.items() if process.count is not None}
-    autoscale_counts = {type: process.autoscale.max_count for type, process in running.items() if process.autoscale}
-    forecast = await api.check_release(app, target_release(plan.snapshot, plan.target), counts, autoscale_counts)
+        plan = _after_creation(plan, await api.check_new_app(new_app))
+        forecast.set_usage(plan.snapshot.app, Amounts())
     for step in plan_steps(plan, upload_id) if plan.changes else ():
         if step.call:
-            await api.check(step.call, app)
-    return forecast
+            await api.check(step.call, plan.snapshot.app, forecast)
+    return plan
+
+
+async def check_jobs(api: CallerApi, plan: ConfigPlan, forecast: PlanForecast, held_types: Iterable[str] = ()) -> None:
+    """Check the release and the counts of a plan that `check_steps` has returned. `held_types` do not start yet."""
+    running = plan.target.processes if plan.snapshot.deployed_types or plan.deploys_source else {}
+    counts = {type: process.count for type, process in running.items() if process.count is not None}
+    counts |= dict.fromkeys(held_types, 0)
+    autoscale_counts = {type: process.autoscale.max_count for type, process in running.items() if process.autoscale}
+    release = target_release(plan.snapshot, plan.target)
+    await api.check_release(plan.snapshot.app, release, counts, autoscale_counts, forecast)
 
 
 async def apply_plan(run: ChangeRun, plan: ConfigPlan, *, team: str = "", upload_id: str = "") -> None:

@@ -26,8 +26,9 @@ from controller.server.changes import operations
 from controller.server.changes.appconfig.apply import (
     CREATION_KEY,
     apply_plan,
+    check_jobs,
     check_not_taken,
-    check_plan,
+    check_steps,
     describe_plan,
     fetch_only,
 )
@@ -44,6 +45,7 @@ from controller.server.changes.compose.types import ServiceStep
 from controller.server.changes.compose.verification import verify_project
 from controller.server.changes.records import NewChange
 from controller.server.changes.run import ChangeRun, ChangeStep
+from controller.state.admission.forecast import PlanForecast
 from controller.state.fleet.hosts import HostTracker
 from discovery import clock
 from discovery.wire.errors import Invalid, ServiceError
@@ -70,16 +72,19 @@ def _project_app(request: ComposeRequest, name: str, main: str) -> NewApp:
 
 async def check_project(api: CallerApi, plan: ProjectPlan, request: ComposeRequest) -> None:
     """Raise the error of the first step that would be refused. Changes nothing."""
-    tasks, forecasts = plan.tasks(), []
-    for main, item in plan.apps.items():
-        app = item.snapshot.app
-        if not app.id:
-            app = await api.check_new_app(_project_app(request, app.name, main))
+    steps, tasks, forecast = plan.translation.steps, plan.tasks(), PlanForecast()
+    checked: dict[str, ConfigPlan] = {}
+    for index, step in enumerate(steps):  # In the order of starting, as a service may use what an earlier one frees.
+        main = step.main_service
+        if main not in checked:
+            new_app = _project_app(request, plan.apps[main].target.name, main)
+            checked[main] = await check_steps(api, plan.apps[main], forecast, new_app)
+        item, app = checked[main], checked[main].snapshot.app
         if item.changes:
-            forecasts.append(await check_plan(api, item, team=request.team))
-        for step in (step for step in tasks if step.main_service == main):
+            later_types = [other.process_type for other in steps[index + 1 :] if other.main_service == main]
+            await check_jobs(api, item, forecast, [type for type in later_types if not item.snapshot.counts.get(type)])
+        if step in tasks:
             await api.check(RUN_JOB(app.id, body=NewJob(args=(), process_type=step.process_type)), app)
-    await api.check_quotas(forecasts)
 
 
 async def run_up(sandbox: ComposeSandbox, hosts: HostTracker, run: ChangeRun) -> None:

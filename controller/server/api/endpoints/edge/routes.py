@@ -22,6 +22,7 @@ from controller.model.routes import AppProbe, NewCertificate, NewRoute, RouteCha
 from controller.server import probe
 from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.state import domains, ownership, validation
+from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.usage import check_route_ports
 from controller.state.store import ControllerStore, event_put
 from discovery.wire.errors import Forbidden
@@ -98,14 +99,15 @@ async def add_route(request: ApiRequest[NewRoute]) -> Route:
     return _redact(route)
 
 
-async def admit_route(request: ApiRequest[NewRoute]) -> NewRoute:
+async def admit_route(request: ApiRequest[NewRoute], forecast: PlanForecast | None = None) -> NewRoute:
     """Check that the app may have a route, and return it with a normalized domain."""
     request.check_stored_bytes(is_listed=True)
     backend, app, new = request.backend, request.app, request.body
     await backend.store.check_services(app, {new.service} - {""})
     ownership.check_route_port(new)
-    if new.kind != "http" and (team_app_ids := await backend.admission.team_app_ids(app)):
-        check_route_ports(new, await backend.routes.claims(), team_app_ids)
+    if new.kind != "http" and (team_app_ids := await backend.admission.team_app_ids(app, forecast)):
+        claims = await (backend.provisioner.predicted_routes(forecast) if forecast else backend.routes.claims())
+        check_route_ports(new, claims, team_app_ids)
     if new.kind == "udp":
         await _check_mesh_port(backend, new.port)
     if new.domain:
