@@ -1,4 +1,4 @@
-"""Find installed programs. The working directory may be a stranger's repository."""
+"""Find installed programs. The working directory may be an untrusted repository."""
 
 from __future__ import annotations
 
