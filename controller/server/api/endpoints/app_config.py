@@ -45,6 +45,8 @@ async def plan_config(request: ApiRequest[ApplyRequest]) -> PlanSummary:
         if plan.changes:
             await apply.check_plan(api, plan, team=request.body.team)
     except (Forbidden, AppSuspended) as error:  # A viewer may compare a file with the app.
+        if error.retry:
+            raise
         denial = error.to_body()
     return PlanSummary(
         app=plan.target.name,
