@@ -34,7 +34,6 @@ from controller.web.pacing import UpdatePacer
 from controller.web.pages import PageRequest, WebPage
 from controller.web.rendering import create_templates
 from controller.web.viewer import Viewer
-from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import DeadlineExceeded, Internal, Invalid, NotFound, ServiceError, Unauthorized
 from discovery.wire.http.forwarded import client_address
 from discovery.wire.http.server import (
@@ -67,7 +66,7 @@ def all_pages() -> list[WebPage]:
 class WebFrontend:
     """The dashboard's request pipeline. `key` only entitles it to state the browser's address to the controller."""
 
-    def __init__(self, controller: ControllerClient, key: str, assets_dir: Path, supervisor: Supervisor) -> None:
+    def __init__(self, controller: ControllerClient, key: str, assets_dir: Path) -> None:
         self._controller = controller
         self._key = key
         self._assets = StaticAssets(assets_dir)

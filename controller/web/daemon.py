@@ -22,7 +22,6 @@ from pathlib import Path
 from controller.client.asynchronous import ControllerClient
 from controller.web.app import WebFrontend
 from discovery.kit.logging import configure
-from discovery.kit.supervisor import supervise
 from discovery.wire.http.server import listen_tcp
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 
@@ -41,8 +40,8 @@ async def listen(environment: Mapping[str, str], bind_address: str) -> AsyncIter
         environment["CONTROLLER_URL"], peer=peer, connect_timeout_s=0, ping_valid_s=PING_VALID_S
     )
     key, assets_dir = environment["DASHBOARD_KEY"].split(",")[0], Path(environment["ASSETS_DIR"])
-    async with controller, supervise() as supervisor:
-        application = WebFrontend(controller, key, assets_dir, supervisor).application()
+    async with controller:
+        application = WebFrontend(controller, key, assets_dir).application()
         async with listen_tcp(application, bind_address, int(environment["PORT"]), tls.server_context) as port:
             yield port
 
