@@ -15,6 +15,7 @@ from controller.cli.programs import find_program
 from discovery.kit.cli import CommandFailed
 
 EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 126, 127
+_SIGNAL_POLL_INTERVAL_S = 0.5
 
 if sys.platform == "win32":
     _HANDLED_SIGNALS = (signal.SIGINT, signal.SIGBREAK)
@@ -58,7 +59,10 @@ def run_child(command: Sequence[str], variables: Mapping[str, str]) -> int:
         child = _start(command, {**os.environ, **variables})
         if early_signals:
             child.terminate()
-        return _exit_status(child.wait())
+        # The kernel may give a signal to the tunnels' thread. Its handler then runs only when this thread wakes.
+        while True:
+            with suppress(subprocess.TimeoutExpired):
+                return _exit_status(child.wait(_SIGNAL_POLL_INTERVAL_S))
 
 
 def _start(command: Sequence[str], env: Mapping[str, str]) -> subprocess.Popen[bytes]:
