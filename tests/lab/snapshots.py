@@ -23,6 +23,8 @@ SNAPSHOTS_DIR = Path("/", HOST_CACHE_DIR, "lab-snapshots")
 INPUT_PATHS = (*PACKAGES, "vagrant", "requirements.lock", "pyproject.toml", "tests/lab/snapshots.py")
 KEPT_VERSION_COUNT = 3
 """Several checkouts may run tests on one machine."""
+INSTALL_TIME_MAX_S = 900.0
+"""A directory that changed more recently may be about to receive a snapshot."""
 PLATFORM_SERVICES = ("controller", "blobstore", "gitreceive")
 START_TIMEOUT_S = 240.0
 DEPLOY_HELLO_SCRIPT = """
@@ -103,6 +105,7 @@ def _start(lab: Lab, name: str, install: Callable[[Lab], object]) -> list[Machin
     """Boot a copy of a snapshot in a private lab without machines. If there is none yet, `install` creates it."""
     assert not lab.machines(), f"the snapshot {name} needs a lab without machines"
     snapshot_dir = _version_dir() / name
+    snapshot_dir.parent.mkdir(exist_ok=True)
     with snapshot_dir.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not snapshot_dir.exists():
@@ -123,7 +126,7 @@ def _save(lab: Lab, snapshot_dir: Path) -> None:
     cut_power(lab.machines())
     partial_dir = snapshot_dir.with_suffix(".partial")
     shutil.rmtree(partial_dir, ignore_errors=True)
-    partial_dir.mkdir()
+    partial_dir.mkdir(parents=True)
     for machine in lab.machines():
         copy_disk(machine.directory, partial_dir / machine.name)
     partial_dir.rename(snapshot_dir)
@@ -140,7 +143,8 @@ def _version_dir() -> Path:
     version_dir.touch()
     SNAPSHOTS_DIR.chmod(0o700)  # the disks contain the keys of the clusters
     for old_dir in sorted(SNAPSHOTS_DIR.iterdir(), key=lambda path: path.stat().st_mtime)[:-KEPT_VERSION_COUNT]:
-        shutil.rmtree(old_dir, ignore_errors=True)
+        if version_dir.stat().st_mtime - old_dir.stat().st_mtime > INSTALL_TIME_MAX_S:
+            shutil.rmtree(old_dir, ignore_errors=True)
     return version_dir
 
 
