@@ -15,7 +15,7 @@ from vagrant.lab.sandbox import ROOT
 CLIENT_FILES = [name for name, _, _ in source_files(ROOT) if name.endswith(".py")]
 CLIENT_MODULES = [name.removesuffix(".py").replace("/", ".") for name in CLIENT_FILES if "__init__" not in name]
 WITHOUT_LINUX = {"PYTHONPATH": f"{ROOT}/tests/support/without_linux:{ROOT}", "CLIENT_MODULES": " ".join(CLIENT_MODULES)}
-LINUX_ONLY_TESTS = ("linux-0.3.0", "test_dead_server_is_detected_during_an_upload")
+LINUX_ONLY_TESTS = ("linux-0.3.0", "test_responses_of_release", "test_dead_server_is_detected_during_an_upload")
 IMPORT_SCRIPT = """
 import importlib, sys
 for name in sys.argv[1:]:
