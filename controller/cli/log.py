@@ -83,9 +83,8 @@ def log(
 def _warn_if_unknown(session: Session, process_type: str) -> None:
     """Warn about a type that the current release lacks. It is not an error, because older jobs may have that type."""
     release = current_release(session, WITHOUT_SECRETS)
-    processes = release.processes if release else {}
-    if process_type not in processes:
-        available_types = ", ".join(sorted({*processes, "run"}))
+    if release and process_type not in release.processes:  # A database server has no current release.
+        available_types = ", ".join(sorted({*release.processes, "run"}))
         output.print_notice(
             f"the current release has no process type {process_type!r}; available types: {available_types}"
         )

@@ -75,7 +75,7 @@ async def app_statuses(store: ControllerStore, hosts: HostTracker, urls: Mapping
         if app.id in locks.readable:
             return "deploying"
         try:
-            if not app_counts and not await store.is_deployed(app):
+            if not app_counts and APPLIANCE_META_KEY not in app.meta and not await store.is_deployed(app):
                 return "new"
         except (RecordUnreadable, ReleaseNotFound):
             return "degraded"

@@ -117,6 +117,7 @@ def test_control_sequences_are_escaped_only_on_a_terminal(
 
 
 def test_unknown_process_type_causes_a_warning(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:
+    assert flynn("log", "-t", "member-1").err == ""
     controller.add_release(app)
     result = flynn("log", "-t", "wbe")
     assert (result.code, result.out) == (0, "")

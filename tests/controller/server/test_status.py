@@ -7,6 +7,7 @@ from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
+from controller.model.apps import APPLIANCE_META_KEY
 from controller.model.formations import Formation
 from controller.server.status import AppStatusCache, app_statuses, process_state
 from controller.state.store import ControllerStore
@@ -40,6 +41,7 @@ async def test_state_follows_the_life_of_an_app(store: ControllerStore, host: Fa
         get = partial(AppStatusCache(store, hosts).get, None, partial(app_statuses, store, hosts, {APP.id: "url"}))
         for key, value, state in (
             (tables.APPS.key(APP.id), APP, "new"),
+            (tables.APPS.key(APP.id), replace(APP, meta={APPLIANCE_META_KEY: "backups"}), "stopped"),
             (tables.APPS.key(APP.id), replace(APP, release_id="settings"), "new"),
             (tables.APPS.key(APP.id), deployed, "stopped"),
             (tables.FORMATIONS.key("x/r1"), Formation(app_id="x", release_id="r1", processes={"x": 1}), "stopped"),
