@@ -1,7 +1,7 @@
 """Run the scheduled commands of apps, and record the outcome of each run.
 
-A run starts once it is due, the previous run has ended, and a node is available. A run that has not started when the
-next one is due counts as missed. After an outage, therefore, only the most recent due run starts.
+A run starts once it is due, the previous run has ended, and a node and the app's databases are available. A run that
+has not started when the next one is due counts as missed. After an outage, only the most recent due run starts.
 
 A run is recorded with compare-and-swap before its job starts, so it never starts twice, even if the leader changes.
 A stored task then enforces its timeout and determines its outcome.
@@ -23,6 +23,8 @@ from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
 from controller.state.jobs.tasks import JobExecutor, JobResult
+from controller.state.resources.inventory import INVENTORY_TABLES, cached_inventory
+from controller.state.resources.service import ResourceService
 from controller.state.schedules import (
     CLOCK_JUMP_S,
     SCHEDULES_MAX,
@@ -61,6 +63,7 @@ class Cron:
         self._desired = desired
         self._hosts = hosts
         self._jobs = jobs
+        self._resources = ResourceService(store, hosts, jobs)
         self._tasks = tasks
         self._clock_offset_s = clock.now_s() - clock.monotonic_s()
         self._paused_until_s = 0.0
@@ -70,6 +73,7 @@ class Cron:
 
     def start(self, supervisor: Supervisor, informers: Informers) -> None:
         """Start a queue of schedules. It has many workers, so that a slow node or one team blocks no others."""
+        self._informers = informers
         self._informer = informers.of(tables.SCHEDULES)
         self._queue = supervisor.queue("cron", self._reconcile_in_turn, concurrency=sys.maxsize)
         self._informer.subscribe(self._queue.add)
@@ -182,6 +186,8 @@ class Cron:
         try:
             if active_run(schedule):
                 raise Conflict("the previous run has not ended")
+            await self._informers.wait_synced(*INVENTORY_TABLES)
+            await self._resources.require_running(cached_inventory(self._informers), schedule.app_id)
             new = new_job(schedule)
             host_id, spec = await self._jobs.place(await self._store.app(schedule.app_id), new, name=schedule.name)
         except (BudgetExceeded, LimitExceeded, InvalidSpec) as error:  # Waiting would repeat a costly check.

@@ -82,6 +82,18 @@ def own_variable(resource_name: str) -> str:
     return resource_name.upper().replace("-", "_") + "_URL"
 
 
+def used_by(inventory: Inventory, app_id: str) -> list[Resource]:
+    """Return an app's resources by name, without its spare copies.
+
+    A fork, a restore and the resource that it has replaced are attached under their `own_variable`. Such a resource is
+    a spare copy if the app has one of the same provider under another variable.
+    """
+    attached = [item for _, item in sorted(inventory.resources.items()) if app_id in item.attachments]
+    chosen = [item for item in attached if item.attachments[app_id] != own_variable(item.name)]
+    providers = {item.provider for item in chosen}
+    return [item for item in attached if item in chosen or item.provider not in providers]
+
+
 def unused_name(inventory: Inventory, base: str) -> str:
     """Return `base`, or `base-2` and so on if a resource has that name."""
     names = itertools.chain([base], (f"{base}-{number}" for number in itertools.count(2)))

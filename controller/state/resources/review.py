@@ -27,7 +27,10 @@ async def ensure_review_resources(service: ResourceService, store: ControllerSto
     originals = {name: item for name, item in sorted(inventory.resources.items()) if parent.id in item.attachments}
     source_name = parent.meta.get(REVIEW_COPY_META_KEY, "")
     env = (await store.release(app.id, app.release_id)).env if originals and app.release_id else {}
+    wanted_names = {source_name, *(item.name for item in records.used_by(inventory, parent.id))}
     for name, original in originals.items():
+        if name not in wanted_names:
+            continue
         variable = original.attachments[parent.id]
         existing = records.attached_as(inventory, app.id, variable)
         if existing and existing.copy_error and existing.review_app_id == app.id:

@@ -92,6 +92,17 @@ class ResourceService:
         inventory = await self.inventory.read()
         return await self._describe(inventory, find_resource(inventory, name))
 
+    async def require_running(self, inventory: Inventory, app_id: str) -> None:
+        """Raise `ResourceNotReady` if a resource that the app uses has no primary, or does not have its data yet.
+
+        A server that only refuses writes passes, because the caller may be about to free its space.
+        """
+        for resource in records.used_by(inventory, app_id):
+            members = await self._members(inventory.appliances[resource.appliance])
+            has_primary = any(member.role == "primary" and member.node_state == "up" for member in members)
+            if not has_primary or (resource.source and not resource.copy_error):
+                raise ResourceNotReady(f"database {resource.name} is not ready")
+
     async def _describe(self, inventory: Inventory, resource: Resource) -> ResourceInfo:
         appliance, provider = inventory.appliances[resource.appliance], find_provider(resource.provider)
         status = await self.inventory.status(appliance.id)

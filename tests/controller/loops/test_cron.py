@@ -18,6 +18,7 @@ from controller.loops.cron import Cron
 from controller.model.apps import App, NewApp
 from controller.model.deployments import NewDeployment
 from controller.model.errors import ScheduleExists, ScheduleNotFound
+from controller.model.resources import MemberReport, NewResource
 from controller.model.schedules import NewSchedule, Schedule, ScheduleRun
 from controller.state.jobs.service import AppJobs
 from controller.state.jobs.tasks import LOST_JOB_TIMEOUT_S, start_task_runner
@@ -164,6 +165,20 @@ async def test_runs_do_not_overlap_and_a_hung_run_is_stopped(
     assert (await wait_for_runs(controller, "missed", "running")).runs[0].reason == "the previous run has not ended"
     assert len(host.jobs) == 1
     assert "timeout" in (await wait_for_runs(controller, "running", "missed", "failed")).runs[2].reason
+
+
+async def test_run_waits_for_the_database_of_its_app(
+    advance_hours: AdvanceClock, controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
+) -> None:
+    app, resources = await running_app(client, host, 0), controller.backend.resources
+    resource = await resources.add(app, NewResource(provider="redis"))
+    await ScheduleStore(controller.store).add(app, HOURLY_SCHEDULE)
+    advance_hours(1)
+    await wait_for_runs(controller, wait_reason=f"database {resource.name} is not ready")
+    appliance = (await resources.inventory.read()).appliances[resource.appliance]
+    report = MemberReport(job_id="member", role="primary")
+    await tables.MEMBER_REPORTS.put(controller.store.raw, f"{appliance.id}/members/1", report)
+    await wait_for_runs(controller, "done")
 
 
 async def test_run_waits_for_the_first_release_and_records_its_failure(

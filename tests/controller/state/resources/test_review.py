@@ -120,3 +120,13 @@ async def test_push_keeps_the_review_apps_data_and_the_databases_that_the_operat
     await controller.backend.resources.detach(app, "shop-review-fix-redis")
     assert [item.variable for item in await client.review_resources(app.id)] == ["DATABASE_URL"]
     assert len(await client.review_resources(parent.id)) == 3  # It is not deployed yet.
+
+
+async def test_review_app_gets_no_database_for_a_spare_copy(client: FullControllerClient, parent: App) -> None:
+    fork = NewResource(provider="postgres", source=CopySource(resource="shop-postgres"))
+    async with ControllerClient(client.address, key=KEY) as http:
+        for new in (fork, NewResource(provider="mysql", name="shop-sql", variable="SHOP_SQL_URL")):
+            await http.send(ADD_RESOURCE("shop", body=new))
+    app = await client.ensure_review_app(parent.id, "fix")
+    variables = {item.variable for item in await client.review_resources(app.id)}
+    assert variables == {"DATABASE_URL", "CACHE_URL", "SHOP_SQL_URL"}
