@@ -38,6 +38,7 @@ from controller.loops.alerts.monitor import ProblemMonitor
 from controller.loops.alias_domains import AliasDomains
 from controller.loops.autoscaling.loop import Autoscaler
 from controller.loops.backups.manager import VolumeBackupManager
+from controller.loops.blob_key import maintain_blob_key
 from controller.loops.certificates.acme.executor import AcmeJobs
 from controller.loops.certificates.acme.manager import AcmeManager
 from controller.loops.certificates.manager import CertificateManager
@@ -287,6 +288,7 @@ class ControllerDaemon:
     def _start_resources(self, supervisor: Supervisor, informers: Informers) -> None:
         Cron(self.store, self.desired, self.hosts, self.jobs, self.tasks).start(supervisor, informers)
         ResourceManager(self.store, informers, self.desired, self.hosts, self.jobs, self.tasks).start(supervisor)
+        maintain_blob_key(supervisor, informers, self.store.raw)
         NetworkPolicyPublisher(self.store, informers, self.desired, self.hosts).start(supervisor)
         VolumeBackupManager(self.store, informers, self.desired, self.hosts, self.jobs, self.tasks).start(supervisor)
 

@@ -14,7 +14,7 @@ from controller.model.auth import AccessToken, Team, User
 from controller.model.builds import StoredUpload
 from controller.model.changes import ChangeEvent, ChangeJournal, StoredChange
 from controller.model.ci import DeliveryQueue, Webhook
-from controller.model.cluster import ClusterCa, StoredRegistry, bucket_of
+from controller.model.cluster import BlobKey, ClusterCa, StoredRegistry, bucket_of
 from controller.model.deployments import Deployment, DeploymentEvent
 from controller.model.events import Event
 from controller.model.formations import AutoscaleRule, Formation
@@ -328,6 +328,8 @@ BOOTSTRAP_OUTPUTS = CATALOG.add(
 """By step ID."""
 BUCKET = CATALOG.add(Table("/bootstrap/bucket", dict[str, str], owner=Owner.CLUSTER, backup=OMIT, check=bucket_of))
 """`access` is empty or a `BucketAccess` in JSON. Two clusters that shared it would delete each other's blobs."""
+BLOB_KEYS = CATALOG.add(Table("/blobstore/keys/", BlobKey, owner=Owner.CLUSTER, backup=INCLUDE))
+"""By random ID, so that a restore adds keys and replaces none. They need cluster version 2, and are never deleted."""
 CLUSTER_RESTORE = CATALOG.add(
     Table(
         "/bootstrap/restoring", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True

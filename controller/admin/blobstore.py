@@ -26,7 +26,7 @@ from controller.admin.evacuation import evacuate
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.blobstore.client import BlobClient
 from controller.model.cluster import BucketAccess
-from controller.state.bucket import read_bucket
+from controller.state.bucket import ensure_blob_key, read_bucket
 from discovery.kit.cli import CliGroup, parse_url
 from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
 from discovery.wire.tls.contexts import read_ca_file
@@ -70,6 +70,7 @@ class BlobLocation:
                 )
             new_access = msgspec.structs.replace(new_access, prefix=old_access.prefix)
         await (await self._clients.blobstore()).probe_bucket(new_access)
+        await ensure_blob_key(self._clients.store)
         await self._redeploy(new_access)
 
     async def use_disks(self, *, abandon_bucket: bool) -> None:

@@ -14,7 +14,8 @@ Environment:
     BLOBSTORE_BUCKET: a `BucketAccess` as JSON, to store blobs in S3.
     BLOBSTORE_RESERVE_MIB: disk space to leave free (default 5 % of the disk, at most 2 GiB).
     BLOBSTORE_APP_MIB: how much one app may store through an instance in three hours (default 10240).
-    STORE_URL, STORE_CERT, STORE_KEY, STORE_CA: where to report failing tasks. Blobs are served without the store.
+    STORE_URL, STORE_CERT, STORE_KEY, STORE_CA: where to read the bucket's keys and report failing tasks. Blobs on
+        disk, and those whose key was read before, are served without the store.
     TLS_DIR: the directory with the job's certificate. If set, the store accepts only TLS.
 """
 
@@ -29,6 +30,7 @@ import re
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -44,7 +46,7 @@ from controller.blobstore.replication import Replicator
 from controller.blobstore.tickets import Ticket, TicketRegistry
 from controller.blobstore.transfer_limits import AppQuotas, TransferPool
 from controller.blobstore.types import Blob, DiskStatus, NewTicket
-from controller.model.cluster import BucketAccess
+from controller.model.cluster import BlobKey, BucketAccess
 from discovery import clock
 from discovery.client import Store
 from discovery.kit import logging as wire_logging
@@ -369,6 +371,13 @@ def _presented_key(header: str) -> str:
     return value.strip() if scheme.lower() == "bearer" else password_of(header) or ""
 
 
+async def _read_blob_keys(store: Store) -> dict[str, BlobKey]:
+    from controller.tables import BLOB_KEYS  # imported lazily: it loads the controller's whole model
+
+    keys = await BLOB_KEYS.list(store)
+    return keys.readable or keys.complete()  # An unreadable key must not turn encryption off.
+
+
 @asynccontextmanager
 async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> AsyncIterator[int]:  # noqa: S104
     """Run the blob store and yield its port. Raises `Invalid` if `BLOBSTORE_KEY` is not set."""
@@ -382,19 +391,19 @@ async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> Asyn
         environment.get("BLOBSTORE_URL", ""), keys[0], peer=ServicePeer.from_environment("blobstore", environment)
     )
     encoded_access, tls = environment.get("BLOBSTORE_BUCKET"), TlsFiles.from_environment(environment, is_server=True)
-    replicator, bucket = Replicator(disk, client), None
-    if encoded_access:
-        from controller.blobstore.s3 import Bucket, BucketDrain, BucketUploader
-
-        access = msgspec.json.decode(encoded_access, type=BucketAccess)
-        bucket = Bucket(access)
-        replicator = (BucketDrain if access.is_draining else BucketUploader)(disk, client, bucket)
     app_quota_bytes = int(environment.get("BLOBSTORE_APP_MIB", APP_QUOTA_BYTES // MIB)) * MIB
-    store = BlobStore(disk, replicator, keys, bucket, app_quota_bytes=app_quota_bytes)
     async with AsyncExitStack() as clients, supervise() as supervisor:
+        replicator, bucket, cluster_store = Replicator(disk, client), None, None
         if store_url := environment.get("STORE_URL"):
             cluster_store = await clients.enter_async_context(Store(store_url, tls=store_context(environment)))
             report_task_failures(supervisor, cluster_store, "blobstore", socket.gethostname())
+        if encoded_access:
+            from controller.blobstore.s3 import Bucket, BucketDrain, BucketUploader
+
+            access = msgspec.json.decode(encoded_access, type=BucketAccess)
+            bucket = Bucket(access, partial(_read_blob_keys, cluster_store) if cluster_store else None)
+            replicator = (BucketDrain if access.is_draining else BucketUploader)(disk, client, bucket)
+        store = BlobStore(disk, replicator, keys, bucket, app_quota_bytes=app_quota_bytes)
         supervisor.every("temporary blobs", CLEANUP_INTERVAL_S, store.delete_expired)
         replicator.start(supervisor)
         port, context = int(environment.get("PORT", "0")), tls.server_context if tls else None

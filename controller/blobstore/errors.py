@@ -38,6 +38,13 @@ class BlobCorrupt(Unavailable):
     code = "blob_corrupt"
 
 
+class BlobKeyMissing(Unavailable):
+    """A blob in the bucket is encrypted with a key that the cluster does not have."""
+
+    code = "blob_key_missing"
+    retry = False
+
+
 class TicketRefused(Unauthorized):
     """A ticket is unknown, has expired, was already used, or does not permit the request."""
 

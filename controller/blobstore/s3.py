@@ -1,33 +1,39 @@
 """Store blobs in an S3-compatible bucket instead of on the nodes' disks.
 
-A blob is the object `sha256/HEX/TIME` under the cluster's prefix, where TIME is the Unix time at which it was stored.
-S3 has no locks. Because the time is part of the key, deleting an old version cannot affect a version that is being
-stored concurrently.
+A blob is the object `sha256/HEX/TIME.KEY` under the cluster's prefix, where TIME is the Unix time at which it was
+stored. S3 has no locks. Because the time is part of the name, deleting an old version cannot affect a version that is
+being stored concurrently.
+
+KEY is the ID of the key that encrypts the object. Before cluster version 2 there is no key, and the object
+`sha256/HEX/TIME` is plaintext. Such objects are converted once there is a key.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
+import random
 import re
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
+from controller.blobstore import encryption
 from controller.blobstore.client import BlobClient
 from controller.blobstore.disk import CHUNK_BYTES, BlobDisk, DigestVerifier
-from controller.blobstore.errors import BlobCorrupt, BlobNotFound
+from controller.blobstore.errors import BlobCorrupt, BlobKeyMissing, BlobNotFound
 from controller.blobstore.replication import Replicator
 from controller.blobstore.types import Blob
-from controller.model.cluster import BucketAccess
+from controller.model.cluster import BlobKey, BucketAccess
+from discovery.kit.backoff import Backoff
+from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Unavailable
 
 log = logging.getLogger(__name__)
@@ -38,6 +44,7 @@ PART_TIMEOUT_S = 60.0
 """How long the upload of one part may take."""
 BUCKET_MOVE_INTERVAL_S = 30.0
 """The delay before a blob on disk moves to the bucket. Until then, an instance without the bucket may use it."""
+_CONVERSION_BACKOFF = Backoff(min_s=1.0, max_s=900.0)
 _CONCURRENT_PARTS_MAX = 2
 _PROBE_KEY = "probe"
 _REASON_PATTERNS = (
@@ -48,10 +55,33 @@ _REASON_PATTERNS = (
 )
 
 
+class _BlobVersion(NamedTuple):
+    """One object. Sorting puts a blob's newest version last, and an encrypted version after its plaintext."""
+
+    hex_digest: str
+    stored_at: int
+    key_id: str
+    size_bytes: int = 0
+    """The size of the plaintext."""
+
+    @classmethod
+    def parse(cls, name: str, object_bytes: int) -> _BlobVersion:
+        _, hex_digest, version = name.split("/")
+        stored_at, _, key_id = version.partition(".")
+        size_bytes = encryption.plaintext_bytes(object_bytes) if key_id else object_bytes
+        return cls(hex_digest, int(stored_at), key_id, size_bytes)
+
+    @property
+    def name(self) -> str:
+        return f"sha256/{self.hex_digest}/{self.stored_at}" + (f".{self.key_id}" if self.key_id else "")
+
+
 class Bucket:
     """The cluster's prefix in a bucket. Every method raises `Unavailable` if S3 is unreachable or refuses a request."""
 
-    def __init__(self, access: BucketAccess) -> None:
+    def __init__(self, access: BucketAccess, read_keys: encryption.BlobKeySource | None = None) -> None:
+        self._read_keys = read_keys or encryption.fixed_keys({})
+        self._keys: dict[str, BlobKey] = {}
         self.url = access.url
         url = urlsplit(access.url)
         endpoint_url, name = f"{url.scheme}://{url.netloc}", url.path.strip("/")
@@ -112,18 +142,37 @@ class Bucket:
 
     async def list_blobs(self) -> list[Blob]:
         """Return all blobs in the bucket."""
-        return [
-            Blob(digest=f"sha256:{hex_digest}", size_bytes=size_bytes)
-            for hex_digest, _, size_bytes in await self._list_versions()
-        ]
+        sizes_bytes = {version.hex_digest: version.size_bytes for version in await self._list_versions()}
+        return [Blob(digest=f"sha256:{hex_digest}", size_bytes=size) for hex_digest, size in sizes_bytes.items()]
 
-    async def _list_versions(self, hex_digest: str = "") -> list[tuple[str, int, int]]:
-        """Return (hex digest, Unix time, size in bytes) for the versions of one blob or of all, newest last."""
+    async def _list_versions(self, hex_digest: str = "") -> list[_BlobVersion]:
+        """Return the versions of one blob or of all, newest last."""
         with self._translate_errors():
             async with asyncio.timeout(RESPONSE_TIMEOUT_S if hex_digest else PART_TIMEOUT_S):
                 objects = await self._s3_store.list(f"sha256/{hex_digest}".rstrip("/")).collect_async()
-        names = [(entry["path"].split("/"), entry["size"]) for entry in objects]
-        return sorted((name, int(stored_at), size_bytes) for (_, name, stored_at), size_bytes in names)
+        return sorted(_BlobVersion.parse(entry["path"], entry["size"]) for entry in objects)
+
+    async def current_key_id(self) -> str:
+        """Return the ID of the key for new objects, or an empty string if the cluster has no key yet."""
+        keys = await self._read_keys()
+        self._keys.update(keys)
+        return min(keys, default="")
+
+    async def _key_of(self, version: _BlobVersion) -> BlobKey:
+        if version.key_id not in self._keys:
+            self._keys.update(await self._read_keys())
+        if version.key_id not in self._keys:
+            raise BlobKeyMissing(
+                f"blob sha256:{version.hex_digest} is encrypted with the unknown key {version.key_id[:32]!r}",
+                hint="restore the records under /blobstore/keys/ from a newer backup, or push the app again",
+            )
+        return self._keys[version.key_id]
+
+    async def _upload(self, version: _BlobVersion, chunks: AsyncIterator[bytes]) -> None:
+        if version.key_id:
+            chunks = encryption.encrypt(await self._key_of(version), version.hex_digest, chunks)
+        with self._translate_errors():
+            await self._s3_store.put_async(version.name, chunks, max_concurrency=_CONCURRENT_PARTS_MAX)
 
     async def move_from_disk(self, disk: BlobDisk, hex_digest: str) -> None:
         """Move a permanent blob from the disk to the bucket. Skip the upload if the bucket's version is not older.
@@ -133,11 +182,10 @@ class Bucket:
             BlobCorrupt: the file on the disk does not match its digest.
         """
         stored_at = disk.find(hex_digest).stat().st_mtime if disk.has(hex_digest) else 0
-        versions = [time for _, time, _ in await self._list_versions(hex_digest)]
-        if not versions or versions[-1] < int(stored_at):
-            with self._translate_errors():
-                name = f"sha256/{hex_digest}/{int(stored_at)}"
-                await self._s3_store.put_async(name, disk.read(hex_digest), max_concurrency=_CONCURRENT_PARTS_MAX)
+        versions = await self._list_versions(hex_digest)
+        if not versions or versions[-1].stored_at < int(stored_at):
+            version = _BlobVersion(hex_digest, int(stored_at), await self.current_key_id())
+            await self._upload(version, _read_in_thread(disk.read(hex_digest)))
             await self.delete(hex_digest, stored_before_s=int(stored_at))
         if disk.has(hex_digest):
             disk.delete(hex_digest, stored_before_s=math.nextafter(stored_at, math.inf))
@@ -149,36 +197,88 @@ class Bucket:
 
         Raises:
             BlobNotFound: the blob does not exist.
-            BlobCorrupt: the digest does not match. The iterator raises this.
+            BlobKeyMissing: the blob's key is unknown.
+            BlobCorrupt: the object was altered. The iterator raises this.
         """
-        options: Any = {"range": {"offset": offset_bytes}} if offset_bytes else None
         for _ in range(2):  # a newer version may replace the listed one before it is read
             if versions := await self._list_versions(hex_digest):
-                _, stored_at, size_bytes = versions[-1]
-                with self._translate_errors(), contextlib.suppress(FileNotFoundError):
-                    async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                        response = await self._s3_store.get_async(f"sha256/{hex_digest}/{stored_at}", options=options)
-                    chunks = aiter(response.stream(min_chunk_size=CHUNK_BYTES))
-                    return size_bytes, self._stream(chunks, None if offset_bytes else DigestVerifier(hex_digest))
+                with suppress(BlobNotFound):
+                    return versions[-1].size_bytes, await self._download(versions[-1], offset_bytes)
         raise BlobNotFound(f"blob sha256:{hex_digest} not found")
 
-    async def _stream(self, chunks: AsyncIterator[bytes], verifier: DigestVerifier | None) -> AsyncIterator[bytes]:
+    async def _download(self, version: _BlobVersion, offset_bytes: int = 0) -> AsyncIterator[bytes]:
+        key = await self._key_of(version) if version.key_id else None
+        options: Any = {"range": {"offset": offset_bytes}} if offset_bytes and not key else None
+        with self._translate_errors():
+            try:
+                async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                    response = await self._s3_store.get_async(version.name, options=options)
+            except FileNotFoundError:
+                raise BlobNotFound(f"blob sha256:{version.hex_digest} not found") from None
+        chunks = self._stream(aiter(response.stream(min_chunk_size=CHUNK_BYTES)))
+        if key:  # The library cannot seek, so a resumed download reads the object from its start.
+            chunks = _skip(encryption.decrypt(key, version.hex_digest, chunks), offset_bytes)
+        return chunks if offset_bytes else _verify(chunks, version.hex_digest)
+
+    async def _stream(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         with self._translate_errors():
             while True:
                 async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                     chunk = await anext(chunks, None)
                 if chunk is None:
                     break
-                yield verifier.add(bytes(chunk)) if verifier else bytes(chunk)
-        if verifier:
-            yield verifier.finish()
+                yield bytes(chunk)
 
     async def delete(self, hex_digest: str, *, stored_before_s: float = math.inf) -> None:
         """Delete the versions of a blob that were stored before `stored_before_s`."""
-        for _, stored_at, _ in await self._list_versions(hex_digest):
-            if stored_at < stored_before_s:
-                with self._translate_errors():
-                    await self._s3_store.delete_async(f"sha256/{hex_digest}/{stored_at}")
+        for version in await self._list_versions(hex_digest):
+            if version.stored_at < stored_before_s:
+                await self._delete_version(version)
+
+    async def _delete_version(self, version: _BlobVersion) -> None:
+        with self._translate_errors(), suppress(FileNotFoundError):
+            await self._s3_store.delete_async(version.name)
+
+    async def encrypt_plaintext(self, key_id: str) -> None:
+        """Replace each plaintext object with an encrypted one, which is read back first.
+
+        Several instances may do this at once. Raises `BlobCorrupt` at the end if an object could not be converted.
+        """
+        versions = [version for version in await self._list_versions() if not version.key_id]
+        random.shuffle(versions)  # so that the instances share the work
+        corruption: BlobCorrupt | None = None
+        for plaintext in versions:
+            encrypted = plaintext._replace(key_id=key_id)
+            try:
+                await self._upload(encrypted, await self._download(plaintext))
+                async for _ in await self._download(encrypted):
+                    pass
+                await self._delete_version(plaintext)
+            except BlobNotFound:
+                continue  # deleted or converted since the listing
+            except BlobCorrupt as error:
+                corruption = error
+        if corruption:
+            raise corruption
+
+
+async def _read_in_thread(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
+    while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
+        yield chunk
+
+
+async def _skip(chunks: AsyncIterator[bytes], skip_bytes: int) -> AsyncIterator[bytes]:
+    async for chunk in chunks:
+        yield chunk[skip_bytes:]
+        skip_bytes = max(0, skip_bytes - len(chunk))
+
+
+async def _verify(chunks: AsyncIterator[bytes], hex_digest: str) -> AsyncIterator[bytes]:
+    verifier = DigestVerifier(hex_digest)
+    async for chunk in chunks:
+        if chunk:  # An empty chunk would release the one that is withheld.
+            yield verifier.add(chunk)
+    yield verifier.finish()
 
 
 class BucketUploader(Replicator):
@@ -189,6 +289,21 @@ class BucketUploader(Replicator):
         self._bucket = bucket
         self._move_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._previous_digests: set[str] = set()
+
+    def start(self, supervisor: Supervisor) -> None:
+        """Start moving blobs to the bucket, and encrypting those that an older version left there."""
+        super().start(supervisor)
+        supervisor.loop("blob encryption", self._encrypt_plaintext, backoff=_CONVERSION_BACKOFF)
+
+    async def _encrypt_plaintext(self) -> float | None:
+        key_id = await self._bucket.current_key_id()
+        if not key_id:
+            return BUCKET_MOVE_INTERVAL_S  # Only until the cluster's update is complete.
+        for lock in list(self._move_locks.values()):
+            async with lock:  # Wait for the uploads that began without a key.
+                pass
+        await self._bucket.encrypt_plaintext(key_id)
+        return None
 
     async def _copy(self, digest: str, *, bytes_per_s: int = 0) -> None:
         async with self._move_locks[digest]:

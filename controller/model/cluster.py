@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
 from controller.model.builds import ImageRegistry
@@ -14,6 +16,15 @@ class ClusterCa(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     certificate: str
     private_key: str
+
+
+class BlobKey(msgspec.Struct, frozen=True, kw_only=True):
+    """A key that encrypts blobs in the bucket."""
+
+    secret: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+
+    def __repr__(self) -> str:
+        return "BlobKey(...)"
 
 
 class StoredRegistry(ImageRegistry, frozen=True, kw_only=True):

@@ -28,6 +28,7 @@ _CHECKED_SAMPLES: dict[Table[Any], Any] = {
     tables.AUDIT_BATCHES: zlib.compress(b"[]"),
     tables.AUDIT_SEGMENTS: zlib.compress(b"[]"),
     tables.FENCE_VOTES: "cancel",
+    tables.BLOB_KEYS: {"secret": bytes(32)},
     tables.BUCKET: {"access": ""},
 }
 _STORE_CLIENT_MODULES = ("discovery.client", "discovery.kit.", "controller.state.leader", "tests.support.")

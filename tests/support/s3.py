@@ -103,6 +103,9 @@ class S3Server:
         listing = self._client("s3", self.key, self.secret).list_objects_v2(Bucket=BUCKET)
         return {entry["Key"]: entry["Size"] for entry in listing.get("Contents", ())}
 
+    def get(self, name: str) -> bytes:
+        return bytes(self._client("s3", self.key, self.secret).get_object(Bucket=BUCKET, Key=name)["Body"].read())
+
     def put(self, name: str, content: bytes) -> None:
         self._client("s3", self.key, self.secret).put_object(Bucket=BUCKET, Key=name, Body=content)
 

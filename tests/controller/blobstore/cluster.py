@@ -17,6 +17,7 @@ class BlobStoreCluster:
 
     def __init__(self, root: Path) -> None:
         self.root = root
+        self.store_url = ""
         self.ports: dict[str, int] = {}
         self._exit_stacks: dict[str, AsyncExitStack] = {}
 
@@ -33,6 +34,7 @@ class BlobStoreCluster:
             "BLOBSTORE_DATA": str(self.root / (directory or name)),
             "BLOBSTORE_RESERVE_MIB": str(reserve_mib),
             "BLOBSTORE_BUCKET": bucket,
+            "STORE_URL": self.store_url,
         }
         stack = self._exit_stacks[name] = AsyncExitStack()
         self.ports[name] = await stack.enter_async_context(daemon.running(environment, "127.0.0.1"))
