@@ -63,6 +63,9 @@ NODE_VERSIONS = CATALOG.add(Table("/update/nodes/", NodeVersion, owner=Owner.CLU
 SUSPENSIONS = CATALOG.add(Table("/controller/desired/suspended/", Suspension, owner=Owner.APP, backup=INCLUDE))
 """An app is suspended while it has a record, readable or not."""
 
+DRILL = CATALOG.add(Table("/controller/drill", str, owner=Owner.CLUSTER, backup=OMIT, is_derived=True))
+"""The backup that `hostd restore --drill` restored. The cluster is a drill while the record exists, readable or not."""
+
 # The controller writes these.
 CONTROLLER_LEADER = CATALOG.add(
     Table("/controller/leader", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True)

@@ -1070,6 +1070,12 @@ class NodeStatus(Node, frozen=True, kw_only=True):
     raft_role: str = ""
 
 
+DRILL_NOTICE = (
+    "This cluster is a drill. It was restored without workers, schedules, alert channels, log drains, webhooks, "
+    "ACME and access to a bucket."
+)
+
+
 class StoreView(msgspec.Struct, frozen=True, kw_only=True):
     """The state of the cluster, read from the store by a node that is in contact with a quorum.
 
@@ -1082,6 +1088,7 @@ class StoreView(msgspec.Struct, frozen=True, kw_only=True):
     services: dict[str, tuple[str, ...]]
     controller_leader: str
     problems: tuple[Condition, ...] = ()
+    is_drill: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -22,6 +22,7 @@ from controller.admin.rootcommand import print_line
 from controller.cli.output import print_fields, print_json, print_table
 from controller.state.certificates.acme import planning
 from controller.state.certificates.acme.names import select_names
+from controller.state.drill import refuse_in_drill
 from discovery import clock
 from discovery.kit.cli import CliGroup, parse_url
 from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, Unavailable
@@ -55,6 +56,7 @@ class AcmeNameState(msgspec.Struct, frozen=True, kw_only=True):
 def _change_settings(run_dir: Path, change: Callable[[AcmeSettings], AcmeSettings]) -> AcmeSettings:
     async def run() -> AcmeSettings:
         async with rootcommand.connect(run_dir) as clients:
+            await refuse_in_drill(clients.store, "request certificates")
             return await update_acme_settings(clients.store, lambda old: replace(change(old), serial=old.serial + 1))
 
     return asyncio.run(run())

@@ -27,6 +27,7 @@ from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, pri
 from controller.blobstore.client import BlobClient
 from controller.model.cluster import BucketAccess
 from controller.state.bucket import ensure_blob_key, read_bucket
+from controller.state.drill import refuse_in_drill
 from discovery.kit.cli import CliGroup, parse_url
 from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
 from discovery.wire.tls.contexts import read_ca_file
@@ -63,6 +64,7 @@ class BlobLocation:
             Conflict: a different bucket is in use.
             Unavailable: an instance cannot use the bucket. Nothing has changed.
         """
+        await refuse_in_drill(self._clients.store, "use a bucket")
         if old_access := await read_bucket(self._clients.store):
             if old_access.url != new_access.url:
                 raise Conflict(

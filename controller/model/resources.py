@@ -258,6 +258,8 @@ class ApplianceConfig(msgspec.Struct, frozen=True, kw_only=True):
     backup_request: str = ""
     needs_full_backup: bool = False
     is_repository_retired: bool = False
+    is_drill: bool | msgspec.UnsetType = msgspec.UNSET
+    """Set in a drill, where a server must not run scheduled work or connect to other servers."""
 
 
 MemberRole = Literal["starting", "primary", "standby"]

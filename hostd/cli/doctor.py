@@ -10,7 +10,7 @@ from hostd.cli.options import json_option
 from hostd.cli.output import print_json
 from hostd.cli.target import DaemonTarget
 from hostd.diagnosis import diagnose
-from hostd.types import ClusterReport, Condition
+from hostd.types import DRILL_NOTICE, ClusterReport, Condition
 
 REPORT_TIMEOUT_S = 15.0
 
@@ -24,7 +24,10 @@ def doctor(target: DaemonTarget, as_json: bool) -> int:
     Exits with status 1 if it finds a problem. --json prints a list of objects with kind, node, app, message and hint.
     """
     try:
-        findings = diagnose(target.client(REPORT_TIMEOUT_S).request("GET", "/cluster/report", into=ClusterReport))
+        report = target.client(REPORT_TIMEOUT_S).request("GET", "/cluster/report", into=ClusterReport)
+        findings = diagnose(report)
+        if any(node.store and node.store.is_drill for node in report.reports.values()):
+            click.echo(DRILL_NOTICE, err=as_json)
     except Unavailable as error:
         if target.is_remote:
             raise

@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import os
 
+import msgspec
+
 from discovery.client import Services, Store
 from discovery.types import StoreStatus
 from discovery.wire.errors import ServiceError
@@ -18,7 +20,7 @@ from hostd.diagnosis import decode_conditions
 from hostd.jobs.context import HostContext
 from hostd.node import self_update
 from hostd.suspension import suspension_conditions
-from hostd.tables import CONTROLLER_LEADER, PROBLEMS
+from hostd.tables import CONTROLLER_LEADER, DRILL, PROBLEMS
 from hostd.types import PLATFORM_SERVICES, ClusterReport, Node, NodeReport, StoreView
 
 STORE_TIMEOUT_S = 3.0
@@ -68,6 +70,7 @@ async def _store_view(address: str) -> StoreView:
             for entry in decode_conditions(item.key, item.value)
         ]
         problems += await suspension_conditions(store)
+        is_drill = await store.get(DRILL.key()) is not None
     leader_job_id = leader.value.decode(errors="replace") if leader else None
     return StoreView(
         is_external=status.role == "agent",
@@ -85,6 +88,7 @@ async def _store_view(address: str) -> StoreView:
             "",
         ),
         problems=tuple(problems),
+        is_drill=is_drill or msgspec.UNSET,
     )
 
 

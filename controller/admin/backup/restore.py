@@ -22,7 +22,7 @@ import msgspec
 
 from controller import tables
 from controller.admin import rootcommand
-from controller.admin.backup import archive
+from controller.admin.backup import archive, drill
 from controller.admin.backup.records import (
     IMAGE_PREFIX,
     ArchiveEntries,
@@ -50,8 +50,8 @@ from discovery.kit.cli import CliCommand
 from discovery.kit.table import INCLUDE
 from discovery.wire.errors import Conflict, Unavailable
 from hostd.client import NodeRecords
-from hostd.tables import VOLUMES
-from hostd.types import HOST_SERVICE, VolumeRecord
+from hostd.tables import DRILL, VOLUMES
+from hostd.types import DRILL_NOTICE, HOST_SERVICE, VolumeRecord
 from router.routes import Routes
 from router.settings import update_settings
 from router.tables import SETTINGS, SLEEP_STATES
@@ -225,7 +225,13 @@ def _stopped_apps_error(records: Sequence[BackupRecord], stop_reasons: dict[str,
 
 
 async def restore(
-    run_dir: Path, path: Path, *, may_remove_apps: bool, identity: Path | None = None, with_new_keys: bool = False
+    run_dir: Path,
+    path: Path,
+    *,
+    may_remove_apps: bool,
+    identity: Path | None = None,
+    with_new_keys: bool = False,
+    is_drill: bool = False,
 ) -> None:
     """Restore a backup.
 
@@ -240,7 +246,11 @@ async def restore(
             records = read_records(entries)
             if with_new_keys:
                 records = [record for record in records if record.key != tables.CLUSTER_CA.key()]
+            if is_drill:
+                await drill.check_no_bucket(clients.store)
+                records = drill.drill_records(records)
             await cluster_restore.remove_apps(index.id, records, may_remove_apps=may_remove_apps)
+            await (drill.mark_as_drill(clients.store, index.id) if is_drill else DRILL.delete(clients.store))
             await cluster_restore.restart_platform(records, with_new_keys=with_new_keys)
             await cluster_restore.write_records(records)
             resources = ClusterResourceRestore(clients, records, index.entry_names)
@@ -251,6 +261,8 @@ async def restore(
         if with_new_keys:
             await configure_clis(clients)
         await cluster_restore.install_dashboard()
+    if is_drill:
+        print_line(DRILL_NOTICE)
     if stop_reasons:
         raise _stopped_apps_error(records, stop_reasons)
     app_count = sum(record.key.startswith(tables.APPS.prefix) for record in records)
@@ -277,6 +289,7 @@ async def restore(
     help="Private key for a backup that is encrypted with age.",
 )
 @click.option("--new-keys", is_flag=True, help="Generate new platform keys instead of using the backup's.")
+@click.option("--drill", "is_drill", is_flag=True, help="Restore a copy without workers, schedules or alerts.")
 def restore_command(
     run_dir: Path,
     file: Path,
@@ -285,6 +298,7 @@ def restore_command(
     remove_apps: bool,
     identity: Path | None,
     new_keys: bool,
+    is_drill: bool,
 ) -> None:
     """Restore a cluster, or one app, from a backup.
 
@@ -294,9 +308,13 @@ def restore_command(
     if app is None:
         if overwrite:
             raise click.UsageError("--overwrite needs --app")
-        asyncio.run(restore(run_dir, file, may_remove_apps=remove_apps, identity=identity, with_new_keys=new_keys))
-    elif remove_apps or new_keys:
-        raise click.UsageError("--app cannot be combined with --remove-apps or --new-keys")
+        asyncio.run(
+            restore(
+                run_dir, file, may_remove_apps=remove_apps, identity=identity, with_new_keys=new_keys, is_drill=is_drill
+            )
+        )
+    elif remove_apps or new_keys or is_drill:
+        raise click.UsageError("--app cannot be combined with --remove-apps, --new-keys or --drill")
     else:
         asyncio.run(restore_app(run_dir, file, app, may_overwrite=overwrite, identity=identity))
 

@@ -45,6 +45,7 @@ from controller.model.apps import RestoreJournal
 from controller.model.formations import Formation
 from controller.state import ownership
 from controller.state.admission.usage import mount_sizes
+from controller.state.drill import refuse_in_drill
 from controller.state.fleet.volumes import new_volume_id
 from controller.state.missing_blobs import find_missing, needed_blobs
 from controller.state.schedules import next_due_at
@@ -652,6 +653,7 @@ async def restore_app(
     """
     index = await asyncio.to_thread(archive.verify, path, identity)
     async with rootcommand.connect(run_dir) as clients:
+        await refuse_in_drill(clients.store, "restore an app with its workers and schedules")
         edge = await current_settings(clients.store)
         with archive.read_entries(path, identity) as entries:
             saved_app = SavedApp(name, read_records(entries), index)

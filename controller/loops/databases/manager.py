@@ -22,6 +22,7 @@ from controller.loops.databases.planner import LOST_RECORD_HINT, UNSETTLED_INTER
 from controller.loops.databases.planning import should_run
 from controller.model.resources import Appliance, ApplianceStatus, Database, Inventory
 from controller.state.desired import DesiredState
+from controller.state.drill import is_drill
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
 from controller.state.leader import publish_tenant_problems
@@ -265,6 +266,8 @@ class ResourceManager:
             stored = await tables.APPLIANCE_CONFIGS.get(self._store, config_name)
             config = appliance_config(inventory, replace(appliance, repository=""), None, addresses, leaving)
             config = replace(config, repository=stored.repository if stored else None)
+        if await is_drill(self._store):
+            config = replace(config, is_drill=True)
         databases = {
             prefix + database.name: database for database in (*config.databases, *unrecorded.values()) if database
         }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.model.auth import TOKEN_TTL_MAX_S, AccessToken, CallerInfo, NewToken, TokenInfo
@@ -19,6 +20,7 @@ from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.api.targets import app_by_id
 from controller.server.auth.authenticator import SNAPSHOT_AGE_MAX_S
 from controller.server.auth.directory import ROOT_NAME, DirectorySnapshot, check_name
+from controller.state.drill import is_drill
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 
 endpoints = EndpointGroup()
@@ -35,6 +37,7 @@ async def get_caller(request: ApiRequest[None]) -> CallerInfo:
         grants=tuple(map(names.describe, grants)),
         token=_describe(token, snapshot, names) if token else None,
         permissions=tuple(permission for permission in Permission if request.can(permission)),
+        is_drill=await is_drill(request.backend.store.raw) or UNSET,
     )
 
 
