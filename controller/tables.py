@@ -19,6 +19,7 @@ from controller.model.deployments import Deployment, DeploymentEvent
 from controller.model.events import Event
 from controller.model.formations import AutoscaleRule, Formation
 from controller.model.quotas import JobMaximum, Quota
+from controller.model.recovery_kit import KitSettings
 from controller.model.releases import Artifact, Release
 from controller.model.resources import (
     Appliance,
@@ -341,6 +342,10 @@ PREVIOUS_SECRETS = CATALOG.add(
     Table("/discoverd/rotation/previous-keys", dict[str, list[str]], owner=Owner.CLUSTER, backup=OMIT)
 )
 """For each `gen-random` step, the replaced keys that some job may still be sending."""
+
+# The recovery kit
+RECOVERY_KIT = CATALOG.add(Table("/controller/kit/settings", KitSettings, owner=Owner.CLUSTER, backup=OMIT))
+"""While it exists, the leader writes a recovery kit to the bucket."""
 
 # Quotas. They need cluster version 2, because an older controller would ignore them.
 QUOTAS = CATALOG.add(Table("/controller/quotas/", Quota, owner=Owner.TEAM, backup=INCLUDE))

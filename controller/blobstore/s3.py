@@ -30,7 +30,7 @@ from controller.blobstore.client import BlobClient
 from controller.blobstore.disk import CHUNK_BYTES, BlobDisk, DigestVerifier
 from controller.blobstore.errors import BlobCorrupt, BlobKeyMissing, BlobNotFound
 from controller.blobstore.replication import Replicator
-from controller.blobstore.types import Blob
+from controller.blobstore.types import Blob, BucketObject
 from controller.model.cluster import BlobKey, BucketAccess
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import Supervisor
@@ -46,6 +46,11 @@ BUCKET_MOVE_INTERVAL_S = 30.0
 """The delay before a blob on disk moves to the bucket. Until then, an instance without the bucket may use it."""
 _CONVERSION_BACKOFF = Backoff(min_s=1.0, max_s=900.0)
 _CONCURRENT_PARTS_MAX = 2
+_CONCURRENT_COPIES_MAX = 8
+_COPY_BYTES_MAX = 1024**3
+"""Larger objects are copied through this process, because S3 limits the size and the client the time of a copy."""
+_WHOLE_OBJECT_BYTES_MAX = 2 * 1024**3
+_UPLOAD_MIN_BYTES_PER_S = 50_000
 _PROBE_KEY = "probe"
 _REASON_PATTERNS = (
     r"<Message>(.+?)</Message>",
@@ -87,7 +92,7 @@ class Bucket:
         endpoint_url, name = f"{url.scheme}://{url.netloc}", url.path.strip("/")
         self._s3_store = S3Store(
             name or url.netloc.partition(".")[0],
-            prefix=access.prefix,
+            prefix=access.prefix or None,
             endpoint=endpoint_url,
             virtual_hosted_style_request=not name,
             region=access.region,
@@ -139,6 +144,71 @@ class Bucket:
                 if batch:
                     return False
         return True
+
+    async def list_directories(self) -> list[str]:
+        """Return the first components of the objects' paths."""
+        with self._translate_errors():
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                return sorted((await self._s3_store.list_with_delimiter_async())["common_prefixes"])
+
+    async def list_objects(self, directory: str = "") -> list[BucketObject]:
+        """Return the objects under a directory, sorted by path."""
+        objects: list[BucketObject] = []
+        with self._translate_errors():
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S) as timeout:
+                async for batch in self._s3_store.list(directory or None):
+                    timeout.reschedule(asyncio.get_running_loop().time() + RESPONSE_TIMEOUT_S)
+                    for entry in batch:
+                        stored_at = entry["last_modified"].timestamp()
+                        objects.append(BucketObject(path=entry["path"], size_bytes=entry["size"], stored_at=stored_at))
+        return sorted(objects, key=lambda item: item.path)
+
+    async def get_object(self, path: str) -> bytes | None:
+        """Return the content of an object that fits in memory, or `None` if it does not exist."""
+        with self._translate_errors(), suppress(FileNotFoundError):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S) as timeout:
+                response, content = await self._s3_store.get_async(path), bytearray()
+                if response.meta["size"] > _WHOLE_OBJECT_BYTES_MAX:
+                    raise OSError(f"the object {path} is too large")
+                async for chunk in response.stream(min_chunk_size=CHUNK_BYTES):
+                    timeout.reschedule(asyncio.get_running_loop().time() + RESPONSE_TIMEOUT_S)
+                    content += chunk
+                return bytes(content)
+        return None
+
+    async def put_object(self, path: str, content: bytes) -> None:
+        """Store an object as it is."""
+        with self._translate_errors():
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S + len(content) / _UPLOAD_MIN_BYTES_PER_S):
+                await self._s3_store.put_async(path, content, max_concurrency=_CONCURRENT_PARTS_MAX)
+
+    async def delete_object(self, path: str) -> None:
+        """Delete an object if it exists."""
+        with self._translate_errors(), suppress(FileNotFoundError):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                await self._s3_store.delete_async(path)
+
+    async def copy_missing(self, source: str, target: str) -> int:
+        """Copy the objects of the directory `source` that `target` lacks or has an older copy of. Return their number.
+
+        An object that is deleted meanwhile is skipped.
+        """
+        copied_at = {item.path.removeprefix(target): item.stored_at for item in await self.list_objects(target)}
+        objects = await self.list_objects(source)
+        missing = [item for item in objects if copied_at.get(item.path.removeprefix(source), 0) < item.stored_at]
+
+        async def copy(item: BucketObject) -> None:
+            path = target + item.path.removeprefix(source)
+            with self._translate_errors(), suppress(FileNotFoundError):
+                if item.size_bytes <= _COPY_BYTES_MAX:
+                    await self._s3_store.copy_async(item.path, path)
+                else:
+                    chunks = (await self._s3_store.get_async(item.path)).stream()
+                    await self._s3_store.put_async(path, chunks, max_concurrency=_CONCURRENT_PARTS_MAX)
+
+        for start in range(0, len(missing), _CONCURRENT_COPIES_MAX):
+            await asyncio.gather(*map(copy, missing[start : start + _CONCURRENT_COPIES_MAX]))
+        return len(missing)
 
     async def list_blobs(self) -> list[Blob]:
         """Return all blobs in the bucket."""

@@ -44,3 +44,11 @@ class NewTicket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 def part_name(name: str, index: int) -> str:
     """Return the name of a part of the temporary blob `name`. Deleting that blob also deletes its parts."""
     return f"{name}--{index}"
+
+
+class BucketObject(msgspec.Struct, frozen=True, kw_only=True):
+    """An object in S3. `path` is relative to the prefix, and `stored_at` is by the S3 server's clock."""
+
+    path: str
+    size_bytes: int
+    stored_at: float

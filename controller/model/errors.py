@@ -221,6 +221,36 @@ class TooManyRequests(Forbidden):
     retry = True
 
 
+class KitNotFound(NotFound):
+    """The bucket has no recovery kit, or not the requested version."""
+
+    code = "kit_not_found"
+
+
+class WrongRecoveryKey(Invalid):
+    """The key is well-formed, but belongs to another kit or has been replaced."""
+
+    code = "wrong_recovery_key"
+
+
+class KitDamaged(Invalid):
+    """An object of a recovery kit is corrupt or forged."""
+
+    code = "kit_damaged"
+
+
+class KitPartial(Invalid):
+    """An object of a recovery kit is missing."""
+
+    code = "kit_partial"
+
+
+class KitTooNew(Invalid):
+    """A recovery kit was written by a newer version of hostd."""
+
+    code = "kit_too_new"
+
+
 class BudgetExceeded(Conflict):
     """A change would take an app above one of its fixed budgets."""
 

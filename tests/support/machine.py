@@ -144,7 +144,7 @@ IPV6_LOOPBACK = MachineFact("needs IPv6 on the loopback device", _has_ipv6_loopb
 BR_NETFILTER = MachineFact("needs br_netfilter", Path("/proc/sys/net/bridge/bridge-nf-call-iptables").exists)
 
 CARGO = MachineFact("needs cargo, which is too large for make deps", lambda: shutil.which("cargo") is not None)
-MICROMAMBA = MachineFact("needs micromamba, to download Python for Windows", lambda: bool(shutil.which("micromamba")))
+MICROMAMBA = MachineFact("needs micromamba, to download from conda-forge", lambda: bool(shutil.which("micromamba")))
 HAPROXY_DETECTS_DISCONNECT = MachineFact(
     "needs an HAProxy other than 3.0, which does not notice that an HTTP/1 client has closed while a Lua action waits",
     lambda: b"version 3.0." not in subprocess.check_output(["haproxy", "-v"]),

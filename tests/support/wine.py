@@ -5,7 +5,6 @@ The downloads are cached in `WINE_DIR`. Each `Windows` starts from the same stat
 
 from __future__ import annotations
 
-import fcntl
 import os
 import pty
 import re
@@ -14,13 +13,14 @@ import subprocess
 import sys
 import tempfile
 import termios
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
 
 from tests.e2e.debian13 import CACHE_DIR, rootfs_archive
+from tests.support.downloads import cached
 from tests.support.waiting import wait_until
 from vagrant.lab.sandbox import sh
 
@@ -52,17 +52,6 @@ exec chroot root sh -ec 'wineserver --persistent; wine64 wineboot >&2; echo read
 """
 
 
-def _cached(name: str, create: Callable[[str], object]) -> Path:
-    WINE_DIR.mkdir(parents=True, exist_ok=True)
-    with (WINE_DIR / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (WINE_DIR / name).exists():
-            with tempfile.TemporaryDirectory(dir=WINE_DIR) as scratch:
-                create(f"{scratch}/new")
-                Path(scratch, "new").rename(WINE_DIR / name)
-    return WINE_DIR / name
-
-
 def _create_root(root: str) -> None:
     Path(root).mkdir()
     sh("tar", "-C", root, "-xpf", str(rootfs_archive(("wine", "wine64"))), timeout_s=TIMEOUT_S)
@@ -75,9 +64,9 @@ def download(python_version: str) -> tuple[Path, Path, Path]:
     python = ("micromamba", "create", "-y", "--platform=win-64", "-c", "conda-forge", f"python={python_version}")
     uv = (sys.executable, "-m", "pip", "install", "--platform=win_amd64", "--no-deps", f"uv=={version('uv')}")
     return (
-        _cached("root", _create_root),
-        _cached(f"python-{python_version}", lambda path: sh(*python, "--prefix", path, timeout_s=TIMEOUT_S)),
-        _cached(f"uv-{version('uv')}", lambda path: sh(*uv, "--target", path, timeout_s=TIMEOUT_S)),
+        cached(WINE_DIR / "root", _create_root),
+        cached(WINE_DIR / f"python-{python_version}", lambda path: sh(*python, "--prefix", path, timeout_s=TIMEOUT_S)),
+        cached(WINE_DIR / f"uv-{version('uv')}", lambda path: sh(*uv, "--target", path, timeout_s=TIMEOUT_S)),
     )
 
 
