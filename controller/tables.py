@@ -200,6 +200,10 @@ VOLUME_POLICIES = CATALOG.add(
     Table("/controller/inventory/volume_policies/", VolumeBackupPolicy, owner=Owner.APP, backup=CUSTOM, separator=".")
 )
 """By `APP_ID.NAME`."""
+VOLUME_BACKUP_OPT_OUTS = CATALOG.add(
+    Table("/controller/volume_backup_opt_outs/", bytes, owner=Owner.APP, backup=INCLUDE, separator=".", is_json=False)
+)
+"""By `APP_ID.NAME`. The volume's backups were disabled once, so they are never enabled by default."""
 VOLUME_BACKUPS = CATALOG.add(Table("/controller/volume_backups/", VolumeBackupState, owner=Owner.APP, backup=OMIT))
 APPLIANCE_IMAGES = CATALOG.add(
     Table("/controller/appliance_images/", ImageStatus, owner=Owner.CLUSTER, backup=OMIT, is_derived=True)

@@ -19,13 +19,12 @@ from controller.model.volume_backups import (
     VolumeBackupState,
 )
 from controller.state.resources.inventory import InventoryStore
-from controller.state.store import ControllerStore
-from controller.state.volume_backups import build_report, repository_host, unsupported_reason
+from controller.state.store import ControllerStore, require_app
+from controller.state.volume_backups import DEFAULT_INTERVAL_S, build_report, repository_host, unsupported_reason
 from discovery import clock
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, Invalid, NotFound
 
-DEFAULT_INTERVAL_S = 3600.0
 _DURATION_RANGES_S = {
     "interval_s": ("backup interval", 60, 7 * 86400, "1 minute to 7 days"),
     "failover_grace_s": ("grace period", 10, 7 * 86400, "10 seconds to 7 days"),
@@ -89,8 +88,14 @@ class VolumeBackupService:
         await self._inventory.update(change)
 
     async def disable(self, app: App, name: str) -> None:
-        """Remove a volume's policy."""
+        """Remove a volume's policy, and keep it from getting a default one."""
+
+        async def opt_out(transaction: Transaction) -> None:
+            await require_app(transaction, app.id)
+            await transaction.put(tables.VOLUME_BACKUP_OPT_OUTS, f"{app.id}.{name}", b"")
+
         await self._require_policy(app, name)
+        await transact(self._store.raw, opt_out)
         await self._inventory.update(lambda inventory: inventory.volume_policies.pop(f"{app.id}.{name}", None))
 
     async def request(self, app: App, name: str, kind: Literal["backup", "verify"]) -> None:

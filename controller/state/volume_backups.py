@@ -17,7 +17,7 @@ from controller.state.store import ControllerStore
 from hostd.types import BUILD_CACHE_VOLUME, Condition, parse_volume_name
 
 CLOCK_SKEW_S = 60.0
-
+DEFAULT_INTERVAL_S = 3600.0
 RESTORE_NOTICE_PERIOD_S = 86400.0
 """How long a restore is still reported if no replaced copy is left on a member of the cluster."""
 _UNITS = (("day", 86400), ("hour", 3600), ("minute", 60))

@@ -1,0 +1,44 @@
+"""Volumes that are backed up without being asked for."""
+
+from __future__ import annotations
+
+import asyncio
+
+from msgspec.structs import replace
+
+from controller import tables
+from controller.model.apps import COMPOSE_PROJECT_META_KEY
+from controller.model.volume_backups import NewVolumeBackupPolicy
+from controller.server.volume_backups import VolumeBackupService
+from controller.state.store import ControllerStore
+from hostd import cluster_version
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import KEY, running_controller
+from tests.controller.state.fleet.test_volumes import FakeCluster, deploy_shop
+from tests.controller.state.fleet.test_volumes import cluster as cluster
+from tests.support.memory_store import MemoryDiscovery
+
+
+async def intervals_s(store: ControllerStore) -> list[float]:
+    await asyncio.sleep(5)
+    return [policy.interval_s for policy in (await tables.VOLUME_POLICIES.list(store.raw)).complete().values()]
+
+
+async def test_compose_volume_is_backed_up_until_its_owner_opts_out(
+    discovery: MemoryDiscovery, cluster: FakeCluster, store: ControllerStore
+) -> None:
+    service = VolumeBackupService(store)
+    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
+    async with (
+        running_controller(discovery) as controller,
+        FullControllerClient(f"http://127.0.0.1:{controller.port}", KEY) as client,
+    ):
+        shop = await deploy_shop(client, cluster)
+        assert await intervals_s(store) == []
+        await store.change_app(shop.id, lambda app: replace(app, meta={COMPOSE_PROJECT_META_KEY: "shop"}))
+        assert await intervals_s(store) == [3600]
+        await service.disable(shop, "data")
+    async with running_controller(discovery):
+        assert await intervals_s(store) == []
+        await service.enable(shop, "data", NewVolumeBackupPolicy(interval_s=120))
+        assert await intervals_s(store) == [120]
