@@ -37,12 +37,14 @@ from controller.loops.alerts.fallback import FallbackAlerts
 from controller.loops.alerts.monitor import ProblemMonitor
 from controller.loops.alias_domains import AliasDomains
 from controller.loops.autoscaling.loop import Autoscaler
+from controller.loops.backups.defaults import DefaultPolicies
 from controller.loops.backups.manager import VolumeBackupManager
 from controller.loops.blob_key import maintain_blob_key
 from controller.loops.certificates.acme.executor import AcmeJobs
 from controller.loops.certificates.acme.manager import AcmeManager
 from controller.loops.certificates.manager import CertificateManager
 from controller.loops.cron import Cron
+from controller.loops.databases.evacuation import ServerEvacuator
 from controller.loops.databases.manager import ResourceManager
 from controller.loops.log_drains import report_failures
 from controller.loops.missing_blobs import MissingBlobs
@@ -290,6 +292,8 @@ class ControllerDaemon:
         ResourceManager(self.store, informers, self.desired, self.hosts, self.jobs, self.tasks).start(supervisor)
         maintain_blob_key(supervisor, informers, self.store.raw)
         NetworkPolicyPublisher(self.store, informers, self.desired, self.hosts).start(supervisor)
+        ServerEvacuator(self.store, self.desired, self.hosts).start(supervisor, informers)
+        DefaultPolicies(self.store, informers, self.desired).start(supervisor)
         VolumeBackupManager(self.store, informers, self.desired, self.hosts, self.jobs, self.tasks).start(supervisor)
 
     def _start_reporting(self, supervisor: Supervisor, informers: Informers) -> None:

@@ -55,6 +55,7 @@ from hostd.types import (
     JobSpec,
     JoinToken,
     JoinTokenRequest,
+    LayerList,
     LogDrainProgress,
     LogLine,
     LogSearch,
@@ -498,6 +499,10 @@ class HostApi:
             Endpoint(
                 "DELETE", "/images/{name}", lambda request: images.remove(request.path["name"]),
                 "Delete an unused image",
+            ),
+            Endpoint(
+                "POST", "/layers", lambda request: images.unpack(request.body.layers),
+                "Fetch and unpack the layers of a job in advance", request=LayerList,
             ),
             Endpoint(
                 "POST", "/images/prune", lambda _: images.prune(), "Delete layers that no image or job uses",

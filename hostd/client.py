@@ -35,6 +35,8 @@ from hostd.types import (
     JobSpec,
     JoinToken,
     JoinTokenRequest,
+    LayerList,
+    LayerRef,
     LogDrainProgress,
     LogLine,
     LogSearch,
@@ -289,6 +291,10 @@ class HostClient:
         path = f"/images/{quote(name, safe='')}/build"
         return self._http.events(path, str, {"fresh": "1"} if is_fresh else None, method="POST")
 
+    async def unpack_layers(self, layers: tuple[LayerRef, ...]) -> None:
+        """Fetch and unpack layers, so that a job that needs them starts at once."""
+        await self._http.request("POST", "/layers", body=LayerList(layers=layers), timeout_s=240.0)
+
     async def remove_volume(self, name: str) -> None:
         """Delete a volume that no job uses, with its content."""
         await self._http.request("DELETE", _volume_path(name), query=self._fencing_query(), timeout_s=600.0)
@@ -425,6 +431,17 @@ class NodeRecords:
         if node is None:
             raise NotFound(f"node {id[:80]!r} not found", hint="run `hostd nodes` to list the nodes")
         return node
+
+    async def set_draining(self, id: str, is_draining: bool) -> None:
+        """Start or stop draining a node. Failed moves of its database servers may be retried. Raises `NotFound`."""
+
+        def without_error(volume: VolumeRecord | None) -> VolumeRecord | None:
+            return None if volume is None else msgspec.structs.replace(volume, error="")
+
+        await self.change(id, lambda node: msgspec.structs.replace(node, is_draining=is_draining))
+        for name, volume in (await VOLUMES.list(self._store)).readable.items():
+            if volume.host_id == id and volume.is_database_member and volume.error:
+                await VOLUMES.update(self._store, name, without_error)
 
     async def all_volumes(self) -> Sequence[VolumeRecord]:
         """Return the records of all app volumes."""

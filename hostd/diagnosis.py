@@ -222,6 +222,11 @@ def is_database_member(spec: JobSpec) -> bool:
     return bool(spec.store_prefixes) and spec.labels.get("type", "").startswith(DATABASE_MEMBER_PREFIX)
 
 
+def moves_in_drain(server_name: str) -> bool:
+    """Return whether a drain moves the volume of a database server, because its engine runs without standbys."""
+    return server_name.startswith(("redis-", "mysql-"))
+
+
 def pin_reason(spec: JobSpec) -> str:
     """Return the reason that a job stays on a draining node, or an empty string if it moves."""
     if spec.labels.get("scope") == "global" or spec.labels.get("origin") == "bootstrap":
@@ -229,6 +234,8 @@ def pin_reason(spec: JobSpec) -> str:
     if not spec.labels.get("type"):
         return "one-off job, runs to completion"
     if is_database_member(spec):
+        if moves_in_drain(spec.labels.get("app_name", "")):
+            return ""
         return "database member; a standby is replaced if there is a spare node"
     if spec.volumes:
         return f"its volume at {spec.volumes[0].path} is on this node"

@@ -1302,6 +1302,12 @@ class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):
         return self.state != "new" and self.name != BUILD_CACHE_VOLUME
 
 
+class LayerList(msgspec.Struct, frozen=True, kw_only=True):
+    """The layers of a job that is about to start."""
+
+    layers: Annotated[tuple[LayerRef, ...], max_items(512)]
+
+
 class VolumeSource(msgspec.Struct, frozen=True, kw_only=True):
     """A volume on another node."""
 

@@ -55,7 +55,7 @@ def _active_jobs(host: TrackedHost) -> tuple[NodeJob, ...]:
 
 async def set_draining(store: ControllerStore, node_id: str, is_draining: bool) -> None:
     """Start or stop draining a node, without waiting for its jobs to move. Raises `NotFound`."""
-    await NodeRecords(store.raw).change(node_id, lambda node: replace(node, is_draining=is_draining))
+    await NodeRecords(store.raw).set_draining(node_id, is_draining)
     await store.add_events([event_put("node", "", node_id, {"is_draining": is_draining})])
 
 

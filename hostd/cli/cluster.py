@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Callable, Collection, Sequence
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 import click
@@ -19,8 +20,11 @@ from hostd.cli.options import KeyValuePairs, parse_key_value
 from hostd.cli.output import print_table
 from hostd.cli.target import DaemonTarget
 from hostd.config import HostdConfig
-from hostd.diagnosis import is_database_member, pin_reason
+from hostd.diagnosis import is_database_member, moves_in_drain, pin_reason
 from hostd.types import Job, Node, NodeStatus, VolumeRecord
+
+if TYPE_CHECKING:
+    from discovery.client import Store
 
 HANDOVER_TIMEOUT_S = 300.0
 _POLL_INTERVAL_S = 0.5
@@ -42,6 +46,20 @@ def _update_node(config: HostdConfig, node_id: str, change: Callable[[Node], Nod
     return asyncio.run(update())
 
 
+def _set_draining(config: HostdConfig, node_id: str, is_draining: bool) -> None:
+    import asyncio
+
+    from discovery.client import Store
+    from hostd.client import NodeRecords
+
+    async def update() -> None:
+        async with Store(f"unix://{config.discovery_socket}") as store:
+            await NodeRecords(store).set_draining(node_id, is_draining)
+
+    require_socket_access(config.discovery_socket)
+    asyncio.run(update())
+
+
 @click.command("drain", cls=CliCommand, example="hostd drain node2")
 @_node_argument
 @click.pass_obj
@@ -49,10 +67,11 @@ def drain(target: DaemonTarget, node_id: str) -> None:
     """Move a node's jobs elsewhere and schedule no new ones on it.
 
     One-off jobs, and jobs with a volume or a fixed port, stay on the node. The command waits until each database
-    primary on the node has handed over to a standby.
+    primary on the node has handed over to a standby. Valkey and MariaDB servers move with their data, and are
+    unavailable while it is copied.
     """
     config = target.local_config()
-    _update_node(config, node_id, lambda node: msgspec.structs.replace(node, is_draining=True))
+    _set_draining(config, node_id, True)
     print(f"{node_id} is draining: it gets no new jobs, and jobs that can run elsewhere are moving", flush=True)
     client = SyncHttpClient(f"unix://{config.api_socket.parent}/nodes/{node_id}.sock")
     try:
@@ -60,10 +79,10 @@ def drain(target: DaemonTarget, node_id: str) -> None:
     except ServiceError:
         print(f"cannot list the remaining jobs: {node_id} is unreachable", file=sys.stderr)
         return
-    if database_ids := {job.spec.labels["app"] for job in jobs if is_database_member(job.spec)}:
-        import asyncio
+    import asyncio
 
-        asyncio.run(_wait_for_handover(config, node_id, database_ids))
+    database_ids = {job.spec.labels["app"] for job in jobs if is_database_member(job.spec)}
+    asyncio.run(_wait_for_handover(config, node_id, database_ids))
     if rows := [(job.spec.id, reason) for job in jobs if (reason := pin_reason(job.spec))]:
         print_table(("REMAINING JOB", "REASON"), rows)
 
@@ -81,14 +100,17 @@ def databases_without_handover(
 
 
 async def _wait_for_handover(config: HostdConfig, node_id: str, database_ids: Collection[str]) -> None:
-    """Wait until each replicated database has its primary on another node. Raises `Unavailable` on timeout."""
+    """Wait until each database that can leave a node has its primary elsewhere. Raises `Unavailable`."""
     import asyncio
 
     from discovery.client import Store
     from hostd.client import NodeRecords
 
-    deadline_s, has_announced = clock.monotonic_s() + HANDOVER_TIMEOUT_S, False
     async with Store(f"unix://{config.discovery_socket}") as store:
+        await wait_for_moves(store, node_id, database_ids)
+        if not database_ids:
+            return
+        deadline_s, has_announced = clock.monotonic_s() + HANDOVER_TIMEOUT_S, False
         records = NodeRecords(store)
         while True:
             pending_names, unreplicated_names = databases_without_handover(
@@ -110,12 +132,55 @@ async def _wait_for_handover(config: HostdConfig, node_id: str, database_ids: Co
         print(f"{name} has no other member. It stays on {node_id}, and is unavailable while that node is down.")
 
 
+async def wait_for_moves(store: Store, node_id: str, database_ids: Collection[str]) -> None:
+    """Wait until the controller has started a draining node's Valkey and MariaDB servers elsewhere.
+
+    `database_ids` are the app IDs of the servers that run on the node. Raises `Unavailable` if one has not moved.
+    """
+    import asyncio
+
+    from discovery.client import Services
+    from hostd import cluster_version
+    from hostd.tables import NODES, VOLUMES
+
+    pending = {
+        key: volume
+        for key, volume in (await VOLUMES.list(store)).readable.items()
+        if volume.host_id == node_id and volume.is_database_member and moves_in_drain(volume.app_name)
+        if volume.app_id in database_ids or volume.move
+    }
+    has_target = any(not node.is_draining for node in (await NODES.list(store)).readable.values())
+    if not pending or not has_target or await cluster_version.current(store) < cluster_version.TOLERANT_RECORDS:
+        return
+    print(f"Moving {', '.join(sorted(volume.app_name for volume in pending.values()))}", flush=True)
+    failures, deadline_s = [], clock.monotonic_s() + HANDOVER_TIMEOUT_S
+    async with Services(store.address) as services:
+        while pending and clock.monotonic_s() <= deadline_s:
+            await asyncio.sleep(_POLL_INTERVAL_S)
+            for key in list(pending):
+                volume = await VOLUMES.get(store, key)
+                if volume is None:
+                    del pending[key]
+                elif volume.move:  # A large volume may take any time, and the controller aborts a stalled copy.
+                    deadline_s = clock.monotonic_s() + HANDOVER_TIMEOUT_S
+                elif volume.host_id == node_id and volume.error:
+                    failures.append(f"{pending.pop(key).app_name} is still on {node_id}: {volume.error}")
+                elif volume.host_id != node_id and (
+                    volume.app_id not in database_ids or await services.instances(volume.app_name)
+                ):
+                    print(f"{pending.pop(key).app_name} has moved to {volume.host_id}", flush=True)
+    failures += [f"{volume.app_name} has not started on another node" for volume in pending.values()]
+    if failures:
+        hint = f"{node_id} stays draining; see `hostd doctor`, then run this command again"
+        raise Unavailable("; ".join(failures), hint=hint)
+
+
 @click.command("undrain", cls=CliCommand, example="hostd undrain node2")
 @_node_argument
 @click.pass_obj
 def undrain(target: DaemonTarget, node_id: str) -> None:
     """Allow new jobs on a drained node."""
-    _update_node(target.local_config(), node_id, lambda node: msgspec.structs.replace(node, is_draining=False))
+    _set_draining(target.local_config(), node_id, False)
     print(f"{node_id} accepts new jobs again")
 
 

@@ -16,7 +16,7 @@ from hostd.config import HostdConfig
 from hostd.errors import ImageNotFound
 from hostd.jobs.records import JobRecords
 from hostd.runtime.storage.manager import StorageStep
-from hostd.types import HostImage, ImageUser, PruneResult
+from hostd.types import HostImage, ImageUser, LayerRef, PruneResult
 from rootfs.errors import RootfsError, StoreBusy
 from rootfs.types import ON_DEMAND_IMAGES, PLATFORM_IMAGES, StoredImageConfig, StoredLayer
 
@@ -116,6 +116,10 @@ class ImageService:
         """Resolve a user in an image. An empty `user` selects the image's `User`."""
         image = await self.get(name)
         return await self._storage.resolve_user(image.layers, user or image.config.user or "0")
+
+    async def unpack(self, layers: tuple[LayerRef, ...]) -> None:
+        """Fetch and unpack layers. Raises the layer errors of `StorageStep.apply`."""
+        await self._storage.unpack_layers(layers)
 
     async def remove(self, name: str) -> None:
         """Remove an image. Raises `ImageNotFound`, or `Conflict` if a job uses it."""

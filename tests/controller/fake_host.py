@@ -73,6 +73,7 @@ from hostd.types import (
     JobEvent,
     JobSpec,
     JobStats,
+    LayerList,
     LayerRef,
     LogLine,
     LogSearch,
@@ -114,6 +115,7 @@ class FakeHost:
         self.volumes: set[str] = set()
         self.placeholders: set[str] = set()
         self.has_stuck_volumes = False
+        self.unpacked_layers: list[tuple[LayerRef, ...]] = []
         self.pulls: list[VolumeSource] = []
         self.pull_can_finish = asyncio.Event()
         self.pull_can_finish.set()
@@ -326,6 +328,7 @@ class FakeHost:
             ("GET", "/cluster/report", self.cluster_report, None),
             ("GET", "/conditions", self.list_conditions, None),
             ("GET", "/images", self.list_images, None),
+            ("POST", "/layers", self.unpack_layers, LayerList),
             ("GET", "/volumes", self.list_volumes, None),
             ("GET", "/volumes/{name}", self.get_volume, None),
             ("PUT", "/volumes/{name}", self.reserve_volume, None),
@@ -579,6 +582,9 @@ class FakeHost:
         parsed_name = parse_volume_name(name)
         app = parsed_name.app if parsed_name else ""
         return Volume(name=name, path="", used_by=users, app=app, is_placeholder=name in self.placeholders)
+
+    async def unpack_layers(self, request: RequestContext) -> None:
+        self.unpacked_layers.append(request.body.layers)
 
     async def list_volumes(self, _: RequestContext) -> list[Volume]:
         return [self._volume(name) for name in sorted(self.volumes)]

@@ -252,6 +252,11 @@ class StorageStep:
             user = await asyncio.to_thread(find_user, await self._prepare_lower_dirs(layers), text)
         return ImageUser(uid=user.uid, gid=user.gid, home=user.home, groups=user.groups)
 
+    async def unpack_layers(self, layers: tuple[LayerRef, ...]) -> None:
+        """Fetch and unpack the layers that are missing. Raises the layer errors of `apply`."""
+        with _translate_errors():
+            await self._prepare_lower_dirs(layers)
+
     async def unpack_images(self) -> None:
         """Unpack the layers of all stored images, small images first, so that no first job has to wait for them."""
         try:
