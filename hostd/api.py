@@ -541,7 +541,7 @@ class HostApi:
             Endpoint(
                 "POST", "/authority/{step}",
                 lambda request: rotation.run_step(host.config, request.path["step"], request.body),
-                "Run one step of replacing the CA: trust, switch, drop or verify", request=NewCa,
+                "Run one step of replacing the CA: trust, issue, switch, drop or verify", request=NewCa,
             ),
             Endpoint(
                 "POST", "/cli-config", lambda _: rotation.configure_cli(host.config),

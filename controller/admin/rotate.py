@@ -6,7 +6,7 @@ in three deployments of the platform's apps, which accept every key of a comma-s
 `old,new`, then `new,old`, then `new`.
 
 A job receives its store certificate and the trusted CAs only at startup. Jobs with access to the store, which include
-the members of databases, therefore restart twice: to trust the new CA, and then to get a certificate from it.
+the members of databases, therefore restart once, when they trust both CAs and get a certificate from the new one.
 
 The cluster works in every intermediate state, and a rotation can begin in any of them. An interrupted rotation is
 therefore completed by a new one with new secrets. This also locks out a node that was removed in the meantime.
@@ -44,6 +44,7 @@ from controller.admin.bootstrap.steps import (
     substitute,
 )
 from controller.admin.rootcommand import RootClients, print_line
+from controller.admin.rotate_databases import print_remaining_steps, replace_database_credentials
 from controller.client.blocking import SyncControllerClient
 from controller.model.endpoints.cluster import GET_CLUSTER
 from controller.model.resources import Appliance, Inventory
@@ -57,9 +58,10 @@ from discovery.kit.cli import CliCommand
 from discovery.types import Put
 from discovery.wire.errors import Conflict, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
+from hostd import cluster_version
 from hostd.client import HostClient
 from hostd.tables import PROBLEMS
-from hostd.types import Condition, NewCa, NodeStatus
+from hostd.types import Condition, JobSpec, NewCa, NodeStatus
 
 T = TypeVar("T")
 
@@ -76,8 +78,8 @@ _RETRY_HINT = "the cluster keeps working; run `hostd rotate` again to finish"
 _NOT_REPLACED_NOTICE = """
 The previous cluster key, pin and SSH host key are no longer valid. Certificates from `hostd tls client` and open join
 tokens are revoked. The cluster CA for apps is new: remove the old one from browsers, and see `flynn cert ca`.
-Not replaced: app variables, certificates from ACME or `flynn cert add`, S3 and registry credentials, the credentials
-of databases and their backups, and users' SSH keys (review them with `flynn key`). Older backups hold the old keys:
+Not replaced: app variables, certificates from ACME or `flynn cert add`, S3 and registry credentials, apps' database
+passwords, and users' SSH keys (review them with `flynn key`). Files from `hostd backup` hold the old keys:
 restore them with --new-keys. The ACME account key and DNS credentials are not replaced either: run
 `hostd acme disable --forget-account`, and set up ACME again."""
 _EXTERNAL_STORE_WARNING = """\
@@ -119,12 +121,14 @@ class KeyRotation:
         self._nodes: list[NodeStatus] = []
 
     async def prepare(self) -> None:
-        """Read the current secrets and check that every node responds. Changes nothing. Raises `Unavailable`."""
+        """Read the current secrets and check that every node responds. Changes nothing. Raises `ServiceError`."""
         for step in self._secret_steps:
             self._outputs[step.id] = await self._bootstrapper.stored_output(step.id)
         self._outputs["cluster"] = await cluster_outputs(self._bootstrapper)
         self._nodes = await self._clients.host.nodes()
         await self._on_nodes(lambda host: host.status())
+        await cluster_version.require(self._store, cluster_version.TOLERANT_RECORDS, "key rotation")
+        (await InventoryStore(self._store).read()).complete()
 
     async def run(self) -> None:
         """Replace and verify everything. Raises `ServiceError`."""
@@ -136,6 +140,7 @@ class KeyRotation:
         old_key = self._outputs["controller-key"]["value"]
         await self.replace_ca()
         await self.replace_keys()
+        await replace_database_credentials(InventoryStore(self._store))
         await self._begin_phase(
             "[7/7] Updating root's flynn configuration, and verifying the keys through every router"
         )
@@ -149,12 +154,13 @@ class KeyRotation:
         """Replace the CA on all nodes."""
         new_ca = await self._clients.host.generate_ca()
         public_ca = NewCa(certificate=new_ca.certificate)
+        signing_ca = NewCa(certificate=new_ca.certificate, key=new_ca.key)
         await self._begin_phase("[1/7] Trusting the new CA alongside the old one")
         await self._change_ca("trust", public_ca)
+        await self._on_nodes(lambda host: host.change_ca("issue", signing_ca))
         await self._restart_store_clients()
         await self._begin_phase("[2/7] Reissuing all certificates from the new CA")
-        await self._change_ca("switch", NewCa(certificate=new_ca.certificate, key=new_ca.key))
-        await self._restart_store_clients()
+        await self._change_ca("switch", signing_ca)
         await self._begin_phase("[3/7] Dropping the old CA, and verifying that every node refuses it")
         await self._change_ca("drop", public_ca)
         await self._on_nodes(
@@ -182,7 +188,7 @@ class KeyRotation:
                 inventory.appliances[name] = msgspec.structs.replace(appliance, restart_request=token)
             return list(inventory.appliances.values())
 
-        serving_ids = {id for id, status in (await records.statuses()).items() if status.has_primary}
+        serving_ids = {item.id for item in (await records.read()).appliances.values() if await self._is_serving(item)}
         appliances = await records.update(request_restart)
         deadline_s = clock.monotonic_s() + DATABASE_RESTART_TIMEOUT_S
         for appliance in appliances:
@@ -191,16 +197,26 @@ class KeyRotation:
                     message = f"the members of {appliance.name} did not restart within {DATABASE_RESTART_TIMEOUT_S:g} s"
                     raise Unavailable(message, hint="see `hostd doctor`")
                 await asyncio.sleep(_POLL_INTERVAL_S)
-            print_line(f"      Restarted {appliance.name}")
+            if appliance.id in serving_ids:
+                print_line(f"      Restarted {appliance.name}")
+            else:
+                print_line(f"      {appliance.name} was not serving, so the rotation does not wait for it")
 
     async def _has_restarted(self, appliance: Appliance, *, must_serve: bool) -> bool:
         """Return whether all members' jobs have the appliance's restart token and, if required, one is the primary."""
-        jobs_by_node = await self._on_nodes(lambda host: host.jobs({"app": appliance.id}, active_only=True))
-        specs = {job.spec.id: job.spec for jobs in jobs_by_node for job in jobs if job.spec.store_prefixes}
+        specs = await self._member_specs(appliance)
         if any(spec.env.get("RESTART_REQUEST") != appliance.restart_request for spec in specs.values()):
             return False
-        members = (await InventoryStore(self._store).status(appliance.id)).members.values()
-        return not must_serve or any(member.role == "primary" and member.job_id in specs for member in members)
+        return not must_serve or await self._is_serving(appliance)
+
+    async def _is_serving(self, appliance: Appliance) -> bool:
+        """Return whether a running job is the primary. A report alone can outlive its node."""
+        specs, status = await self._member_specs(appliance), await InventoryStore(self._store).status(appliance.id)
+        return any(member.role == "primary" and member.job_id in specs for member in status.members.values())
+
+    async def _member_specs(self, appliance: Appliance) -> dict[str, JobSpec]:
+        jobs_by_node = await self._on_nodes(lambda host: host.jobs({"app": appliance.id}, active_only=True))
+        return {job.spec.id: job.spec for jobs in jobs_by_node for job in jobs if job.spec.store_prefixes}
 
     async def replace_keys(self) -> None:
         """Replace the output of every step that generates a secret."""
@@ -227,7 +243,7 @@ class KeyRotation:
                 await self._bootstrapper.run_step(substitute(step, self._outputs), print_line)
         await asyncio.sleep(RELOAD_DELAY_S)
 
-        await self._begin_phase("[6/7] Dropping the old keys")
+        await self._begin_phase("[6/7] Dropping the old keys, and replacing the credentials of databases and backups")
         await tables.PREVIOUS_SECRETS.delete(self._store)
         await tables.CLUSTER_CA.delete(self._store)  # The leader creates a new CA and reissues its certificates.
         await self._deploy_keys({})
@@ -286,6 +302,7 @@ class KeyRotation:
                     print_line(f"Warning: restart job {job.spec.id}; its certificate for the store is from the old CA.")
         node_ids = ", ".join(node.id for node in self._nodes)
         print_line(f"Replaced the CA and all platform keys on {node_ids}.{_NOT_REPLACED_NOTICE}")
+        await print_remaining_steps(self._store)
         print_line("\nOn every other computer that uses this cluster, run:")
         for step in self._manifest.steps:
             if isinstance(step, LogStep):
@@ -393,7 +410,10 @@ def rotate_command(run_dir: Path) -> None:
     """Replace the cluster's keys and certificates.
 
     Replaces the cluster key, the platform's internal keys, the SSH host key, the controller's certificate and both
-    certificate authorities. Apps keep serving. Databases restart twice, one member at a time. Every node must be up.
+    certificate authorities, the administrator passwords and certificates of database servers, and the keys of backups.
+
+    Apps keep running, but their database sessions are closed. Each database server restarts once. PostgreSQL hands over
+    to a standby if it has one. Other servers are unavailable while they restart. Every node must be up.
     After an interruption, run the command again on any node.
     """
     asyncio.run(rotate(run_dir))

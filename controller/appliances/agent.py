@@ -94,9 +94,11 @@ class MemberAgent:
         except LeaseNotFound:
             self._lease, self._published = 0, None
         self._lease = self._lease or await store.lease_grant(ttl_s)
+        secrets_revision = member.secrets_revision if self._provider.uses_secrets else member.config.secrets.revision
         report = MemberReport(
             job_id=self._job_id,
             role=member.role,
+            secrets_revision=secrets_revision or msgspec.UNSET,
             volume_used_percent=self._volume_used_percent,
             is_promotable=member.is_promotable,
             requires_standby=member.requires_standby,

@@ -81,7 +81,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
         copy_start_error: Why the copy's job could not be started. The controller keeps trying.
         expires_in_s: For a disabled database, the time left until it is deleted. It counts down on the leader's
             monotonic clock, so that a wrong wall clock cannot delete data early.
-        passphrase: The encryption key of a repository.
+        passphrase, former_passphrases: The encryption keys of a repository. See `RepositoryAccess`.
     """
 
     name: str
@@ -97,6 +97,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     copy_start_error: str = ""
     expires_in_s: float = 0
     passphrase: str = ""
+    former_passphrases: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     created_at: float = 0
 
 
@@ -108,6 +109,15 @@ class ApplianceSecrets(msgspec.Struct, frozen=True, kw_only=True):
     private_key: str
     ssh_private_key: str
     ssh_public_key: str
+    other_certificates: str | msgspec.UnsetType = msgspec.UNSET
+    """Further certificates that members may present during a rotation."""
+    revision: str | msgspec.UnsetType = msgspec.UNSET
+    """A random token that each step of a rotation changes."""
+
+    @property
+    def trusted_pem(self) -> str:
+        """All certificates that identify a member."""
+        return self.certificate + (self.other_certificates or "")
 
     def __repr__(self) -> str:
         return "ApplianceSecrets()"
@@ -225,12 +235,41 @@ class SftpAccess(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RepositoryAccess(msgspec.Struct, frozen=True, kw_only=True):
-    """The location of a repository: either `sftp`, or `bucket` with the repository at exactly `bucket.prefix`."""
+    """The location of a repository: either `sftp`, or `bucket` with the repository at exactly `bucket.prefix`.
+
+    pgBackRest and restic encrypt data with a master key that they cannot change. Each new passphrase therefore starts
+    a *generation*: a subdirectory that these programs see as a repository of its own. Only the newest one is written.
+    The others are read until their backups expire. `former_passphrases` are theirs, oldest first.
+    """
 
     name: str
     passphrase: str
     sftp: SftpAccess | None = None
     bucket: BucketAccess | None = None
+    former_passphrases: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def generation(self) -> int:
+        """The number of earlier passphrases."""
+        return len(self.former_passphrases or ())
+
+    @property
+    def key_directory(self) -> str:
+        """The subdirectory for `passphrase`. It is not numbered, because a restored store would reuse a number."""
+        return f"gen-{hashlib.sha256(self.passphrase.encode()).hexdigest()[:16]}" if self.generation else ""
+
+    @property
+    def key_path(self) -> str:
+        """The path of `key_directory` in the bucket or over SFTP, without outer slashes."""
+        return f"{self.bucket.prefix.strip('/') if self.bucket else ''}/{self.key_directory}".strip("/")
+
+    def generations(self) -> list[RepositoryAccess]:
+        """Return the access as it was in each generation, oldest first."""
+        former = self.former_passphrases or ()
+        return [
+            msgspec.structs.replace(self, passphrase=passphrase, former_passphrases=former[:number] or msgspec.UNSET)
+            for number, passphrase in enumerate((*former, self.passphrase))
+        ]
 
     def __repr__(self) -> str:
         return f"RepositoryAccess({self.name!r})"
@@ -278,6 +317,8 @@ class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
     """Whether commits wait while no standby is available."""
     failing_tasks: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     """The agent's tasks that keep failing. Unset if there are none, because 0.3.0 compares encoded reports."""
+    secrets_revision: str | msgspec.UnsetType = msgspec.UNSET
+    """The `ApplianceSecrets.revision` that the server uses."""
 
 
 class PatroniMember(msgspec.Struct, frozen=True, kw_only=True):
@@ -287,6 +328,7 @@ class PatroniMember(msgspec.Struct, frozen=True, kw_only=True):
     state: str = ""
     replication_state: str = ""
     xlog_location: int = 0
+    tags: dict[str, bool | int | str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class PatroniConfig(msgspec.Struct, frozen=True, kw_only=True):

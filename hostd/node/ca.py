@@ -4,6 +4,7 @@ Every node has these files in `state_dir/tls`:
 
     ca.pem      the trusted CA certificates (more than one only while `hostd rotate` replaces the CA)
     ca.key      the key of the signing CA, which is one of the trusted CAs
+    jobs.key    only during `hostd rotate`: the key of the next CA, which already signs the certificates of jobs
     server.pem  the certificate and key that the node presents to clients
     member.pem  the certificate and key that the node presents to other nodes
 
@@ -120,6 +121,16 @@ class CertificateAuthority:
         except ValueError as error:
             hint = "`hostd tls init --fresh` creates a new CA"
             raise Invalid(f"cannot load the certificate authority in {directory}: {error}", hint=hint) from error
+
+    @classmethod
+    def for_jobs(cls, directory: Path) -> CertificateAuthority:
+        """Return the CA that signs the certificates of jobs."""
+        cls.ensure(directory)
+        with _lock_tls_dir(directory):
+            ca = cls.open(directory)
+            with contextlib.suppress(FileNotFoundError, ValueError):  # A key is left over if its CA is not trusted.
+                return cls.parse(ca.trusted_pem, (directory / "jobs.key").read_bytes())
+            return ca
 
     @classmethod
     def parse(cls, trusted_pem: bytes, key_pem: bytes) -> CertificateAuthority:
@@ -297,9 +308,9 @@ def generate(directory: Path) -> dict[str, str]:
 
 
 def rotate(directory: Path, step: str, certificate: bytes, key: bytes = b"") -> None:
-    """Run the step `trust`, `switch` or `drop` for a new CA (PEM). Call `ensure_node_certificates` afterwards.
+    """Run `trust`, `issue`, `switch` or `drop` for a new CA (PEM). Call `ensure_node_certificates` afterwards.
 
-    Each step replaces one file atomically and is safe to retry. Only `switch` needs the key.
+    Each step replaces one file atomically and is safe to retry. Only `issue` and `switch` need the key.
 
     Raises:
         Conflict: the previous step has not run for this CA.
@@ -313,9 +324,13 @@ def rotate(directory: Path, step: str, certificate: bytes, key: bytes = b"") -> 
         if step == "trust":
             if not is_trusted:
                 write_durably(trusted_ca_file(directory), ca.trusted_pem + certificate, mode=0o600)
+        elif step == "issue" and is_trusted:
+            CertificateAuthority.parse(certificate, key)
+            write_durably(directory / "jobs.key", key, mode=0o600)
         elif step == "switch" and is_trusted:
             CertificateAuthority.parse(certificate, key)
             write_durably(directory / "ca.key", key, mode=0o600)
+            (directory / "jobs.key").unlink(missing_ok=True)
         elif step == "drop" and ca.certificate == new_certificate:
             write_durably(trusted_ca_file(directory), certificate, mode=0o600)
         else:
@@ -346,7 +361,7 @@ def main(arguments: Sequence[str]) -> int:
     command, directory, *command_args = arguments
     if command == "job":
         host_id, job_id, serial, *prefixes = command_args
-        bundle = CertificateAuthority.ensure(Path(directory)).issue_job(host_id, job_id, int(serial), prefixes)
+        bundle = CertificateAuthority.for_jobs(Path(directory)).issue_job(host_id, job_id, int(serial), prefixes)
         sys.stdout.write(bundle.decode())
     elif command == "pin":
         sys.stdout.write(_server_key_pin(Path(directory)))

@@ -3,6 +3,7 @@
 Every node must finish a step before any node begins the next:
 
     trust    add the new CA to `ca.pem`
+    issue    sign the certificates of new jobs with it, so that one restart prepares a job for all later steps
     switch   replace `ca.key`, and reissue the node's certificates
     drop     remove every other CA from `ca.pem`, so that listeners close the connections authenticated by those CAs
     verify   check that each listener presents a new certificate and refuses an old one
@@ -52,8 +53,8 @@ async def run_step(config: HostdConfig, step: str, new_ca: NewCa) -> None:
     """
     if step == "verify":
         return await _verify(config, new_ca)
-    if step not in ("trust", "switch", "drop"):
-        raise NotFound(f"no rotation step {step[:40]!r}", hint="use trust, switch, drop or verify")
+    if step not in ("trust", "issue", "switch", "drop"):
+        raise NotFound(f"no rotation step {step[:40]!r}", hint="use trust, issue, switch, drop or verify")
     args = ("rotate", str(config.tls_dir), step, config.host_id, *certificate_names(config))
     await run_ca(*args, stdin=msgspec.json.encode(new_ca))
     log.info("CA rotation: finished the step %s", step)

@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import shutil
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
+import psycopg
 import pytest
 
-from controller.model.resources import ResourceInfo
+from controller import tables
+from controller.model.resources import Appliance, ResourceInfo, format_time
+from discovery import clock
 from hostd.types import Job
+from tests.lab import database_failover as failover
+from tests.lab.app_databases import DatabaseApp
+from tests.lab.database_counters import counting
+from tests.lab.database_sessions import InsertWorkload
 from tests.lab.snapshots import is_serving, start_empty_node
 from tests.lab.test_backup import BACKUP_FILE, INTERRUPTED_RESTORE_SCRIPT
+from tests.lab.test_doctor import expect_healthy
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
+from vagrant.lab.databases import connect_from, member_jobs
 from vagrant.lab.machine import Machine
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
@@ -54,9 +64,18 @@ def wait_until_replicated(machine: Machine) -> None:
     wait_until("three members are healthy", lambda: sorted(postgres_roles(machine).values()) == roles, 300)
 
 
-def member_job_ids(machines: list[Machine]) -> set[str]:
-    jobs = (job for machine in machines for job in machine.request("api/hostd.sock", "/jobs?active", list[Job]))
-    return {job.spec.id for job in jobs if job.spec.labels.get("type", "").startswith("member-")}
+def member_starts(machines: list[Machine], path: str = "/jobs") -> dict[str, tuple[str, str]]:
+    """Return the server and the member of each member job, by job ID."""
+    jobs = (job for machine in machines for job in machine.request("api/hostd.sock", path, list[Job]))
+    return {
+        job.spec.id: (job.spec.labels["app_name"], job.spec.labels["type"])
+        for job in jobs
+        if job.spec.labels.get("type", "").startswith("member-")
+    }
+
+
+def appliance_record(machine: Machine, name: str) -> Appliance:
+    return msgspec.json.decode(machine.run("hostd", "discovery", "get", tables.APPLIANCES.key(name)), type=Appliance)
 
 
 def database_urls(machine: Machine) -> list[str]:
@@ -75,17 +94,72 @@ def nodes(three_nodes: list[Machine]) -> list[Machine]:
     return three_nodes
 
 
-def test_rotation_restarts_every_member_and_keeps_the_data(nodes: list[Machine]) -> None:
-    node = nodes[0]
-    write_notes(node, "before")
-    old_job_ids = member_job_ids(nodes)
-    output = node.run("hostd", "rotate", timeout_s=2400)
+def rotate_under_writes(nodes: list[Machine], workload: InsertWorkload) -> None:
+    """Rotate, and check that each member restarts exactly once and that no acknowledged write is lost."""
+    node, app = nodes[0], DatabaseApp(nodes[0], "hello")
+    old_starts, members = member_starts(nodes), sorted(member_starts(nodes, "/jobs?active").values())
+    workload.start()
+    with counting(node, app.url("REDIS_URL")), counting(node, app.url("MYSQL_URL")):
+        print(output := node.run("hostd", "rotate", timeout_s=2400))
+        wait_until_replicated(node)  # a member with a certificate from the old CA could not report its role
+        app.query("INSERT INTO ledger VALUES (0)")  # A standby must confirm it, over a new replication session.
+    times_s = sorted(insert.acknowledged_s for insert in workload.inserts if not insert.is_direct)
+    print(f"postgres: {len(times_s)} writes, pauses {[round(b - a) for a, b in pairwise(times_s) if b - a > 1]} s")
+    failover.check_history(workload)
     assert "Warning" not in output
-    assert old_job_ids
-    assert not member_job_ids(nodes) & old_job_ids
-    wait_until_replicated(node)  # a member with a certificate from the old CA could not report its role
+    assert output.count("Restarted ") == output.count("Replaced the credentials of ") == len(dict(members)) >= 4
+    assert sorted(member for id, member in member_starts(nodes).items() if id not in old_starts) == members
+    assert not member_starts(nodes, "/jobs?active").keys() & old_starts.keys()
+
+
+def check_replaced_secrets(nodes: list[Machine], old: Appliance, directory: Path) -> None:
+    """Check that every PostgreSQL member has only the new password and certificate."""
+    new = appliance_record(nodes[0], old.name)
+    for name, appliance in (("old", old), ("new", new)):
+        (directory / name).write_text(appliance.secrets.certificate)
+    for machine in nodes:
+        (job,) = member_jobs(machine, old.name)
+        address = {"host": job.host_ip, "port": job.ports[0], "connect_timeout": 30}
+        valid = address | {"password": new.secrets.admin_password, "sslrootcert": str(directory / "new")}
+        for login in ("user=postgres", "user=replicator replication=true"):
+            connect_from(machine, f"{login} sslmode=verify-ca", **valid).close()
+            for outdated in ({"password": old.secrets.admin_password}, {"sslrootcert": str(directory / "old")}):
+                with pytest.raises(psycopg.OperationalError, match=r"authentication failed|certificate verify failed"):
+                    connect_from(machine, f"{login} sslmode=verify-ca", **valid | outdated)
+        for appliance in (old, new):
+            (machine.root / "root/member.pem").write_text(appliance.secrets.certificate + appliance.secrets.private_key)
+            result = machine.try_run(
+                "curl", "-skE", "/root/member.pem", f"https://{job.host_ip}:{job.ports[1]}/patroni"
+            )
+            assert ('"role"' in result.text) == (appliance is new), result.text
+
+
+def test_rotation_restarts_each_member_once_and_keeps_the_data_and_the_backups(
+    lab: Lab, nodes: list[Machine], tmp_path: Path
+) -> None:
+    node, app, engines = nodes[0], DatabaseApp(nodes[0], "hello"), ("pg", "redis", "mysql")
+    write_notes(node, "before")
+    for engine in engines:
+        app.flynn(engine, "backups", "create")
+    old_backups, before_at = {engine: app.backups(engine).backups for engine in engines}, clock.now_s() + 1
+    server = appliance_record(node, resources(node)["DATABASE_URL"].appliance)
+    workload = InsertWorkload(nodes, app.url(), server.name)
+    try:
+        rotate_under_writes(nodes, workload)
+    finally:
+        workload.stop.set()
+        failover.print_member_logs(workload)
+    check_replaced_secrets(nodes, server, tmp_path)
     assert read_notes(node) == ["before"] * 3
     write_notes(node, "after")
+    query = "SELECT body FROM note"
+    for engine, read_args in zip(engines, (("-Atc", query), ("GET", "note"), ("-Ne", query)), strict=True):
+        app.flynn(engine, "backups", "verify")
+        assert set(old_backups[engine]) < set(app.backups(engine).backups)
+        app.flynn(engine, "restore", "--at", format_time(before_at), "--as", "EARLIER_URL")
+        assert app.flynn(engine, "console", "-r", "EARLIER_URL", "--", *read_args) == "before"
+        app.flynn("resource", "remove", "EARLIER_URL", "--purge", "-y")
+    expect_healthy(lab)
 
 
 def test_drain_returns_after_the_switchover_of_the_primary(nodes: list[Machine]) -> None:

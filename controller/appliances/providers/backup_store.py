@@ -29,7 +29,7 @@ UNAUTHENTICATED_CONNS_MAX = 64
 LOGIN_TIMEOUT_S = 20.0
 SHARED_FRACTION = 0.8
 """Once this much of the volume is used, each repository is limited to an equal share of that amount."""
-_METADATA_PATH = re.compile(rb"/?((locks|index)/[^/]+|pgbackrest/\w+/\w+/\w+\.info[\w.]*)")
+_METADATA_PATH = re.compile(rb"/?(gen-\w+/)?((locks|index)/[^/]+|pgbackrest/\w+/\w+/\w+\.info[\w.]*)")
 """The files that restic and pgBackRest must write in order to delete data. They are exempt from the limit."""
 _READ_MAX_BYTES = 4 * MIB
 """The read size that asyncssh announces to clients, but does not enforce."""
@@ -42,6 +42,7 @@ class BackupStoreProvider(ServerProvider):
 
     name = BACKUP_PROVIDER
     image = ""
+    uses_secrets = True
     default_memory_bytes = 256 * MIB
     default_volume_bytes = 100 * 1024 * MIB
 
@@ -76,7 +77,7 @@ class BackupStoreProvider(ServerProvider):
         )
         try:
             member.set_role("primary")
-            await asyncio.Event().wait()
+            await _follow_host_key(member, listener)
         finally:
             listener.close()
             for connection in list(self.connections):
@@ -99,6 +100,17 @@ class BackupStoreProvider(ServerProvider):
             await asyncio.to_thread(sync_path, member.data_dir)
         except OSError as error:
             raise EngineFailed(f"failed to update the repository {database.name}: {error.strerror}") from error
+
+
+async def _follow_host_key(member: LocalMember, listener: asyncssh.SSHAcceptor) -> NoReturn:
+    """Present the appliance's current host key to new connections."""
+    while True:
+        listener.update(server_host_keys=[asyncssh.import_private_key(member.config.secrets.ssh_private_key)])
+        member.secrets_revision = member.config.secrets.revision or ""
+        member.notifier.notify()
+        await member.notifier.wait_until(
+            lambda: (member.config.secrets.revision or "") != member.secrets_revision, None
+        )
 
 
 class BackupStoreConnection(asyncssh.SSHServer):

@@ -51,6 +51,8 @@ class LocalMember:
     is_promotable: bool = False
     requires_standby: bool = False
     """This and `is_promotable` are sent with the next heartbeat. See `MemberReport`."""
+    secrets_revision: str = ""
+    """The revision of `config.secrets` that the server has loaded, if its provider `uses_secrets`."""
     primary_guards: Sequence[Compare] = ()
     """Conditions that the store must meet for this member to receive the appliance's connections."""
     notifier: ChangeNotifier = field(default_factory=ChangeNotifier)
@@ -84,6 +86,8 @@ class ServerProvider(ABC):
     """The name of its on-demand image, or empty for the system image."""
     members_max: ClassVar[int] = 1
     port_count: ClassVar[int] = 1
+    uses_secrets: ClassVar[bool] = False
+    """Whether the server uses `config.secrets`. `serve` must then reload them, and set `secrets_revision`."""
     default_memory_bytes: ClassVar[int] = 1024 * MIB
     default_volume_bytes: ClassVar[int] = 10240 * MIB
 

@@ -41,6 +41,8 @@ NO_SPACE_ERROR = "no space left on device"
 _HAS_KEYS_ERROR = "repository already contains keys"
 """Part of the error of `init` if there is a key but no `config` file. restic writes the key first."""
 _CONTENT_DIRECTORIES = ("snapshots", "index")
+_OLDEST_GENERATION_TAG = "oldest-generation"
+"""The generations before this one were empty when a snapshot was taken, so they need not be opened again."""
 _STOP_TIMEOUT_S = 5.0
 _HOST = "flynn"
 """The host name in snapshots. restic finds the parent snapshot by it, and the host names of jobs change."""
@@ -66,6 +68,8 @@ class ResticSnapshot(msgspec.Struct, frozen=True):
     time: datetime
     tags: tuple[str, ...] = ()
     summary: ResticSummary = ResticSummary()
+    generation: int = 0
+    """The `RepositoryAccess.generation` in which it was found."""
 
     def tag(self, name: str) -> str:
         """Return the value of the tag `NAME=VALUE`, or an empty string."""
@@ -98,24 +102,43 @@ class ResticRepository:
     """A restic repository. `directory` is created if necessary, and receives the credentials and restic's cache.
 
     Methods raise `EngineFailed`, within about a minute if the repository is or becomes unreachable. Snapshot IDs may
-    be abbreviated, as in `StoredBackup.id`.
+    be abbreviated, as in `StoredBackup.id`. Snapshots are written to the newest generation, and read from all.
     """
 
     def __init__(self, access: RepositoryAccess, directory: Path) -> None:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._access, self._name, self._directory = access, access.name, directory
         if access.sftp:
-            self._options, env = _configure_sftp(access.sftp, directory)
+            self._options, env = _configure_sftp(access.sftp, access.key_path, directory)
         else:
             assert access.bucket
-            self._options, env = _configure_s3(access.bucket, directory)
+            self._options, env = _configure_s3(access.bucket, access.key_path, directory)
         # restic shares a memory limit with a database. Its buffers grow with the number of threads.
         self._env = {**env, "RESTIC_PASSWORD": access.passphrase, "GOMAXPROCS": "2", "GOGC": "25"}
         self._env |= {"RESTIC_CACHE_DIR": str(directory / "cache"), "TMPDIR": str(directory)}
 
     async def snapshots(self) -> list[ResticSnapshot]:
         """Return the snapshots, oldest first. An uninitialized repository has none."""
-        return await self._list() or []
+        return await self._with_earlier_generations(await self._list() or [])
+
+    async def _with_earlier_generations(self, snapshots: list[ResticSnapshot]) -> list[ResticSnapshot]:
+        for number in reversed(range(self._access.generation)):
+            if snapshots and number < int(snapshots[-1].tag(_OLDEST_GENERATION_TAG) or 0):
+                break
+            snapshots = (await self._generation(number)._list() or []) + snapshots
+        return snapshots
+
+    def _generation(self, number: int) -> ResticRepository:
+        if number == self._access.generation:
+            return self
+        return ResticRepository(self._access.generations()[number], self._directory)
+
+    async def _generation_of(self, snapshot_id: str = "") -> ResticRepository:
+        """Return the generation that has a snapshot, by default the newest snapshot."""
+        for snapshot in reversed(await self.snapshots() if self._access.generation else []):
+            if snapshot.id.startswith(snapshot_id):
+                return self._generation(snapshot.generation)
+        return self
 
     async def backups(self) -> tuple[StoredBackup, ...]:
         """Return `snapshots` as described in the API."""
@@ -140,22 +163,29 @@ class ResticRepository:
 
     async def expire(self, select: Callable[[list[ResticSnapshot]], list[ResticSnapshot]] = expired_snapshots) -> None:
         """Delete the snapshots that `select` returns, and their data. Does nothing while the repository is locked."""
-        if expired := [snapshot.id for snapshot in select(await self.snapshots())]:
-            status, _ = await self._run(["forget", "--prune", *expired], allowed_status=_EXIT_LOCKED)
+        expired = select(await self.snapshots())
+        for number in sorted({snapshot.generation for snapshot in expired}):
+            generation, ids = self._generation(number), [item.id for item in expired if item.generation == number]
+            if generation is not self:  # No backup removes its stale locks.
+                await generation._run(["unlock"], timeout_s=COMMAND_TIMEOUT_S)
+            status, _ = await generation._run(["forget", "--prune", *ids], allowed_status=_EXIT_LOCKED)
             if status:
                 log.info("repository %s is locked, so old backups will be deleted after the next backup", self._name)
 
     async def dump(self, snapshot_id: str, filename: str, output_fd: int) -> None:
         """Write one file of a snapshot. restic authenticates all data that it reads."""
-        await self._run(["dump", "--no-lock", "--", snapshot_id, filename], stdout=output_fd)
+        generation = await self._generation_of(snapshot_id)
+        await generation._run(["dump", "--no-lock", "--", snapshot_id, filename], stdout=output_fd)
 
     async def restore(self, snapshot_id: str, target: Path, *, options: Sequence[str] = ()) -> None:
         """Extract a snapshot into the directory `target`. `options` are passed to `restic restore`."""
-        await self._run(["restore", "--no-lock", f"--target={target}", *options, "--", snapshot_id])
+        generation = await self._generation_of(snapshot_id)
+        await generation._run(["restore", "--no-lock", f"--target={target}", *options, "--", snapshot_id])
 
     async def check(self, *, reads_data: bool = False) -> None:
-        """Check the structure of the repository, and optionally all of its data. Do not run it during `expire`."""
-        await self._run(["check", "--no-lock", *(["--read-data"] if reads_data else [])])
+        """Check the newest snapshot's generation, and optionally all of its data. Do not run it during `expire`."""
+        generation = await self._generation_of()
+        await generation._run(["check", "--no-lock", *(["--read-data"] if reads_data else [])])
 
     async def repair(self) -> None:
         """Remove missing and damaged data from the index. This reads the whole repository.
@@ -178,6 +208,7 @@ class ResticRepository:
         if status:
             return None
         snapshots = msgspec.json.decode(output, type=list[ResticSnapshot])
+        snapshots = [msgspec.structs.replace(item, generation=self._access.generation) for item in snapshots]
         return sorted(snapshots, key=lambda snapshot: (snapshot.sequence, snapshot.time))
 
     async def _back_up(
@@ -192,6 +223,9 @@ class ResticRepository:
             await self._initialize()
         else:
             await self._run(["unlock"], timeout_s=COMMAND_TIMEOUT_S)
+        snapshots = await self._with_earlier_generations(snapshots or [])
+        if snapshots and snapshots[0].generation:
+            tags = {**tags, _OLDEST_GENERATION_TAG: str(snapshots[0].generation)}
         tags = {**tags, "sequence": str(snapshots[-1].sequence + 1 if snapshots else 1)}
         options = [f"--host={_HOST}", "--json", *(f"--tag={name}={value}" for name, value in tags.items())]
         try:
@@ -210,9 +244,9 @@ class ResticRepository:
             if _HAS_KEYS_ERROR not in error.message:
                 raise
             if self._access.sftp:
-                await _delete_unused_sftp_keys(self._directory / "ssh_config")
+                await _delete_unused_sftp_keys(self._directory / "ssh_config", self._access.key_path)
             elif self._access.bucket:
-                await _delete_unused_s3_keys(self._access.bucket)
+                await _delete_unused_s3_keys(msgspec.structs.replace(self._access.bucket, prefix=self._access.key_path))
             await self._run(["init"], timeout_s=COMMAND_TIMEOUT_S)
 
     async def _delete_unused_data(self) -> None:
@@ -267,12 +301,14 @@ class ResticRepository:
         return status, output
 
 
-async def _delete_unused_sftp_keys(ssh_config: Path) -> None:
+async def _delete_unused_sftp_keys(ssh_config: Path, path: str) -> None:
     """Delete a repository's keys if it has no content. restic has no command for that."""
     args = ("sftp", "-F", ssh_config, "-b", "-", "store")
-    listing = await run_program(args, input_text="".join(f"@ls -1 {name}\n" for name in _CONTENT_DIRECTORIES))
+    listing = await run_program(
+        args, input_text="".join(f"@ls -1 {Path(path, name)}\n" for name in _CONTENT_DIRECTORIES)
+    )
     if not listing.strip():
-        await run_program(args, input_text="rm keys/*\n")
+        await run_program(args, input_text=f"rm {Path(path, 'keys')}/*\n")
 
 
 async def _delete_unused_s3_keys(access: BucketAccess) -> None:
@@ -328,7 +364,7 @@ def _write_private(path: Path, text: str) -> Path:
     return temporary.replace(path)
 
 
-def _configure_sftp(sftp: SftpAccess, directory: Path) -> tuple[list[str], dict[str, str]]:
+def _configure_sftp(sftp: SftpAccess, path: str, directory: Path) -> tuple[list[str], dict[str, str]]:
     """Return restic's options and environment for a backup store."""
     settings = {
         "HostName": sftp.host,
@@ -346,10 +382,10 @@ def _configure_sftp(sftp: SftpAccess, directory: Path) -> tuple[list[str], dict[
         "ServerAliveCountMax": 3,
     }
     config = _write_private(directory / "ssh_config", "\n".join(f"{name} {value}" for name, value in settings.items()))
-    return [f"--option=sftp.args=-F {config}"], {"RESTIC_REPOSITORY": "sftp:store:/"}
+    return [f"--option=sftp.args=-F {config}"], {"RESTIC_REPOSITORY": f"sftp:store:/{path}"}
 
 
-def _configure_s3(bucket: BucketAccess, directory: Path) -> tuple[list[str], dict[str, str]]:
+def _configure_s3(bucket: BucketAccess, path: str, directory: Path) -> tuple[list[str], dict[str, str]]:
     """Return restic's options and environment for a prefix in a bucket."""
     url = urlsplit(bucket.url)
     name, host, lookup = url.path.strip("/"), url.netloc, "path"
@@ -359,7 +395,7 @@ def _configure_s3(bucket: BucketAccess, directory: Path) -> tuple[list[str], dic
     if bucket.ca_pem:
         options.append(f"--cacert={_write_private(directory / 'ca.pem', bucket.ca_pem)}")
     return options, {
-        "RESTIC_REPOSITORY": f"s3:{url.scheme}://{host}/{name}/{bucket.prefix.strip('/')}",
+        "RESTIC_REPOSITORY": f"s3:{url.scheme}://{host}/{name}/{path}",
         "AWS_DEFAULT_REGION": bucket.region,
         "AWS_ACCESS_KEY_ID": bucket.access_key_id,
         "AWS_SECRET_ACCESS_KEY": bucket.secret_access_key,

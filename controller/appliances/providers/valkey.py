@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import secrets
 import signal
 import subprocess
 from collections.abc import AsyncIterator, Collection, Sequence
@@ -35,6 +36,8 @@ from hostd.types import INTERNAL_ROUTER_HOST, MIB
 
 _APP_RULES = "~* &* +@all -@admin -migrate +client|list +config|get +slowlog|get +sync +replconf"
 """`valkey-cli --rdb` needs SYNC and REPLCONF. They only read the app's own data. MIGRATE opens connections."""
+_ADMIN_PASSWORD = secrets.token_hex(24)
+"""Only the agent logs in as the administrator, so this password is not stored and ends with the job."""
 _MARKER_KEY, _MARKER_DATABASE = "flynn:backup-marker", 15
 _WRITE_MARKER = f"""#!lua flags=allow-oom
 redis.call('SELECT', {_MARKER_DATABASE}) return redis.call('SET', '{_MARKER_KEY}', ARGV[1])"""
@@ -80,7 +83,7 @@ class ValkeyCli:
     def for_admin(cls, member: LocalMember) -> ValkeyCli:
         """Return the administrator's client for the server in this job."""
         args = ("valkey-cli", "-s", str(member.run_dir / "valkey.sock"), "--user", "admin")
-        return cls(args, {"REDISCLI_AUTH": member.config.secrets.admin_password})
+        return cls(args, {"REDISCLI_AUTH": _ADMIN_PASSWORD})
 
     async def call(self, *command: str, secret: str = "", timeout_s: float = 120.0) -> str:
         """Run a command and return its reply. `secret` is appended as an argument that `ps` does not show."""
@@ -216,7 +219,7 @@ def _write_acl(member: LocalMember, passwords: Collection[str]) -> Path:
 
     path = member.run_dir / "users.acl"
     path.write_text(
-        f"user admin on {hashed(member.config.secrets.admin_password)} ~* &* +@all\n"
+        f"user admin on {hashed(_ADMIN_PASSWORD)} ~* &* +@all\n"
         f"user default on {' '.join([*map(hashed, passwords), _APP_RULES])}\n"
     )
     return path

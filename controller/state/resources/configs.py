@@ -32,7 +32,9 @@ def repository_access(inventory: Inventory, name: str, bucket: BucketAccess | No
     repository = inventory.resource(name)
     if repository is None:
         return None
-    access = RepositoryAccess(name=name, passphrase=repository.passphrase)
+    access = RepositoryAccess(
+        name=name, passphrase=repository.passphrase, former_passphrases=repository.former_passphrases
+    )
     if not repository.appliance:
         return replace(access, bucket=repository_bucket(repository, bucket)) if bucket else None
     backup_store, login = inventory.appliances[repository.appliance], repository.database.logins[0]
@@ -57,14 +59,15 @@ def backup_keys(inventory: Inventory, bucket: BucketAccess, app_names: Mapping[s
         contents[policy.repository] = [f"{app_names.get(policy.app_id, policy.app_id)}: volume {policy.name}"]
     return [
         BackupKey(
-            contents=tuple(texts),
+            contents=tuple(texts if generation == access else (f"{text}, before a rotation" for text in texts)),
             bucket_url=bucket.url,
             region=bucket.region,
-            path=access.bucket.prefix,
-            passphrase=access.passphrase,
+            path=generation.key_path,
+            passphrase=generation.passphrase,
         )
         for name, texts in contents.items()
         if (access := repository_access(inventory, name, bucket)) and access.bucket
+        for generation in reversed(access.generations())
     ]
 
 

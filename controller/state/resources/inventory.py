@@ -205,10 +205,6 @@ class InventoryStore:
             is_complete=not members.unreadable and not histories.unreadable,
         )
 
-    async def statuses(self) -> dict[str, ApplianceStatus]:
-        """Return the reports of all appliances, by ID. Raises `RecordUnreadable` for the inventory."""
-        return {item.id: await self.status(item.id) for item in (await self.read()).complete().appliances.values()}
-
     async def image(self, name: str) -> ImageStatus:
         """Return the build state of an on-demand image. Raises `RecordUnreadable`."""
         return await tables.APPLIANCE_IMAGES.get(self._store, name) or ImageStatus()

@@ -121,6 +121,24 @@ def free_port(inventory: Inventory) -> int | None:
     return next((port for port in INTERNAL_ROUTER_PORTS if port not in used_ports), None)
 
 
+def new_secrets(appliance_name: str) -> ApplianceSecrets:
+    """Generate the secrets of an appliance."""
+    # Imported here, so that a controller without resources does not load `cryptography`.
+    from discovery.wire.tls import certificates
+
+    purposes = (certificates.SERVER_AUTH, certificates.CLIENT_AUTH)
+    subject = f"{appliance_name} {secrets.token_hex(4)}"  # OpenSSL finds a trusted certificate by its subject.
+    tls = certificates.create_self_signed(subject, [INTERNAL_ROUTER_HOST], purposes)
+    ssh_private_key, ssh_public_key = certificates.create_ssh_key()
+    return ApplianceSecrets(
+        admin_password=secrets.token_hex(24),
+        certificate=tls.certificate_pem.decode(),
+        private_key=tls.key_pem.decode(),
+        ssh_private_key=ssh_private_key,
+        ssh_public_key=ssh_public_key,
+    )
+
+
 def add_appliance(
     inventory: Inventory,
     provider_name: str,
@@ -131,9 +149,6 @@ def add_appliance(
     preferred_host_id: str = "",
 ) -> Appliance:
     """Add an appliance without members. Raises `Conflict` or `RecordUnreadable` if no port is known to be free."""
-    # Imported here, so that a controller without resources does not load `cryptography`.
-    from discovery.wire.tls import certificates
-
     port = free_port(inventory)
     if port is None:
         if inventory.unreadable_appliances:
@@ -143,21 +158,12 @@ def add_appliance(
             hint="delete unused resources with `flynn resource remove --purge`",
         )
     provider, name = server_provider(provider_name), f"{provider_name}-{secrets.token_hex(3)}"
-    purposes = (certificates.SERVER_AUTH, certificates.CLIENT_AUTH)
-    tls = certificates.create_self_signed(name, [INTERNAL_ROUTER_HOST], purposes)
-    ssh_private_key, ssh_public_key = certificates.create_ssh_key()
     inventory.appliances[name] = Appliance(
         id=new_id(),
         name=name,
         provider=provider_name,
         port=port,
-        secrets=ApplianceSecrets(
-            admin_password=secrets.token_hex(24),
-            certificate=tls.certificate_pem.decode(),
-            private_key=tls.key_pem.decode(),
-            ssh_private_key=ssh_private_key,
-            ssh_public_key=ssh_public_key,
-        ),
+        secrets=new_secrets(name),
         memory_bytes=memory_bytes or provider.default_memory_bytes,
         volume_bytes=volume_bytes or provider.default_volume_bytes,
         is_shared=is_shared,
@@ -179,6 +185,23 @@ def add_repository(inventory: Inventory, backup_store: str) -> str:
         passphrase=secrets.token_hex(32),
     )
     return name
+
+
+def replace_repository_keys(inventory: Inventory, name: str) -> None:
+    """Give a repository a new login, and a new passphrase if it receives backups. No passphrase is ever dropped."""
+    from discovery.wire.tls import certificates
+
+    repository = inventory.resources.get(name)
+    if repository is None or repository.database.state == "deleted":
+        return
+    logins = tuple(Login(login.username, certificates.create_ssh_key()[0]) for login in repository.database.logins)
+    repository = replace(repository, database=replace(repository.database, logins=logins))
+    written_names = {appliance.repository for appliance in inventory.appliances.values()}
+    written_names |= {policy.repository for policy in inventory.volume_policies.values()}
+    if name in written_names:
+        former = (*(repository.former_passphrases or ()), repository.passphrase)
+        repository = replace(repository, passphrase=secrets.token_hex(32), former_passphrases=former)
+    inventory.resources[name] = repository
 
 
 def may_hold_unreadable(inventory: Inventory, appliance: Appliance) -> bool:

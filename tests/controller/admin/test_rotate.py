@@ -32,6 +32,7 @@ from controller.state.resources.inventory import InventoryStore
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Unauthorized, Unavailable
 from discovery.wire.http import server
+from hostd import cluster_version
 from hostd.types import Job, JobSpec, NewCa, NodeStatus
 from router.routes import Routes
 from router.settings import read_settings
@@ -124,6 +125,7 @@ async def send_after_deployment(client: ControllerClient, call: JsonCall[Any], *
 async def host(
     discovery: MemoryDiscovery, raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[RotatingHost]:
+    await cluster_version.advance(raw_store, cluster_version.TOLERANT_RECORDS)
     host, connect = RotatingHost(discovery, raw_store), socket.create_connection
     router = server.application("router", "1", as_endpoints([("GET", "/cluster", host.route_request, None)]))
     async with (
@@ -170,12 +172,7 @@ async def test_rotation_replaces_every_key_in_three_deployments(
     ):
         a, b = old[id]["value"], new[id]["value"]
         assert host.values_started_with(app, variable) == [a, f"{a}{earlier},{b}", f"{b},{a}{earlier}", b]
-    assert [bool(value) for value in host.values_started_with("gitreceive", "CA_ROTATION")] == [
-        False,
-        True,
-        True,
-        False,
-    ]
+    assert [bool(value) for value in host.values_started_with("gitreceive", "CA_ROTATION")] == [False, True, False]
     assert host.values_started_with("gitreceive", "SSH_PRIVATE_KEYS")[-1] == new["gitreceive-key"]["private_key"]
     routes = {route.service: route for route in await Routes(host.store).list()}
     assert routes["gitreceive"].proxy_token == new["gitreceive-token"]["value"]
@@ -189,7 +186,7 @@ async def test_rotation_replaces_every_key_in_three_deployments(
 
 
 @pytest.mark.usefixtures("without_apps")
-async def test_rotation_sends_the_ca_key_only_to_switch_and_waits_until_the_old_key_is_refused(
+async def test_rotation_sends_the_ca_key_only_to_sign_and_waits_until_the_old_key_is_refused(
     host: RotatingHost,
 ) -> None:
     old_key = (await host.output("controller-key"))["value"]
@@ -199,6 +196,7 @@ async def test_rotation_sends_the_ca_key_only_to_switch_and_waits_until_the_old_
     await rotate.rotate(host.run_dir)
     assert host.steps == [
         ("trust", NewCa(certificate="ca")),
+        ("issue", NewCa(certificate="ca", key="key")),
         ("switch", NewCa(certificate="ca", key="key")),
         ("drop", NewCa(certificate="ca")),
         ("verify", NewCa(certificate="ca", probe_certificate="probe")),
@@ -257,17 +255,32 @@ async def test_rotation_waits_until_a_database_has_restarted_and_has_a_primary(h
         host.jobs = {job_id: Job(spec=spec, host_id="one", status="running", host_ip="", created_at=0)}
 
     async def report_primary(job_id: str) -> None:
-        key = store_keys.heartbeat_key((await inventory.read()).appliances[name].id, 1)
-        await host.store.put(key, encode(MemberReport(job_id=job_id, role="primary")))
+        appliance = (await inventory.read()).appliances[name]
+        report = MemberReport(job_id=job_id, role="primary", secrets_revision=appliance.secrets.revision)
+        await host.store.put(store_keys.heartbeat_key(appliance.id, 1), encode(report))
 
     await restart_member("first")
     await report_primary("first")
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(rotate.rotate(host.run_dir))
-        for step, action in itertools.product(("trust", "switch"), (restart_member, report_primary)):
-            await asyncio.sleep(2 * rotate.RELOAD_DELAY_S)  # on virtual time
+        for step, action in (("issue", restart_member), ("issue", report_primary), *[("verify", report_primary)] * 3):
+            await asyncio.sleep(10 * rotate.RELOAD_DELAY_S)  # on virtual time
             assert host.steps[-1][0] == step
-            await action(step)
+            await action("second")
+
+
+@pytest.mark.usefixtures("without_apps")
+async def test_rotation_does_not_claim_to_have_restarted_a_server_that_is_down(
+    host: RotatingHost, capsys: pytest.CaptureFixture[str]
+) -> None:
+    name = (await InventoryStore(host.store).update(lambda records: add_resource(records, "orders", {}))).appliance
+    appliance_id = (await InventoryStore(host.store).read()).appliances[name].id
+    stale_report = MemberReport(job_id="on-a-removed-node", role="primary")
+    lease = await host.store.lease_grant(10)
+    await tables.MEMBER_REPORTS.put(host.store, f"{appliance_id}/members/1", stale_report, lease=lease)
+    await rotate.rotate(host.run_dir)
+    lines = [line for line in capsys.readouterr().out.splitlines() if name in line]
+    assert ["not serving" in line for line in lines] == [True, True]
 
 
 @pytest.mark.parametrize("with_new_keys", [False, True])
@@ -350,14 +363,14 @@ async def test_rotation_waits_for_every_member_and_a_primary_but_not_for_client_
     await run_job(2, "standby")
     await run_job(3, None)
     async with in_background(rotate.rotate(host.run_dir)):
-        assert await current_step() == "trust"
+        assert await current_step() == "issue"
         await run_job(1, "primary")
-        assert await current_step() == "trust"
+        assert await current_step() == "issue"
         await run_job(1, "standby")
         await run_job(2, "standby")
-        assert await current_step() == "trust"
+        assert await current_step() == "issue"
         await run_job(2, "primary")
-        assert await current_step() == "switch"
+        assert await current_step() == "drop"
 
 
 @pytest.mark.usefixtures("without_apps")

@@ -30,6 +30,7 @@ async def test_node_trusts_the_new_ca_before_it_signs_with_it_and_drops_the_old_
     old_pem, new_pem = (config.tls_dir / "ca.pem").read_text(), new_ca.certificate
     for step, trusted_pem, signer_pem in (
         ("trust", old_pem + new_pem, old_pem),
+        ("issue", old_pem + new_pem, old_pem),
         ("switch", old_pem + new_pem, new_pem),
         ("drop", new_pem, new_pem),
     ):
@@ -38,6 +39,8 @@ async def test_node_trusts_the_new_ca_before_it_signs_with_it_and_drops_the_old_
             await rotation.run_step(config, step, new_ca)
         authority = ca.CertificateAuthority.open(config.tls_dir)
         assert (authority.trusted_pem.decode(), authority.signer.certificate_pem.decode()) == (trusted_pem, signer_pem)
+        job_signer_pem = ca.CertificateAuthority.for_jobs(config.tls_dir).signer.certificate_pem.decode()
+        assert job_signer_pem == (old_pem if step == "trust" else new_pem)
         assert not await tls_listener.ensure_certificate(config), "the step must reissue the node's certificates"
         assert {path.read_text() for path in config.tls_dir.rglob("ca.pem")} == {trusted_pem}
         assert not (await stand_in.store.range(JOIN_TOKENS.prefix)).items

@@ -160,7 +160,7 @@ class LeaseRevoker:
                     await asyncio.sleep(_POLL_INTERVAL_S / 5)
 
     def _lift_fence(self) -> None:
-        write_private(settings.replication_ca_file(self._member), self._member.config.secrets.certificate)
+        write_private(settings.replication_ca_file(self._member), self._member.config.secrets.trusted_pem)
 
 
 async def _retry(request: Callable[[], Awaitable[T]]) -> T:

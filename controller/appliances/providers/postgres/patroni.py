@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import logging
-import os
 import signal
 import ssl
 from typing import Any
@@ -16,6 +14,7 @@ from controller.appliances.providers.base import LocalMember, wait_for_exit
 from controller.appliances.providers.commands import running_process
 from controller.appliances.providers.postgres import settings
 from controller.appliances.providers.postgres.client import query, socket_env
+from controller.appliances.providers.postgres.credentials import MemberCredentials
 from controller.appliances.providers.postgres.failover import LeaseRevoker
 from controller.appliances.providers.postgres.pgbackrest import PgBackRest
 from controller.appliances.providers.postgres.settings import patroni_name
@@ -26,7 +25,6 @@ from discovery import clock
 from discovery.client import compare_value
 from discovery.errors import RecordUnreadable
 from discovery.kit.backoff import Backoff
-from discovery.kit.files import write_private
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.client import HttpClient
@@ -70,10 +68,7 @@ class PatroniSupervisor:
         one of them fails, the job ends, and a stopped server acknowledges nothing.
         """
         member = self._member
-        write_private(member.run_dir / "tls.crt", member.config.secrets.certificate)
-        write_private(member.run_dir / "tls.key", member.config.secrets.private_key)
-        config = settings.patroni_config(member, os.environ, member_pgbackrest(member).command)
-        write_private(member.run_dir / "patroni.yml", json.dumps(config))  # JSON is valid YAML.
+        credentials = MemberCredentials(member, member_pgbackrest(member).command)
         revoker = LeaseRevoker(member)
         await revoker.prepare()
         args = ("python3", "-m", "patroni", member.run_dir / "patroni.yml")
@@ -82,6 +77,7 @@ class PatroniSupervisor:
             group.create_task(self._confirm_promotion(), name="promotion")
             group.create_task(revoker.run(), name="heartbeats")
             async with supervise(member.health) as supervisor:
+                member.loop(supervisor, "credentials", lambda: credentials.apply(process, self._peers.get(self._name)))
                 member.loop(supervisor, "archiving", self._configure_archiving)
                 member.loop(
                     supervisor, "cluster settings", self._manage_cluster, Backoff(_CHECK_INTERVAL_S, _CHECK_INTERVAL_S)
@@ -211,7 +207,7 @@ class PatroniSupervisor:
         certificate = self._member.run_dir / "tls.crt"
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
-        context.load_verify_locations(certificate)
+        context.load_verify_locations(cadata=self._member.config.secrets.trusted_pem)
         context.load_cert_chain(certificate, self._member.run_dir / "tls.key")
         address = f"https://127.0.0.1:{self._member.ports[1]}"
         try:

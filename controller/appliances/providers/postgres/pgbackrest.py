@@ -12,12 +12,12 @@ import base64
 import hashlib
 import re
 from collections.abc import Iterable, Sequence
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from urllib.parse import urlsplit
 
 import msgspec
 
-from controller.appliances.providers.commands import COMMAND_TIMEOUT_S, run_program
+from controller.appliances.providers.commands import COMMAND_TIMEOUT_S, TRANSFER_TIMEOUT_S, run_program
 from controller.model.cluster import BucketAccess
 from controller.model.errors import EngineFailed
 from controller.model.resources import RETENTION_S, RepositoryAccess, SftpAccess, StoredBackup
@@ -27,6 +27,8 @@ _SEGMENTS_PER_LOG = 256
 """The number of 16 MiB WAL segments for each value of the middle part of a segment's name."""
 _SEGMENT_FILE = re.compile(r"/([0-9A-F]{24})-[0-9a-f]{40}")
 _STANZA = "main"
+_FIRST_GENERATION_DIRECTORIES = ("pgbackrest", "backup", "archive")
+"""The first is that of a backup store. The others are those of a bucket."""
 
 
 class _ArchiveRange(msgspec.Struct):
@@ -56,6 +58,11 @@ class _StanzaInfo(msgspec.Struct):
     backup: list[BackupSet] = []
 
 
+def _decode_backups(info_output: str) -> list[BackupSet]:
+    stanzas = msgspec.json.decode(info_output, type=list[_StanzaInfo])
+    return stanzas[0].backup if stanzas else []
+
+
 def segment_number(name: str) -> int:
     """Return the position of a WAL segment in the log, regardless of its timeline."""
     return int(name[8:16], 16) * _SEGMENTS_PER_LOG + int(name[16:24], 16)
@@ -82,15 +89,21 @@ class PgBackRest:
         self._run_dir = run_dir
         self._data_dir = data_dir
         self._config_file = run_dir / "pgbackrest.conf"
+        self._repository: RepositoryAccess | None = None
         self.command = ("pgbackrest", f"--config={self._config_file}", f"--stanza={_STANZA}")
 
     def configure(self, repository: RepositoryAccess, queue_max_bytes: int = 0) -> None:
         """Write the configuration. Once `queue_max_bytes` of WAL cannot be archived, it is dropped to free the disk."""
-        destination = self._sftp_options(repository.sftp) if repository.sftp else {}
-        destination |= self._bucket_options(repository.bucket) if repository.bucket else {}
-        options = destination | {
-            "repo1-cipher-type": "aes-256-cbc",
-            "repo1-cipher-pass": repository.passphrase,
+        self._repository = repository
+        self._write_config(self._config_file, [repository], queue_max_bytes)
+
+    def _write_config(self, path: Path, generations: Sequence[RepositoryAccess], queue_max_bytes: int = 0) -> None:
+        destinations = {
+            name.replace("repo1", f"repo{number}"): value
+            for number, generation in enumerate(generations, 1)
+            for name, value in self._destination_options(generation).items()
+        }
+        options = destinations | {
             "repo1-bundle": "y",
             "repo1-block": "y",
             "repo1-retention-full-type": "time",
@@ -109,13 +122,21 @@ class PgBackRest:
         lines = ["[global]", *(f"{name}={value}" for name, value in options.items()), f"[{_STANZA}]"]
         lines += [f"pg1-path={self._data_dir}", f"pg1-socket-path={self._run_dir}", "pg1-user=postgres"]
         lines += [f"pg1-port={self._port}"]
-        write_private(self._config_file, "\n".join(lines) + "\n")
+        write_private(path, "\n".join(lines) + "\n")
+
+    def _destination_options(self, repository: RepositoryAccess) -> dict[str, object]:
+        options = self._sftp_options(repository.sftp) if repository.sftp else {}
+        options |= self._bucket_options(repository.bucket) if repository.bucket else {}
+        return options | {
+            "repo1-path": PurePosixPath("/", repository.key_path, "pgbackrest" if repository.sftp else ""),
+            "repo1-cipher-type": "aes-256-cbc",
+            "repo1-cipher-pass": repository.passphrase,
+        }
 
     def _sftp_options(self, sftp: SftpAccess) -> dict[str, object]:
         write_private(self._run_dir / "repository.key", sftp.private_key)
         return {
             "repo1-type": "sftp",
-            "repo1-path": "/pgbackrest",
             "repo1-sftp-host": sftp.host,
             "repo1-sftp-host-port": sftp.port,
             "repo1-sftp-host-user": sftp.username,
@@ -132,7 +153,6 @@ class PgBackRest:
             write_private(self._run_dir / "repository.crt", bucket.ca_pem)
         return {
             "repo1-type": "s3",
-            "repo1-path": f"/{bucket.prefix}",
             "repo1-s3-bucket": path_name or host_name,
             "repo1-s3-endpoint": url.netloc if path_name else endpoint,
             "repo1-s3-uri-style": "path" if path_name else "host",
@@ -143,8 +163,50 @@ class PgBackRest:
         }
 
     async def run(self, *args: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
-        """Run a command and return its output. Raises `EngineFailed`."""
-        return await run_program((*self.command, *args), timeout_s=timeout_s)
+        """Run a command and return its output. Raises `EngineFailed`.
+
+        After `configure`, `info` and `restore` read all generations, and so does the restored server's recovery.
+        """
+        generations = await self._generations(self._repository) if args[0] in ("info", "restore") else []
+        return await run_program((*self._command_for(generations), *args), timeout_s=timeout_s)
+
+    def _command_for(self, generations: Sequence[RepositoryAccess]) -> tuple[str, ...]:
+        """Return the command that works on these generations, or on the configured one if there are none."""
+        if not generations:
+            return self.command
+        path = self._run_dir / f"pgbackrest-{generations[0].generation}-{len(generations)}.conf"
+        self._write_config(path, generations)
+        return ("pgbackrest", f"--config={path}", f"--stanza={_STANZA}")
+
+    async def _generations(self, repository: RepositoryAccess | None) -> list[RepositoryAccess]:
+        """Return the generations that have a stanza, newest first, or none if the passphrase was never replaced."""
+        if repository is None or not repository.generation:
+            return []
+        directories = ["", *(await self._run_at_root(repository, "repo-ls")).split()]
+        found = []
+        for generation in reversed(repository.generations()):
+            if generation.key_directory in directories:
+                names = await run_program((*self._command_for([generation])[:2], "repo-ls", f"backup/{_STANZA}"))
+                found += [generation] if "backup.info" in names.split() else []
+        return found
+
+    async def _run_at_root(self, repository: RepositoryAccess, *args: str) -> str:
+        """Run a `repo-` command in the directory that contains all generations."""
+        first = repository.generations()[0]
+        command = (*self._command_for([first])[:2], f"--repo1-path=/{first.key_path}", *args)
+        return await run_program(command, timeout_s=TRANSFER_TIMEOUT_S if args[0] == "repo-rm" else COMMAND_TIMEOUT_S)
+
+    async def expire_generations(self, repository: RepositoryAccess, now_s: float) -> None:
+        """Delete the generations before one that covers `RETENTION_S`. pgBackRest has that rule for full backups."""
+        for generation in await self._generations(repository):
+            output = await run_program((*self._command_for([generation]), "info", "--output=json"))
+            if any(backup.timestamp.stop < now_s - RETENTION_S for backup in _decode_backups(output)):
+                present = (await self._run_at_root(repository, "repo-ls")).split()
+                for expired in generation.generations()[:-1]:
+                    for name in [expired.key_directory] if expired.generation else _FIRST_GENERATION_DIRECTORIES:
+                        if name in present:
+                            await self._run_at_root(repository, "repo-rm", "--recurse", name)
+                return
 
     async def ensure_stanza(self) -> None:
         """Initialize the repository if necessary. Raises `EngineFailed`, unlike `info`, if it is unreachable.
@@ -164,10 +226,13 @@ class PgBackRest:
 
     async def backups(self) -> list[BackupSet]:
         """Return the backups, oldest first."""
-        stanzas = msgspec.json.decode(await self.run("info", "--output=json"), type=list[_StanzaInfo])
-        return stanzas[0].backup if stanzas else []
+        return _decode_backups(await self.run("info", "--output=json"))
 
     async def segments(self) -> list[str]:
         """Return the names of the archived WAL segments."""
-        args = (*self.command[:2], "repo-ls", "--recurse", f"archive/{_STANZA}")
-        return _SEGMENT_FILE.findall(await run_program(args))
+        commands = [self._command_for([item]) for item in await self._generations(self._repository)] or [self.command]
+        names = []
+        for command in commands:
+            listing = await run_program((*command[:2], "repo-ls", "--recurse", f"archive/{_STANZA}"))
+            names += _SEGMENT_FILE.findall(listing)
+        return names

@@ -170,6 +170,7 @@ class PostgresProvider(Provider):
     variable = "DATABASE_URL"
     members_max = 3
     port_count = 2
+    uses_secrets = True
     is_shareable = True
     task_memory_bytes = Resources().memory_bytes  # The scheduler reserves no memory for the default limit.
 
@@ -191,6 +192,7 @@ class PostgresProvider(Provider):
         has_recent_full = any(0 <= clock.now_s() - time_s < _FULL_BACKUP_INTERVAL_S for time_s in full_times_s)
         kind = "diff" if has_recent_full and not is_full else "full"
         await pgbackrest.run("backup", f"--type={kind}", timeout_s=TRANSFER_TIMEOUT_S)
+        await pgbackrest.expire_generations(repository, clock.now_s())
 
     async def backup_history(self, member: LocalMember, repository: RepositoryAccess) -> BackupHistory:
         if repository.bucket and not repository.bucket.url.startswith("https:"):
@@ -294,7 +296,7 @@ def _dump_env(url: str) -> dict[str, str]:
 
 
 def _primary_env(config: ApplianceConfig, directory: Path) -> dict[str, str]:
-    write_private(directory / "tls.crt", config.secrets.certificate)
+    write_private(directory / "tls.crt", config.secrets.trusted_pem)
     url = f"postgres://postgres:{config.secrets.admin_password}@{INTERNAL_ROUTER_HOST}:{config.port}/postgres"
     tls = {"PGSSLMODE": "verify-ca", "PGSSLROOTCERT": str(directory / "tls.crt")}
     return session_env(url) | tls | {"PGOPTIONS": client.ADMIN_OPTIONS}

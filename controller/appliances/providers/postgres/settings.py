@@ -23,6 +23,8 @@ RESERVED_CONNECTIONS = 10
 """Further connections for the administrator, and as many for dumps. Replication has its own (`max_wal_senders`)."""
 ALLOWED_EXTENSIONS = ("pg_stat_statements", "vector")
 """Extensions that a database's owner may create, in addition to those that PostgreSQL marks as trusted."""
+SECRETS_TAG = "secrets_revision"
+"""Patroni copies this tag to its member key, which shows that it has reloaded its configuration."""
 _ARCHIVE_SCRIPT = Path(__file__).with_name("archive.sh")
 HBA_RULES = (
     "local all postgres trust",  # The socket is in a directory that only this job can see.
@@ -47,6 +49,11 @@ def data_directory(member: LocalMember) -> Path:
 def replication_ca_file(member: LocalMember) -> Path:
     """Return the CA file of replication connections. A standby cannot connect while it is missing."""
     return member.run_dir / "replication-ca.crt"
+
+
+def peer_ca_file(member: LocalMember) -> Path:
+    """Return the CA file of other connections between members. Patroni's API reloads it only under a new name."""
+    return member.run_dir / f"peers{member.config.secrets.revision or ''}.crt"
 
 
 def wal_limit_bytes(volume_bytes: int) -> int:
@@ -123,15 +130,16 @@ def patroni_config(member: LocalMember, env: Mapping[str, str], archive_command:
         "namespace": f"/{namespace}/",
         "scope": scope,
         "name": patroni_name(member.number),
+        "tags": {SECRETS_TAG: member.config.secrets.revision} if member.config.secrets.revision else {},
         "log": {"deduplicate_heartbeat_logs": True},
         "restapi": {
             "listen": f"0.0.0.0:{member.ports[1]}",
             "connect_address": f"{member.host_ip}:{member.ports[1]}",
-            "cafile": certificate,
+            "cafile": str(peer_ca_file(member)),
             "verify_client": "required",
             **tls,
         },
-        "ctl": {"cacert": certificate, "insecure": True, **tls},
+        "ctl": {"cacert": str(peer_ca_file(member)), "insecure": True, **tls},
         "etcd3": {
             "hosts": [urlsplit(env["STORE_URL"]).netloc],
             "protocol": "https",
@@ -153,7 +161,8 @@ def patroni_config(member: LocalMember, env: Mapping[str, str], archive_command:
 def _postgresql_section(
     member: LocalMember, certificate: str, private_key: str, archive_command: Sequence[str]
 ) -> dict[str, Any]:
-    login = {"password": member.config.secrets.admin_password, "sslmode": "verify-ca", "sslrootcert": certificate}
+    ca_file = str(peer_ca_file(member))
+    login = {"password": member.config.secrets.admin_password, "sslmode": "verify-ca", "sslrootcert": ca_file}
     return {
         "listen": f"0.0.0.0:{member.ports[0]}",
         "connect_address": f"{member.host_ip}:{member.ports[0]}",

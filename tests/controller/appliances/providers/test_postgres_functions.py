@@ -179,7 +179,8 @@ def test_members_authenticate_each_other_and_replication_can_be_fenced(tmp_path:
     assert [config["etcd3"][key] for key in ("hosts", "cacert", "cert", "key")] == [["store:1"], "ca", "cert", "key"]
     for section, port in ((server, 5000), (api, 5001)):
         assert (section["listen"], section["connect_address"]) == (f"0.0.0.0:{port}", f"192.0.2.1:{port}")
-    assert api["cafile"] == api["certfile"] == server["parameters"]["ssl_cert_file"] == f"{member.run_dir}/tls.crt"
+    assert api["cafile"] == config["ctl"]["cacert"] == str(settings.peer_ca_file(member))
+    assert api["certfile"] == server["parameters"]["ssl_cert_file"] == f"{member.run_dir}/tls.crt"
     assert api["keyfile"] == server["parameters"]["ssl_key_file"] == f"{member.run_dir}/tls.key"
     replication = server["authentication"]["replication"]
     assert (api["verify_client"], replication["sslmode"]) == ("required", "verify-ca")

@@ -274,7 +274,9 @@ async def test_valkey_backs_up_as_the_administrator_and_dumps_as_the_app(
     write, backup = programs.find(" EVAL | backup ")
     assert f"--tag=marker={write.args[-1]}" in backup.args
     assert backup.text.endswith("--user admin --rdb -\n")
-    assert backup.env["REDISCLI_AUTH"] == member.config.secrets.admin_password
+    await ValkeyProvider().ensure_database(member, DATABASE)
+    digest = hashlib.sha256(backup.env["REDISCLI_AUTH"].encode()).hexdigest()
+    assert f"user admin on #{digest} " in (member.run_dir / "users.acl").read_text()
     assert len((await ValkeyProvider().backup_history(member, member.config.repository)).backups) == 1
     programs.reply("-h target -p 1 --rdb -", lambda process: f"dump for {process.env['REDISCLI_AUTH']}")
     await task.execute(ValkeyProvider(), TaskRequest(provider="redis", operation="dump", url=REDIS_URL))
