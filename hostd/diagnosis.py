@@ -93,18 +93,22 @@ def _diagnose_unreachable(cluster: ClusterReport, node: Node) -> Iterator[Condit
             f"If this persists, check both nodes' clocks and TCP port 1113, and run `hostd doctor` on {node.id}.",
         )
     elif store and node.id not in store.services["hostd"]:
-        yield Condition(
-            "node-down",
-            f"{subject} is down.",
-            "Start the node. It rejoins automatically. If it is running, run `hostd doctor` there. "
-            f"If it is permanently lost, run `hostd remove {node.id}`.",
-        )
+        yield node_down(node.id, node.address)
     else:
         yield Condition(
             "node-unreachable",
             f"{subject} does not respond to node {cluster.host_id}.",
             f"Check that it is running, and check the network between them. Run `hostd doctor` on {node.id}.",
         )
+
+
+def node_down(name: str, address: str) -> Condition:
+    """Return the condition of a node whose registration has expired."""
+    hint = (
+        "Start the node. It rejoins automatically. If it is running, run `hostd doctor` there. "
+        f"If it is permanently lost, run `hostd remove {name}`."
+    )
+    return Condition("node-down", f"Node {name} ({address}) is down.", hint, node=name)
 
 
 def _store_unavailable(cluster: ClusterReport) -> Condition:

@@ -14,6 +14,7 @@ from hostd.types import (
     NetworkPolicy,
     Node,
     NodeVersion,
+    Silence,
     Suspension,
     VolumeRecord,
 )
@@ -22,6 +23,8 @@ CATALOG = TableCatalog(discovery.tables.CATALOG)
 
 PROBLEMS = CATALOG.add(Table("/problems/", list[Condition], owner=Owner.CLUSTER, backup=OMIT, is_derived=True))
 """The current conditions of each source, which `hostd doctor` and the alerts report."""
+SILENCES = CATALOG.add(Table("/controller/silences/", Silence, owner=Owner.CLUSTER, backup=OMIT, is_derived=True))
+"""By ID, each under a lease. An unreadable one covers nothing."""
 
 NODES = CATALOG.add(Table("/discoverd/nodes/", Node, owner=Owner.NODE, backup=OMIT))
 ROSTER = CATALOG.add(Table("/discoverd/nodes", ClusterRecord, owner=Owner.CLUSTER, backup=OMIT))

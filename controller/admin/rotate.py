@@ -60,6 +60,7 @@ from discovery.wire.errors import Conflict, ServiceError, Unauthorized, Unavaila
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd import cluster_version
 from hostd.client import HostClient
+from hostd.silences import planned_work
 from hostd.tables import PROBLEMS
 from hostd.types import Condition, JobSpec, NewCa, NodeStatus
 
@@ -392,7 +393,8 @@ async def rotate(run_dir: Path) -> None:
         rotation = KeyRotation(clients, await Bootstrapper.open(clients), manifest, owner)
         await rotation.prepare()
         try:
-            await rotation.run()
+            async with planned_work(clients.store, "rotate"):
+                await rotation.run()
         except ServiceError as error:
             error.hint = f"{error.hint}; {_RETRY_HINT}" if error.hint else _RETRY_HINT
             raise

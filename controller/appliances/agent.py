@@ -14,6 +14,7 @@ import shutil
 import signal
 import tempfile
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -21,9 +22,10 @@ import msgspec
 from controller import tables
 from controller.appliances import store_keys
 from controller.appliances.primary import PrimaryTasks
-from controller.appliances.providers.base import URGENT_BACKOFF, LocalMember
+from controller.appliances.providers.base import URGENT_BACKOFF, LocalMember, Provider
 from controller.appliances.providers.registry import server_provider
-from controller.model.resources import JOB_UID, ApplianceConfig, MemberReport
+from controller.appliances.write_probe import PROBE_INTERVAL_S, PROBE_RETRY_DELAY_S, find_write_failures
+from controller.model.resources import JOB_UID, ApplianceConfig, MemberReport, WriteFailure
 from discovery import clock
 from discovery.client import Store
 from discovery.errors import LeaseNotFound
@@ -38,7 +40,7 @@ log = logging.getLogger(__name__)
 DATA_DIR = Path("/data")
 RUN_DIR = Path("/tmp/member")
 """The same in every job, because settings on the volume refer to it. Patroni archives with them before a rewind."""
-REPLICATED_HEARTBEAT_TTL_S, SINGLE_HEARTBEAT_TTL_S = 3, 20
+REPLICATED_HEARTBEAT_TTL_S, SINGLE_HEARTBEAT_TTL_S = 3, 10
 """The heartbeat is renewed four times per TTL. Its expiry starts a failover, if there are other members."""
 DISK_CHECK_INTERVAL_S = 10.0
 _DISK_FULL_THRESHOLD_BYTES = 1024 * 1024
@@ -54,6 +56,7 @@ class MemberAgent:
         self._job_id = job_id
         self._provider = server_provider(member.config.provider)
         self._volume_used_percent = 0
+        self._write_failures: tuple[WriteFailure, ...] = ()
         self._lease = 0
         self._published: MemberReport | None = None
         self._published_s = 0.0
@@ -99,6 +102,7 @@ class MemberAgent:
             job_id=self._job_id,
             role=member.role,
             secrets_revision=secrets_revision or msgspec.UNSET,
+            write_failures=self._write_failures or msgspec.UNSET,
             volume_used_percent=self._volume_used_percent,
             is_promotable=member.is_promotable,
             requires_standby=member.requires_standby,
@@ -138,7 +142,18 @@ class MemberAgent:
             log.info("this member is the primary")
             async with supervise(member.health) as supervisor:
                 PrimaryTasks(member, self._provider, self._job_id).start(supervisor)
+                if isinstance(self._provider, Provider):
+                    supervisor.loop("write probe", partial(self._probe_write, self._provider))
                 await member.notifier.wait_until(lambda: member.role != "primary", None)
+            self._write_failures = ()
+
+    async def _probe_write(self, provider: Provider) -> float:
+        failures = await find_write_failures(provider, self._member)
+        if failures != self._write_failures:
+            log.info("write probe: %s", ", ".join(item.detail or item.cause for item in failures) or "succeeded")
+            self._write_failures = failures
+            self._member.notifier.notify()  # sends the heartbeat
+        return PROBE_RETRY_DELAY_S if any(not item.database for item in failures) else PROBE_INTERVAL_S
 
 
 def _write_probe(directory: Path) -> None:

@@ -9,19 +9,26 @@ from pathlib import Path
 import click
 
 from controller.cli import output
-from controller.cli.options import json_option, with_cluster
-from controller.cli.session import Session
-from controller.model.alerts import NewAlertChannel
+from controller.cli.options import app_option, json_option, parse_duration_s, with_cluster
+from controller.cli.session import APP_OPTION, Session
+from controller.model.alerts import SILENCE_DURATION_MAX_S, NewAlertChannel, NewSilence, Problem
 from controller.model.endpoints.alerts import (
     ADD_ALERT_CHANNEL,
+    ADD_SILENCE,
     LIST_ALERT_CHANNELS,
     LIST_PROBLEMS,
+    LIST_SILENCES,
     REMOVE_ALERT_CHANNEL,
+    REMOVE_SILENCE,
     SEND_TEST_ALERT,
 )
+from controller.model.resources import format_time
 from discovery.kit.cli import CliCommand, CliGroup
+from discovery.wire.errors import Invalid
 
 group = CliGroup("alert", help="Send problems to e-mail addresses and webhooks.", default_command="list")
+silence_group = CliGroup("silence", help="Hold back alerts for some time.", default_command="list")
+group.add_command(silence_group)
 
 
 @click.command("problems", cls=CliCommand, example="flynn problems")
@@ -36,12 +43,14 @@ def list_problems(session: Session, is_json: bool) -> int:
     if is_json:
         output.print_json(problems)
     else:
-        entries = (
-            f"- {item.severity}, {output.format_age(item.started_at)}: {item.message}\n  {item.hint}"
-            for item in problems
-        )
-        print("\n".join(entries) or "No problems found.")
+        print("\n".join(map(_format_problem, problems)) or "No problems found.")
     return 1 if problems else 0
+
+
+def _format_problem(problem: Problem) -> str:
+    silence = f", silenced until {format_time(problem.silenced_until_at)}" if problem.silenced_until_at else ""
+    age = output.format_age(problem.started_at)
+    return f"- {problem.severity}, {age}{silence}: {problem.message}\n  {problem.hint}"
 
 
 @group.command("add", example="flynn alert add ops smtp://mail.example.com --to ops@example.com --user bot@example.com")
@@ -131,3 +140,61 @@ def remove(session: Session, name: str) -> None:
     """Remove a channel and its undelivered messages."""
     session.send(REMOVE_ALERT_CHANNEL(name))
     print(f"Removed alert channel {name}.")
+
+
+@silence_group.command("add", example='flynn alert silence add "Replacing a disk" --node node2 --for 2h')
+@click.argument("reason", help="What is being done.")
+@click.option("--for", "duration", default="1h", show_default=True, metavar="DURATION", help="How long, up to 7d.")
+@app_option("-a", "--app", help="Only the problems of this app.")
+@click.option("--node", default="", metavar="NODE", help="Only this node's problems, and what its absence causes.")
+@click.option("--kind", default="", metavar="KIND", help="Only this kind, as in `flynn problems --json`.")
+@click.option("--all", "is_all", is_flag=True, help="All problems of the cluster.")
+@json_option
+@with_cluster
+def add_silence(
+    session: Session, *, reason: str, duration: str, node: str, kind: str, is_all: bool, is_json: bool
+) -> None:
+    """Send no new alerts about the matching problems.
+
+    They are still listed, and are reported if they outlast the silence. Drains, updates, key rotations, restores and
+    database restarts have their own silences.
+    """
+    app = click.get_current_context().meta.get(APP_OPTION, "")  # The app of the directory must not narrow it.
+    if is_all == bool(app or node or kind):
+        raise Invalid("choose what to silence", hint="pass either --all, or any of --app, --node and --kind")
+    duration_s = parse_duration_s(duration) or 0
+    if not 0 < duration_s <= SILENCE_DURATION_MAX_S:
+        raise Invalid(f"a silence cannot last {duration}", hint="use 1s to 7d")
+    new = NewSilence(reason=reason, duration_s=duration_s, app=app, node=node, kind=kind)
+    silence = session.send(ADD_SILENCE(body=new))
+    if is_json:
+        output.print_json(silence)
+    else:
+        print(f"Added silence {silence.id} for {silence.scope}, until {format_time(silence.expires_at)}.")
+
+
+@silence_group.command("list", example="flynn alert silence list")
+@json_option
+@with_cluster
+def list_silences(session: Session, is_json: bool) -> None:
+    """List the silences, including those of planned work."""
+    silences = session.send(LIST_SILENCES())
+    if is_json:
+        output.print_json(silences)
+    elif silences:
+        rows = [(item.id, item.scope, format_time(item.expires_at), item.created_by, item.reason) for item in silences]
+        output.print_table(("ID", "COVERS", "UNTIL", "BY", "REASON"), rows)
+    else:
+        print("No silences.")
+
+
+@silence_group.command("remove", example="flynn alert silence remove 1f0c9a2e")
+@click.argument("id", help="The silence.")
+@with_cluster
+def remove_silence(session: Session, id: str) -> None:
+    """End a silence.
+
+    A running update, key rotation or restore adds its own again.
+    """
+    session.send(REMOVE_SILENCE(id))
+    print(f"Removed silence {id}.")

@@ -9,6 +9,7 @@ import msgspec
 from discovery.wire.limits import LineStr, NameStr
 
 ProblemSeverity = Literal["critical", "warning"]
+SILENCE_DURATION_MAX_S = 7 * 86400
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
@@ -16,6 +17,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
 
     `id` stays the same while the problem lasts and when it recurs, even if its message changes. `node` and `app` are
     names, or empty. `log_at` is the time at which the app's log explains the problem, or 0. `job_id` may be empty.
+    `causes` is as in `hostd.types.Condition`. The API sets `silenced_until_at` while a silence covers the problem.
     """
 
     id: str
@@ -29,6 +31,8 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     job_id: str = ""
     started_at: float = 0
     log_at: float = 0
+    causes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    silenced_until_at: float | msgspec.UnsetType = msgspec.UNSET
 
 
 class Alert(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,6 +43,18 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     problem: Problem
     created_at: float
     is_delivered: bool = False
+    consequences: tuple[Problem, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The problems that this one had caused when it was reported."""
+
+
+class NewSilence(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to send no new alerts about the problems that match all of `app`, `node` and `kind` that are set."""
+
+    reason: Annotated[str, msgspec.Meta(max_length=200)]
+    duration_s: Annotated[float, msgspec.Meta(ge=1, le=SILENCE_DURATION_MAX_S)]
+    app: NameStr = ""
+    node: NameStr = ""
+    kind: NameStr = ""
 
 
 class NewAlertChannel(msgspec.Struct, frozen=True, kw_only=True):

@@ -305,6 +305,18 @@ MemberRole = Literal["starting", "primary", "standby"]
 """A `standby` is streaming from the primary. A member that is still copying or recovering data is `starting`."""
 
 
+class WriteFailure(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Why a primary accepts no writes, to one `database` or to any.
+
+    `cause` is `connections`, `memory-full`, `no-standby`, `read-only`, `timeout`, `volume-full`, or `error` with the
+    engine's message in `detail`.
+    """
+
+    cause: str
+    database: str = ""
+    detail: str = ""
+
+
 class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
     """A running member's report. It is stored under a lease, and therefore also serves as a heartbeat."""
 
@@ -317,6 +329,8 @@ class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
     """Whether commits wait while no standby is available."""
     failing_tasks: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     """The agent's tasks that keep failing. Unset if there are none, because 0.3.0 compares encoded reports."""
+    write_failures: tuple[WriteFailure, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The result of a primary's last write probe. Unset if it succeeded."""
     secrets_revision: str | msgspec.UnsetType = msgspec.UNSET
     """The `ApplianceSecrets.revision` that the server uses."""
 
@@ -503,6 +517,8 @@ class ResourceInfo(msgspec.Struct, frozen=True, kw_only=True):
     volume_bytes: int
     connections_max: int = 0
     is_rotating: bool = False
+    write_error: str | msgspec.UnsetType = msgspec.UNSET
+    """Why its running server accepts no writes. It is still `ready`, because a dump or a console may work."""
     expires_in_s: float = 0
     created_at: float = 0
 

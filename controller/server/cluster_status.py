@@ -8,16 +8,27 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.model.alerts import NodeJob, NodeList, Problem
+from controller.model.apps import App
 from controller.state.alerts import problems
+from controller.state.alerts.silences import silenced_until
 from controller.state.fleet.hosts import HostTracker, TrackedHost
 from controller.state.fleet.translate import state_of
 from controller.state.store import ControllerStore, event_put
 from discovery import clock
 from hostd import diagnosis
 from hostd.client import NodeRecords
-from hostd.tables import CONTROLLER_LEADER
-from hostd.types import TERMINAL_JOB_STATUSES, Condition
+from hostd.silences import silence_drain
+from hostd.tables import CONTROLLER_LEADER, SILENCES
+from hostd.types import TERMINAL_JOB_STATUSES, Condition, server_cause
 
+_SHARED_SERVER_STATES = {
+    "backup-failed": "is not being backed up",
+    "backup-unverified": "failed its test restore",
+    "database-degraded": "is degraded",
+    "database-down": "accepts no writes",
+    "database-lost": "has no data",
+    "database-volume": "is running out of space",
+}
 _NO_LEADER = Condition(
     "leader",
     "No controller is the leader, so no jobs are scheduled and this list is not updated.",
@@ -56,6 +67,7 @@ def _active_jobs(host: TrackedHost) -> tuple[NodeJob, ...]:
 async def set_draining(store: ControllerStore, node_id: str, is_draining: bool) -> None:
     """Start or stop draining a node, without waiting for its jobs to move. Raises `NotFound`."""
     await NodeRecords(store.raw).set_draining(node_id, is_draining)
+    await silence_drain(store.raw, node_id, is_draining=is_draining)
     await store.add_events([event_put("node", "", node_id, {"is_draining": is_draining})])
 
 
@@ -69,4 +81,43 @@ async def current_problems(store: ControllerStore, own_conditions: Iterable[Cond
         own_conditions = [_NO_LEADER, *own_conditions]
     for problem in map(problems.from_condition, own_conditions):
         found.setdefault(problem.id, replace(problem, started_at=clock.now_s()))
-    return sorted(found.values(), key=lambda problem: (problem.severity != "critical", -problem.started_at))
+    silences = (await SILENCES.list(store.raw)).readable if found else {}
+    for id, problem in found.items():
+        if until_at := silenced_until(silences.values(), problem, clock.now_s()):
+            found[id] = replace(problem, silenced_until_at=until_at)
+    return sorted(found.values(), key=_urgency)
+
+
+async def problems_of_apps(store: ControllerStore, found: list[Problem], apps: Iterable[App]) -> list[Problem]:
+    """Select the problems of some apps, including those of the database servers that they share with others.
+
+    The text of a shared server's problem names other apps, so none of it is passed on.
+    """
+    names = {app.id: app.name for app in apps}
+    selected = [problem for problem in found if problem.app_id in names]
+    if shared := [problem for problem in found if not problem.app and problem.kind in _SHARED_SERVER_STATES]:
+        appliances = (await tables.APPLIANCES.list(store.raw)).readable
+        causes = {name: server_cause(appliance.id) for name, appliance in appliances.items()}
+        for resource in (await tables.RESOURCES.list(store.raw)).readable.values():
+            selected += [
+                _for_tenant(problem, resource.name, app_id, names[app_id])
+                for problem in shared
+                if causes.get(resource.appliance) in (problem.causes or ())
+                for app_id in sorted(names.keys() & resource.attachments)
+            ]
+    return sorted(selected, key=_urgency)
+
+
+def _for_tenant(problem: Problem, resource: str, app_id: str, app: str) -> Problem:
+    return replace(
+        problem,
+        id=problems.from_condition(Condition(problem.kind, "", subject=f"{problem.id}/{resource}"), app_id).id,
+        message=f"Database {resource} of app {app} {_SHARED_SERVER_STATES[problem.kind]}.",
+        hint="Other apps use the same server. `flynn problems` shows a cluster admin the reason and the next step.",
+        app=app,
+        app_id=app_id,
+    )
+
+
+def _urgency(problem: Problem) -> tuple[bool, float]:
+    return problem.severity != "critical", -problem.started_at

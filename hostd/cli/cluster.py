@@ -51,10 +51,12 @@ def _set_draining(config: HostdConfig, node_id: str, is_draining: bool) -> None:
 
     from discovery.client import Store
     from hostd.client import NodeRecords
+    from hostd.silences import silence_drain
 
     async def update() -> None:
         async with Store(f"unix://{config.discovery_socket}") as store:
             await NodeRecords(store).set_draining(node_id, is_draining)
+            await silence_drain(store, node_id, is_draining=is_draining)
 
     require_socket_access(config.discovery_socket)
     asyncio.run(update())

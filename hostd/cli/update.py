@@ -28,6 +28,7 @@ from hostd.node import compatibility, discovery_process, self_update, state_form
 from hostd.node.cluster.roster import read_nodes
 from hostd.node.identity import node_uuid, retirement
 from hostd.node.updates import UpdateAttempt, UpdateRequest, UpdateStatus
+from hostd.silences import planned_work
 from hostd.tables import PENDING_UPDATES, UPDATE_VERSION
 
 STORE_TIMEOUT_S = 30.0
@@ -307,7 +308,7 @@ def update(target: DaemonTarget, node_ids: Sequence[str], version_id: str | None
         raise Invalid("--local updates only this node", hint="leave out the node names")
 
     async def run() -> None:
-        async with updates.open_store(config) as store:
+        async with updates.open_store(config) as store, planned_work(store, "update"):
             rollout = ClusterUpdate(config, store)
             if version_id:
                 await rollout.update_local_node(version_id)

@@ -41,6 +41,7 @@ JOB_CODE_PATHS = (
     "hostd/conditions.py",
     "hostd/diagnosis.py",
     "hostd/problems.py",
+    "hostd/silences.py",
     "discovery/clock.py",
     "discovery/kit",
     "discovery/wire",

@@ -50,6 +50,7 @@ from discovery.kit.cli import CliCommand
 from discovery.kit.table import INCLUDE
 from discovery.wire.errors import Conflict, Unavailable
 from hostd.client import NodeRecords
+from hostd.silences import planned_work
 from hostd.tables import DRILL, VOLUMES
 from hostd.types import DRILL_NOTICE, HOST_SERVICE, VolumeRecord
 from router.routes import Routes
@@ -240,7 +241,7 @@ async def restore(
     """
     index = await asyncio.to_thread(archive.verify, path, identity)
     print_line(f"Verified {path}; {index}" + "".join(f"\nmissing: {description}" for description in index.missing))
-    async with rootcommand.connect(run_dir) as clients:
+    async with rootcommand.connect(run_dir) as clients, planned_work(clients.store, "restore"):
         cluster_restore = ClusterRestore(clients)
         with archive.read_entries(path, identity) as entries:
             records = read_records(entries)

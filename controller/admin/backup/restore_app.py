@@ -57,6 +57,7 @@ from discovery.kit.table import INCLUDE, Owner, Table, Transaction, transact
 from discovery.types import Compare, Delete, Put, WriteOperation
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
 from hostd.client import NodeRecords
+from hostd.silences import planned_work
 from hostd.tables import SUSPENSIONS, VOLUMES
 from hostd.types import HOST_SERVICE, VolumeRecord, serious_conditions
 from router.certificates import Certificates
@@ -652,7 +653,7 @@ async def restore_app(
     step failed, or after the restore if the backup lacked a volume or a blob of the app.
     """
     index = await asyncio.to_thread(archive.verify, path, identity)
-    async with rootcommand.connect(run_dir) as clients:
+    async with rootcommand.connect(run_dir) as clients, planned_work(clients.store, "restore", app=name):
         await refuse_in_drill(clients.store, "restore an app with its workers and schedules")
         edge = await current_settings(clients.store)
         with archive.read_entries(path, identity) as entries:

@@ -15,7 +15,14 @@ from pathlib import Path
 from typing import ClassVar, NoReturn
 
 from controller.model.errors import EngineFailed
-from controller.model.resources import ApplianceConfig, BackupHistory, Database, MemberRole, RepositoryAccess
+from controller.model.resources import (
+    ApplianceConfig,
+    BackupHistory,
+    Database,
+    MemberRole,
+    RepositoryAccess,
+    WriteFailure,
+)
 from discovery.client import Store
 from discovery.kit.backoff import Backoff
 from discovery.kit.health import TaskHealth
@@ -126,6 +133,10 @@ class Provider(ServerProvider):
         return 0
 
     # In the primary's job
+
+    @abstractmethod
+    async def probe_write(self, member: LocalMember) -> list[WriteFailure]:
+        """Make a durable write that no app can see, and return what keeps apps from writing. It must be cheap."""
 
     @abstractmethod
     async def back_up(self, member: LocalMember, repository: RepositoryAccess, *, is_full: bool) -> None:

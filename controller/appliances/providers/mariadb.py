@@ -33,13 +33,23 @@ from controller.appliances.providers.snapshots import (
     wait_until_ready,
 )
 from controller.model.errors import EngineFailed
-from controller.model.resources import Database, Login
+from controller.model.resources import Database, Login, WriteFailure
 from discovery.wire.errors import Conflict, Invalid
 from hostd.types import MIB
 
 log = logging.getLogger(__name__)
 
 _MARKER_DATABASE = "flynn_backup"
+_PROBE_WRITE_SQL = """
+SET SESSION max_statement_time = 5;
+CREATE DATABASE IF NOT EXISTS flynn_probe;
+CREATE TABLE IF NOT EXISTS flynn_probe.probe (id INT PRIMARY KEY, value BIGINT);
+INSERT INTO flynn_probe.probe VALUES (1, 0) ON DUPLICATE KEY UPDATE value = value + 1;
+SELECT 'read-only' FROM DUAL WHERE @@read_only;
+SELECT 'connections' FROM information_schema.global_status
+WHERE variable_name = 'THREADS_CONNECTED' AND variable_value > @@max_connections
+"""
+"""The administrator is exempt from `read_only` and has one extra connection, so those two are queried."""
 _PACKET_OPTION = "--max-allowed-packet=1G"
 _DUMP_OPTIONS = ("--single-transaction", "--routines", "--events", "--hex-blob", "--no-tablespaces", _PACKET_OPTION)
 _LIST_ROUTINES = "SELECT routine_name FROM information_schema.routines WHERE routine_schema = DATABASE()"
@@ -180,6 +190,10 @@ class MariadbProvider(SnapshotProvider):
             await admin.query(f"ALTER USER '{_checked_identifier(username)}'@'%' ACCOUNT LOCK; KILL USER '{username}'")
         if database.state == "deleted":
             await admin.query(f"DROP DATABASE IF EXISTS `{_checked_identifier(database.name)}`")
+
+    async def probe_write(self, member: LocalMember) -> list[WriteFailure]:
+        causes = await MariadbCli.for_socket(member.run_dir).query(_PROBE_WRITE_SQL)
+        return [WriteFailure(cause) for cause in causes.split()]
 
     async def write_marker(self, member: LocalMember, marker: str) -> None:
         await MariadbCli.for_socket(member.run_dir).query(

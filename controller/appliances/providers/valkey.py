@@ -30,7 +30,7 @@ from controller.appliances.providers.snapshots import (
     wait_until_ready,
 )
 from controller.model.errors import EngineFailed
-from controller.model.resources import Database
+from controller.model.resources import Database, WriteFailure
 from discovery.wire.errors import Conflict, Invalid
 from hostd.types import INTERNAL_ROUTER_HOST, MIB
 
@@ -42,6 +42,10 @@ _MARKER_KEY, _MARKER_DATABASE = "flynn:backup-marker", 15
 _WRITE_MARKER = f"""#!lua flags=allow-oom
 redis.call('SELECT', {_MARKER_DATABASE}) return redis.call('SET', '{_MARKER_KEY}', ARGV[1])"""
 _READ_MARKER = f"redis.call('SELECT', {_MARKER_DATABASE}) return redis.call('GET', '{_MARKER_KEY}')"
+_PROBE_WRITE = f"""#!lua
+redis.call('SELECT', {_MARKER_DATABASE}) redis.call('SET', 'flynn:probe', '') return redis.call('DEL', 'flynn:probe')"""
+"""Both commands reach the AOF. A script is atomic, so no client or dump sees the key."""
+_PROBE_ERRORS = {"OOM ": "memory-full", "READONLY ": "read-only", "ERR max number of clients": "connections"}
 _COPY_KEY = "flynn:copy-marker"
 _IN_MARKER_DATABASE = ("-n", str(_MARKER_DATABASE))
 _COUNT_KEYS = f"""local count = 0
@@ -140,6 +144,15 @@ class ValkeyProvider(SnapshotProvider):
             self._session_passwords = passwords
         if database.state == "deleted":
             await admin.call("FLUSHALL")
+
+    async def probe_write(self, member: LocalMember) -> list[WriteFailure]:
+        try:
+            await ValkeyCli.for_admin(member).call("EVAL", _PROBE_WRITE, "0")
+        except EngineFailed as error:
+            if failures := [WriteFailure(cause) for reply, cause in _PROBE_ERRORS.items() if reply in error.message]:
+                return failures
+            raise
+        return []
 
     async def write_marker(self, member: LocalMember, marker: str) -> None:
         await ValkeyCli.for_admin(member).call("EVAL", _WRITE_MARKER, "0", marker)

@@ -6,12 +6,14 @@ import click
 
 from controller.cli import completion, output
 from controller.cli.limit import format_size
+from controller.cli.log import line_prefix
 from controller.cli.options import json_option, with_app, with_cluster, yes_option
 from controller.cli.resources import operations
 from controller.cli.resources.operations import poll, redeploy, request_with_retry, wait_until_ready
 from controller.cli.resources.selection import ENGINES, app_name, find_resource
 from controller.cli.session import Session
 from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.logs import STREAM_LOG
 from controller.model.endpoints.resources import (
     ADD_LOGIN,
     ATTACH_RESOURCE,
@@ -25,6 +27,7 @@ from controller.model.endpoints.resources import (
     LIST_SERVER_JOBS,
     PURGE_RESOURCE,
     RESIZE_RESOURCE,
+    RESTART_SERVER,
     REVOKE_OLD_LOGIN,
     UPDATE_PROVIDER_IMAGE,
 )
@@ -33,7 +36,7 @@ from controller.model.jobs import AppJob
 from controller.model.progress import are_replaced
 from controller.model.resources import RETENTION_S, ApplianceResize, NewAttachment, NewResource, ResourceInfo
 from discovery import clock
-from discovery.kit.cli import CliGroup, CommandFailed
+from discovery.kit.cli import CliGroup, CommandFailed, WholeNumber
 from discovery.wire.errors import Conflict, Invalid, ServiceError
 
 RESTART_TIMEOUT_S = 900.0
@@ -207,6 +210,38 @@ def resize_resource(session: Session, old: ResourceInfo, memory_bytes: int, volu
         _wait_for_restart(session, new.name, jobs)
     wait_until_ready(session, request_with_retry(session, GET_RESOURCE(new.name)))
     print(f"{new.name} has memory {format_size(new.memory_bytes)} and disk {format_size(new.volume_bytes)}")
+
+
+@group.command("restart", example="flynn resource restart example-redis")
+@_optional_resource_argument
+@with_app
+def restart(session: Session, reference: str | None) -> None:
+    """Restart a resource's server.
+
+    Its members restart one at a time, which closes open connections. Restarting the shared PostgreSQL cluster affects
+    all of its databases.
+    """
+    name = find_resource(session, reference).name
+    jobs = session.send(LIST_SERVER_JOBS(name))
+    session.send(RESTART_SERVER(name))
+    output.print_notice(f"Restarting the server of {name}. This continues if the command is interrupted.")
+    _wait_for_restart(session, name, jobs)
+    wait_until_ready(session, request_with_retry(session, GET_RESOURCE(name)))
+    print(f"Restarted the server of {name}")
+
+
+@group.command("log", example="flynn resource log example-postgres")
+@_optional_resource_argument
+@click.option("-n", "--lines", metavar="N", type=WholeNumber(0), default=100, help="Only the last N lines.")
+@with_app
+def show_log(session: Session, reference: str | None, lines: int) -> None:
+    """Show the log of a resource's server.
+
+    This needs a role on the whole cluster.
+    """
+    call = STREAM_LOG(find_resource(session, reference).appliance, query={"lines": str(lines)})
+    for line in session.client.stream(call):
+        print(f"{line_prefix(line, is_access=False)} {line.text}")
 
 
 def _wait_for_restart(session: Session, name: str, old_jobs: list[AppJob]) -> None:

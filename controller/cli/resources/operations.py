@@ -146,6 +146,8 @@ def format_destination(report: BackupReport) -> str:
 
 def format_state(resource: ResourceInfo) -> str:
     """Return a resource's state, and for a removed one the time until it is deleted."""
+    if resource.state == "ready" and resource.write_error:
+        return f"accepts no writes ({resource.write_error})"
     if resource.state != "removed":
         return resource.state
     hour_count = math.ceil(resource.expires_in_s / 3600)

@@ -13,13 +13,14 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 
+import msgspec
 from msgspec.structs import replace
 
 from controller import tables
 from controller.loops.alerts.debounce import ProblemDebouncer
 from controller.model.alerts import Alert, AlertChannel, Problem
 from controller.state.alerts.channels import CHANNELS_MAX, AlertChannels, failure_condition
-from controller.state.alerts.problems import from_condition
+from controller.state.alerts.problems import OUTAGE_KINDS, from_condition
 from controller.state.store import new_id
 from discovery import clock
 from discovery.kit.informer import Informers
@@ -35,6 +36,7 @@ BACKLOG_MAX = 200
 TENANT_WRITES_MAX = 20
 """How many of a tenant's alerts are stored between two deliveries."""
 INHERITED_RECHECK_S = 30.0
+CONSEQUENCES_MAX = 20
 
 
 class AlertDispatcher:
@@ -87,6 +89,8 @@ class _Outbox:
         self._tenant_of = tenant_of
         self._own_problem_id = from_condition(failure_condition(channel.name, "")).id
         self._alerts: dict[str, Alert] = {}
+        self._listed_outages: dict[str, float] = {}
+        """By problem ID, the start time of each outage that was reported in the alert of its cause."""
         self._unsaved_ids: set[str] = set()
         self._unsaved_error: str | None = None
         self._failure_counts: Counter[str] = Counter()
@@ -116,6 +120,7 @@ class _Outbox:
         write_counts: Counter[str] = Counter()
         delay_s = None
         starts = [item for id, item in self._debouncer.started.items() if id not in self._alerts]
+        starts.sort(key=lambda item: (not item.node, item.kind not in OUTAGE_KINDS))  # A cause lists its consequences.
         ends = [
             alert.problem
             for id, alert in self._alerts.items()
@@ -126,7 +131,9 @@ class _Outbox:
             if problem.id == self._own_problem_id or write_counts[tenant] == TENANT_WRITES_MAX:
                 continue
             if alert is None:
-                self._set(problem.id, Alert(id=new_id(), event="started", problem=problem, created_at=clock.now_s()))
+                if self._is_reported_as_consequence(problem):
+                    continue
+                self._set(problem.id, self._start_alert(problem))
             elif not alert.is_delivered:
                 if backlogs[tenant] <= BACKLOG_MAX:
                     continue
@@ -140,10 +147,26 @@ class _Outbox:
             write_counts[tenant] += 1
         return INTERVAL_S if write_counts else delay_s
 
-    def _rank(self, alert: Alert) -> tuple[float, int, bool]:
+    def _start_alert(self, problem: Problem) -> Alert:
+        consequences = tuple(self._debouncer.consequences(problem)[:CONSEQUENCES_MAX]) or msgspec.UNSET
+        return Alert(id=new_id(), event="started", problem=problem, consequences=consequences, created_at=clock.now_s())
+
+    def _is_reported_as_consequence(self, problem: Problem) -> bool:
+        """Return whether a cause's alert lists this outage. One that outlasts its cause needs its own alert."""
+        if problem.kind not in OUTAGE_KINDS:
+            return False
+        listed = (item for alert in self._alerts.values() for item in alert.consequences or ())
+        if any((item.id, item.started_at) == (problem.id, problem.started_at) for item in listed):
+            self._listed_outages[problem.id] = problem.started_at
+            return True
+        was_listed = self._listed_outages.get(problem.id) == problem.started_at
+        return was_listed and not self._debouncer.is_present(problem.id)
+
+    def _rank(self, alert: Alert) -> tuple[float, int, bool, bool]:
         # A message that the receiver keeps refusing must not block the others.
         last_turn_s = self._last_turns_s.get(self._tenant_of(alert.problem), 0.0)
-        return last_turn_s, self._failure_counts[alert.problem.id], alert.problem.severity != "critical"
+        is_outage, is_critical = alert.problem.kind in OUTAGE_KINDS, alert.problem.severity == "critical"
+        return last_turn_s, self._failure_counts[alert.problem.id], not is_outage, not is_critical
 
     async def _deliver(self, alert: Alert) -> None:
         self._last_turns_s[self._tenant_of(alert.problem)] = clock.monotonic_s()

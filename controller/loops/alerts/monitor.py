@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
@@ -26,11 +27,16 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table, Transaction, transact
 from hostd.problems import job_task_conditions
-from hostd.tables import PROBLEMS, SUSPENSIONS
-from hostd.types import Condition, Suspension
+from hostd.tables import PROBLEMS, SILENCES, SUSPENSIONS, VOLUMES
+from hostd.types import Condition, Suspension, node_cause, restart_cause, server_cause
 
 SOURCE_WAIT_S = 10.0
+SILENCES_WAIT_S = 3.0
+"""How long a new leader waits for the silences. Without them, it reports everything."""
 _CLUSTER = ""
+_DATABASE_DEPENDENT_KINDS = ("app-degraded", "app-failing", "cron-failed")
+_VOLUME_DEPENDENT_KINDS = ("app-degraded", "app-waiting", "volume-backup-failed", "volume-backup-waiting")
+_NODE_DEPENDENT_KINDS = ("app-waiting", "blob")
 _SOURCES: tuple[Table[Any], ...] = (
     PROBLEMS,
     SUSPENSIONS,
@@ -44,9 +50,9 @@ _SOURCES: tuple[Table[Any], ...] = (
 class ProblemMonitor:
     """Collects the problems during one leader term, separately for each app and for the cluster.
 
-    It never waits for a source, because it must report that source's failure. It uses the last known records instead,
-    so a source that becomes unknown keeps its problems. A problem that only an earlier leader has found is kept until
-    every source that could have caused it is known.
+    It does not wait for a source, because it must report that source's failure. It uses the last known records
+    instead, so a source that becomes unknown keeps its problems. A problem that only an earlier leader has found is
+    kept until every source that could have caused it is known.
     """
 
     def __init__(self, store: ControllerStore, informers: Informers, hosts: HostTracker, controller_id: str) -> None:
@@ -66,7 +72,10 @@ class ProblemMonitor:
         self._service_names = {""}
         """The app names that findings of the node checks have had."""
         self._found_ids: set[str] = set()
-        self.debouncer = ProblemDebouncer()
+        self._resources = RecordIndex(informers.of(tables.RESOURCES), lambda item: item.attachments)
+        self._silences = informers.of(SILENCES)
+        self._silences_due_s = clock.monotonic_s() + SILENCES_WAIT_S
+        self.debouncer = ProblemDebouncer(self._silences.readable.values)
 
     def start(self, supervisor: Supervisor) -> None:
         """Publish every change until the supervisor ends."""
@@ -89,6 +98,7 @@ class ProblemMonitor:
             source.subscribe(queue.add)
         self._suspensions.subscribe(queue.add)
         self._hosts.subscribe_apps(supervisor, lambda id: queue.add(id) if id in self._stored_by_app.groups else None)
+        self._hosts.subscribe_hosts(supervisor, queue.wake)
         self._nodes.start(supervisor, nodes_checked)
         queue.wake()
 
@@ -99,6 +109,9 @@ class ProblemMonitor:
         return "deleted apps" if problem.app_id else _CLUSTER
 
     async def _reconcile(self, health: TaskHealth, app_id: str) -> float | None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._silences_due_s - clock.monotonic_s()):
+                await self._silences.synced.wait()
         found = problems.merge_by_id(self._app_problems(app_id) if app_id else self._cluster_problems(health))
         self._found_ids.update(found)
         for id, problem in found.items():
@@ -139,7 +152,7 @@ class ProblemMonitor:
         unknown_names = sorted(name for name in names if name not in self._apps_by_name.groups)
         conditions = [condition for name in unknown_names for condition in self._conditions_of(name)]
         own = job_task_conditions(health, "controller", self._controller_id)  # Their report may be what fails.
-        return map(problems.from_condition, [*conditions, *own])
+        return map(problems.from_condition, [*conditions, *self._nodes.unchecked_losses(), *own])
 
     def _app_problems(self, app_id: str) -> Iterable[Problem]:
         if (app := self._apps.last_known.get(app_id)) is None:
@@ -154,11 +167,28 @@ class ProblemMonitor:
         if app_id in self._suspensions.revisions:
             suspension = self._suspensions.readable.get(app_id, Suspension(app_name=app.name))
             conditions.append(suspension.condition())
-        return [
+        found = [
             *problems.from_conditions(conditions, apps, failed_jobs),
             *problems.failed_deploys(apps, self._deployments.get(app_id).values(), deliveries, failed_jobs),
             *problems.failed_runs(apps, self._schedules.get(app_id).values()),
         ]
+        return [replace(item, causes=tuple(sorted(self._possible_causes(item))) or item.causes) for item in found]
+
+    def _possible_causes(self, problem: Problem) -> set[str]:
+        """Return what an app depends on, as far as it can explain this kind of problem."""
+        causes = set()
+        if problem.kind in _DATABASE_DEPENDENT_KINDS:
+            appliances = self._informers.of(tables.APPLIANCES).last_known
+            for resource in self._resources.get(problem.app_id).values():
+                if appliance := appliances.get(resource.appliance):
+                    causes |= {server_cause(appliance.id), restart_cause(appliance.id)}
+        if problem.kind in _VOLUME_DEPENDENT_KINDS:
+            volumes = self._informers.of(VOLUMES)
+            for volume in filter(None, map(volumes.last_known.get, volumes.names_of(problem.app_id))):
+                causes.add(problems.MOVE_CAUSE if volume.move else node_cause(volume.host_id))
+        if problem.kind in _NODE_DEPENDENT_KINDS:
+            causes.update(map(node_cause, self._hosts.down_nodes()))
+        return causes
 
 
 async def _put(problem: Problem, transaction: Transaction) -> Problem:

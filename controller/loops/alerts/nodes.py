@@ -47,20 +47,32 @@ class NodeChecker:
         self._conditions_by_node: dict[str, list[Condition]] = {}
         self.findings: list[Condition] = []
         self.has_report = False
+        self._checked_down_nodes: list[str] = []
 
     def start(self, supervisor: Supervisor, on_report: Callable[[], object]) -> None:
         """Check the nodes until the supervisor ends. While that fails, the previous findings remain."""
         loop = supervisor.loop("node checks", lambda: self._check(on_report))
         self._hosts.subscribe_hosts(supervisor, loop.wake)
 
+    def unchecked_losses(self) -> list[Condition]:
+        """Return the nodes that were lost since the last report, which must first wait for them to time out."""
+        if not self._hosts.have_all_hosts_reported(0):
+            return []
+        known = {*self._checked_down_nodes, *(item.node for item in self.findings if item.kind.startswith("node-"))}
+        lost = (name for name in self._hosts.down_nodes() if name not in known)
+        return [diagnosis.node_down(name, self._hosts.node_address(name)) for name in lost]
+
     async def _check(self, on_report: Callable[[], object]) -> float:
         if not self.has_report:
             await self._hosts.notifier.wait_until(lambda: self._hosts.have_all_hosts_reported(math.inf), CONNECT_WAIT_S)
-        state = (await asyncio.gather(*map(_probe, self._hosts.by_id.values())), self._hosts.down_nodes())
+        probes = await asyncio.gather(*map(_probe, self._hosts.by_id.values()))
+        down_nodes = self._hosts.down_nodes()
+        state = (probes, down_nodes)
         if state != self._probed_state or clock.monotonic_s() >= self._due_s:
             host = reachable_host(self._hosts, self._controller_id)
             report = await host.client.cluster_report(timeout_s=REPORT_TIMEOUT_S)
             self._diagnose(report)
+            self._checked_down_nodes = down_nodes
             on_report()
             await transact(self._store.raw, partial(_publish, _summarize(report)))
             is_stable = not self.findings or clock.monotonic_s() > self._recheck_until_s

@@ -5,6 +5,7 @@ Failover does not depend on this loop. The members elect a primary and announce 
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 from collections import defaultdict
 from collections.abc import Collection, Sequence
@@ -20,18 +21,18 @@ from controller.loops.databases.background import BackgroundWork
 from controller.loops.databases.members import MemberDeployer
 from controller.loops.databases.planner import LOST_RECORD_HINT, UNSETTLED_INTERVAL_S, ResourcePlanner
 from controller.loops.databases.planning import should_run
+from controller.loops.databases.problems import ApplianceProblems
 from controller.model.resources import Appliance, ApplianceStatus, Database, Inventory
 from controller.state.desired import DesiredState
 from controller.state.drill import is_drill
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
-from controller.state.leader import publish_tenant_problems
 from controller.state.resources import records
 from controller.state.resources.configs import appliance_config
 from controller.state.resources.images import ApplianceImages
 from controller.state.resources.inventory import INVENTORY_TABLES, InventoryStore, cached_inventory, changed_names
-from controller.state.resources.observed import ObservedMember, member_name
-from controller.state.resources.reports import appliance_problems
+from controller.state.resources.observed import ObservedMember, last_start_error, member_name
+from controller.state.resources.reports import NamedResource, appliance_problems
 from controller.state.store import ControllerStore
 from discovery.clock import AgeTracker
 from discovery.errors import RecordUnreadable
@@ -48,18 +49,9 @@ log = logging.getLogger(__name__)
 RESYNC_INTERVAL_S = 300.0
 FAILOVER_GRACE_S = 30.0
 """How long a replicated server may have no primary before its members are restarted with new settings."""
-PROBLEM_GRACE_S = 30.0
-"""How long a problem that a failover or a restart can cause must last before it is reported."""
 _Databases = dict[str, Database | None]
 """By database name. `None` stands for an unreadable one."""
 _DROPPED_RECORDS_MAX = 100
-_TRANSIENT_KINDS = (
-    "database-down",
-    "database-degraded",
-    "database-change-failed",
-    "backup-failed",
-    "backup-test-blocked",
-)
 _SETTING_TABLES: tuple[Table[Any], ...] = (tables.APPLIANCE_IMAGES, tables.BUCKET, UPDATE_LOCK, CLUSTER_VERSION)
 _CONFIG_TABLES: tuple[Table[Any], ...] = (tables.APPLIANCE_CONFIGS, tables.DATABASE_CONFIGS)
 _REPORT_TABLES: tuple[Table[Any], ...] = (
@@ -91,7 +83,7 @@ class ResourceManager:
         self._deployer = MemberDeployer(store, desired, hosts)
         self._planner = ResourcePlanner(store, informers, desired, hosts)
         self._background = BackgroundWork(store, informers, hosts, jobs, tasks)
-        self._grace_ages: defaultdict[str, AgeTracker] = defaultdict(AgeTracker)
+        self._problems = ApplianceProblems(store.raw, desired)
         self._no_primary_ages: defaultdict[str, AgeTracker] = defaultdict(AgeTracker)
         self._names_by_id: dict[str, str] = {}
         self._names_by_resource: dict[str, str] = {}
@@ -210,10 +202,9 @@ class ResourceManager:
     async def _withdraw_reports(self, name: str) -> None:
         """Remove what was published about an appliance that is deleted or unreadable."""
         self._planner.forget(name)
-        self._grace_ages.pop(name, None)
         self._no_primary_ages.pop(name, None)
         self._names_by_id = {id: other for id, other in self._names_by_id.items() if other != name}
-        await publish_tenant_problems(self._store, f"resources/{name}", [])
+        await self._problems.withdraw(name)
         await REDUNDANT_VOLUMES.delete(self._store, name)
 
     async def _delete_stale_heartbeats(self, appliance: Appliance, status: ApplianceStatus) -> None:
@@ -311,17 +302,36 @@ class ResourceManager:
         """Publish an appliance's problems. Return whether it has any, including those in their grace period."""
         problems: list[Condition] = []
         if should_run(inventory, appliance):
-            names = [resource.name for resource in inventory.resources_in(appliance) if records.is_visible(resource)]
-            problems += appliance_problems(appliance, members, status, names)
+            described = [await self._with_start_error(appliance, member) for member in members]
+            problems += appliance_problems(appliance, described, status, self._named_resources(inventory, appliance))
         if unrecorded and not records.may_hold_unreadable(inventory, appliance):
             message = f"The server {appliance.name} keeps the database {min(unrecorded)}, which has no resource record."
             problems.append(
                 Condition("record", message, LOST_RECORD_HINT, subject=tables.APPLIANCES.key(appliance.name))
             )
-        persistent = self._grace_ages[appliance.name].older_than(PROBLEM_GRACE_S, [item.kind for item in problems])
-        reported = [item for item in problems if item.kind in persistent or item.kind not in _TRANSIENT_KINDS]
-        await publish_tenant_problems(self._store, f"resources/{appliance.name}", reported)
+        wait_s = await self._problems.publish(appliance, members, status, problems)
+        if wait_s < RESYNC_INTERVAL_S:
+            self._queue.add_after(appliance.name, wait_s)
         return bool(problems)
+
+    def _named_resources(self, inventory: Inventory, appliance: Appliance) -> list[NamedResource]:
+        """Return an appliance's visible resources, beginning with those that an app uses."""
+        apps, named = self._desired.apps, []
+        for resource in filter(records.is_visible, inventory.resources_in(appliance)):
+            app_names = sorted(apps[id].name for id in resource.attachments if id in apps)
+            named.append(NamedResource(resource.name, tuple(app_names), resource.database.name))
+        return sorted(named, key=lambda resource: (not resource.apps, resource.name))
+
+    async def _with_start_error(self, appliance: Appliance, member: ObservedMember) -> ObservedMember:
+        volume = self._desired.volumes.get(f"{appliance.id}.{member_name(member.number)}")
+        if member.role != "down" or member.node_state != "up":
+            return member
+        if volume and volume.move:
+            return dataclasses.replace(member, start_error=f"it is moving to node {volume.move.host_id}")
+        error = last_start_error(appliance, member.number, self._hosts)
+        waiting = (await tables.WAITING_REASONS.list(self._store, appliance.id)).readable.get(appliance.id, {})
+        reason = waiting.get(member_name(member.number), error.message if error else "")
+        return dataclasses.replace(member, start_error=reason)
 
 
 def _set_waiting_reason(name: str, reason: str, inventory: Inventory) -> None:

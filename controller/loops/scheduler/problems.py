@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping
 
 from controller import tables
-from controller.model.apps import App
+from controller.model.apps import APPLIANCE_META_KEY, App, is_system
 from controller.state.desired import DesiredState
 from controller.state.fleet.diff import JobGroup, ObservedJob
 from controller.state.fleet.hosts import HostTracker, group_of
@@ -72,7 +72,8 @@ class AppProblems:
     async def _publish(self, app_id: str) -> float | None:
         await self._desired.wait_synced()
         app, problems = self._desired.apps.get(app_id), []
-        if app is None or self._desired.is_suspended(app_id):
+        # The resource manager reports an appliance's problems, under the names of the apps that use it.
+        if app is None or self._desired.is_suspended(app_id) or (is_system(app) and APPLIANCE_META_KEY in app.meta):
             self._degraded_since_s.pop(app_id, None)
         else:
             problems = await self._process_problems(app)
@@ -116,7 +117,7 @@ class AppProblems:
             else:
                 continue
             message = f"Process {group.type} of app {app.name} {reason}."
-            hint = f"See `flynn -a {app.name} ps --all` and `flynn -a {app.name} log -t {group.type}`."
+            hint = _process_hint(app, group.type, kind, up_count)
             problems.append(Condition(kind, message, hint, app=app.name, subject=group.type))
         self._degraded_since_s.pop(app.id, None)
         if degraded_since_s:
@@ -131,6 +132,7 @@ class AppProblems:
                 continue
             if problem := problem_of(volume, self._hosts.node_state(volume.host_id)):
                 hint = "A job that is still running may hold the only copy. Save its data before that job ends."
+                hint += f" To start with an empty one, run `flynn -a {volume.app_name} volume reset {volume.name}`."
                 problems.append(
                     Condition("volume-missing", f"The {problem}.", hint, app=volume.app_name, subject=volume.name)
                 )
@@ -152,6 +154,16 @@ class AppProblems:
             if has_failed and now_s - self._hosts.times(job).changed_s < FAILURE_WINDOW_S:
                 failures[group_of(job)].append(job)
         return failures
+
+
+def _process_hint(app: App, type: str, kind: str, up_count: int) -> str:
+    command = f"flynn -a {app.name}"
+    hint = f"See `{command} ps --all` and `{command} log -t {type}`."
+    if is_system(app):
+        return hint
+    if kind == "app-waiting":
+        return f"{hint} To do without the waiting jobs, run `{command} scale {type}={up_count}`."
+    return f"{hint} If the last release is the cause, run `{command} release rollback`."
 
 
 def _describe_failure(job: Job) -> str:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from controller.model.alerts import AlertChannelInfo, NewAlertChannel, Problem
+from controller.model.alerts import AlertChannelInfo, NewAlertChannel, NewSilence, Problem
 from controller.model.endpoints.base import JsonEndpoint, UrlPath
 from controller.model.permissions import Permission
+from hostd.types import Silence
 
 LIST_PROBLEMS = JsonEndpoint("GET", UrlPath[()]("/problems"), Permission.APP_LIST, response=list[Problem])
 LIST_APP_PROBLEMS = JsonEndpoint(
@@ -18,3 +19,6 @@ ADD_ALERT_CHANNEL = JsonEndpoint(
 )
 SEND_TEST_ALERT = JsonEndpoint("POST", UrlPath[str]("/alert-channels/{name}/test"), Permission.ALERT_WRITE)
 REMOVE_ALERT_CHANNEL = JsonEndpoint("DELETE", UrlPath[str]("/alert-channels/{name}"), Permission.ALERT_WRITE)
+LIST_SILENCES = JsonEndpoint("GET", UrlPath[()]("/silences"), Permission.ALERT_READ, response=list[Silence])
+ADD_SILENCE = JsonEndpoint("POST", UrlPath[()]("/silences"), Permission.ALERT_WRITE, body=NewSilence, response=Silence)
+REMOVE_SILENCE = JsonEndpoint("DELETE", UrlPath[str]("/silences/{name}"), Permission.ALERT_WRITE)

@@ -63,6 +63,9 @@ RESIZE_RESOURCE = JsonEndpoint(
     body=ApplianceResize,
     response=ResourceInfo,
 )
+RESTART_SERVER = JsonEndpoint(
+    "POST", UrlPath[str]("/resources/{resource}/restarts"), Permission.RESOURCE_ADMINISTER, response=ResourceInfo
+)
 PROMOTE_LAST_MEMBER = JsonEndpoint(
     "POST", UrlPath[str]("/resources/{resource}/promotions"), Permission.RESOURCE_ADMINISTER, response=ResourceInfo
 )

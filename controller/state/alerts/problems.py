@@ -11,19 +11,18 @@ from controller.model.alerts import Problem
 from controller.model.apps import App, is_system
 from controller.model.ci import Delivery
 from controller.model.deployments import Deployment
+from controller.model.problem_kinds import PROBLEM_KINDS
 from controller.model.schedules import Schedule
-from hostd.types import Condition, Job
+from hostd.types import Condition, Job, node_cause, server_cause
 
 TEXT_CHARS_MAX = 1000
 PROCESS_KINDS = ("app-failing", "app-waiting", "app-degraded")
+OUTAGE_KINDS = ("database-down", "database-lost")
+MOVE_CAUSE = "move"
+"""The cause of a problem of an app whose volume is being moved."""
 _LOST_NODE_KINDS = ("node-down", "node-unreachable")
 _FAMILIES = dict.fromkeys(PROCESS_KINDS, "process") | dict.fromkeys(_LOST_NODE_KINDS, "node")
 """Kinds that describe stages of one incident, and therefore share an ID."""
-_CRITICAL_KINDS = {
-    *_LOST_NODE_KINDS,
-    *("app-failing", "database-down", "database-lost", "volume-missing", "volume-failover-failed"),
-    *("blob", "internal-route", "leader", "record", "removed", "service", "store", "task"),
-}
 
 
 def from_condition(condition: Condition, app_id: str = "", *, job_id: str = "", log_at: float = 0) -> Problem:
@@ -37,7 +36,7 @@ def from_condition(condition: Condition, app_id: str = "", *, job_id: str = "", 
     return Problem(
         id=hashlib.sha256("\0".join(identity).encode()).hexdigest()[:16],
         kind=condition.kind,
-        severity="critical" if condition.blocks_placement or condition.kind in _CRITICAL_KINDS else "warning",
+        severity="critical" if condition.blocks_placement else PROBLEM_KINDS.get(condition.kind, "warning"),
         message=single_line(condition.message),
         hint=single_line(condition.hint),
         node=condition.node,
@@ -45,7 +44,16 @@ def from_condition(condition: Condition, app_id: str = "", *, job_id: str = "", 
         app_id=app_id,
         job_id=job_id,
         log_at=log_at,
+        causes=condition.causes,
     )
+
+
+def cause_name(problem: Problem) -> str:
+    """Return the name by which other problems refer to this one in their `causes`, or an empty string."""
+    if problem.kind in _LOST_NODE_KINDS:
+        return node_cause(problem.node)
+    servers = (cause for cause in problem.causes or () if cause.startswith(server_cause("")))
+    return next(servers, "") if problem.kind in OUTAGE_KINDS else ""
 
 
 def single_line(text: str) -> str:

@@ -31,7 +31,8 @@ SUBJECT_CHARS_MAX = 160
 def _headline(request: SendRequest) -> str:
     problem = request.alert.problem
     label = {"started": problem.severity.capitalize(), "ended": "Resolved", "test": "Test"}[request.alert.event]
-    return f"[{request.cluster}] {label}: {problem.message}"
+    outages = [item.message for item in request.alert.consequences or () if item.severity == "critical"]
+    return " ".join([f"[{request.cluster}] {label}: {problem.message}", *outages[:1]])
 
 
 def _text(request: SendRequest) -> str:
@@ -39,6 +40,7 @@ def _text(request: SendRequest) -> str:
     lines = (
         _headline(request),
         problem.hint if request.alert.event == "started" else "",
+        *(f"Consequence: {item.message}" for item in request.alert.consequences or ()),
         time.strftime("Started at %F %T UTC.", time.gmtime(problem.started_at)) if problem.started_at else "",
         request.dashboard_url,
     )
@@ -81,9 +83,8 @@ def _send_webhook(request: SendRequest, tls: ssl.SSLContext) -> SendResult:
     """Post JSON that is signed as the Standard Webhooks specification describes. Redirects are not followed."""
     alert, url, timestamp = request.alert, urlsplit(request.channel.url), str(int(clock.now_s()))
     text = html.escape(_text(request), quote=False)  # Slack reads <...> as a link or a mention.
-    body = msgspec.json.encode(
-        {"text": text, "id": alert.id, "event": alert.event, "cluster": request.cluster, "problem": alert.problem}
-    )
+    fields = {"text": text, "id": alert.id, "event": alert.event, "cluster": request.cluster, "problem": alert.problem}
+    body = msgspec.json.encode(fields | {"consequences": alert.consequences or ()})
     key = base64.b64decode(request.channel.signing_secret.removeprefix("whsec_"))
     signature = hmac.digest(key, f"{alert.id}.{timestamp}.".encode() + body, "sha256")
     headers = {

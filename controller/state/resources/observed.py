@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from controller.model.resources import Appliance, ApplianceStatus, MemberReport
+from controller.model.resources import Appliance, ApplianceStatus, MemberReport, WriteFailure
 from controller.model.volumes import NodeState
 from controller.state.fleet.hosts import HostTracker
+from discovery.wire.errors import ErrorBody
 from hostd.errors import VolumeCorrupt
 from hostd.types import TERMINAL_JOB_STATUSES, VolumeRecord
 
@@ -30,6 +31,9 @@ class ObservedMember:
     volume_used_percent: int = 0
     is_promotable: bool = False
     requires_standby: bool = False
+    write_failures: tuple[WriteFailure, ...] = ()
+    start_error: str = ""
+    """Why its job cannot be placed or started. Only problem reports have this."""
 
     @property
     def is_healthy(self) -> bool:
@@ -58,6 +62,7 @@ def observe_members(
         host, report = hosts.fleet.hosts.get(host_id), status.members.get(number, MemberReport(job_id=""))
         job = hosts.job(report.job_id)
         is_reporting = bool(report.job_id) and not (job and job.status in (*TERMINAL_JOB_STATUSES, "stopping"))
+        error = last_start_error(appliance, number, hosts)
         members.append(
             ObservedMember(
                 number=number,
@@ -66,18 +71,19 @@ def observe_members(
                 role=report.role if is_reporting else "down",
                 has_volume=volume is not None and volume.has_data,
                 is_volume_missing=volume is not None and volume.state == "missing",
-                is_volume_corrupt=not is_reporting and _last_error_code(appliance, number, hosts) == VolumeCorrupt.code,
+                is_volume_corrupt=not is_reporting and bool(error and error.code == VolumeCorrupt.code),
                 is_draining=host is not None and host.info.is_draining,
                 volume_used_percent=report.volume_used_percent,
                 is_promotable=is_reporting and report.is_promotable and hosts.node_state(host_id) == "up",
                 requires_standby=report.requires_standby,
+                write_failures=report.write_failures or (),
             )
         )
     return members
 
 
-def _last_error_code(appliance: Appliance, number: int, hosts: HostTracker) -> str:
-    """Return the code of the error with which a member's last ended job failed to start, if it did."""
+def last_start_error(appliance: Appliance, number: int, hosts: HostTracker) -> ErrorBody | None:
+    """Return the error with which a member's last ended job failed to start, if it did."""
     labels = {"app": appliance.id, "type": member_name(number)}
     jobs = [
         job
@@ -85,4 +91,4 @@ def _last_error_code(appliance: Appliance, number: int, hosts: HostTracker) -> s
         if job.status in TERMINAL_JOB_STATUSES and labels.items() <= job.spec.labels.items()
     ]
     last_job = max(jobs, key=lambda job: hosts.times(job).changed_s, default=None)
-    return last_job.error.code if last_job and last_job.error else ""
+    return last_job.error if last_job else None

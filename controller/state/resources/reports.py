@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+import msgspec
 
 from controller.model.resources import (
     BACKUP_PROVIDER,
@@ -15,19 +18,54 @@ from controller.model.resources import (
     Resource,
     ResourceInfo,
     ResourceState,
+    WriteFailure,
 )
 from controller.state.resources.inventory import is_applied
 from controller.state.resources.observed import ObservedMember, member_name
-from hostd.types import Condition
+from hostd.types import Condition, node_cause, restart_cause, server_cause
 
 VOLUME_WARNING_PERCENT = 80
 _VOLUME_FULL_PERCENT = 95
 """The smallest volume has no room for another WAL segment at little more than this."""
-_LOST_DATA_ADVICE = "Recover the volume, or restore from the backups with `flynn pg|redis|mysql restore --at latest`."
+_WRITE_FAILURE_REASONS = {
+    "connections": "all connections are in use",
+    "memory-full": "its memory is full",
+    "no-standby": "no standby confirms commits",
+    "read-only": "it is read-only",
+    "timeout": "a test write did not finish in time",
+    "volume-full": "its volume is full",
+}
+_NAMES_SHOWN_MAX = 3
 _LOST_STORE_ADVICE = (
     "Its backups are lost unless you recover the volume. Running databases and volumes get another backup store "
     "automatically. Check their new backups with `flynn pg|redis|mysql backups` and `flynn volume backups`."
 )
+
+
+@dataclass(frozen=True)
+class NamedResource:
+    """A resource as its users know it. `apps` are names, and `database` is its name in the server."""
+
+    name: str
+    apps: tuple[str, ...] = ()
+    database: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.name} of app{'s' * (len(self.apps) > 1)} {_listed(self.apps)}" if self.apps else self.name
+
+    def command(self, args: str) -> str:
+        """Return a quoted `flynn` command that works in any directory. `{}` in `args` is the resource's name."""
+        option = f"-a {self.apps[0]} " if self.apps else ""
+        return f"`flynn {option}{args.format(self.name)}`"
+
+
+def _listed(items: Sequence[object]) -> str:
+    more = f" and {len(items) - _NAMES_SHOWN_MAX} more" if len(items) > _NAMES_SHOWN_MAX else ""
+    return ", ".join(map(str, items[:_NAMES_SHOWN_MAX])) + more
+
+
+def _engine_command(provider: str) -> str:
+    return "pg" if provider == "postgres" else provider
 
 
 def guarantee_of(members: Sequence[ObservedMember], members_max: int) -> str:
@@ -109,27 +147,27 @@ def resource_state(
     if not report.digest and not any(member.is_lost for member in members):
         return "provisioning", "starting the server" if members else "waiting for a healthy node"
     message = "no member accepts writes: " + ", ".join(map(_describe_member, members))
-    advice = _recovery_advice(members, resource.name)
+    advice = _recovery_advice(members, NamedResource(resource.name), resource.provider)
     return "unavailable", f"{message}. {advice}" if advice else message
 
 
-def _recovery_advice(members: Sequence[ObservedMember], resource_name: str) -> str:
+def _recovery_advice(members: Sequence[ObservedMember], resource: NamedResource, provider: str) -> str:
     """Return the next step for an appliance without a primary, or "" if it is not known to need the operator."""
     remaining = [member for member in members if not member.is_lost]
     reachable = [member for member in remaining if member.node_state == "up"]
+    restore = resource.command(_engine_command(provider) + " restore --at latest -r {}")
     if members and not remaining:
-        return _LOST_DATA_ADVICE
+        return f"Recover the volume, or restore from the backups with {restore}."
     if any(member.volume_used_percent >= _VOLUME_FULL_PERCENT for member in reachable):
-        return f"The volume is full. Enlarge it with `flynn resource resize {resource_name} --disk SIZE`."
+        return f"The volume is full. Enlarge it with {resource.command('resource resize {} --disk SIZE')}."
     last_members = reachable or remaining
     if len(last_members) != 1 or len(members) == 1:
         return ""
     subject = f"The last member, {member_name(last_members[0].number)},"
     if not last_members[0].is_promotable:
-        command = f"`flynn pg restore -r {resource_name} --at latest`"
-        return f"{subject} is not running as a standby. If no member with data can be started, run {command}."
+        return f"{subject} is not running as a standby. If no member with data can be started, run {restore}."
     reason = f"{subject} may lack the newest commits."
-    command = f"`flynn pg promote -r {resource_name}`"
+    command = resource.command("pg promote -r {}")
     if len(remaining) == 1:
         return f"{reason} To accept their loss, run {command}."
     return f"{reason} Bring another node back, or run `hostd remove --force NODE` for each lost one and then {command}."
@@ -146,6 +184,8 @@ def _describe_member(member: ObservedMember, *, has_primary: bool = False) -> st
         return f"the volume of {member_name(member.number)} on node {member.host_id} is {state}"
     if member.node_state == "down":
         return f"node {member.host_id} of {member_name(member.number)} is down"
+    if member.start_error:
+        return f"{member_name(member.number)} on node {member.host_id} cannot start ({member.start_error})"
     return (
         f"{member_name(member.number)} on node {member.host_id} is {_displayed_role(member, has_primary=has_primary)}"
     )
@@ -181,6 +221,7 @@ def resource_info(
 ) -> ResourceInfo:
     """Return the representation of a resource in the API. `state` is the result of `resource_state`."""
     has_primary = any(member.role == "primary" for member in members)
+    failure = _write_failure(members) or _write_failure(members, resource.database.name)
     return ResourceInfo(
         name=resource.name,
         provider=resource.provider,
@@ -203,38 +244,113 @@ def resource_info(
         volume_bytes=appliance.volume_bytes,
         connections_max=resource.database.connections_max,
         is_rotating=len(resource.database.logins) > 1,
+        write_error=_describe_failure(failure) if failure else msgspec.UNSET,
         expires_in_s=resource.expires_in_s,
         created_at=resource.created_at,
     )
 
 
+def _write_failure(members: Sequence[ObservedMember], database: str = "") -> WriteFailure | None:
+    """Return why the primary refuses writes to only this database, or by default to all."""
+    failures = (failure for member in members if member.role == "primary" for failure in member.write_failures)
+    return next((failure for failure in failures if failure.database == database), None)
+
+
+def _describe_failure(failure: WriteFailure) -> str:
+    return _WRITE_FAILURE_REASONS.get(failure.cause, failure.detail or failure.cause)
+
+
+def _restart_advice(resource: NamedResource) -> str:
+    return f"See {resource.command('resource log {}')}. To restart it, run {resource.command('resource restart {}')}."
+
+
+def _member_advice(members: Sequence[ObservedMember], resource: NamedResource) -> str:
+    """Return the next step for a server with an unhealthy member."""
+    if node := next((member.host_id for member in members if member.node_state == "down"), ""):
+        return f"Start node {node}. If it is permanently lost, run `hostd remove --force {node}`."
+    if any(member.volume_used_percent >= _VOLUME_FULL_PERCENT for member in members):
+        return f"A volume is full. Enlarge it with {resource.command('resource resize {} --disk SIZE')}."
+    return _restart_advice(resource)
+
+
+def _failure_advice(failure: WriteFailure, members: Sequence[ObservedMember], resource: NamedResource) -> str:
+    match failure.cause:
+        case "volume-full":
+            return f"Enlarge it with {resource.command('resource resize {} --disk SIZE')}."
+        case "memory-full":
+            return f"Delete keys, or enlarge it with {resource.command('resource resize {} --memory SIZE')}."
+        case "connections":
+            command = resource.command("restart" if failure.database else "resource restart {}")
+            return f"Use smaller connection pools. To close the connections now, run {command}."
+        case "read-only" if failure.database:
+            sql = f"BEGIN READ WRITE; ALTER DATABASE {resource.database} RESET default_transaction_read_only; COMMIT"
+            return "To allow writes in new sessions, run " + resource.command(f"pg psql -r {{}} -- -c '{sql}'") + "."
+    return _member_advice(members, resource)
+
+
+def _condition(
+    kind: str, text: str, hint: str, *, resources: Sequence[NamedResource], subject: str, causes: Sequence[str] = ()
+) -> Condition:
+    """Describe a problem of some resources. It belongs to an app, whose members can read it, only if they all do."""
+    title = "Database" if len(resources) == 1 else "The server of the databases"
+    title = f"{title} {_listed(resources)}" if resources else "The backup store"
+    apps = {app for resource in resources for app in resource.apps or ("",)}
+    message, app = f"{title} {text.removesuffix('.')}.", min(apps) if len(apps) == 1 else ""
+    return Condition(kind, message, hint, app=app, subject=subject, causes=tuple(causes) or msgspec.UNSET)
+
+
+def _availability_problem(
+    appliance: Appliance, members: Sequence[ObservedMember], resource: NamedResource
+) -> tuple[str, str, str, list[str]] | None:
+    """Return the kind, text, hint and possible causes of a server's worst availability problem."""
+    has_primary, failure = any(member.role == "primary" for member in members), _write_failure(members)
+    unhealthy = [member for member in members if not member.is_healthy]
+    states = ", ".join(_describe_member(member, has_primary=has_primary) for member in unhealthy)
+    causes = [node_cause(member.host_id) for member in unhealthy if member.node_state == "down" or len(unhealthy) == 1]
+    if all(member.node_state == "up" for member in members):
+        causes.append(restart_cause(appliance.id))
+    recovery = _recovery_advice(members, resource, appliance.provider)
+    if members and all(member.is_lost for member in members):
+        hint = _LOST_STORE_ADVICE if appliance.provider == BACKUP_PROVIDER else recovery
+        return "database-lost", f"has no data: {states}", hint, []
+    if not has_primary:
+        hint = recovery or _member_advice(members, resource)
+        return "database-down", f"accepts no writes: {states or 'it has no member'}", hint, causes
+    if failure:
+        text = f"accepts no writes: {_describe_failure(failure)}" + (f" ({states})" if states else "")
+        is_explained = failure.cause in ("error", "no-standby", "timeout")
+        return "database-down", text, _failure_advice(failure, members, resource), causes if is_explained else []
+    if unhealthy:
+        hint = f"{appliance.waiting_reason} {_member_advice(members, resource)}".strip()
+        return "database-degraded", f"is degraded: {states}", hint, causes
+    return None
+
+
+def _tenant_outages(members: Sequence[ObservedMember], resources: Sequence[NamedResource]) -> Iterator[Condition]:
+    """Yield a problem for each database that refuses writes on a server that accepts them."""
+    for resource in () if _write_failure(members) else resources:
+        if failure := _write_failure(members, resource.database):
+            text, hint = f"accepts no writes: {_describe_failure(failure)}", _failure_advice(failure, members, resource)
+            yield _condition("database-down", text, hint, resources=[resource], subject=resource.name)
+
+
 def appliance_problems(
-    appliance: Appliance, members: Sequence[ObservedMember], status: ApplianceStatus, resource_names: Sequence[str]
+    appliance: Appliance, members: Sequence[ObservedMember], status: ApplianceStatus, resources: Sequence[NamedResource]
 ) -> Iterator[Condition]:
     """Yield the current problems of an appliance, including those that a restart or failover causes for a moment."""
-    listed_names = ", ".join(resource_names[:3]) + (", ..." if len(resource_names) > 3 else "")
-    subject = f"Database server {appliance.name} ({listed_names})" if listed_names else f"Backup store {appliance.name}"
-    log_hint = f"See `flynn -a {appliance.name} log -n 100`."
+    resource = next(iter(resources), NamedResource("NAME"))
+    log_hint = _restart_advice(resource) if resources else f"See `flynn -a {appliance.name} log -n 100`."
+    backups = _engine_command(appliance.provider) + " backups"
 
-    def problem(kind: str, text: str, hint: str) -> Condition:
-        return Condition(kind, f"{subject} {text.removesuffix('.')}.", hint, app=appliance.name)
+    def problem(kind: str, text: str, hint: str, causes: Sequence[str] = ()) -> Condition:
+        causes = (server_cause(appliance.id), *causes)
+        return _condition(kind, text, hint, resources=resources, subject=appliance.id, causes=causes)
 
-    has_primary = any(member.role == "primary" for member in members)
-    unhealthy = ", ".join(
-        _describe_member(member, has_primary=has_primary) for member in members if not member.is_healthy
-    )
-    if members and all(member.is_lost for member in members):
-        hint = _LOST_STORE_ADVICE if appliance.provider == BACKUP_PROVIDER else _LOST_DATA_ADVICE
-        yield problem("database-lost", f"has no data: {unhealthy}", hint)
-    elif not has_primary:
-        hint = _recovery_advice(members, next(iter(resource_names), "NAME")) or log_hint
-        yield problem("database-down", f"accepts no writes: {unhealthy or 'it has no member'}", hint)
-    elif unhealthy:
-        yield problem(
-            "database-degraded", f"is degraded: {unhealthy}", f"{appliance.waiting_reason} {log_hint}".strip()
-        )
+    if availability := _availability_problem(appliance, members, resource):
+        yield problem(*availability)
+    yield from _tenant_outages(members, resources)
     if (used_percent := max((m.volume_used_percent for m in members), default=0)) >= VOLUME_WARNING_PERCENT:
-        hint = "Delete data, or enlarge it with `flynn resource resize NAME --disk SIZE`."
+        hint = f"Delete data, or enlarge it with {resource.command('resource resize {} --disk SIZE')}."
         if appliance.provider == BACKUP_PROVIDER:
             hint = "It cannot be enlarged. Move the backups to S3 with `hostd blobstore s3`."
             hint += " Until then, it refuses new backups for repositories that exceed an equal share."
@@ -244,9 +360,10 @@ def appliance_problems(
     if tasks := sorted({task for report in status.members.values() for task in report.failing_tasks or ()}):
         yield problem("task", f"has tasks that keep failing: {', '.join(tasks)[:200]}", log_hint)
     if error := current_history(appliance, status).error:
-        yield problem("backup-failed", f"is not being backed up: {error}", log_hint)
+        hint = f"Fix the cause. To retry now, run {resource.command(backups + ' create -r {}')}."
+        yield problem("backup-failed", f"is not being backed up: {error}", hint)
     if appliance.verification.error:
-        hint = "Take a new full backup with `flynn pg|redis|mysql backups create`. It is then restored as a test."
+        hint = f"Take a new full backup with {resource.command(backups + ' create -r {}')}. It is then tested."
         yield problem("backup-unverified", f"failed its test restore: {appliance.verification.error}", hint)
     if error := appliance.verification.start_error:
         hint = "It is retried automatically. Until it runs, the newest backup is not verified."

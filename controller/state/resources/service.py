@@ -50,7 +50,7 @@ from controller.state.store import ControllerStore, event_put
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Conflict, Invalid
-from hostd.tables import VOLUMES
+from hostd.tables import PROBLEMS, VOLUMES
 from hostd.types import Resources
 
 T = TypeVar("T")
@@ -385,6 +385,15 @@ class ResourceService:
         if limits.memory_bytes > server.memory_bytes and not server.is_shared:
             await self._check_memory(limits.memory_bytes)
         return resource.attachments or [resource.last_app_id], apply
+
+    async def restart(self, name: str) -> ResourceInfo:
+        """Restart the members of a resource's appliance. Raises `Conflict` during a key rotation."""
+        if await self._store.raw.get(PROBLEMS.key("rotation")):  # It waits for jobs with its own restart token.
+            hint = "it restarts every database. If `hostd rotate` is not running, run it again"
+            raise Conflict(f"cannot restart {name} until the key rotation has finished", hint=hint)
+        token = secrets.token_hex(8)
+        await self._change_appliance(name, lambda appliance: replace(appliance, restart_request=token))
+        return await self.get(name)
 
     async def promote(self, name: str) -> ResourceInfo:
         """Make the last member of a resource's appliance its primary. See `retire_lost_members`."""

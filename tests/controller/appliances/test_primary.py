@@ -32,6 +32,7 @@ from controller.model.resources import (
     RepositoryAccess,
     StoredBackup,
     TaskRequest,
+    WriteFailure,
     database_digest,
 )
 from controller.state.resources.configs import appliance_config
@@ -121,6 +122,9 @@ class RecordingProvider(ValkeyProvider):
 
     async def ensure_database(self, member: LocalMember, database: Database) -> None:
         self._record(database)
+
+    async def probe_write(self, member: LocalMember) -> list[WriteFailure]:
+        return []
 
     async def backup_history(self, member: LocalMember, repository: RepositoryAccess) -> BackupHistory:
         return BackupHistory(backups=self.backups)

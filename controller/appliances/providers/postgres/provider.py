@@ -32,7 +32,14 @@ from controller.appliances.providers.postgres.client import BIN_DIR, query, sess
 from controller.appliances.providers.postgres.patroni import PatroniSupervisor, member_pgbackrest
 from controller.appliances.providers.postgres.pgbackrest import PgBackRest, usable_backups
 from controller.model.errors import EngineFailed
-from controller.model.resources import ApplianceConfig, BackupHistory, Database, RepositoryAccess, format_time
+from controller.model.resources import (
+    ApplianceConfig,
+    BackupHistory,
+    Database,
+    RepositoryAccess,
+    WriteFailure,
+    format_time,
+)
 from discovery import clock
 from discovery.kit.files import write_private
 from hostd.types import INTERNAL_ROUTER_HOST, Resources
@@ -185,6 +192,11 @@ class PostgresProvider(Provider):
 
     async def ensure_database(self, member: LocalMember, database: Database) -> None:
         await query(socket_env(member.run_dir, member.ports[0]), database_sql(database))
+
+    async def probe_write(self, member: LocalMember) -> list[WriteFailure]:
+        script = Path(__file__).with_name("write_probe.sql").read_text()
+        rows = await query(socket_env(member.run_dir, member.ports[0]), script)
+        return [WriteFailure(*row.split("|", 1)) for row in rows.splitlines()]
 
     async def back_up(self, member: LocalMember, repository: RepositoryAccess, *, is_full: bool) -> None:
         pgbackrest = member_pgbackrest(member)

@@ -25,6 +25,7 @@ from controller.model.endpoints.resources import (
     REQUEST_BACKUP,
     REQUEST_VERIFICATION,
     RESIZE_RESOURCE,
+    RESTART_SERVER,
     REVOKE_OLD_LOGIN,
     RUN_RESOURCE_JOB,
     UPDATE_PROVIDER_IMAGE,
@@ -129,6 +130,13 @@ async def resize_resource(request: ApiRequest[ApplianceResize]) -> ResourceInfo:
     return await _for_caller(
         request, await request.backend.resources.resize(request.http.path["resource"], request.body)
     )
+
+
+@endpoints.add(RESTART_SERVER)
+async def restart_server(request: ApiRequest[None]) -> ResourceInfo:
+    """Restart a resource's server, one member at a time."""
+    await check_server_access(request)
+    return await _for_caller(request, await request.backend.resources.restart(request.http.path["resource"]))
 
 
 @endpoints.add(PROMOTE_LAST_MEMBER)

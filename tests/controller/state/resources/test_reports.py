@@ -89,7 +89,7 @@ def test_waiting_restart_is_shown_in_the_status_and_by_doctor() -> None:
     appliance = replace(add_appliance(inventory), waiting_reason=reports.describe_waiting_restart({1}, members[1:]))
     resource = add_resource(inventory, appliance)
     info = reports.resource_info(resource, appliance, members, ("ready", ""), app_names={}, members_max=3)
-    (problem,) = reports.appliance_problems(appliance, members, ApplianceStatus(), ["db"])
+    (problem,) = reports.appliance_problems(appliance, members, ApplianceStatus(), [reports.NamedResource("db")])
     for text in (info.message, problem.hint):
         assert "is waiting, because node b of member-2 is down" in text
 
@@ -121,7 +121,9 @@ def test_each_new_backup_and_each_request_is_verified_once() -> None:
     ],
 )
 def test_full_volumes_and_unhealthy_members_are_reported(members: list[ObservedMember], kinds: list[str]) -> None:
-    problems = reports.appliance_problems(add_appliance(Inventory(), *members), members, ApplianceStatus(), ["db"])
+    problems = reports.appliance_problems(
+        add_appliance(Inventory(), *members), members, ApplianceStatus(), [reports.NamedResource("db")]
+    )
     assert [problem.kind for problem in problems] == kinds
 
 
@@ -130,7 +132,7 @@ def test_full_volumes_and_unhealthy_members_are_reported(members: list[ObservedM
     [
         ([member(1, "starting")], ["log"]),
         ([member(1, "starting", volume_used_percent=97)], ["resize db"]),
-        ([member(1, "down", node_state="down"), member(2, "starting"), member(3, "starting")], ["log"]),
+        ([member(1, "down", node_state="down"), member(2, "starting"), member(3, "starting")], ["hostd remove"]),
         ([member(1, "down", node_state="down"), REPLICA], ["hostd remove", "promote -r db"]),
         ([REMOVED, REPLICA], ["promote -r db"]),
         ([REMOVED, REPLICA, member(3, "down", is_volume_corrupt=True)], ["promote -r db"]),
@@ -139,7 +141,9 @@ def test_full_volumes_and_unhealthy_members_are_reported(members: list[ObservedM
     ],
 )
 def test_server_without_a_primary_names_the_next_command(members: list[ObservedMember], commands: list[str]) -> None:
-    problem, *_ = reports.appliance_problems(add_appliance(Inventory(), *members), members, ApplianceStatus(), ["db"])
+    problem, *_ = reports.appliance_problems(
+        add_appliance(Inventory(), *members), members, ApplianceStatus(), [reports.NamedResource("db")]
+    )
     known_commands = ("log", "resize db", "hostd remove", "promote -r db", "--at latest")
     assert [text for text in known_commands if text in problem.hint] == commands
 
@@ -158,7 +162,7 @@ def test_running_replica_behind_a_primary_is_shown_as_lagging(first: ObservedMem
     resource = add_resource(inventory, appliance)
     info = reports.resource_info(resource, appliance, members, ("ready", ""), app_names={}, members_max=3)
     assert [item.role for item in info.members] == [first.role, role, "starting"]
-    (problem,) = reports.appliance_problems(appliance, members, ApplianceStatus(), ["db"])
+    (problem,) = reports.appliance_problems(appliance, members, ApplianceStatus(), [reports.NamedResource("db")])
     assert f"member-2 on node b is {role}, member-3 on node c is starting" in problem.message
 
 
@@ -166,7 +170,7 @@ def test_corrupt_only_member_is_reported_with_the_restore_command() -> None:
     inventory, members = Inventory(), [member(1, "down", is_volume_corrupt=True)]
     appliance = add_appliance(inventory, *members)
     resource = add_resource(inventory, appliance)
-    (problem,) = reports.appliance_problems(appliance, members, ApplianceStatus(), ["db"])
+    (problem,) = reports.appliance_problems(appliance, members, ApplianceStatus(), [reports.NamedResource("db")])
     for text in (reports.resource_state(resource, members, applied_status(resource), BUILT)[1], repr(problem)):
         assert "the volume of member-1 on node a is corrupt" in text
         assert "restore --at latest" in text
@@ -181,7 +185,7 @@ def test_guarantee_of_a_lone_primary_follows_its_reported_mode(requires_standby:
 def test_failed_backup_and_failed_test_restore_are_problems() -> None:
     appliance = replace(add_appliance(Inventory(), PRIMARY), verification=Verification(error="damaged"))
     status = ApplianceStatus(history=BackupHistory(error="no space"))
-    problems = reports.appliance_problems(appliance, [PRIMARY], status, ["db"])
+    problems = reports.appliance_problems(appliance, [PRIMARY], status, [reports.NamedResource("db")])
     assert [problem.kind for problem in problems] == ["backup-failed", "backup-unverified"]
 
 
@@ -207,7 +211,7 @@ def test_tasks_that_cannot_start_are_reported() -> None:
     copy = add_resource(inventory, appliance, source=CopySource(resource="db"), copy_start_error="no node has room")
     state, message = reports.resource_state(copy, [PRIMARY], applied_status(copy), BUILT)
     assert (state, message.endswith("no node has room")) == ("copying", True)
-    (problem,) = reports.appliance_problems(appliance, [PRIMARY], applied_status(copy), ["db"])
+    (problem,) = reports.appliance_problems(appliance, [PRIMARY], applied_status(copy), [reports.NamedResource("db")])
     assert (problem.kind, "no node has room" in problem.message) == ("backup-test-blocked", True)
 
 
@@ -239,20 +243,18 @@ def test_state_tells_a_new_server_from_a_broken_one() -> None:
         assert " ".join(reports.resource_state(resource, members, status, image)).startswith(start)
 
 
-def test_problems_name_the_server_and_up_to_three_resources() -> None:
+def test_problems_name_the_apps_of_up_to_three_resources() -> None:
     appliance, status = (
         add_appliance(Inventory()),
         ApplianceStatus(databases={"a": DatabaseStatus(), "b": DatabaseStatus(error="locked.")}),
     )
-    for names, listed in (("abc", "(a, b, c)"), ("abcd", "(a, b, c, ...)")):
-        down, refused = reports.appliance_problems(appliance, [], status, list(names))
-        assert down.message.endswith(f"{listed} accepts no writes: it has no member.")
-        assert f"flynn -a {appliance.name} log" in down.hint
-        assert (refused.kind, refused.app, refused.message[-9:]) == (
-            "database-change-failed",
-            appliance.name,
-            ": locked.",
-        )
+    for names, listed in (("abc", "c of app shop"), ("abcd", "c of app shop and 1 more")):
+        resources = [reports.NamedResource(name, ("shop",)) for name in names]
+        down, refused = reports.appliance_problems(appliance, [], status, resources)
+        assert down.message.endswith(f"a of app shop, b of app shop, {listed} accepts no writes: it has no member.")
+        assert "flynn -a shop resource log a" in down.hint
+        assert appliance.name not in down.message + down.hint
+        assert (refused.kind, refused.app, refused.message[-9:]) == ("database-change-failed", "shop", ": locked.")
     for provider, command in (("postgres", "resource resize"), (BACKUP_PROVIDER, "blobstore s3")):
         down, full = reports.appliance_problems(
             replace(appliance, provider=provider),
