@@ -25,6 +25,7 @@ from controller.model.resources import (
     Appliance,
     ApplianceConfig,
     BackupHistory,
+    CopySet,
     Database,
     DatabaseStatus,
     ImageStatus,
@@ -268,6 +269,9 @@ BACKUP_HISTORIES = CATALOG.add(
         name_pattern=r"[^/]+/backups",
         is_derived=True,
     )
+)
+BACKUP_COPIES = CATALOG.add(
+    Table("/appliances/", CopySet, owner=Owner.APPLIANCE, backup=OMIT, name_pattern=r"[^/]+/copies")
 )
 FENCE_VOTES = CATALOG.add(
     Table(

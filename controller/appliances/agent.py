@@ -25,7 +25,7 @@ from controller.appliances.primary import PrimaryTasks
 from controller.appliances.providers.base import URGENT_BACKOFF, LocalMember, Provider
 from controller.appliances.providers.registry import server_provider
 from controller.appliances.write_probe import PROBE_INTERVAL_S, PROBE_RETRY_DELAY_S, find_write_failures
-from controller.model.resources import JOB_UID, ApplianceConfig, MemberReport, WriteFailure
+from controller.model.resources import BACKUP_PROVIDER, JOB_UID, ApplianceConfig, MemberReport, WriteFailure
 from discovery import clock
 from discovery.client import Store
 from discovery.errors import LeaseNotFound
@@ -90,7 +90,8 @@ class MemberAgent:
 
     async def _send_heartbeat(self) -> float:
         member, store = self._member, self._member.store
-        ttl_s = REPLICATED_HEARTBEAT_TTL_S if self._provider.members_max > 1 else SINGLE_HEARTBEAT_TTL_S
+        has_urgent_failover = self._provider.members_max > 1 and self._provider.name != BACKUP_PROVIDER
+        ttl_s = REPLICATED_HEARTBEAT_TTL_S if has_urgent_failover else SINGLE_HEARTBEAT_TTL_S
         try:
             if self._lease:
                 await store.lease_keep_alive(self._lease)

@@ -60,7 +60,7 @@ def _routes_used_by(inventory: Inventory, appliance: Appliance) -> set[int]:
         item.source.resource for item in inventory.resources_in(appliance) if item.source and not item.copy_error
     ]
     servers = [appliance, *servers_of(sources)]
-    stores = servers_of([name for server in servers for name in (server.repository, server.former_repository)])
+    stores = servers_of([name for server in servers for name in server.repositories])
     return {server.port for server in (*servers, *stores)}
 
 

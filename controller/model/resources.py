@@ -77,6 +77,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
         last_app_id: The app that it was last removed from.
         review_app_id: The review app that it was created for. It is deleted with that app, without a retention time.
         next_login: The user name of a new login that apps are not given yet.
+        withheld_logins: While it is recovered from its own backups, the apps' logins. The server has a temporary one.
         source: Set until the initial copy has succeeded. `copy_error` is set if the copy failed.
         copy_start_error: Why the copy's job could not be started. The controller keeps trying.
         expires_in_s: For a disabled database, the time left until it is deleted. It counts down on the leader's
@@ -92,6 +93,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     last_app_id: str = ""
     review_app_id: str = ""
     next_login: str = ""
+    withheld_logins: tuple[Login, ...] | msgspec.UnsetType = msgspec.UNSET
     source: CopySource | None = None
     copy_error: str = ""
     copy_start_error: str = ""
@@ -133,7 +135,15 @@ class Verification(msgspec.Struct, frozen=True, kw_only=True):
     request: str = ""
     error: str = ""
     start_error: str = ""
-    verified_at: float = 0
+    verified_at: float = 0.0
+
+
+class RecoveryWindow(msgspec.Struct, frozen=True):
+    """The times that a repository can restore. Without `until_at`, it lasts until the next window starts."""
+
+    repository: str
+    first_at: float
+    until_at: float = 0
 
 
 class Appliance(msgspec.Struct, frozen=True, kw_only=True):
@@ -145,6 +155,7 @@ class Appliance(msgspec.Struct, frozen=True, kw_only=True):
         preferred_host_id: The node for the first member, or empty.
         repository: The name of the resource that holds its backups.
         former_repository: The previous one. It serves older restores until the current one covers `RETENTION_S`.
+        former_windows: What that repository and those before it can restore, oldest first. They are kept as long.
         backup_request, verification_request, restart_request: Random tokens. Changing one triggers that action.
         waiting_reason: A sentence on why healthy members are not restarted with their new settings yet.
     """
@@ -162,11 +173,18 @@ class Appliance(msgspec.Struct, frozen=True, kw_only=True):
     preferred_host_id: str = ""
     repository: str = ""
     former_repository: str = ""
+    former_windows: tuple[RecoveryWindow, ...] | msgspec.UnsetType = msgspec.UNSET
     backup_request: str = ""
     verification_request: str = ""
     restart_request: str = ""
     waiting_reason: str = ""
     verification: Verification = Verification()
+
+    @property
+    def repositories(self) -> list[str]:
+        """The names of its current and former repositories."""
+        names = (self.repository, self.former_repository, *(item.repository for item in self.former_windows or ()))
+        return [name for name in dict.fromkeys(names) if name]
 
     @property
     def has_several_tenants(self) -> bool:
@@ -383,6 +401,24 @@ class BackupHistory(msgspec.Struct, frozen=True, kw_only=True):
     repository: str = ""
     request: str = ""
     is_request_failed: bool = False
+    earlier_windows: tuple[RecoveryWindow, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The windows that end at a gap in the WAL archive."""
+
+
+class CopySet(msgspec.Struct, frozen=True, kw_only=True):
+    """The roles of a backup store's members, by number. See `controller.appliances.providers.copy_set`.
+
+    Attributes:
+        term: Random for each time that a member starts to serve. Empty until `primary` has done so.
+        outdated: The members that were once in sync, in the order in which they fell behind.
+        sequence: Rises with each write of a member, so that a write that timed out cannot commit after a later one.
+    """
+
+    primary: int
+    in_sync: tuple[int, ...]
+    term: str = ""
+    outdated: tuple[int, ...] = ()
+    sequence: int = 0
 
 
 class ApplianceStatus(msgspec.Struct, kw_only=True):
@@ -391,8 +427,9 @@ class ApplianceStatus(msgspec.Struct, kw_only=True):
     members: dict[int, MemberReport] = {}
     databases: dict[str, DatabaseStatus] = {}
     history: BackupHistory = BackupHistory()
+    copies: CopySet | None = None
     is_complete: bool = True
-    """False if the history or a member's report is unreadable."""
+    """False if the history, the copy set or a member's report is unreadable."""
 
     @property
     def has_primary(self) -> bool:
@@ -471,6 +508,12 @@ class ApplianceResize(msgspec.Struct, frozen=True, kw_only=True):
     volume_bytes: int = 0
 
 
+class NewRecovery(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to refill a lost server from its newest backup, or the newest one at or before `target_at`."""
+
+    target_at: float = 0
+
+
 class NewResourceJob(msgspec.Struct, frozen=True, kw_only=True):
     """A request for a client job. `dump` writes to standard output. `load` reads standard input or `source_url`."""
 
@@ -526,7 +569,7 @@ class ResourceInfo(msgspec.Struct, frozen=True, kw_only=True):
 class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     """The backups of a resource's appliance.
 
-    `destination` is `node NAME` or `S3 bucket URL`. `shares_disk` is set if the only copy of the data is on that node.
+    `destination` names the nodes or the bucket. `shares_disk` is set if one node has all copies of data and backups.
     If `oldest_backup_at` precedes the first of `backups`, the WAL archive has a gap between the two.
     """
 
@@ -542,6 +585,8 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     verification_start_error: str = ""
     is_backup_pending: bool = False
     is_verification_pending: bool = False
+    earlier_windows: tuple[RecoveryWindow, ...] | msgspec.UnsetType = msgspec.UNSET
+    """What can be restored from before a gap or a change of destination."""
 
 
 class BackupKey(msgspec.Struct, frozen=True, kw_only=True):

@@ -39,7 +39,8 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The backups of one volume.
 
     Attributes:
-        repository: The repository that holds `backups`. It changes to the policy's after the first backup there.
+        repository: The repository of the newest backup. It changes to the policy's after the first backup there.
+        former_repositories: By ID, the repository of each backup from before that change.
         backups: The backups that the leader accepted, in that order. Snapshots of failed or abandoned runs are omitted.
         volume_id, size_bytes: The ID and capacity of the copy that was last backed up.
         needs_repair: Set from a failed test restore until the next backup, which then reads all files again.
@@ -64,6 +65,16 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     failover_error: str = ""
     last_restore: CompletedRestore | None = None
     replaced_copies: dict[str, str] = msgspec.field(default_factory=dict, name="kept_copies")
+    former_repositories: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def repositories(self) -> set[str]:
+        """The repositories that hold `backups`."""
+        return {self.repository, *(self.former_repositories or {}).values()}
+
+    def repository_of(self, backup: StoredBackup) -> str:
+        """Return the repository that holds a backup."""
+        return (self.former_repositories or {}).get(backup.id, self.repository)
 
 
 class VolumeRunItem(msgspec.Struct, frozen=True, kw_only=True):
@@ -161,7 +172,7 @@ class VolumeBackupReport(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         interval_s: 0 if backups are disabled.
-        destination: `node NAME` or `S3 bucket URL`, or empty until one is assigned.
+        destination: The nodes or the bucket, or empty until one is assigned.
         shares_disk: Whether the backups are on the volume's own node.
         pending: The operations that are requested or running. `waiting_reason` explains why they cannot start yet.
         errors: The error of the last attempt of each operation that failed.

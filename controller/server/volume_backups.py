@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Literal
 
 from msgspec.structs import asdict, replace
@@ -18,10 +19,13 @@ from controller.model.volume_backups import (
     VolumeBackupReport,
     VolumeBackupState,
 )
+from controller.state.fleet.hosts import HostTracker
+from controller.state.resources.backup_stores import RepositoryLocation, locate
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore, require_app
-from controller.state.volume_backups import DEFAULT_INTERVAL_S, build_report, repository_host, unsupported_reason
+from controller.state.volume_backups import DEFAULT_INTERVAL_S, build_report, unsupported_reason
 from discovery import clock
+from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, Invalid, NotFound
 
@@ -41,7 +45,8 @@ def check_policy(new: NewVolumeBackupPolicy) -> None:
 class VolumeBackupService:
     """The volume backups of all apps. Commands other than `enable` raise `NotFound` if backups are disabled."""
 
-    def __init__(self, store: ControllerStore) -> None:
+    def __init__(self, store: ControllerStore, hosts: HostTracker) -> None:
+        self._hosts = hosts
         self._store = store
         self._inventory = InventoryStore(store.raw)
 
@@ -59,14 +64,28 @@ class VolumeBackupService:
             repository = state.status(name).repository or (policies[name].repository if name in policies else "")
             if report.pending and name in volumes and (move := volumes[name].move):
                 report = replace(report, waiting_reason=f"volume {name} is being moved to node {move.host_id}")
-            if host_id := await repository_host(self._store, inventory, repository):
-                shares_disk = name in volumes and volumes[name].host_id == host_id
-                report = replace(report, destination=f"node {host_id}", shares_disk=shares_disk)
-            elif repository in inventory.resources and not inventory.resources[repository].appliance:
-                bucket = await self._inventory.bucket()
-                report = replace(report, destination=f"S3 bucket {bucket.url}" if bucket else "", is_in_bucket=True)
+            status = state.status(name)
+            locations = await self._locations(inventory, {repository, *status.repositories})
+            if location := locations.get(repository):
+                lost = {key for key, other in locations.items() if other.loss}
+                report = replace(
+                    report,
+                    destination=location.destination,
+                    shares_disk=name in volumes and location.host_ids == (volumes[name].host_id,),
+                    is_in_bucket=location.is_in_bucket,
+                    backups=tuple(backup for backup in status.backups if status.repository_of(backup) not in lost),
+                    verified_at=0 if location.loss else report.verified_at,
+                )
             reports.append(report)
         return reports
+
+    async def _locations(self, inventory: Inventory, repositories: set[str]) -> dict[str, RepositoryLocation]:
+        """Return the locations by repository, except those that an unreadable record hides."""
+        locations = {}
+        for name in sorted(repositories - {""}):
+            with suppress(RecordUnreadable):
+                locations[name] = await locate(self._store.raw, self._hosts, inventory, name)
+        return locations
 
     async def enable(self, app: App, name: str, new: NewVolumeBackupPolicy) -> None:
         """Create or change a volume's policy. Raises `VolumeNotFound` or `Invalid`."""
@@ -112,6 +131,8 @@ class VolumeBackupService:
     async def restore(self, app: App, name: str, new: NewVolumeRestore) -> None:
         """Request a restore. Raises `NotFound` or `Invalid` for the backup, and `Conflict` if the volume is busy."""
         volume = (await self._store.volumes(app.id)).get(f"{app.id}.{name}")
+        status = (await tables.VOLUME_BACKUPS.get(self._store.raw, app.id) or VolumeBackupState()).status(name)
+        locations = await self._locations(await self._inventory.read(), status.repositories)
 
         def change(state: VolumeBackupState) -> VolumeBackupState:
             backup = select_backup(state.status(name).backups, name, new.backup_id)
@@ -121,6 +142,9 @@ class VolumeBackupService:
                 raise Conflict(f"volume {name} is being moved", hint="try again when the move has finished")
             if {"restore", "failover"} & set(build_report(name, None, state, clock.now_s()).pending):
                 raise Conflict(f"volume {name} is already being restored", hint=f"see `flynn volume backups {name}`")
+            if location := locations.get(state.status(name).repository_of(backup)):
+                hint = f"run `flynn volume backups {name}` to list the backups that are left"
+                location.check_readable(f"the backups of volume {name} from that time", hint)
             return state.with_status(name, pending_restore=PendingRestore(backup=backup, volume_id=volume.id))
 
         await self._change(app, name, change)

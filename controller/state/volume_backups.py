@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from controller.model.releases import ProcessType
-from controller.model.resources import Inventory, VolumeBackupPolicy, format_time
+from controller.model.resources import VolumeBackupPolicy, format_time
 from controller.model.volume_backups import (
     CompletedRestore,
     VolumeBackupReport,
@@ -13,7 +13,6 @@ from controller.model.volume_backups import (
     VolumeBackupStatus,
     VolumeRunKind,
 )
-from controller.state.store import ControllerStore
 from hostd.types import BUILD_CACHE_VOLUME, Condition, parse_volume_name
 
 CLOCK_SKEW_S = 60.0
@@ -124,11 +123,3 @@ def unsupported_reason(app_id: str, name: str, processes: Iterable[ProcessType])
             if mount.is_exclusive:
                 return f"volume {name} is exclusive, so a backup job cannot mount it. Use `hostd backup` instead"
     return ""
-
-
-async def repository_host(store: ControllerStore, inventory: Inventory, repository: str) -> str:
-    """Return the node that stores a repository. Empty if it is in S3, or if its store has not started yet."""
-    resource = inventory.resources.get(repository)
-    appliance = inventory.appliances.get(resource.appliance) if resource else None
-    volumes = (await store.volumes(appliance.id)).values() if appliance else ()
-    return next((volume.host_id for volume in volumes if volume.has_data), "")

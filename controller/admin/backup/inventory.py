@@ -10,6 +10,7 @@ import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from controller import tables
@@ -49,6 +50,7 @@ def portable_inventory(inventory: Inventory, app_ids: Collection[str]) -> Invent
             preferred_host_id="",
             repository="",
             former_repository="",
+            former_windows=msgspec.UNSET,
             backup_request="",
             verification_request="",
             restart_request="",

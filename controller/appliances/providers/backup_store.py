@@ -2,6 +2,7 @@
 
 A client cannot create links, so a normalized path below its directory cannot escape it. restic never requests an
 fsync. The server therefore syncs a file when it is closed, and a directory when an entry changes, before it replies.
+It also waits for the store's other member, as `copy_set` describes.
 """
 
 from __future__ import annotations
@@ -9,10 +10,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
+import logging
 import os
 import re
 import shutil
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import NoReturn, cast
 
@@ -20,11 +23,18 @@ import asyncssh
 
 from controller.appliances.providers.base import LocalMember, ServerProvider
 from controller.appliances.providers.commands import sync_path
+from controller.appliances.providers.copy_set import CopyElection, PrimaryTerm
+from controller.appliances.providers.mirroring import REPOSITORY_NAME, STREAM_ERRORS, MirrorReceiver, MirrorSender
 from controller.appliances.providers.restic import NO_SPACE_ERROR
 from controller.model.errors import EngineFailed
-from controller.model.resources import BACKUP_PROVIDER, Database
-from hostd.types import MIB
+from controller.model.resources import BACKUP_PROVIDER, CopySet, Database
+from discovery.kit.backoff import Backoff
+from discovery.kit.supervisor import supervise
+from discovery.wire.errors import ServiceError
+from hostd.types import INTERNAL_ROUTER_HOST, MIB
 
+log = logging.getLogger(__name__)
+_RETRY_BACKOFF = Backoff(min_s=0.25, max_s=5.0)
 UNAUTHENTICATED_CONNS_MAX = 64
 LOGIN_TIMEOUT_S = 20.0
 SHARED_FRACTION = 0.8
@@ -43,6 +53,7 @@ class BackupStoreProvider(ServerProvider):
     name = BACKUP_PROVIDER
     image = ""
     uses_secrets = True
+    members_max = 2
     default_memory_bytes = 256 * MIB
     default_volume_bytes = 100 * 1024 * MIB
 
@@ -51,18 +62,68 @@ class BackupStoreProvider(ServerProvider):
         """The keys that may log in, by repository."""
         self.connections: list[BackupStoreConnection] = []
         """Oldest first."""
+        self._term: PrimaryTerm | None = None
+        self._listener: asyncssh.SSHAcceptor | None = None
 
     async def serve(self, member: LocalMember) -> None:
+        async with supervise(member.health) as supervisor:
+            election = CopyElection(member, supervisor)
+            member.loop(supervisor, "host key", partial(self._load_host_key, member))
+            await supervisor.start("copies", partial(self._take_part, member, election), backoff=_RETRY_BACKOFF)
+
+    async def _load_host_key(self, member: LocalMember) -> None:
+        """Present the current host key to new connections. A standby that logged in with an old one reconnects."""
+        secrets = member.config.secrets
+        if self._listener:
+            self._listener.update(server_host_keys=[asyncssh.import_private_key(secrets.ssh_private_key)])
+            self._close_revoked_connections()
+        if member.secrets_revision != (secrets.revision or ""):
+            member.secrets_revision = secrets.revision or ""
+            member.notifier.notify()
+
+    def _close_revoked_connections(self) -> None:
+        for connection in list(self.connections):
+            if connection.is_authenticated and not connection.is_authorized:
+                connection.abort()
+
+    async def _take_part(self, member: LocalMember, election: CopyElection) -> NoReturn:
+        while True:
+            copies, is_primary = await election.claim()
+            if is_primary:
+                await self._lead(member, election, copies)
+            else:
+                await _follow(member, election, copies)
+
+    async def _lead(self, member: LocalMember, election: CopyElection, copies: CopySet) -> None:
+        """Serve the clients for one term."""
+        term = self._term = PrimaryTerm(member, copies)
+        listener = self._listener = await self._listen(member, term)
+        try:
+            member.set_role("primary")
+            await member.notifier.wait_until(lambda: not election.is_current(copies) or bool(term.successor()), None)
+            successor = term.successor()
+        finally:
+            term.end()
+            self._listener = None
+            member.set_role("starting")
+            listener.close()
+            for connection in list(self.connections):
+                connection.abort()
+        if successor is not None:
+            await term.hand_over(successor)
+
+    async def _listen(self, member: LocalMember, term: PrimaryTerm) -> asyncssh.SSHAcceptor:
+        self.public_keys.clear()  # Logins may have been revoked since this member's last term.
         for database in member.config.databases:
             if database.state == "active":
                 # On a full volume, the other repositories must still be served. The agent retries and reports this.
                 with contextlib.suppress(EngineFailed):
                     await self.ensure_database(member, database)
-        listener = await asyncssh.listen(
+        return await asyncssh.listen(
             "0.0.0.0",  # noqa: S104 — the job's own network namespace
             member.ports[0],
             config=None,
-            server_factory=lambda: BackupStoreConnection(self),
+            server_factory=lambda: BackupStoreConnection(self, member, term),
             sftp_factory=lambda channel: RepositorySftpServer(channel, member.data_dir),
             server_host_keys=[asyncssh.import_private_key(member.config.secrets.ssh_private_key)],
             encryption_algs=_CIPHERS,
@@ -75,23 +136,14 @@ class BackupStoreProvider(ServerProvider):
             reuse_address=True,
             server_version="hostd",
         )
-        try:
-            member.set_role("primary")
-            await _follow_host_key(member, listener)
-        finally:
-            listener.close()
-            for connection in list(self.connections):
-                connection.abort()
 
     async def ensure_database(self, member: LocalMember, database: Database) -> None:
-        if not re.fullmatch(r"[a-z0-9_]+", database.name):
+        if not REPOSITORY_NAME.fullmatch(database.name):
             raise EngineFailed(f"{database.name!r} is not a valid repository name")
         directory = member.data_dir / database.name
         logins = database.logins if database.state == "active" else ()
         self.public_keys[database.name] = {asyncssh.import_private_key(login.password).public_data for login in logins}
-        for connection in list(self.connections):
-            if connection.is_authenticated and not connection.is_authorized:
-                connection.abort()
+        self._close_revoked_connections()
         try:
             if database.state == "active" and not directory.exists():
                 directory.mkdir(mode=0o700)
@@ -100,23 +152,58 @@ class BackupStoreProvider(ServerProvider):
             await asyncio.to_thread(sync_path, member.data_dir)
         except OSError as error:
             raise EngineFailed(f"failed to update the repository {database.name}: {error.strerror}") from error
+        if self._term and database.state == "deleted":
+            await self._term.replicate(directory)
 
 
-async def _follow_host_key(member: LocalMember, listener: asyncssh.SSHAcceptor) -> NoReturn:
-    """Present the appliance's current host key to new connections."""
+def _standby_username(number: int) -> str:
+    """Return the name under which a member logs in with the host key. No repository's name has a dash."""
+    return f"member-{number}"
+
+
+async def _follow(member: LocalMember, election: CopyElection, copies: CopySet) -> None:
+    """Mirror the primary until its term ends, or this member can take over."""
+    async with supervise(member.health) as supervisor:
+        if copies.term:
+            supervisor.start("mirror", partial(_mirror, member, copies.term))
+        await member.notifier.wait_until(lambda: not election.is_current(copies) or election.can_claim(), None)
+
+
+async def _mirror(member: LocalMember, term: str) -> NoReturn:
+    """Keep a stream from the primary open. The controller reports a standby that stays without one."""
+    failure_count = 0
     while True:
-        listener.update(server_host_keys=[asyncssh.import_private_key(member.config.secrets.ssh_private_key)])
-        member.secrets_revision = member.config.secrets.revision or ""
-        member.notifier.notify()
-        await member.notifier.wait_until(
-            lambda: (member.config.secrets.revision or "") != member.secrets_revision, None
-        )
+        key = asyncssh.import_private_key(member.config.secrets.ssh_private_key)
+        try:
+            async with asyncssh.connect(
+                INTERNAL_ROUTER_HOST,
+                member.config.port,
+                config=None,
+                agent_path=None,
+                gss_host=None,
+                x509_trusted_certs=None,
+                username=_standby_username(member.number),
+                client_keys=[key],
+                known_hosts=([key.convert_to_public()], [], []),
+                connect_timeout=LOGIN_TIMEOUT_S,
+                keepalive_interval=30,
+            ) as connection:
+                reader, writer = await connection.open_unix_connection(term)
+                await MirrorReceiver(member.data_dir).run(reader, writer, partial(member.set_role, "standby"))
+        except STREAM_ERRORS as error:
+            failure_count = 1 if member.role == "standby" else failure_count + 1
+            log.warning("failed to mirror the primary: %s", str(error) or "timed out")
+        finally:
+            member.set_role("starting")
+        await asyncio.sleep(_RETRY_BACKOFF.delay_s(failure_count))
 
 
 class BackupStoreConnection(asyncssh.SSHServer):
-    """Authenticates one connection. asyncssh refuses shells, commands and forwarding, because no handler is set."""
+    """Authenticates one connection. asyncssh refuses shells, commands and TCP forwarding, as no handler is set."""
 
-    def __init__(self, provider: BackupStoreProvider) -> None:
+    def __init__(self, provider: BackupStoreProvider, member: LocalMember, term: PrimaryTerm) -> None:
+        self.term = term
+        self._member = member
         self._provider = provider
         self._public_key = b""
         self.repository = ""
@@ -124,7 +211,22 @@ class BackupStoreConnection(asyncssh.SSHServer):
 
     @property
     def is_authorized(self) -> bool:
-        """Whether the client's key is still a login of its repository."""
+        """Whether the client is a standby, or its key is still a login of its repository."""
+        return self.has_repository or self._standby_number() is not None
+
+    def _standby_number(self) -> int | None:
+        config = self._member.config
+        number = next((number for number in config.members if _standby_username(number) == self.repository), None)
+        if (
+            number is None
+            or self._public_key != asyncssh.import_private_key(config.secrets.ssh_private_key).public_data
+        ):
+            return None
+        return number
+
+    @property
+    def has_repository(self) -> bool:
+        """Whether the client may use SFTP."""
         return self._public_key in self._provider.public_keys.get(self.repository, ())
 
     @property
@@ -160,6 +262,15 @@ class BackupStoreConnection(asyncssh.SSHServer):
         # The key that was offered last is the one whose signature was verified.
         self.is_authenticated = True
 
+    def unix_connection_requested(
+        self, dest_path: str
+    ) -> Callable[[asyncssh.SSHReader[bytes], asyncssh.SSHWriter[bytes]], Awaitable[None]] | bool:
+        """Open a standby's stream. It names the term that it follows, and no socket is involved."""
+        number = self._standby_number()
+        if number is None or dest_path != self.term.id:
+            return False
+        return partial(self.term.serve_standby, number)
+
 
 class RepositorySftpServer(asyncssh.SFTPServer):
     """One SFTP session.
@@ -173,17 +284,29 @@ class RepositorySftpServer(asyncssh.SFTPServer):
     def __init__(self, channel: asyncssh.SSHServerChannel[bytes], data_dir: Path) -> None:
         self._client = cast(BackupStoreConnection, channel.get_connection().get_owner())
         self._directory = data_dir / self._client.repository
+        self._term = self._client.term
+        self._uploads: dict[object, dict[MirrorSender, int]] = {}
+        """For each open file that started empty, the uploads that receive its writes."""
         super().__init__(channel, chroot=bytes(self._directory))
 
     def map_path(self, path: bytes) -> bytes:
-        if not self._client.is_authorized:  # requests can still be queued when the connection is closed
+        if not self._client.has_repository:  # requests can still be queued when the connection is closed
             raise asyncssh.SFTPPermissionDenied("the login was revoked")
         return super().map_path(path)
 
     async def open(self, path: bytes, pflags: int, attrs: asyncssh.SFTPAttrs) -> object:
         if pflags & asyncssh.FXF_WRITE and not _METADATA_PATH.fullmatch(path):
             await asyncio.to_thread(_check_share, self._directory, self._client.repository_count)
-        return super().open(path, pflags, asyncssh.SFTPAttrs(permissions=0o600))
+        file = cast(io.FileIO, super().open(path, pflags, asyncssh.SFTPAttrs(permissions=0o600)))
+        if file.writable() and not pflags & asyncssh.FXF_APPEND and not os.fstat(file.fileno()).st_size:
+            self._uploads[file] = {sender: sender.new_upload() for sender in self._term.senders.values()}
+        return file
+
+    async def scandir(self, path: bytes) -> AsyncIterator[asyncssh.SFTPName]:
+        # A client that finds the file of a failed attempt does not write it again, so a listing acknowledges it too.
+        await _fail_request_on_error(self._term.confirm())
+        async for name in super().scandir(path):
+            yield name
 
     async def read(self, file_obj: object, offset: int, size: int) -> bytes:
         await asyncio.sleep(0)
@@ -195,6 +318,8 @@ class RepositorySftpServer(asyncssh.SFTPServer):
         fd, written_bytes = cast(io.FileIO, file_obj).fileno(), 0
         while written_bytes < len(data):
             written_bytes += os.pwrite(fd, data[written_bytes:], offset + written_bytes)
+        for sender, upload in self._uploads.get(file_obj, {}).items():
+            await sender.send_data(upload, offset, data)
         return written_bytes
 
     async def fsync(self, file_obj: object) -> None:
@@ -202,22 +327,34 @@ class RepositorySftpServer(asyncssh.SFTPServer):
         await _change_durably(lambda: os.fsync(file.fileno()), cast(bytes, file.name))
 
     async def close(self, file_obj: object) -> None:
+        uploads = self._uploads.pop(file_obj, None)
         with cast(io.FileIO, file_obj) as file:
             if file.writable():
                 await self.fsync(file)
+                await _fail_request_on_error(self._term.replicate(_as_path(cast(bytes, file.name)), uploads=uploads))
 
     async def mkdir(self, path: bytes, attrs: asyncssh.SFTPAttrs) -> None:
         local = self.map_path(path)
         await _change_durably(lambda: os.mkdir(local, 0o700), local)  # noqa: PTH102 — the path is bytes
+        await _fail_request_on_error(self._term.replicate(_as_path(local)))
 
     async def remove(self, path: bytes) -> None:
         local = self.map_path(path)
         await _change_durably(lambda: os.unlink(local), local)  # noqa: PTH108
+        await _fail_request_on_error(self._term.replicate(_as_path(local)))
+
+    async def rmdir(self, path: bytes) -> None:
+        local = self.map_path(path)
+        await _change_durably(_as_path(local).rmdir, local)
+        await _fail_request_on_error(self._term.replicate(_as_path(local)))
 
     async def rename(self, oldpath: bytes, newpath: bytes) -> None:
         # SFTP version 3 refuses to replace a file. pgBackRest would then delete it first, which is not atomic.
         old, new = self.map_path(oldpath), self.map_path(newpath)
+        if _as_path(old).is_dir():
+            raise asyncssh.SFTPOpUnsupported("directories cannot be renamed")
         await _change_durably(lambda: os.replace(old, new), old, new)  # noqa: PTH105
+        await _fail_request_on_error(self._term.replicate(_as_path(new), source=_as_path(old)))
 
     async def posix_rename(self, oldpath: bytes, newpath: bytes) -> None:
         await self.rename(oldpath, newpath)
@@ -233,6 +370,17 @@ class RepositorySftpServer(asyncssh.SFTPServer):
 
     lsetstat = setstat
     symlink = link = _refuse_link
+
+
+def _as_path(path: bytes) -> Path:
+    return Path(os.fsdecode(path))
+
+
+async def _fail_request_on_error(confirmation: Awaitable[None]) -> None:
+    try:
+        await confirmation
+    except ServiceError as error:
+        raise asyncssh.SFTPFailure(f"the backup store cannot confirm its copies: {error.message}") from error
 
 
 def _check_share(directory: Path, repository_count: int) -> None:
@@ -262,7 +410,7 @@ async def _change_durably(change: Callable[[], None], *paths: bytes) -> None:
 
     def change_and_sync() -> None:
         change()
-        for directory in {Path(os.fsdecode(path)).parent for path in paths}:
+        for directory in {_as_path(path).parent for path in paths}:
             sync_path(directory)
 
     await asyncio.to_thread(change_and_sync)

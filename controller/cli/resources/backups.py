@@ -10,7 +10,7 @@ from controller.cli.resources.operations import format_destination, poll
 from controller.cli.resources.selection import DatabaseEngine, find_resource
 from controller.cli.session import Session
 from controller.model.endpoints.resources import GET_BACKUPS, REQUEST_BACKUP, REQUEST_VERIFICATION
-from controller.model.resources import BackupReport, ResourceInfo, StoredBackup
+from controller.model.resources import BackupReport, RecoveryWindow, ResourceInfo, StoredBackup
 from discovery.kit.cli import CliCommand, CommandFailed
 
 resource_option = click.option(
@@ -31,6 +31,13 @@ def format_restorable(report: BackupReport) -> str:
         return f"the newest backup, taken {output.format_age(report.backups[-1].finished_at)}"
     first_at, last_at = report.backups[0].finished_at, report.restorable_until_at
     return f"any time from {output.format_utc(first_at)} to {output.format_utc(last_at)}"
+
+
+def _format_window(window: RecoveryWindow) -> str:
+    if window.until_at:
+        return f"any time from {output.format_utc(window.first_at)} to {output.format_utc(window.until_at)}"
+    since = f" since {output.format_utc(window.first_at)}" if window.first_at else ""
+    return f"the backups{since} in a former destination"
 
 
 def format_gap(report: BackupReport) -> str:
@@ -79,6 +86,7 @@ def list_backups(session: Session, engine: DatabaseEngine, reference: str | None
         {
             "Destination": format_destination(report),
             "Restorable": format_restorable(report),
+            "Also restorable": "\n".join(map(_format_window, report.earlier_windows or ())),
             "Gap": format_gap(report),
             "Last verified": verified,
             "In progress": ", ".join(name for name, is_pending in pending.items() if is_pending),

@@ -28,8 +28,9 @@ from controller.cli.resources.backups import resource_option
 from controller.cli.resources.selection import ENGINES, DatabaseEngine, app_name, find_resource
 from controller.cli.session import Session
 from controller.model.endpoints.apps import GET_APP
-from controller.model.endpoints.resources import LIST_APP_RESOURCES, PROMOTE_LAST_MEMBER
-from controller.model.resources import CopySource, NewResource, NewResourceJob, ResourceInfo
+from controller.model.endpoints.resources import LIST_APP_RESOURCES, PROMOTE_LAST_MEMBER, RECOVER_RESOURCE
+from controller.model.errors import ChangeFailed
+from controller.model.resources import CopySource, NewRecovery, NewResource, NewResourceJob, ResourceInfo
 from discovery import clock
 from discovery.kit.cli import CliCommand, CliGroup, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, ServiceError
@@ -135,6 +136,31 @@ def promote(session: Session, engine: DatabaseEngine, reference: str | None, is_
         raise CommandFailed(f"cancelled; {resource.name} was not changed")
     operations.wait_until_ready(session, session.send(PROMOTE_LAST_MEMBER(resource.name)))
     print(f"{resource.name} has a primary again")
+
+
+@click.command("recover", cls=CliCommand, example="flynn {engine.command} recover")
+@click.option("--at", "time_text", metavar="TIME", default="latest", help="Use the newest backup at or before TIME.")
+@resource_option
+@yes_option
+@with_app
+def recover(
+    session: Session, engine: DatabaseEngine, reference: str | None, time_text: str, is_confirmed: bool
+) -> None:
+    """Start a lost database again from its newest backup.
+
+    It keeps its name, URL and backups. Writes after that backup are lost. Remove a lost node first, with
+    `hostd remove --force`. A corrupt volume is deleted.
+    """
+    target_at, _ = parse_restore_time(time_text, clock.now_s())
+    name = find_resource(session, reference, engine.provider).name
+    if not is_confirmed and not output.confirm(f"Give up the volume of {name}, and the writes since its backup?"):
+        raise CommandFailed(f"cancelled; {name} was not changed")
+    resource = session.send(RECOVER_RESOURCE(name, body=NewRecovery(target_at=target_at)))
+    try:
+        operations.wait_until_ready(session, resource)
+    except ChangeFailed as error:
+        raise CommandFailed(error.message, "run this command again, or choose an older backup with --at") from error
+    print(f"{name} was recovered from its backup. Its URL is unchanged.")
 
 
 @click.command("dump", cls=CliCommand, example="flynn {engine.command} dump -f latest.dump")
@@ -320,5 +346,5 @@ def _group(engine: DatabaseEngine, *extra_commands: click.Command, aliases: dict
 
 
 pg = _group(ENGINES["postgres"], diagnose, promote, aliases={"console": "psql"})
-redis = _group(ENGINES["redis"], aliases={"cli": "console", "redis-cli": "console"})
-mysql = _group(ENGINES["mysql"], aliases={})
+redis = _group(ENGINES["redis"], recover, aliases={"cli": "console", "redis-cli": "console"})
+mysql = _group(ENGINES["mysql"], recover, aliases={})

@@ -36,11 +36,11 @@ from controller.state.fleet.placement import PlacementConstraints, explain_unpla
 from controller.state.fleet.volumes import new_volume_id
 from controller.state.jobs.service import AppJobs
 from controller.state.jobs.tasks import JobExecutor, raise_if_refused
+from controller.state.resources.backup_stores import locate
 from controller.state.resources.configs import repository_access
 from controller.state.resources.images import ApplianceImages
 from controller.state.resources.inventory import InventoryStore, is_applied
 from controller.state.store import ControllerStore
-from controller.state.volume_backups import repository_host
 from discovery.kit.stored_task import Attempt, AttemptEnded, AttemptMissing, AttemptRunning, PreparedAttempt, StoredTask
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
 from hostd.client import HostClient
@@ -122,8 +122,8 @@ class VolumeRuns(JobExecutor):
         if host_id := planning.required_host(observed, name):
             return host_id, items
         # Prefer a node other than the one with the backups, so that losing one more node loses nothing.
-        backup_host = await repository_host(self._store, await self._inventory.read(), items[0].repository)
-        return self._place(observed.mounted_with(name)[1], backup_host), items
+        location = await locate(self._store.raw, self._hosts, await self._inventory.read(), items[0].repository)
+        return self._place(observed.mounted_with(name)[1], location.only_host_id), items
 
     def _place(self, users: Sequence[ProcessType], avoided_host: str = "") -> str:
         """Return a node on which each of the process types can run."""
@@ -256,7 +256,7 @@ def _restore_item(
     return VolumeRunItem(
         name=name,
         volume_id=volume.id,
-        repository=status.repository,
+        repository=status.repository_of(backup),
         name_on_host=str(VolumeName(volume.app_on_host, name, new_volume_id())),
         size_bytes=observed.size_bytes(name, status),
         backup=backup,

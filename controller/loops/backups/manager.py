@@ -41,6 +41,7 @@ from discovery.kit.stored_task import StoredTask, TaskRunner
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, NotFound, ServiceError
+from hostd import cluster_version
 from hostd.problems import publish_problems
 from hostd.tables import PROBLEMS, VOLUMES
 from hostd.types import MIB, VolumeRecord, parse_volume_name
@@ -210,7 +211,9 @@ class VolumeBackupManager:
                 overdue = f"job {run.job_id} did not finish within {timeout_s / 3600:.0f} hours and was stopped"
                 result = replace(result, error=overdue if task.state == "timed_out" else task.error or "it failed")
                 log.warning("%s failed: %s", run.job_id, result.error)
-            await self._commit(app_id, state, *planning.with_result(state, result, observed.volumes, observed.now_s))
+            is_updated = await cluster_version.current(self._store.raw) >= cluster_version.TOLERANT_RECORDS
+            outcome = planning.with_result(state, result, observed.volumes, observed.now_s, keeps_former=is_updated)
+            await self._commit(app_id, state, *outcome)
             await self._tasks.remove(name)
 
     async def _cancel(self, name: str, run: VolumeRun) -> None:
@@ -276,6 +279,11 @@ class VolumeBackupManager:
         if state.waiting_reason:
             self._waiting_since_s[app_id] = since_s
         is_stuck = bool(state.waiting_reason) and now_s - since_s >= WAITING_GRACE_S
+        for name, status in state.volumes.items():  # No command can delete a copy on a removed node.
+            copies = {
+                copy: id for copy, id in status.replaced_copies.items() if self._hosts.node_state(id) != "removed"
+            }
+            state = state.with_status(name, replaced_copies=copies)
         problems = volume_backups.find_conditions(app.name, state, is_stuck=is_stuck) if app else []
         await publish_tenant_problems(self._store.raw, f"{_PROBLEM_SOURCE}/{app_id}", problems)
 

@@ -10,11 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.model.errors import VolumeUnavailable
 from controller.model.releases import ProcessType
-from controller.model.resources import StoredBackup, VolumeBackupPolicy
+from controller.model.resources import RETENTION_S, StoredBackup, VolumeBackupPolicy
 from controller.model.volume_backups import (
     CompletedRestore,
     VolumeBackupState,
@@ -252,14 +253,27 @@ def with_abort(state: VolumeBackupState, reason: str, now_s: float) -> VolumeBac
 
 
 def _with_new_backup(
-    state: VolumeBackupState, item: VolumeRunItem, backup: StoredBackup, remaining_ids: Sequence[str]
+    state: VolumeBackupState,
+    item: VolumeRunItem,
+    backup: StoredBackup,
+    remaining_ids: Sequence[str],
+    keeps_former: bool,
 ) -> VolumeBackupState:
     status = state.status(item.name)
     if item.repository != status.repository:  # Earlier backups and test restores were those of another repository.
         state = state.with_status(item.name, verified_at=0, verification_attempted_at=0, verification_error="")
+    # As in `expired_snapshots`, one wrong clock or a long outage must not expire the history.
+    cutoff_at = min(recent.finished_at for recent in (*status.backups[-2:], backup)) - RETENTION_S
+    former = {
+        earlier.id: status.repository_of(earlier)
+        for earlier in status.backups
+        if keeps_former and status.repository_of(earlier) != item.repository and earlier.finished_at >= cutoff_at
+    }
+    kept = [earlier for earlier in status.backups if earlier.id in remaining_ids or earlier.id in former]
     return state.with_status(
         item.name,
-        backups=(*(earlier for earlier in status.backups if earlier.id in remaining_ids), backup),
+        backups=(*kept, backup),
+        former_repositories=former or UNSET,
         repository=item.repository,
         volume_id=item.volume_id,
         size_bytes=item.size_bytes,
@@ -268,14 +282,22 @@ def _with_new_backup(
 
 
 def with_result(
-    state: VolumeBackupState, result: VolumeJobResult, volumes: Mapping[str, VolumeRecord], now_s: float
+    state: VolumeBackupState,
+    result: VolumeJobResult,
+    volumes: Mapping[str, VolumeRecord],
+    now_s: float,
+    *,
+    keeps_former: bool = True,
 ) -> tuple[VolumeBackupState, list[tuple[VolumeRecord, VolumeRecord]]]:
-    """End the run. Return the new state, and the volume records to replace in the same transaction."""
+    """End the run. Return the new state, and the volume records to replace in the same transaction.
+
+    `keeps_former` lists the backups in former repositories too, which release 0.3.0 cannot read.
+    """
     run = state.run
     assert run is not None
     for item in run.items:
         if result.new_backup:
-            state = _with_new_backup(state, item, result.new_backup, result.remaining_ids)
+            state = _with_new_backup(state, item, result.new_backup, result.remaining_ids, keeps_former)
         if run.kind == "verify":
             state = state.with_status(item.name, needs_repair=bool(result.error))
         state = with_error(state, run.kind, item.name, result.error, now_s)

@@ -31,6 +31,7 @@ from controller.state.resources.inventory import (
     cached_inventory,
     is_applied,
     resource_url,
+    with_app_logins,
 )
 from controller.state.resources.reports import current_history, is_verification_due, repository_for
 from controller.state.store import ControllerStore
@@ -64,6 +65,11 @@ def _needs_verification(inventory: Inventory, appliance: Appliance, status: Appl
 def _needs_copy(resource: Resource, status: ApplianceStatus) -> bool:
     is_pending = resource.source is not None and not resource.copy_error and resource.database.state == "active"
     return is_pending and status.has_primary and is_applied(resource, status)
+
+
+def _copy_id(target: Resource) -> str:
+    """Return an ID that no other copy has. A database can be recovered many times, each time with a new login."""
+    return target.database.logins[0].username if target.withheld_logins else target.database.name
 
 
 class BackgroundWork:
@@ -174,7 +180,7 @@ class BackgroundWork:
         )
 
         def record(current: Inventory) -> None:
-            if appliance.name in current.appliances:
+            if (stored := current.appliances.get(name)) and stored.repository == appliance.repository:
                 current.appliances[appliance.name] = replace(
                     current.appliances[appliance.name], verification=verification
                 )
@@ -227,7 +233,7 @@ class BackgroundWork:
             request = replace(request, target_at=target.source.target_at)
         else:
             request = replace(request, source_url=resource_url(inventory, source))
-        return DatabaseWork(target.database.name, inventory.appliances[target.appliance], request)
+        return DatabaseWork(_copy_id(target), inventory.appliances[target.appliance], request)
 
     async def _copy_if_due(self, name: str) -> float | None:
         inventory = await self._inventory.read()
@@ -240,9 +246,12 @@ class BackgroundWork:
 
         def record(current: Inventory) -> None:
             resource = current.resource(target.name)
-            if resource and resource.database.name == target.database.name:
+            if resource and _copy_id(resource) == _copy_id(target):
                 current.resources[target.name] = replace(
-                    resource, source=target.source if error else None, copy_error=error, copy_start_error=""
+                    resource if error else with_app_logins(resource),
+                    source=target.source if error else None,
+                    copy_error=error,
+                    copy_start_error="",
                 )
                 if not error and not (server := current.appliances[resource.appliance]).is_shared:
                     # Its first backup was taken before the copy.

@@ -22,12 +22,12 @@ from controller.loops.databases.members import MemberDeployer
 from controller.loops.databases.planner import LOST_RECORD_HINT, UNSETTLED_INTERVAL_S, ResourcePlanner
 from controller.loops.databases.planning import should_run
 from controller.loops.databases.problems import ApplianceProblems
-from controller.model.resources import Appliance, ApplianceStatus, Database, Inventory
+from controller.model.resources import BACKUP_PROVIDER, Appliance, ApplianceStatus, Database, Inventory
 from controller.state.desired import DesiredState
 from controller.state.drill import is_drill
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
-from controller.state.resources import records
+from controller.state.resources import backup_stores, records
 from controller.state.resources.configs import appliance_config
 from controller.state.resources.images import ApplianceImages
 from controller.state.resources.inventory import INVENTORY_TABLES, InventoryStore, cached_inventory, changed_names
@@ -59,6 +59,7 @@ _REPORT_TABLES: tuple[Table[Any], ...] = (
     tables.DATABASE_STATUSES,
     tables.DATABASE_REPORTS,
     tables.BACKUP_HISTORIES,
+    tables.BACKUP_COPIES,
 )
 
 
@@ -163,6 +164,9 @@ class ResourceManager:
             await REDUNDANT_VOLUMES.put(self._store, name, [])  # Any member may become the primary in the meantime.
             return UNSETTLED_INTERVAL_S
         members = self._planner.members(appliance, status)
+        if backup_stores.is_lost(appliance, members):
+            salvage = partial(backup_stores.salvaged, appliance=appliance, members=members)
+            await tables.BACKUP_COPIES.update(self._store, f"{appliance.id}/copies", salvage)
         await REDUNDANT_VOLUMES.put(self._store, name, self._redundant_volumes(appliance, members))
         has_problems = await self._report_problems(inventory, appliance, members, status, unrecorded)
         await self._run_members(inventory, appliance, members, unrecorded)
@@ -301,7 +305,10 @@ class ResourceManager:
     ) -> bool:
         """Publish an appliance's problems. Return whether it has any, including those in their grace period."""
         problems: list[Condition] = []
-        if should_run(inventory, appliance):
+        if should_run(inventory, appliance) and not backup_stores.is_lost(appliance, members):
+            has_second_node = len(self._hosts.by_id) + len(self._hosts.down_nodes()) > 1
+            if appliance.provider == BACKUP_PROVIDER and has_second_node and self._splits_records():
+                problems += backup_stores.single_copy_problems(appliance, members)
             described = [await self._with_start_error(appliance, member) for member in members]
             problems += appliance_problems(appliance, described, status, self._named_resources(inventory, appliance))
         if unrecorded and not records.may_hold_unreadable(inventory, appliance):

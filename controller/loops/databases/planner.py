@@ -29,12 +29,13 @@ from discovery.clock import AgeTracker
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
+from hostd import cluster_version
 from hostd.problems import publish_problems
-from hostd.tables import VOLUMES
+from hostd.tables import CLUSTER_VERSION, VOLUMES
 from hostd.types import Condition
 
 REPLACE_AFTER_S = 600.0
-"""How long a node may be down before its members are replaced and its backup store is abandoned."""
+"""How long a node may be down before its members are replaced and a store with no other copy is abandoned."""
 STALLED_AFTER_S = 600.0
 """How long a member may be unhealthy beside a primary before it no longer counts as a copy that is catching up."""
 EXPIRY_INTERVAL_S = 600.0
@@ -66,7 +67,7 @@ class ResourcePlanner:
     def start(self, supervisor: Supervisor) -> None:
         """Start the loop."""
         self._loop = supervisor.loop("resource planning", self._reconcile)
-        for table in (*INVENTORY_TABLES, tables.BUCKET, tables.VOLUME_BACKUPS, VOLUMES):
+        for table in (*INVENTORY_TABLES, tables.BUCKET, tables.VOLUME_BACKUPS, CLUSTER_VERSION, VOLUMES):
             self._informers.of(table).subscribe(self._loop.wake)
         self._hosts.subscribe_hosts(supervisor, self._loop.wake)
         self._desired.subscribe(self._on_app_change)
@@ -107,7 +108,7 @@ class ResourcePlanner:
     async def _reconcile(self) -> float:
         await self._hosts.wait_reported()
         await self._desired.wait_synced()
-        await self._informers.wait_synced(tables.VOLUME_BACKUPS, *INVENTORY_TABLES)
+        await self._informers.wait_synced(tables.VOLUME_BACKUPS, CLUSTER_VERSION, *INVENTORY_TABLES)
         before, elapsed_s = cached_inventory(self._informers), self._take_elapsed_s()
         await self._inventory.load_routed_ports(before)
         after, observed = copy_inventory(before), await self._observe(before)
@@ -154,6 +155,7 @@ class ResourcePlanner:
             if name in self._statuses and not self.is_frozen(inventory, item, self._statuses[name])
         }
         reachable_hosts = [host for host in self._hosts.fleet.hosts_by_load() if host.info.is_reachable]
+        version = cluster_version.number_of(self._informers.of(CLUSTER_VERSION).last_known.get(""))
         return PlanningInput(
             members=members,
             frozen_appliances=inventory.appliances.keys() - members.keys(),
@@ -169,6 +171,8 @@ class ResourcePlanner:
             trashed_app_ids=self._informers.of(tables.TRASH).revisions.keys(),
             retained_repositories=self._retained_repositories(inventory),
             has_bucket=has_bucket,
+            now_s=clock.now_s(),
+            is_updated=version >= cluster_version.TOLERANT_RECORDS,
         )
 
     def _retained_repositories(self, inventory: Inventory) -> set[str] | None:
@@ -176,7 +180,7 @@ class ResourcePlanner:
         if states.unreadable:
             return None
         policies = [policy for policy in inventory.volume_policies.values() if policy.app_id in states.readable]
-        return {states.readable[policy.app_id].status(policy.name).repository for policy in policies}
+        return {name for policy in policies for name in states.readable[policy.app_id].status(policy.name).repositories}
 
     def _unusable_records(self, inventory: Inventory) -> list[Condition]:
         """Return a problem for each record that is frozen although it decodes, which the record check cannot see."""

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.appliances.providers.registry import server_provider
@@ -16,13 +17,17 @@ from controller.model.resources import (
     ApplianceStatus,
     BackupHistory,
     Inventory,
+    Verification,
 )
 from controller.state.resources import records
+from controller.state.resources.backup_stores import current_copies, salvaged
 from controller.state.resources.inventory import is_applied
 from controller.state.resources.observed import ObservedMember
 from controller.state.resources.reports import VOLUME_WARNING_PERCENT, current_history
+from controller.state.resources.windows import UNCONFIRMED_WAL_S, recovery_windows, windows_in
 
 T = TypeVar("T")
+_FORMER_WINDOWS_MAX = 32
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,11 +41,12 @@ class PlanningInput:
         usable_hosts: The nodes that can take a new member, least loaded first.
         abandoned_hosts: The nodes that have been down for so long that their members are replaced.
         volume_hosts: The node of each app volume that is reachable, by `APP_ID.NAME`.
-        retained_repositories: The repositories that hold a volume's newest backups, even if it has a new one.
+        retained_repositories: The repositories that hold a volume's backups, even if it has a new one.
             `None` if they are unknown.
         has_bucket: Whether new backups go to S3, or `None` if that is unknown.
         deleted_app_ids: The apps that records refer to and that no longer exist.
         elapsed_s: The time to subtract from the retention of removed resources.
+        is_updated: Whether the cluster version rules out that release 0.3.0 runs again.
     """
 
     members: Mapping[str, Sequence[ObservedMember]] = field(default_factory=dict)
@@ -53,6 +59,8 @@ class PlanningInput:
     retained_repositories: Collection[str] | None = ()
     has_bucket: bool | None = False
     elapsed_s: float = 0
+    now_s: float = 0
+    is_updated: bool = False
     frozen_appliances: Collection[str] = ()
     scope: Collection[str] | None = None
 
@@ -80,6 +88,9 @@ def plan_members(appliance: Appliance, members: Sequence[ObservedMember], observ
     A lost member is replaced in the same step, because a primary with fewer than three members commits on one disk.
     """
     members_max = server_provider(appliance.provider).members_max
+    has_copy_set = observed.statuses.get(appliance.name, ApplianceStatus()).copies is not None
+    if appliance.provider == BACKUP_PROVIDER and not (has_copy_set and observed.is_updated):
+        members_max = 1  # In release 0.3.0, every member of a store acts as its primary.
     has_primary = any(member.role == "primary" and not member.is_lost for member in members)  # Reports outlive nodes.
     retained_members = [
         member for member in members if not member.is_draining and member.host_id not in observed.abandoned_hosts
@@ -181,30 +192,34 @@ def _assign_repositories(inventory: Inventory, observed: PlanningInput) -> None:
         if appliance is None or appliance.provider == BACKUP_PROVIDER or not appliance.members:
             continue
         if not appliance.repository or any(member.role == "primary" for member in members):
-            hosts_by_member = appliance.members | {member.number: member.host_id for member in members}
-            # A stalled member lacks the newest data, or all of it. A new one has until then to copy the data.
-            current_numbers = appliance.members.keys() - {member.number for member in members if member.is_stalled}
-            data_hosts = [hosts_by_member[number] for number in sorted(current_numbers or appliance.members)]
-            repository = _choose_repository(inventory, appliance.repository, data_hosts, observed)
+            repository = _choose_repository(inventory, appliance.repository, appliance.members.values(), observed)
             history = current_history(appliance, observed.statuses.get(name, ApplianceStatus()))
-            inventory.appliances[name] = _with_repository(appliance, repository, history)
+            inventory.appliances[name] = _with_repository(appliance, repository, history, observed)
     for key, policy in observed.in_scope(inventory.volume_policies):
         if key in observed.volume_hosts:
             repository = _choose_repository(inventory, policy.repository, [observed.volume_hosts[key]], observed)
             inventory.volume_policies[key] = replace(policy, repository=repository)
 
 
-def _with_repository(appliance: Appliance, repository: str, history: BackupHistory) -> Appliance:
-    """Return the appliance with a repository. The last one with backups is kept until the new one has replaced it."""
-    times_s, former = [backup.finished_at for backup in history.backups], appliance.former_repository
-    if repository != appliance.repository:
-        former = appliance.repository if times_s or not former else former
-    elif times_s and times_s[-1] - times_s[0] >= RETENTION_S - 86400 and not appliance.verification.error:
-        former = ""
-    return replace(appliance, repository=repository, former_repository=former)
+def _with_repository(
+    appliance: Appliance, repository: str, history: BackupHistory, observed: PlanningInput
+) -> Appliance:
+    """Return the appliance with a repository. Those with backups are kept until the new one has replaced them."""
+    times_s = [backup.finished_at for backup in history.backups]
+    if repository == appliance.repository:
+        is_replaced = times_s and times_s[-1] - times_s[0] >= RETENTION_S - 86400 and not appliance.verification.error
+        return replace(appliance, former_repository="", former_windows=UNSET) if is_replaced else appliance
+    # A healthy primary archives its WAL up to now before it switches.
+    until_at = min(observed.now_s, history.restorable_until_at + UNCONFIRMED_WAL_S) if history.error else observed.now_s
+    ended = windows_in(history, until_at)
+    if ended and observed.is_updated:
+        windows = recovery_windows(appliance, BackupHistory()) + ended
+        appliance = replace(appliance, former_windows=tuple(windows[-_FORMER_WINDOWS_MAX:]))
+    former = appliance.repository if ended or not appliance.former_repository else appliance.former_repository
+    return replace(appliance, repository=repository, former_repository=former, verification=Verification())
 
 
-def _choose_repository(inventory: Inventory, current: str, data_hosts: Sequence[str], observed: PlanningInput) -> str:
+def _choose_repository(inventory: Inventory, current: str, data_hosts: Collection[str], observed: PlanningInput) -> str:
     """Return the current repository if it is still suitable, and otherwise add one."""
     repository = inventory.resources.get(current)
     is_frozen = repository is not None and repository.appliance in observed.frozen_appliances
@@ -212,41 +227,34 @@ def _choose_repository(inventory: Inventory, current: str, data_hosts: Sequence[
         return current
     if observed.has_bucket:
         return current if repository and not repository.appliance else records.add_repository(inventory, "")
-    store_hosts = _backup_store_hosts(inventory, observed)
-    current_host = store_hosts.get(repository.appliance, "") if repository else ""
-    other_hosts = [id for id in observed.usable_hosts if id != data_hosts[0]]
-    if current_host and (set(data_hosts) != {current_host} or not other_hosts):
+    stores = _usable_stores(inventory, observed)
+    if repository and repository.appliance in stores:
         return current
-    candidates = other_hosts or list(observed.usable_hosts)
-    stores_by_host = {host_id: name for name, host_id in store_hosts.items()}
-    if records.free_port(inventory) is None:
-        candidates = [id for id in candidates if id in stores_by_host]  # No port is free for another backup store.
-    if not candidates:
+    if stores:
+        emptiest = min(stores, key=lambda name: len(inventory.resources_in(inventory.appliances[name])))
+        return records.add_repository(inventory, emptiest)
+    if not observed.usable_hosts or records.free_port(inventory) is None:
         return current
-    host_id = min(candidates, key=lambda id: (id in data_hosts, id not in stores_by_host))
-    name = (
-        stores_by_host.get(host_id) or records.add_appliance(inventory, BACKUP_PROVIDER, preferred_host_id=host_id).name
-    )
-    return records.add_repository(inventory, name)
+    host_id = min(observed.usable_hosts, key=lambda id: id in data_hosts)
+    store = records.add_appliance(inventory, BACKUP_PROVIDER, preferred_host_id=host_id)
+    return records.add_repository(inventory, store.name)
 
 
-def _backup_store_hosts(inventory: Inventory, observed: PlanningInput) -> dict[str, str]:
-    """Return the node of each backup store that can be used, by name."""
-    hosts = {}
+def _usable_stores(inventory: Inventory, observed: PlanningInput) -> list[str]:
+    """Return the names of the backup stores that are new, or have a current copy on a node that is not abandoned."""
+    names = []
     for name, appliance in inventory.appliances.items():
         if appliance.provider == BACKUP_PROVIDER and not records.is_obsolete(inventory, appliance):
-            member = next(iter(observed.members.get(name, ())), None)
-            if member is None:
-                hosts[name] = appliance.preferred_host_id
-            elif not member.is_lost and member.host_id not in observed.abandoned_hosts:
-                hosts[name] = member.host_id
-    return hosts
+            members, copies = observed.members.get(name, ()), observed.statuses.get(name, ApplianceStatus()).copies
+            has_copy = any(member.host_id not in observed.abandoned_hosts for member in current_copies(members))
+            if not members or has_copy or salvaged(copies, appliance, members) != copies:
+                names.append(name)
+    return names
 
 
 def _expire(inventory: Inventory, observed: PlanningInput) -> None:
     """Retire unused repositories, count down retention times, and drop the records of deleted databases."""
-    used_repositories = {appliance.repository for appliance in inventory.appliances.values()}
-    used_repositories |= {appliance.former_repository for appliance in inventory.appliances.values()}
+    used_repositories = {name for appliance in inventory.appliances.values() for name in appliance.repositories}
     used_repositories |= {policy.repository for policy in inventory.volume_policies.values()}
     used_repositories |= set(observed.retained_repositories or ())
     if inventory.unreadable_appliances or inventory.unreadable_policies or observed.retained_repositories is None:

@@ -11,6 +11,7 @@ from controller.model.resources import (
     BackupReport,
     ImageStatus,
     NewAttachment,
+    NewRecovery,
     NewResource,
     NewResourceJob,
     ResourceInfo,
@@ -68,6 +69,13 @@ RESTART_SERVER = JsonEndpoint(
 )
 PROMOTE_LAST_MEMBER = JsonEndpoint(
     "POST", UrlPath[str]("/resources/{resource}/promotions"), Permission.RESOURCE_ADMINISTER, response=ResourceInfo
+)
+RECOVER_RESOURCE = JsonEndpoint(
+    "POST",
+    UrlPath[str]("/resources/{resource}/recoveries"),
+    Permission.RESOURCE_ADMINISTER,
+    body=NewRecovery,
+    response=ResourceInfo,
 )
 ADD_LOGIN = JsonEndpoint(
     "POST", UrlPath[str]("/resources/{resource}/logins"), Permission.RESOURCE_ADMINISTER, response=ResourceInfo

@@ -125,7 +125,7 @@ class ApiBackend:
         self.flows = RequestFlows()
         self.unfinished_bodies = UnfinishedBodies()
         self.volumes = AppVolumes(store, hosts)
-        self.volume_backups = VolumeBackupService(store)
+        self.volume_backups = VolumeBackupService(store, hosts)
         self.webhooks = WebhookService(store, routes, self.provisioner)
 
 

@@ -79,6 +79,7 @@ def appliance_config(
     leaving_members: Collection[int] = (),
 ) -> ApplianceConfig:
     """Return an appliance's configuration. `addresses` has the IP address of each member's node."""
+    is_recovering = any(resource.withheld_logins for resource in inventory.resources_in(appliance))
     return ApplianceConfig(
         id=appliance.id,
         name=appliance.name,
@@ -89,10 +90,10 @@ def appliance_config(
         members=dict(addresses or {}),
         leaving_members=tuple(sorted(leaving_members)),
         databases=tuple(resource.database for resource in inventory.resources_in(appliance)),
-        repository=repository_access(inventory, appliance.repository, bucket),
+        repository=None if is_recovering else repository_access(inventory, appliance.repository, bucket),
         backup_request=appliance.backup_request,
         needs_full_backup=bool(appliance.verification.error),
-        is_repository_retired=bool(appliance.repository) and appliance.repository == appliance.former_repository,
+        is_repository_retired=appliance.repository in replace(appliance, repository="").repositories,
     )
 
 
@@ -101,4 +102,5 @@ def restore_config(inventory: Inventory, appliance: Appliance, bucket: BucketAcc
     secrets = replace(appliance.secrets, private_key="", ssh_private_key="")
     if appliance.provider != "postgres":  # Only its restores log in to the source, to have the newest WAL archived.
         secrets = replace(secrets, admin_password="")
-    return replace(appliance_config(inventory, appliance, bucket), databases=(), secrets=secrets)
+    repository = repository_access(inventory, appliance.repository, bucket)
+    return replace(appliance_config(inventory, appliance, bucket), repository=repository, databases=(), secrets=secrets)

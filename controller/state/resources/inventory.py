@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
@@ -47,12 +48,18 @@ def resource_url(inventory: Inventory, resource: Resource) -> str:
     return find_provider(resource.provider).url(resource.database, inventory.appliances[resource.appliance].port)
 
 
+def with_app_logins(resource: Resource) -> Resource:
+    """Return a resource with the logins that its apps know, which a recovery withholds from the server."""
+    logins = resource.withheld_logins or resource.database.logins
+    return replace(resource, database=replace(resource.database, logins=logins), withheld_logins=UNSET)
+
+
 def app_variables(inventory: Inventory) -> dict[str, dict[str, str]]:
     """Return, by app ID, the variables that the attached resources set."""
     variables: dict[str, dict[str, str]] = {}
     for resource in inventory.resources.values():
         for app_id, variable in resource.attachments.items():
-            provider, url = find_provider(resource.provider), resource_url(inventory, resource)
+            provider, url = find_provider(resource.provider), resource_url(inventory, with_app_logins(resource))
             extra = provider.client_env(url) if variable == provider.variable else {}
             variables.setdefault(app_id, {}).update({**extra, variable: url})
     return variables
@@ -198,11 +205,13 @@ class InventoryStore:
         members, histories = tables.MEMBER_REPORTS.decode_all(items), tables.BACKUP_HISTORIES.decode_all(items)
         listed = tables.DATABASE_STATUSES.decode_all(items).readable.get(f"{appliance_id}/databases", {})
         separate = tables.DATABASE_REPORTS.decode_all(items).readable
+        copies = tables.BACKUP_COPIES.decode_all(items)
         return ApplianceStatus(
             members={int(name.rpartition("/")[2]): report for name, report in members.readable.items()},
             databases=listed | {name.rpartition("/")[2]: report for name, report in separate.items()},
             history=histories.readable.get(f"{appliance_id}/backups", BackupHistory()),
-            is_complete=not members.unreadable and not histories.unreadable,
+            copies=copies.readable.get(f"{appliance_id}/copies"),
+            is_complete=not copies.unreadable and not members.unreadable and not histories.unreadable,
         )
 
     async def image(self, name: str) -> ImageStatus:

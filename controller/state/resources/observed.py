@@ -5,7 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from controller.model.resources import Appliance, ApplianceStatus, MemberReport, WriteFailure
+from controller.model.resources import (
+    BACKUP_PROVIDER,
+    Appliance,
+    ApplianceStatus,
+    CopySet,
+    MemberReport,
+    MemberRole,
+    WriteFailure,
+)
 from controller.model.volumes import NodeState
 from controller.state.fleet.hosts import HostTracker
 from discovery.wire.errors import ErrorBody
@@ -31,6 +39,8 @@ class ObservedMember:
     volume_used_percent: int = 0
     is_promotable: bool = False
     requires_standby: bool = False
+    is_in_sync: bool = True
+    """False for a member of a backup store that lacks some of its data."""
     write_failures: tuple[WriteFailure, ...] = ()
     start_error: str = ""
     """Why its job cannot be placed or started. Only problem reports have this."""
@@ -55,7 +65,7 @@ def observe_members(
     appliance: Appliance, status: ApplianceStatus, volumes: Mapping[str, VolumeRecord], hosts: HostTracker
 ) -> list[ObservedMember]:
     """Return an appliance's members. `volumes` are keyed by `APP_ID.NAME`. A member runs where its volume is."""
-    members = []
+    members, copies = [], status.copies if appliance.provider == BACKUP_PROVIDER else None
     for number, initial_host_id in sorted(appliance.members.items()):
         volume = volumes.get(f"{appliance.id}.{member_name(number)}")
         host_id = volume.host_id if volume and volume.has_data else initial_host_id
@@ -68,7 +78,8 @@ def observe_members(
                 number=number,
                 host_id=host_id,
                 node_state=hosts.node_state(host_id),
-                role=report.role if is_reporting else "down",
+                is_in_sync=copies is None or number in copies.in_sync,
+                role=_confirmed_role(report.role, number, copies) if is_reporting else "down",
                 has_volume=volume is not None and volume.has_data,
                 is_volume_missing=volume is not None and volume.state == "missing",
                 is_volume_corrupt=not is_reporting and bool(error and error.code == VolumeCorrupt.code),
@@ -80,6 +91,13 @@ def observe_members(
             )
         )
     return members
+
+
+def _confirmed_role(role: MemberRole, number: int, copies: CopySet | None) -> MemberRole:
+    """Return a reported role, unless a backup store's record contradicts it. A member learns of that late."""
+    if copies is None or (number in copies.in_sync and (role != "primary" or number == copies.primary)):
+        return role
+    return "starting"
 
 
 def last_start_error(appliance: Appliance, number: int, hosts: HostTracker) -> ErrorBody | None:

@@ -16,6 +16,7 @@ from controller.model.resources import (
     RETENTION_S,
     Appliance,
     ApplianceSecrets,
+    CopySource,
     Database,
     Inventory,
     Login,
@@ -242,6 +243,20 @@ def detached(resource: Resource, app_id: str) -> Resource:
     review_app_id = app_id if app_id == resource.review_app_id else ""
     resource = replace(resource, attachments=attachments, last_app_id=app_id, review_app_id=review_app_id)
     return resource if attachments else disabled(resource)
+
+
+def begin_recovery(resource: Resource, target_at: float = 0) -> Resource:
+    """Return a resource that is to be filled from its own backups. Its server must start with an empty volume.
+
+    Until then, the server takes no backups and accepts only a temporary login, so no app sees or changes partial data.
+    """
+    return replace(
+        resource,
+        database=replace(resource.database, logins=(new_login(resource.database.name),)),
+        withheld_logins=resource.withheld_logins or resource.database.logins,
+        source=CopySource(resource=resource.name, is_from_backup=True, target_at=target_at),
+        copy_error="",
+    )
 
 
 def retire_lost_members(appliance: Appliance, members: Sequence[ObservedMember]) -> Appliance:

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
+from msgspec.structs import replace
 
 from controller.model.resources import (
     BACKUP_PROVIDER,
@@ -22,6 +23,7 @@ from controller.model.resources import (
 )
 from controller.state.resources.inventory import is_applied
 from controller.state.resources.observed import ObservedMember, member_name
+from controller.state.resources.windows import recovery_windows, window_at
 from hostd.types import Condition, node_cause, restart_cause, server_cause
 
 VOLUME_WARNING_PERCENT = 80
@@ -97,16 +99,17 @@ def current_history(appliance: Appliance, status: ApplianceStatus) -> BackupHist
     return status.history if status.history.repository == appliance.repository else BackupHistory()
 
 
-def oldest_restorable_at(history: BackupHistory) -> float:
-    """Return the time of the oldest backup in a repository, or 0 if it has none."""
-    return history.oldest_backup_at or next((backup.finished_at for backup in history.backups), 0)
-
-
 def repository_for(appliance: Appliance, history: BackupHistory, target_at: float) -> str:
-    """Return the repository to restore from: the former one, if the current one does not cover `target_at`."""
-    first_at = oldest_restorable_at(history)
-    is_covered = first_at and (not target_at or target_at >= first_at)
-    return appliance.repository if is_covered else appliance.former_repository or appliance.repository
+    """Return the repository to restore `target_at` from, given the current history."""
+    window = window_at(recovery_windows(appliance, replace(history, repository=appliance.repository)), target_at)
+    return window.repository if window else appliance.repository
+
+
+def verified_at(appliance: Appliance, history: BackupHistory) -> float:
+    """Return the time of the last successful test restore, or 0 if the tested backup is no longer usable."""
+    last = appliance.verification
+    is_gone = last.backup_id and all(backup.id != last.backup_id for backup in history.backups)
+    return 0 if is_gone else last.verified_at
 
 
 def is_verification_due(appliance: Appliance, history: BackupHistory) -> bool:
@@ -144,6 +147,8 @@ def resource_state(
         return "failed", image.error
     if not image.artifact_id and (image.progress or not report.digest):
         return "provisioning", f"building the image {image.progress}".strip()
+    if resource.withheld_logins and not any(member.is_lost for member in members):
+        return "provisioning", "starting a new server"
     if not report.digest and not any(member.is_lost for member in members):
         return "provisioning", "starting the server" if members else "waiting for a healthy node"
     message = "no member accepts writes: " + ", ".join(map(_describe_member, members))

@@ -9,6 +9,7 @@ import secrets
 from collections.abc import Callable, Collection
 from typing import TypeVar
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
@@ -22,6 +23,7 @@ from controller.model.resources import (
     Appliance,
     ApplianceResize,
     ApplianceStatus,
+    BackupHistory,
     BackupKey,
     BackupReport,
     CopySource,
@@ -33,7 +35,6 @@ from controller.model.resources import (
     Resource,
     ResourceInfo,
     TaskRequest,
-    format_time,
 )
 from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.usage import APP_DATABASES_MAX, check_database_ports, check_job_maximum
@@ -41,15 +42,18 @@ from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.translate import app_job_of
 from controller.state.jobs.service import AppJobs
 from controller.state.resources import records, reports
+from controller.state.resources.backup_stores import RepositoryLocation, locate
 from controller.state.resources.configs import backup_keys
 from controller.state.resources.inventory import InventoryStore, app_variables, copy_inventory, resource_url
 from controller.state.resources.observed import ObservedMember, observe_members
 from controller.state.resources.operations import DatabaseJobs
 from controller.state.resources.records import find_resource, retire_lost_members
+from controller.state.resources.windows import describe_choice, recovery_windows, window_at, windows_in
 from controller.state.store import ControllerStore, event_put
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Conflict, Invalid
+from hostd import cluster_version
 from hostd.tables import PROBLEMS, VOLUMES
 from hostd.types import Resources
 
@@ -253,18 +257,25 @@ class ResourceService:
         if not source.is_from_backup:
             await self._require_ready(resource.name)
             return
-        appliance = inventory.appliances[resource.appliance]
-        history = reports.current_history(appliance, await self.inventory.status(appliance.id))
-        oldest_at = reports.oldest_restorable_at(history)
-        if not oldest_at and not appliance.former_repository:
+        await self._check_restorable(inventory, resource, source.target_at)
+
+    async def _locations(self, inventory: Inventory, appliance: Appliance) -> dict[str, RepositoryLocation]:
+        await self._jobs.wait_for_hosts()
+        return {name: await locate(self._store.raw, self._hosts, inventory, name) for name in appliance.repositories}
+
+    async def _check_restorable(self, inventory: Inventory, resource: Resource, target_at: float) -> None:
+        """Raise `Invalid` if no backup covers a time, and `Conflict` if the one that does is lost or unreachable."""
+        appliance, now_s = inventory.appliances[resource.appliance], clock.now_s()
+        status = await self.inventory.status(appliance.id)
+        history = reports.current_history(appliance, status)
+        if not (windows := recovery_windows(appliance, history, has_primary=status.has_primary)):
             raise Conflict(f"{resource.name} has no backup yet", hint=history.error or "wait for the first backup")
-        # The span of a former repository is not tracked. The restore itself reports a time that it lacks.
-        first_at, now_s = max(0 if appliance.former_repository else oldest_at, resource.created_at), clock.now_s()
-        if source.target_at and not first_at <= source.target_at <= now_s:
-            raise Invalid(
-                f"{resource.name} cannot be restored to that time",
-                hint=f"choose a time from {format_time(first_at + 1)} to {format_time(now_s)}",
-            )
+        locations = await self._locations(inventory, appliance)
+        remaining = [window for window in windows if not locations[window.repository].loss]
+        hint, window = describe_choice(remaining, resource.created_at, now_s), window_at(windows, target_at)
+        if window is None or (target_at and not resource.created_at <= target_at <= now_s):
+            raise Invalid(f"{resource.name} cannot be restored to that time", hint=hint)
+        locations[window.repository].check_readable(f"the backups of {resource.name} for that time", hint)
 
     async def _require_ready(self, name: str) -> None:
         info = await self.get(name)
@@ -402,6 +413,35 @@ class ResourceService:
         await self._change_appliance(name, lambda appliance: retire_lost_members(appliance, members))
         return await self.get(name)
 
+    async def recover(self, name: str, target_at: float) -> ResourceInfo:
+        """Replace a lost single server with one that is filled from its backups. See `records.begin_recovery`.
+
+        Repeating this changes nothing unless the recovery has failed. Raises `Conflict` if the data may still exist.
+        """
+        await cluster_version.require(self._store.raw, cluster_version.TOLERANT_RECORDS, "recovery in place")
+
+        async def begin(inventory: Inventory) -> None:
+            resource = find_resource(inventory, name)
+            appliance = inventory.appliances[resource.appliance]
+            if find_provider(resource.provider).members_max > 1:
+                raise Invalid(f"{name} cannot be recovered in place", hint="run `flynn pg restore --at latest`")
+            if resource.database.state != "active":
+                raise Conflict(f"resource {name} was removed", hint=f"run `flynn resource attach {name}` first")
+            if resource.source and not resource.withheld_logins:
+                hint = f"run `flynn resource remove {name} --purge`, and copy it again"
+                raise Conflict(f"the copy to {name} has not succeeded", hint=hint)
+            if not await self._is_lost(appliance) and not resource.copy_error:
+                if resource.withheld_logins:
+                    return
+                hint = "if its node is lost, run `hostd remove --force NODE` first; for older data, use `restore --at`"
+                raise Conflict(f"{name} still has its volume, which is newer than its backups", hint=hint)
+            await self._check_restorable(inventory, resource, target_at)
+            inventory.resources[name] = records.begin_recovery(resource, target_at)
+            inventory.appliances[appliance.name] = replace(appliance, members={})
+
+        await self.inventory.update_async(begin)
+        return await self.get(name)
+
     # Password rotation
 
     async def add_login(self, name: str) -> ResourceInfo:
@@ -444,23 +484,21 @@ class ResourceService:
         appliance = inventory.appliances[find_resource(inventory, name).appliance]
         status = await self.inventory.status(appliance.id)
         history = reports.current_history(appliance, status)
-        repository, destination, shares_disk = inventory.resource(appliance.repository), "not chosen yet", False
-        if repository and repository.appliance:
-            backup_store = inventory.appliances[repository.appliance]
-            host_id = next((m.host_id for m in await self._members(backup_store)), backup_store.preferred_host_id)
-            destination = f"node {host_id}"
-            shares_disk = reports.shares_disk(await self._members(appliance, status), host_id)
-        elif repository and (bucket := await self.inventory.bucket()):
-            destination = f"S3 bucket {bucket.url}"
+        locations = await self._locations(inventory, appliance)
+        location = locations.get(appliance.repository, RepositoryLocation())
+        if location.loss:
+            history = BackupHistory(error=f"the backups {location.loss}", request=history.request)
+        earlier = (*(appliance.former_windows or ()), *windows_in(history)[: len(history.earlier_windows or ())])
         return BackupReport(
-            destination=destination,
-            shares_disk=shares_disk,
-            is_in_bucket=repository is not None and not repository.appliance,
+            destination=location.destination or "not chosen yet",
+            shares_disk=reports.shares_disk(await self._members(appliance, status), location.only_host_id),
+            is_in_bucket=location.is_in_bucket,
+            earlier_windows=tuple(window for window in earlier if not locations[window.repository].loss) or UNSET,
             backups=history.backups,
             oldest_backup_at=history.oldest_backup_at,
             restorable_until_at=history.restorable_until_at,
             error=history.error,
-            verified_at=appliance.verification.verified_at,
+            verified_at=0 if location.loss else reports.verified_at(appliance, history),
             verification_error=appliance.verification.error,
             verification_start_error=appliance.verification.start_error,
             is_backup_pending=history.request != appliance.backup_request or not (history.backups or history.error),

@@ -22,6 +22,7 @@ from controller.model.endpoints.resources import (
     LIST_SERVER_JOBS,
     PROMOTE_LAST_MEMBER,
     PURGE_RESOURCE,
+    RECOVER_RESOURCE,
     REQUEST_BACKUP,
     REQUEST_VERIFICATION,
     RESIZE_RESOURCE,
@@ -39,6 +40,7 @@ from controller.model.resources import (
     BackupReport,
     ImageStatus,
     NewAttachment,
+    NewRecovery,
     NewResource,
     NewResourceJob,
     ResourceInfo,
@@ -144,6 +146,14 @@ async def promote_last_member(request: ApiRequest[None]) -> ResourceInfo:
     """Make the last member of a resource's server the primary, although it may lack the newest commits."""
     await check_server_access(request)
     return await _for_caller(request, await request.backend.resources.promote(request.http.path["resource"]))
+
+
+@endpoints.add(RECOVER_RESOURCE)
+async def recover_resource(request: ApiRequest[NewRecovery]) -> ResourceInfo:
+    """Start a lost Valkey or MariaDB server again from its backups, with the same URL."""
+    await check_server_access(request)
+    info = await request.backend.resources.recover(request.http.path["resource"], request.body.target_at)
+    return await _for_caller(request, info)
 
 
 @endpoints.add(ADD_LOGIN)

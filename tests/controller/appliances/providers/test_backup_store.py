@@ -10,7 +10,7 @@ import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import asyncssh
 import pytest
@@ -36,7 +36,7 @@ DATABASE_ONE, DATABASE_TWO = (Database(name=name, logins=(Login(name, new_key())
 
 
 class RunningBackupStore:
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, store: Store, number: int = 1) -> None:
         self.provider, self.port, self.directory = BackupStoreProvider(), free_port(), directory
         secrets = ApplianceSecrets(
             admin_password="", certificate="", private_key="", ssh_private_key=HOST_KEY, ssh_public_key=""
@@ -48,12 +48,13 @@ class RunningBackupStore:
             port=1,
             secrets=secrets,
             volume_bytes=0,
+            members={1: "127.0.0.1"},
             databases=(DATABASE_ONE, DATABASE_TWO),
         )
         self.member = LocalMember(
-            number=1,
+            number=number,
             config=config,
-            store=cast(Store, None),
+            store=store,
             data_dir=directory,
             run_dir=directory,
             host_ip="127.0.0.1",
@@ -82,8 +83,8 @@ class RunningBackupStore:
 
 
 @pytest.fixture
-async def server(tmp_path: Path) -> AsyncIterator[RunningBackupStore]:
-    server = RunningBackupStore(tmp_path)
+async def server(tmp_path: Path, raw_store: Store) -> AsyncIterator[RunningBackupStore]:
+    server = RunningBackupStore(tmp_path, raw_store)
     async with asyncio.TaskGroup() as tasks:
         task = tasks.create_task(server.provider.serve(server.member))
         await async_wait_until("the store listens", lambda: server.member.role == "primary")
@@ -96,8 +97,8 @@ async def write(sftp: asyncssh.SFTPClient, path: str, data: bytes = b"data") -> 
         await file.write(data)
 
 
-async def test_store_starts_although_a_repository_cannot_be_created(tmp_path: Path) -> None:
-    server = RunningBackupStore(tmp_path)
+async def test_store_starts_although_a_repository_cannot_be_created(tmp_path: Path, raw_store: Store) -> None:
+    server = RunningBackupStore(tmp_path, raw_store)
     (tmp_path / DATABASE_TWO.name).symlink_to("missing")  # mkdir fails, as on a full volume
     async with asyncio.TaskGroup() as tasks:
         task = tasks.create_task(server.provider.serve(server.member))
@@ -120,7 +121,7 @@ async def test_client_is_confined_to_its_directory(server: RunningBackupStore) -
             with pytest.raises(asyncssh.SFTPOpUnsupported):
                 await link("renamed", "link")
         await sftp.chmod("/", 0)
-    assert sorted(os.listdir(server.directory)) == ["one", "two"]
+    assert sorted(os.listdir(server.directory)) == [".complete", "one", "two"]
     assert os.listdir(server.directory / "one") == ["renamed"]
     assert (server.directory / "one").stat().st_mode & 0o777 == 0o700
 
@@ -159,7 +160,7 @@ async def test_disabled_repository_keeps_data_and_deleted_one_does_not(server: R
         assert await sftp.exists("file")
     for _ in range(2):
         await server.apply(replace(DATABASE_ONE, state="deleted"))
-    assert os.listdir(server.directory) == ["two"]
+    assert sorted(os.listdir(server.directory)) == [".complete", "two"]
 
 
 async def test_changes_are_synced_before_the_reply(server: RunningBackupStore, monkeypatch: pytest.MonkeyPatch) -> None:

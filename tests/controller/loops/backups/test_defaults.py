@@ -9,11 +9,11 @@ from msgspec.structs import replace
 from controller import tables
 from controller.model.apps import COMPOSE_PROJECT_META_KEY
 from controller.model.volume_backups import NewVolumeBackupPolicy
-from controller.server.volume_backups import VolumeBackupService
 from controller.state.store import ControllerStore
 from hostd import cluster_version
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, running_controller
+from tests.controller.loops.backups.test_manager import volume_backup_service
 from tests.controller.state.fleet.test_volumes import FakeCluster, deploy_shop
 from tests.controller.state.fleet.test_volumes import cluster as cluster
 from tests.support.memory_store import MemoryDiscovery
@@ -27,7 +27,7 @@ async def intervals_s(store: ControllerStore) -> list[float]:
 async def test_compose_volume_is_backed_up_until_its_owner_opts_out(
     discovery: MemoryDiscovery, cluster: FakeCluster, store: ControllerStore
 ) -> None:
-    service = VolumeBackupService(store)
+    service = volume_backup_service(store)
     await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
     async with (
         running_controller(discovery) as controller,

@@ -26,10 +26,12 @@ from controller.model.volume_backups import (
     VolumeJobResult,
 )
 from controller.server.volume_backups import VolumeBackupService, check_policy, select_backup
+from controller.state.fleet.hosts import HostTracker
 from controller.state.resources import records
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery import clock
+from discovery.client import Services
 from discovery.kit.cli import run_cli
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd.errors import LaunchFailed
@@ -42,11 +44,17 @@ from tests.controller.fake_host import FakeHost
 from tests.controller.loops.backups.test_planning import BACKUP, DATA, MOVING, RESTORE_REQUEST, backup_state, run_of
 from tests.controller.state.fleet.test_volumes import FakeCluster, deploy_shop, mounted_volumes
 from tests.controller.state.fleet.test_volumes import cluster as cluster
+from tests.controller.state.resources.inventories import add_appliance, member
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.virtual_time import real_time
 from tests.support.waiting import async_wait_until
 
 BUCKET = BucketAccess(url="https://s3.test/b", prefix="p", region="r", access_key_id="a", secret_access_key="hidden")
+
+
+def volume_backup_service(store: ControllerStore) -> VolumeBackupService:
+    """Return the service without a controller. It regards every node as down."""
+    return VolumeBackupService(store, HostTracker(Services(store.raw.address), store.raw))
 
 
 class BackedUpShop:
@@ -57,7 +65,7 @@ class BackedUpShop:
 
     def __init__(self, discovery: MemoryDiscovery, cluster: FakeCluster, store: ControllerStore) -> None:
         self.discovery, self.cluster, self.store = discovery, cluster, store
-        self.service, self.leader = VolumeBackupService(store), AsyncExitStack()
+        self.service, self.leader = volume_backup_service(store), AsyncExitStack()
 
     async def start_leader(self) -> None:
         controller = await self.leader.enter_async_context(running_controller(self.discovery))
@@ -301,7 +309,7 @@ def test_policy_durations_are_limited() -> None:
 
 
 async def test_policy_keeps_omitted_settings_until_it_is_disabled(store: ControllerStore) -> None:
-    service, app = VolumeBackupService(store), await store.create_app(App(id="id", name="shop"))
+    service, app = volume_backup_service(store), await store.create_app(App(id="id", name="shop"))
     await store.swap_volumes((None, DATA), (None, replace(DATA, name="build-cache")))
     for name, error in (("unknown", VolumeNotFound), ("build-cache", Invalid)):
         with pytest.raises(error):
@@ -325,7 +333,7 @@ async def test_policy_keeps_omitted_settings_until_it_is_disabled(store: Control
 
 
 async def test_busy_volume_is_not_restored(store: ControllerStore) -> None:
-    service, app = VolumeBackupService(store), await store.create_app(App(id="id", name="shop"))
+    service, app = volume_backup_service(store), await store.create_app(App(id="id", name="shop"))
     for volume, state in (
         (DATA, backup_state(pending_restore=RESTORE_REQUEST)),
         (DATA, replace(backup_state(), run=run_of("failover"))),
@@ -343,19 +351,19 @@ async def test_busy_volume_is_not_restored(store: ControllerStore) -> None:
 
 async def test_report_shows_whether_the_backups_share_the_disk_of_the_volume(store: ControllerStore) -> None:
     inventory = InventoryStore(store.raw)
-    server = await inventory.update(lambda current: records.add_appliance(current, "backups"))
+    server = await inventory.update(lambda current: add_appliance(current, member(1), provider="backups"))
     repository = await inventory.update(lambda current: records.add_repository(current, server.name))
     policy = VolumeBackupPolicy(app_id="id", name="data", interval_s=60, repository=repository)
     await inventory.update(lambda current: current.volume_policies.update({"id.data": policy}))
     await store.raw.put(VOLUMES.key("id.data"), encode(DATA))
     for host_id, state, expected in (
-        ("one", "new", ("", False)),
+        ("one", "new", ("node a", False)),
         ("one", "ready", ("node one", True)),
         ("two", "ready", ("node two", False)),
     ):
         volume = replace(DATA, app_id=server.id, host_id=host_id, state=state)
-        await store.raw.put(VOLUMES.key(f"{server.id}.data"), encode(volume))
-        (report,) = await VolumeBackupService(store).reports(App(id="id", name="shop"))
+        await store.raw.put(VOLUMES.key(f"{server.id}.member-1"), encode(volume))
+        (report,) = await volume_backup_service(store).reports(App(id="id", name="shop"))
         assert ((report.destination, report.shares_disk), report.is_in_bucket) == (expected, False)
 
 

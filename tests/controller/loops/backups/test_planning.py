@@ -286,7 +286,8 @@ def test_verification_applies_only_to_the_repository_that_was_tested() -> None:
     for repository, kept in (("repo", tested), ("other", {"verification_attempted_at": 0})):
         run = run_of("backup", repository=repository, volume_id="new", size_bytes=7)
         state = replace(backup_state(**tested, needs_repair=True, backup_error="x"), run=run)
-        after, _ = planning.with_result(state, VolumeJobResult(new_backup=new, remaining_ids=("bb",)), {}, NOW_S)
+        result = VolumeJobResult(new_backup=new, remaining_ids=("bb",))
+        after, _ = planning.with_result(state, result, {}, NOW_S, keeps_former=False)
         assert after == backup_state(**kept, backups=(new,), repository=repository, volume_id="new", size_bytes=7)
 
 
@@ -313,3 +314,14 @@ def test_expired_backup_is_deleted_even_if_there_are_few() -> None:
     snapshots = [ResticSnapshot(str(day), datetime.fromtimestamp(day * 86400, UTC)) for day in range(20)]
     assert snapshots[0] in surplus_snapshots(snapshots)
     assert not set(snapshots[-7:]) & set(surplus_snapshots(snapshots))
+
+
+def test_backups_in_former_repositories_stay_restorable_until_they_expire() -> None:
+    state, repositories = backup_state(), []
+    for day, repository in ((1, "second"), (2, "third"), (20, "third"), (21, "third"), (22, "third")):
+        new = replace(BACKUP, id=str(day), finished_at=BACKUP.finished_at + day * 86400)
+        result = VolumeJobResult(new_backup=new, remaining_ids=("2", "20", "21"))
+        state, _ = planning.with_result(replace(state, run=run_of("backup", repository=repository)), result, {}, NOW_S)
+        repositories.append(list(map(state.status("data").repository_of, state.status("data").backups)))
+    assert repositories[2] == ["repo", "second", "third", "third"]
+    assert state.status("data").repositories == {"third"}

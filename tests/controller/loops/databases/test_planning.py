@@ -13,6 +13,7 @@ from controller.model.resources import (
     RETENTION_S,
     ApplianceStatus,
     BackupHistory,
+    CopySet,
     Inventory,
     StoredBackup,
     Verification,
@@ -258,24 +259,20 @@ def inventory() -> Inventory:
     return inventory
 
 
-def test_backups_move_off_the_data_node_when_a_second_node_joins(inventory: Inventory) -> None:
-    first, host_id = planned_destination(inventory, [PRIMARY], usable_hosts="a")
-    assert host_id == "a"
-    assert planned_destination(inventory, [PRIMARY], usable_hosts="a") == (first, "a")
-    second, host_id = planned_destination(inventory, [PRIMARY], usable_hosts="ab")
-    assert host_id == "b"
-    assert planned_destination(inventory, [PRIMARY], usable_hosts="cab") == (second, "b")
-    assert inventory.resources[first].database.state == "active"  # It serves restores until it has been replaced.
-    assert first in {appliance.former_repository for appliance in inventory.appliances.values()}
-
-
-def test_postgres_backups_leave_the_first_node_only_if_no_standby_has_the_data() -> None:
-    inventory = Inventory()
-    add_resource(inventory, add_appliance(inventory, PRIMARY))
+def test_repository_stays_when_nodes_join_and_is_replaced_once_no_copy_is_reachable(inventory: Inventory) -> None:
     first = planned_destination(inventory, [PRIMARY], usable_hosts="a")
-    for members in ([PRIMARY], [PRIMARY, member(2, "starting")], [PRIMARY, member(2)]):
-        assert planned_destination(inventory, members, usable_hosts="ab") == first
-    assert planned_destination(inventory, [PRIMARY, member(2, "down", is_stalled=True)], usable_hosts="ab")[1] == "b"
+    assert planned_destination(inventory, [PRIMARY], usable_hosts="cab") == first
+    assert planned_destination(inventory, [PRIMARY], usable_hosts="b", abandoned_hosts="a")[1] == "b"
+    assert inventory.resources[first[0]].database.state == "active"  # It serves restores until it has been replaced.
+    assert first[0] in {appliance.former_repository for appliance in inventory.appliances.values()}
+
+
+def test_backup_store_gets_a_second_member_once_no_old_code_can_run() -> None:
+    store, copies = add_appliance(Inventory(), PRIMARY, provider="backups"), CopySet(primary=1, in_sync=(1,))
+    for record, is_updated, hosts in ((None, True, "a"), (copies, False, "a"), (copies, True, "ab")):
+        statuses = {store.name: ApplianceStatus(copies=record)}
+        observed = PlanningInput(usable_hosts="abc", statuses=statuses, is_updated=is_updated)
+        assert "".join(plan_members(store, [PRIMARY], observed).members.values()) == hosts
 
 
 def test_backups_move_to_a_bucket_once(inventory: Inventory) -> None:
@@ -344,9 +341,9 @@ def test_last_repository_with_backups_is_kept_until_its_successor_covers_a_week(
     assert inventory.resources[names["former"]].database.state == ("active" if kept == "former" else "disabled")
 
 
-def test_volume_backups_use_an_intact_store_on_another_node_and_keep_their_last_repository() -> None:
+def test_volume_backups_use_an_intact_store_and_keep_their_last_repository() -> None:
     inventory = Inventory(volume_policies={"shop.data": VolumeBackupPolicy(app_id="shop", name="data", interval_s=60)})
-    stores = [member(1), member(2, is_volume_missing=True), member(3), member(4), member(5)]
+    stores = [member(1, is_in_sync=False), member(2, is_volume_missing=True), member(3), member(4), member(5)]
     members = {add_appliance(inventory, item, provider="backups").name: [item] for item in stores}
     repositories = [records.add_repository(inventory, name) for name in members]
     inventory.resources[repositories[3]] = records.deleted(inventory.resources[repositories[3]])
