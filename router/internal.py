@@ -33,15 +33,24 @@ CONNECTIONS_MAX = 8000
 RETRY_DELAY_S = 1.0
 
 
+def _is_replaced(target: PrimaryTarget, instances: Iterable[Instance]) -> bool:
+    return any(
+        (instance.host, instance.port) == (target.host, target.port) and instance.meta.get("job_id") != target.job_id
+        for instance in instances
+    )
+
+
 def select_target(
     service: str, job_id: str | None, instances: Iterable[Instance], previous: PrimaryTarget | None
 ) -> PrimaryTarget | None:
     """Return the target of a route. `job_id` is the value of the service's primary key, or None if there is no key.
 
     A primary stays the target until the key names another job. It still serves its sessions while it is deregistered,
-    which happens when it drains or its hostd restarts.
+    which happens when it drains or its hostd restarts. It is dropped once another job has its address. After
+    a reboot, that is its successor, which starts as a read-only standby.
     """
-    if previous is not None and previous.service != service:
+    instances = list(instances)
+    if previous is not None and (previous.service != service or _is_replaced(previous, instances)):
         previous = None
     if job_id is None:
         return previous

@@ -340,3 +340,9 @@ def test_target_is_the_lowest_tcp_port_of_the_primary_that_has_an_ip_address() -
 @pytest.mark.parametrize("job_id", [None, "a"])
 def test_reassigned_port_never_reaches_the_previous_database(job_id: str | None) -> None:
     assert select_target("new-db", job_id, [], PrimaryTarget("db", "a", "10.0.0.1", 5)) is None
+
+
+@pytest.mark.parametrize("job_id", [None, "a"])
+def test_successor_at_the_address_of_a_dead_primary_gets_no_sessions(job_id: str | None) -> None:
+    successor = Instance(id="a", service="db", host="10.0.0.1", port=5, meta={"job_id": "a-2"})
+    assert select_target("db", job_id, [successor], PrimaryTarget("db", "a", "10.0.0.1", 5)) is None
