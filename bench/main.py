@@ -67,6 +67,7 @@ BENCHMARKS = {
     "dashboard": Benchmark(3, ("overview_paint", "overview_transfer", "open_pages_p99")),
     "dashboard_idle": Benchmark(1, ("dashboard_idle_pss",)),
     "hostile_deployer": Benchmark(12, ("hostile_deployer_p99",)),
+    "cold_start": Benchmark(5, ("pg_cold_start",)),
     "databases": Benchmark(
         5, ("pg_failover_crash", "pg_failover_power", "resource_add", "pgbench_url", "pgbench_select")
     ),
