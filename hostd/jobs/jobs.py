@@ -27,7 +27,7 @@ from hostd import admission
 from hostd.errors import JobExists, JobNotFound, JobNotRunning
 from hostd.jobs.context import HostContext
 from hostd.jobs.execs import ExecManager
-from hostd.jobs.lifecycle import JobRun, undo
+from hostd.jobs.lifecycle import JobRun, is_database_server, undo
 from hostd.jobs.records import has_labels, job_lost_error
 from hostd.jobs.store import JobRecord
 from hostd.jobs.tunnels import JobTunnels
@@ -169,10 +169,20 @@ class JobManager:
                 records_to_resume.append(record)
             elif needs_restart(record):
                 self._schedule_restart(record)
-        self._supervisor.start(
-            "job resumption", partial(self._resume_in_order, sorted(records_to_resume, key=resume_order))
-        )
+        self._start_resumption(sorted(records_to_resume, key=resume_order))
         self._is_open = True
+
+    def _start_resumption(self, records: list[JobRecord]) -> None:
+        """Give database servers a head start. It is bounded, because their launch waits for the store's quorum."""
+        databases = [record for record in records if is_database_server(record.job.spec)]
+        others = [record for record in records if not is_database_server(record.job.spec)]
+        first_task = self._supervisor.start("database resumption", partial(self._resume_in_order, databases))
+
+        async def resume_others() -> None:
+            await asyncio.wait([first_task], timeout=_RESUME_TIMEOUT_S)
+            await self._resume_in_order(others)
+
+        self._supervisor.start("job resumption", resume_others)
 
     async def _resume_in_order(self, records: list[JobRecord]) -> None:
         """Start the jobs that went down with the host in order, each after the previous one has launched."""

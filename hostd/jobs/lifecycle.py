@@ -18,6 +18,8 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 from zlib import crc32
 
+from msgspec.structs import replace
+
 from discovery import clock
 from discovery.types import Instance
 from discovery.wire.errors import ErrorBody, Internal, ServiceError
@@ -40,6 +42,13 @@ _KILL_RETRY_DELAY_S = 30.0
 _LAUNCH_GRACE_S = 2.0
 _LAUNCH_RETRIES_MAX = 2
 _SIGKILL_STATUS = 128 + 9
+STARTUP_PRIORITY_S, STARTUP_WEIGHT_FACTOR = 15.0, 10
+"""How long, and by how much, a database server's CPU weight is raised. Compare systemd's `StartupCPUWeight=`."""
+
+
+def is_database_server(spec: JobSpec) -> bool:
+    """Return whether a job is a member of an appliance. Only the platform's own jobs can have a store grant."""
+    return bool(spec.store_prefixes and spec.volumes) and spec.restart == "always"
 
 
 class JobRun:
@@ -348,6 +357,8 @@ class JobRun:
                 group.create_task(self._kill())
             tasks = [group.create_task(checker.run()) for checker in self._health_checkers()]
             monitors = [group.create_task(self._stop_on_request(tasks)), *tasks]
+            if is_database_server(self.spec):
+                monitors.append(group.create_task(self._prioritize_startup()))
             if tasks:  # A job without service ports has no health state.
                 group.create_task(self._record_health_changes())
             await self._wait_for_exit_or_save_error()
@@ -355,6 +366,14 @@ class JobRun:
                 task.cancel()
             await asyncio.wait(monitors)
             self._health_changes.put_nowait(None)
+
+    async def _prioritize_startup(self) -> None:
+        """Let a database recover before the jobs that need it. After a boot, they all start at once."""
+        resources = self.spec.resources
+        raised = replace(resources, cpu_weight=resources.cpu_weight * STARTUP_WEIGHT_FACTOR)
+        self._context.cgroups.set_priority(self.spec.id, raised)
+        await asyncio.sleep(STARTUP_PRIORITY_S)
+        self._context.cgroups.set_priority(self.spec.id, resources)
 
     async def _wait_for_exit_or_save_error(self) -> None:
         """Wait for the process to exit. Raises if saving the `running` state fails in the meantime."""

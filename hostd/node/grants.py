@@ -34,6 +34,7 @@ READY_TIMEOUT_S = 20.0
 _REVOCATION_WAIT_S = 2.0
 """How long the end of a job waits for its revocation, before it leaves that to the sweep."""
 _BACKOFF = Backoff(max_s=2.0)
+_READY_BACKOFF = Backoff(min_s=0.05, max_s=0.1)
 _SWEEP_INTERVAL_S = 60.0
 _PEM_BLOCK_PATTERN = re.compile(rb"-----BEGIN [A-Z ]+-----.*?-----END [A-Z ]+-----\n", re.DOTALL)
 
@@ -77,7 +78,7 @@ class StoreGrants:
             except Unavailable:
                 if clock.monotonic_s() > deadline_s:
                     raise
-            await asyncio.sleep(_BACKOFF.delay_s(attempt))
+            await asyncio.sleep(_READY_BACKOFF.delay_s(attempt))
         return secret_files(bundle, *user_of(spec))
 
     async def undo(self, job_id: str) -> None:

@@ -28,7 +28,7 @@ from hostd.errors import InvalidSpec
 from hostd.node import grants
 from hostd.node.grants import StoreGrants
 from hostd.runtime.launch import NullGrantIssuer
-from hostd.types import BindMount, JobSpec, LayerRef, SecretFile
+from hostd.types import BindMount, JobSpec, LayerRef, SecretFile, VolumeMount
 from tests.hostd import faulty_daemon
 from tests.hostd.faulty_daemon import GRANT_POINTS
 from tests.hostd.stand_in import StandInNode
@@ -149,6 +149,27 @@ def key_reader(node: LabNode, bundle: Path) -> Callable[[str], str]:
         "    print('allowed')\n"
     )
     return lambda key: node.python("-c", script, str(bundle), key).stdout.strip()
+
+
+@pytest.mark.needs_root
+def test_database_server_resumes_first_and_briefly_has_a_higher_cpu_weight(node: LabNode) -> None:
+    def cpu_weight(job_id: str) -> int:
+        script = "cat /sys/fs/cgroup/cpu.weight /sys/fs/cgroup/cpu/cpu.shares"
+        return int(node.hostd("exec", job_id, "--", "sh", "-c", script).stdout)
+
+    volumes = (VolumeMount(name="data", path="/data"),)
+    node.start(node.spec("app", "sleep", "600", restart="always"))
+    node.start(spec_with_grant(node, "database", "sleep", "600", restart="always", volumes=volumes))
+    wait_until("both jobs run", lambda: [job.status for job in node.jobs(active="")] == ["running"] * 2)
+    node.down()
+    node.up()
+    wait_until("both jobs run again", lambda: [job.status for job in node.jobs(active="")] == ["running"] * 2)
+    first_id, second_id = (job.spec.id for job in sorted(node.jobs(active=""), key=lambda job: job.created_at))
+    assert first_id.startswith("database-")
+    wait_until("the weight is raised", lambda: cpu_weight(first_id) == 10 * cpu_weight(second_id))
+    wait_until("the weight is normal again", lambda: cpu_weight(first_id) == cpu_weight(second_id))
+    node.stop(first_id)
+    node.stop(second_id)
 
 
 @pytest.mark.needs_root

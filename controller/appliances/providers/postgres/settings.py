@@ -107,6 +107,7 @@ def server_parameters(memory_bytes: int, volume_bytes: int) -> dict[str, object]
         "authentication_timeout": "10s",  # A client occupies a connection slot before it has authenticated.
         "random_page_cost": 1.1,
         "jit": "off",
+        "recovery_init_sync_method": "syncfs",  # The volume is its own file system. The default syncs file by file.
         "shared_preload_libraries": "pg_stat_statements",
         "session_preload_libraries": "pgextwlist",
         "extwlist.extensions": ",".join(ALLOWED_EXTENSIONS),
