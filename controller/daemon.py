@@ -40,6 +40,7 @@ from controller.loops.autoscaling.loop import Autoscaler
 from controller.loops.backups.defaults import DefaultPolicies
 from controller.loops.backups.manager import VolumeBackupManager
 from controller.loops.blob_key import maintain_blob_key
+from controller.loops.bucket_prefix import PrefixMover
 from controller.loops.certificates.acme.executor import AcmeJobs
 from controller.loops.certificates.acme.manager import AcmeManager
 from controller.loops.certificates.manager import CertificateManager
@@ -49,6 +50,8 @@ from controller.loops.databases.manager import ResourceManager
 from controller.loops.log_drains import report_failures
 from controller.loops.missing_blobs import MissingBlobs
 from controller.loops.network import NetworkPolicyPublisher
+from controller.loops.recovery_kit.problems import KitProblems
+from controller.loops.recovery_kit.writer import KitWriter
 from controller.loops.rollouts.deployer import Deployer
 from controller.loops.scheduler.gc import GarbageCollector
 from controller.loops.scheduler.loop import Scheduler
@@ -252,6 +255,7 @@ class ControllerDaemon:
             self._start_edge(supervisor, informers, scheduler)
             self._start_resources(supervisor, informers)
             self._start_reporting(supervisor, informers)
+            self._start_recovery_kit(supervisor, informers)
             self._start_changes(supervisor, informers)
             await term.lost.wait()
 
@@ -295,6 +299,11 @@ class ControllerDaemon:
         ServerEvacuator(self.store, self.desired, self.hosts).start(supervisor, informers)
         DefaultPolicies(self.store, informers, self.desired).start(supervisor)
         VolumeBackupManager(self.store, informers, self.desired, self.hosts, self.jobs, self.tasks).start(supervisor)
+
+    def _start_recovery_kit(self, supervisor: Supervisor, informers: Informers) -> None:
+        PrefixMover(self.store).start(supervisor, informers)
+        KitWriter(self.store.raw, informers).start(supervisor)
+        KitProblems(self.store.raw, informers).start(supervisor)
 
     def _start_reporting(self, supervisor: Supervisor, informers: Informers) -> None:
         monitor = ProblemMonitor(self.store, informers, self.hosts, self._settings.controller_id)

@@ -19,7 +19,7 @@ from controller.model.deployments import Deployment, DeploymentEvent
 from controller.model.events import Event
 from controller.model.formations import AutoscaleRule, Formation
 from controller.model.quotas import JobMaximum, Quota
-from controller.model.recovery_kit import KitSettings
+from controller.model.recovery_kit import KitSettings, KitStatus
 from controller.model.releases import Artifact, Release
 from controller.model.resources import (
     Appliance,
@@ -324,6 +324,8 @@ PATRONI = CATALOG.add(
 
 # git-receive
 REPOSITORIES = CATALOG.add(Table("/buildpack/repositories/", BundleChain, owner=Owner.APP, backup=INCLUDE))
+BLOB_RETENTION = CATALOG.add(Table("/buildpack/retain_blobs", bytes, owner=Owner.CLUSTER, backup=OMIT, is_json=False))
+"""While it exists, no blob is deleted, because the blob store may share its prefix with a previous generation."""
 PUSH_LOCKS = CATALOG.add(Table("/buildpack/pushes/", bytes, owner=Owner.APP, backup=OMIT, is_json=False))
 UPLOADS = CATALOG.add(Table("/controller/uploads/", StoredUpload, owner=Owner.CLUSTER, backup=OMIT))
 """Source archives that a change can build, by `UPLOADER_ID/ID` and under a lease."""
@@ -354,6 +356,13 @@ PREVIOUS_SECRETS = CATALOG.add(
 # The recovery kit
 RECOVERY_KIT = CATALOG.add(Table("/controller/kit/settings", KitSettings, owner=Owner.CLUSTER, backup=OMIT))
 """While it exists, the leader writes a recovery kit to the bucket."""
+KIT_STATUS = CATALOG.add(Table("/controller/kit/status", KitStatus, owner=Owner.CLUSTER, backup=OMIT, is_derived=True))
+KIT_REQUEST = CATALOG.add(Table("/controller/kit/request", bytes, owner=Owner.CLUSTER, backup=OMIT, is_json=False))
+"""Writing it makes the leader write the whole kit at once."""
+KIT_BARRIER = CATALOG.add(Table("/controller/kit/barrier", bytes, owner=Owner.CLUSTER, backup=OMIT, is_json=False))
+"""The leader writes it before each version, to confirm its term and to learn when its watch is current."""
+KIT_RISK_ACCEPTED = CATALOG.add(Table("/controller/kit/risk_accepted", float, owner=Owner.CLUSTER, backup=INCLUDE))
+"""When an administrator accepted that the kit is missing, old or incomplete."""
 
 # Quotas. They need cluster version 2, because an older controller would ignore them.
 QUOTAS = CATALOG.add(Table("/controller/quotas/", Quota, owner=Owner.TEAM, backup=INCLUDE))

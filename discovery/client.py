@@ -449,7 +449,10 @@ def _encode_compare(compare: Compare) -> dict[str, Any]:
 def _watch_event(event: replies.WatchReplyEvent) -> WatchEvent:
     is_deleted = event.type == "DELETE"
     return WatchEvent(
-        key=_decode_key(event.kv.key), value=None if is_deleted else event.kv.value, revision=event.kv.mod_revision
+        key=_decode_key(event.kv.key),
+        value=None if is_deleted else event.kv.value,
+        revision=event.kv.mod_revision,
+        lease=event.kv.lease,
     )
 
 
@@ -467,7 +470,7 @@ def _diff_snapshot(revisions: dict[str, int], snapshot: Range) -> list[WatchEven
         WatchEvent(key=key, value=None, revision=snapshot.revision) for key in revisions if key not in items_by_key
     ]
     updates = [
-        WatchEvent(key=item.key, value=item.value, revision=item.mod_revision)
+        WatchEvent(key=item.key, value=item.value, revision=item.mod_revision, lease=item.lease)
         for item in snapshot.items
         if revisions.get(item.key) != item.mod_revision
     ]

@@ -27,6 +27,7 @@ class WatchEvent(msgspec.Struct, frozen=True, kw_only=True):
     value: bytes | None = None
     revision: int = 0
     is_current: bool = False
+    lease: int = 0
 
 
 class Instance(msgspec.Struct, frozen=True, kw_only=True):

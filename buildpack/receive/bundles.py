@@ -31,7 +31,7 @@ from buildpack.receive.repositories import Repositories
 from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound
 from controller.model.apps import Bundle, BundleChain
-from controller.tables import LFS_UPLOADS, PUSH_LOCKS, REPOSITORIES
+from controller.tables import BLOB_RETENTION, LFS_UPLOADS, PUSH_LOCKS, REPOSITORIES
 from discovery import clock
 from discovery.client import Store
 from discovery.errors import TransactionFailed
@@ -77,6 +77,10 @@ class BundleStore:
     async def all_chains(self) -> Listing[BundleChain]:
         """Return the bundle chain of every repository, by app ID."""
         return await REPOSITORIES.list(self._store)
+
+    async def may_delete_blobs(self) -> bool:
+        """Return whether the blobs belong to this cluster alone."""
+        return await BLOB_RETENTION.get(self._store) is None
 
     async def last_push_lfs_digests(self, app_id: str) -> tuple[str, ...]:
         """Return the digests of the Git LFS objects that the app's last push references."""

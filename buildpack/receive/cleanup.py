@@ -74,6 +74,8 @@ class StorageCleanup:
             raise ExceptionGroup("failed to clean up repositories", errors)
 
     async def _delete_unreferenced_blobs(self, digests_by_instance: Mapping[str, set[str]]) -> None:
+        if not await self._bundles.may_delete_blobs():
+            return
         referenced_digests = {
             layer.digest for artifact in await self._controller.send(LIST_ARTIFACTS()) for layer in artifact.layers
         }

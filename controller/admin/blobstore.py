@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import getpass
 import os
-import secrets
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -26,7 +25,7 @@ from controller.admin.evacuation import evacuate
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.blobstore.client import BlobClient
 from controller.model.cluster import BucketAccess
-from controller.state.bucket import ensure_blob_key, read_bucket
+from controller.state.bucket import FORMER_PREFIX, PREFIX_MOVE_MESSAGE, ensure_blob_key, new_prefix, read_bucket
 from controller.state.drill import refuse_in_drill
 from discovery.kit.cli import CliGroup, parse_url
 from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
@@ -79,6 +78,10 @@ class BlobLocation:
         """Move all blobs back to the disks. Raises `Unavailable` if a copy fails. The call is safe to retry."""
         if not (access := await read_bucket(self._clients.store)):
             return
+        if await tables.RECOVERY_KIT.get(self._clients.store):
+            raise Conflict(f"the recovery kit needs the bucket {access.url}", hint="first run `hostd kit off`")
+        if not abandon_bucket and await tables.BLOB_RETENTION.get(self._clients.store) is not None:
+            raise Conflict(PREFIX_MOVE_MESSAGE, hint="try again later")
         await self._redeploy(msgspec.structs.replace(access, is_draining=True))
         blobs = await self._clients.blobstore()
         while not abandon_bucket and (bucket_sizes_bytes := await blobs.list_bucket()):
@@ -95,7 +98,15 @@ class BlobLocation:
     async def _redeploy(self, access: BucketAccess | None) -> None:
         """Save the bucket setting and redeploy the blob store with it."""
         text = msgspec.json.encode(access).decode() if access else ""
-        await tables.BUCKET.update(self._clients.store, "", lambda setting: {**(setting or {}), "access": text})
+
+        def change(setting: dict[str, str] | None) -> dict[str, str]:
+            if not access or not setting:
+                return {"access": text}
+            if setting.get(FORMER_PREFIX) == access.prefix:
+                raise Conflict("the cluster has just moved to a new prefix", hint="run the command again")
+            return setting | {"access": text}
+
+        await tables.BUCKET.update(self._clients.store, "", change)
         bootstrapper = await Bootstrapper.open(self._clients)
         bootstrapper.outputs["controller-key"] = await bootstrapper.stored_output("controller-key")
         await bootstrapper.change_environment("blobstore", {"BLOBSTORE_BUCKET": text})
@@ -124,7 +135,7 @@ def read_bucket_access(bucket_url: str, region: str, ca_file: Path | None) -> Bu
         raise Invalid("no access key", hint="type it, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY") from error
     return BucketAccess(
         url=url.geturl(),
-        prefix=f"hostd-{secrets.token_hex(8)}",
+        prefix=new_prefix(),
         region=region,
         access_key_id=key_id,
         secret_access_key=secret,
@@ -139,6 +150,18 @@ async def _report_location(run_dir: Path, change: Callable[[BlobLocation], Await
         if change:
             await change(location)
         print_line(await location.describe())
+
+
+region_option = click.option(
+    "--region", default="us-east-1", show_default=True, help="Most services other than AWS accept the default."
+)
+ca_option = click.option(
+    "--ca",
+    "ca_file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="CA certificate of the service, if its CA is private.",
+)
 
 
 @click.group(
@@ -162,16 +185,8 @@ def blobstore_command(ctx: click.Context, run_dir: Path) -> None:
     "s3", example="hostd blobstore s3 https://s3.eu-central-1.amazonaws.com/my-bucket --region eu-central-1"
 )
 @click.argument("url", help="https://HOST/BUCKET or https://BUCKET.HOST")
-@click.option(
-    "--region", default="us-east-1", show_default=True, help="Most services other than AWS accept the default."
-)
-@click.option(
-    "--ca",
-    "ca_file",
-    type=click.Path(path_type=Path),
-    metavar="FILE",
-    help="CA certificate of the service, if its CA is private.",
-)
+@region_option
+@ca_option
 @click.pass_obj
 def use_bucket(run_dir: Path, url: str, region: str, ca_file: Path | None) -> None:
     """Store blobs in an S3-compatible bucket.
@@ -184,7 +199,7 @@ def use_bucket(run_dir: Path, url: str, region: str, ca_file: Path | None) -> No
     asyncio.run(_report_location(run_dir, lambda location: location.use_bucket(access)))
     print_line(
         "Backups of databases and volumes now go to this bucket too. To be able to read them after the loss of the "
-        "whole cluster, keep the output of `flynn resource backup-keys` outside it."
+        "whole cluster, run `hostd kit setup`, or keep the output of `flynn resource backup-keys` outside it."
     )
 
 

@@ -188,13 +188,13 @@ class Bucket:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await self._s3_store.delete_async(path)
 
-    async def copy_missing(self, source: str, target: str) -> int:
+    async def copy_missing(self, source: str, target: str, *, skipped_dir: str = "") -> int:
         """Copy the objects of the directory `source` that `target` lacks or has an older copy of. Return their number.
 
-        An object that is deleted meanwhile is skipped.
+        An object that is deleted meanwhile is skipped, and so is one in any directory named `skipped_dir`.
         """
         copied_at = {item.path.removeprefix(target): item.stored_at for item in await self.list_objects(target)}
-        objects = await self.list_objects(source)
+        objects = [item for item in await self.list_objects(source) if skipped_dir not in item.path.split("/")]
         missing = [item for item in objects if copied_at.get(item.path.removeprefix(source), 0) < item.stored_at]
 
         async def copy(item: BucketObject) -> None:

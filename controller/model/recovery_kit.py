@@ -29,3 +29,12 @@ class KitSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         return f"KitSettings({self.key_id})"
+
+
+class KitStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The last version that the leader wrote and read back, and the error of a later attempt."""
+
+    sequence: int = 0
+    revision: int = 0
+    written_at: float = 0
+    error: str = ""

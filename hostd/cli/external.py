@@ -24,6 +24,7 @@ ADMIN_COMMANDS = {
     "bootstrap": "Start the platform's own services on this cluster.",
     "backup": "Back up the cluster to one file.",
     "restore": "Restore a cluster, or one app, from a backup.",
+    "kit": "Show or set up the recovery kit, which keeps the whole cluster in an S3 bucket.",
     "rotate": "Replace the cluster's keys and certificates.",
     "blobstore": "Show or change where slugs and git repositories are stored.",
     "domain": "Show or change the cluster's domain.",

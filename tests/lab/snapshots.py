@@ -85,6 +85,7 @@ def _install(lab: Lab) -> Machine:
         # The installation has refreshed the cached base image. On top of that image, the disk is many times smaller.
         lab.remove(node)
         node = lab.add_node()
+    node.run("hostd", "kit", "accept-risk")  # Otherwise every cluster with data has a problem.
     return node
 
 

@@ -29,6 +29,7 @@ from controller.model.volume_backups import (
     VolumeRunItem,
     VolumeRunKind,
 )
+from controller.state.bucket import PREFIX_MOVE_MESSAGE, claim_prefix
 from controller.state.fleet import translate
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.observed import claim_of
@@ -211,6 +212,8 @@ class VolumeRuns(JobExecutor):
         await self._jobs.start(run.host_id, spec)
 
     async def _request(self, run: VolumeRun) -> VolumeJobRequest:
+        if run.kind == "backup" and not await claim_prefix(self._store.raw):
+            raise Unavailable(PREFIX_MOVE_MESSAGE)
         inventory, bucket = await self._inventory.read(), await self._inventory.bucket()
         items = []
         for item in run.items:

@@ -21,6 +21,7 @@ from controller.model.resources import (
     TaskRequest,
     Verification,
 )
+from controller.state.bucket import PREFIX_MOVE_MESSAGE, claim_prefix
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
 from controller.state.resources.configs import repository_bucket, restore_config
@@ -40,6 +41,7 @@ from discovery.kit.backoff import Backoff
 from discovery.kit.informer import Informers
 from discovery.kit.stored_task import TaskRunner
 from discovery.kit.supervisor import Supervisor
+from discovery.wire.errors import Unavailable
 from hostd.errors import ImageNotFound
 from hostd.types import MIB, Job
 
@@ -264,6 +266,8 @@ class BackgroundWork:
         repository = self._informers.of(tables.RESOURCES).readable.get(name)
         if repository is None or repository.appliance or repository.database.state != "deleted":  # That state is final.
             return
+        if not await claim_prefix(self._store.raw):
+            raise Unavailable(PREFIX_MOVE_MESSAGE)
         if (bucket := await self._inventory.bucket()) is not None:
             from controller.blobstore.s3 import Bucket  # The S3 library is large, and most clusters never need it.
 

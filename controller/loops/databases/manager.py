@@ -23,6 +23,7 @@ from controller.loops.databases.planner import LOST_RECORD_HINT, UNSETTLED_INTER
 from controller.loops.databases.planning import should_run
 from controller.loops.databases.problems import ApplianceProblems
 from controller.model.resources import BACKUP_PROVIDER, Appliance, ApplianceStatus, Database, Inventory
+from controller.state.bucket import claim_prefix
 from controller.state.desired import DesiredState
 from controller.state.drill import is_drill
 from controller.state.fleet.hosts import HostTracker
@@ -257,6 +258,8 @@ class ResourceManager:
         config_name, prefix = f"{appliance.id}/config", f"{appliance.id}/database_configs/"
         try:
             config = appliance_config(inventory, appliance, await self._inventory.bucket(), addresses, leaving)
+            if config.repository and config.repository.bucket and not await claim_prefix(self._store):
+                config = replace(config, repository=None)
         except RecordUnreadable:
             stored = await tables.APPLIANCE_CONFIGS.get(self._store, config_name)
             config = appliance_config(inventory, replace(appliance, repository=""), None, addresses, leaving)

@@ -3,8 +3,8 @@
     kit/bases/SEQUENCE-SHA256                                      all records
     kit/versions/v1.GENERATION.SEQUENCE.REVISION.KEY_ID.BASE.MAC   every change since the base BASE
 
-A version and its base together are the store at REVISION. Both are JSON lines with a `key` and a base64 `value`, which
-is null for a deletion. `age -d | zstd -d` reads them. An object is never replaced.
+A version and its base together are the store at one instant, no earlier than REVISION. Both are JSON lines with a `key`
+and a base64 `value`, which is null for a deletion. `age -d | zstd -d` reads them. An object is never replaced.
 
 age does not authenticate the sender, so MAC is an HMAC-SHA256 of the prefix, the rest of the name and the ciphertext.
 It covers the base through its digest. Write access to the bucket is therefore not enough to forge or reorder versions.

@@ -115,7 +115,11 @@ async def open_kit(access: BucketAccess, key: RecoveryKey, version: int = 0) -> 
     versions, subject = layout.versions_of(listings[access.prefix]), f"the recovery kit {access.url}/{access.prefix}"
     chosen = next((item for item in reversed(versions) if version in (0, item.sequence)), None)
     others = [str(item.sequence) for item in reversed(versions) if item != chosen and item.key_id == settings.key_id]
-    hint = f"choose another version with --version: {', '.join(others)}" if others else "use another copy of the bucket"
+    hint = (
+        f"choose another version with --kit-version: {', '.join(others)}"
+        if others
+        else "use another copy of the bucket"
+    )
     if chosen is None:
         raise KitNotFound(f"{subject} has no version {version}", hint=hint)
     subject = f"version {chosen.sequence} of {subject}"

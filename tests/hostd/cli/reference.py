@@ -16,6 +16,7 @@ from controller.admin.blobstore import blobstore_command
 from controller.admin.bootstrap.command import bootstrap_command
 from controller.admin.domain import domain_command
 from controller.admin.records import records_command
+from controller.admin.recovery_kit import kit_command
 from controller.admin.rotate import rotate_command
 from controller.admin.router_settings import router_command
 from controller.admin.signin import signin_command
@@ -49,6 +50,7 @@ def command_tree() -> click.Group:
         router_command,
         acme_command,
         signin_command,
+        kit_command,
     ):
         subcommand = copy.copy(command)
         subcommand.name = str(command.name).removeprefix("hostd ")

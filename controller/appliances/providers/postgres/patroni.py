@@ -19,7 +19,7 @@ from controller.appliances.providers.postgres.failover import LeaseRevoker
 from controller.appliances.providers.postgres.pgbackrest import PgBackRest
 from controller.appliances.providers.postgres.settings import patroni_name
 from controller.model.errors import EngineFailed
-from controller.model.resources import MemberRole, PatroniMember
+from controller.model.resources import MemberRole, PatroniMember, RepositoryAccess
 from controller.tables import PATRONI, PATRONI_CONFIGS, PATRONI_MEMBERS
 from discovery import clock
 from discovery.client import compare_value
@@ -138,8 +138,9 @@ class PatroniSupervisor:
 
     async def _configure_archiving(self) -> None:
         config = self._member.config
-        if config.repository:
-            member_pgbackrest(self._member).configure(config.repository, settings.wal_limit_bytes(config.volume_bytes))
+        # Without a destination, archiving fails and WAL is kept up to its limit. The last one must not stay in use.
+        repository = config.repository or RepositoryAccess(name="none", passphrase="none")  # noqa: S106
+        member_pgbackrest(self._member).configure(repository, settings.wal_limit_bytes(config.volume_bytes))
 
     async def _manage_cluster(self) -> float | None:
         """On the primary, keep the shared settings current and switch over on request."""

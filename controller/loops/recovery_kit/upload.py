@@ -1,0 +1,132 @@
+"""Write versions of the recovery kit, and thin out the old ones.
+
+A deposed leader cannot make old state the newest, although S3 cannot fence it. Each write lists the bucket, and then
+makes a fenced write to the store. The listing therefore has no object of a later leader. The version gets the listing's
+next sequence number, and only listed objects are deleted. A later leader gets at least the same number, and between
+equal numbers the revision of the fenced write decides.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from controller import tables
+from controller.blobstore.s3 import Bucket
+from controller.blobstore.types import BucketObject
+from controller.loops.recovery_kit.changes import KitChanges
+from controller.model.cluster import BucketAccess
+from controller.model.recovery_kit import KitSettings, KitStatus
+from controller.state.recovery_kit import layout
+from controller.state.recovery_kit.layout import KitVersion, RecordPacker
+from controller.state.recovery_kit.records import is_in_kit
+from discovery import clock
+from discovery.client import Store
+from discovery.wire.errors import Unavailable
+
+CHANGES_BYTES_MIN = 1024 * 1024
+"""A new base is written once the changes exceed both this and the compressed size of their base."""
+LATEST_KEPT = 10
+PERIODS_KEPT = {600: 6, 3600: 24, 86400: 8}
+"""By length in seconds, the number of periods whose last version is kept."""
+
+
+def kept_versions(versions: Sequence[KitVersion], settings: KitSettings) -> set[KitVersion]:
+    """Return the versions to keep, given all of them, oldest first.
+
+    Only periods that have a version count, so neither a wrong clock nor an idle month expires the history. The
+    versions of a replaced key are kept until the new key has been verified.
+    """
+    current = [version for version in versions if version.key_id == settings.key_id]
+    kept = set(current[-LATEST_KEPT:])
+    for period_s, count in PERIODS_KEPT.items():
+        last_by_period = {version.stored_at // period_s: version for version in current}
+        kept.update(sorted(last_by_period.values())[-count:])
+    return kept if settings.is_verified else kept | set(versions).difference(current)
+
+
+class KitUploader:
+    """The writes of one leader with one bucket setting and key. It starts with a new base."""
+
+    def __init__(self, store: Store, changes: KitChanges, access: BucketAccess, settings: KitSettings) -> None:
+        self._store = store
+        self._changes = changes
+        self._access = access
+        self._settings = settings
+        self._bucket = Bucket(access)
+        self._base_bytes = 0
+        self._last: KitVersion | None = None
+        changes.restart()
+
+    async def update(self, *, checks_content: bool) -> None:
+        """Write a version unless the newest in the bucket is current. Raises `Unavailable` or `StaleLeader`."""
+        changes, last = self._changes, self._last
+        if changes.size_bytes() > max(CHANGES_BYTES_MIN, self._base_bytes):
+            changes.restart()
+        objects = await self._bucket.list_objects(layout.KIT_DIR)
+        versions = layout.versions_of(objects)
+        has_base = any(item.path == f"{layout.BASES_DIR}/{changes.base}" for item in objects)
+        if not has_base or (checks_content and last and not await self._is_intact(last, with_base=True)):
+            changes.restart()
+        is_current = last and last.base == changes.base and last.revision >= changes.changed_revision
+        if last and is_current and versions and versions[-1].path == last.path:
+            return
+        self._last = None
+        version = await self._write_version(versions[-1].sequence + 1 if versions else 1)
+        await self._thin(objects, versions, version)
+        status = KitStatus(sequence=version.sequence, revision=version.revision, written_at=clock.now_s())
+        await tables.KIT_STATUS.put(self._store, "", status)
+        self._last = version
+
+    async def _write_version(self, sequence: int) -> KitVersion:
+        changes, settings = self._changes, self._settings
+        needs_base = not changes.base
+        if needs_base:
+            changes.base = await self._write_base(sequence)
+        revision = await self._store.put(tables.KIT_BARRIER.key(), b"")
+        await changes.wait_for(revision)
+        packer = RecordPacker()
+        packer.add(changes.values.items())
+        content = packer.finish(settings)
+        version = KitVersion(
+            sequence=sequence,
+            revision=revision,
+            generation=settings.generation,
+            key_id=settings.key_id,
+            base=changes.base,
+        )
+        version = layout.signed(version, self._access.prefix, content, settings)
+        await self._bucket.put_object(version.path, content)
+        listed = layout.versions_of(await self._bucket.list_objects(layout.VERSIONS_DIR))
+        stored = next((item for item in listed if replace(item, stored_at=0) == version), None)
+        if stored is None or not await self._is_intact(version, with_base=needs_base):
+            changes.restart()
+            raise Unavailable(f"the S3 bucket {self._access.url} does not return what was just written to it")
+        return stored
+
+    async def _write_base(self, sequence: int) -> str:
+        packer = RecordPacker()
+        async for page in self._store.pages(""):
+            packer.add((item.key, item.value) for item in page.items if not item.lease and is_in_kit(item.key))
+        content = await asyncio.to_thread(packer.finish, self._settings)
+        name, self._base_bytes = layout.base_name(sequence, content), len(content)
+        await self._bucket.put_object(f"{layout.BASES_DIR}/{name}", content)
+        return name
+
+    async def _is_intact(self, version: KitVersion, *, with_base: bool) -> bool:
+        content = await self._bucket.get_object(version.path) or b""
+        if not layout.is_authentic(version, self._access.prefix, content, self._settings):
+            return False
+        if not with_base:
+            return True
+        return layout.is_intact_base(version.base, await self._bucket.get_object(version.base_path) or b"")
+
+    async def _thin(self, objects: Sequence[BucketObject], older: Sequence[KitVersion], newest: KitVersion) -> None:
+        """Delete versions before their bases, so that an interruption leaves no partial version."""
+        kept = kept_versions([*older, newest], self._settings)
+        bases = {item.path for item in objects if item.path.startswith(f"{layout.BASES_DIR}/")}
+        unused_bases = sorted(bases - {version.base_path for version in kept})
+        for path in [version.path for version in older if version not in kept] + unused_bases:
+            await self._bucket.delete_object(path)
