@@ -469,13 +469,13 @@ class NodeRecords:
                 f"`hostd remove --force {id}` removes it anyway"
             )
             if len(members) < len(volumes):
-                hint += ". An app then stays down until `hostd restore --app` or `flynn volume reset`"
+                hint += ". An app then needs `flynn volume restore`, `hostd restore --app` or `flynn volume reset`"
             if members:
                 hint += (
-                    ". A backup store is then replaced, but its backups are lost. "
-                    f"For a database with a standby, run `hostd drain {id}` first, so that its primary hands over. "
+                    ". A backup store without a standby is then replaced, but its backups are lost. "
+                    f"For a server with a standby, run `hostd drain {id}` first, so that its primary hands over. "
                     "A database without a primary needs `flynn pg promote` if one member is left, "
-                    "or `flynn pg|redis|mysql restore --at latest` if none is"
+                    "or `flynn pg restore --at latest` or `flynn redis|mysql recover` if none is"
                 )
             raise NodeHasVolumes(f"node {id} has volumes that would be lost: {names}", hint=hint)
 

@@ -12,6 +12,8 @@ PROBLEM_KINDS: dict[str, ProblemSeverity] = {
     "app-suspended": "warning",
     "app-waiting": "warning",
     "backup-failed": "warning",
+    "backup-single-copy": "warning",
+    "backup-store-down": "warning",
     "backup-test-blocked": "warning",
     "backup-unverified": "warning",
     "blob": "critical",

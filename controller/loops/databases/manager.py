@@ -308,10 +308,13 @@ class ResourceManager:
     ) -> bool:
         """Publish an appliance's problems. Return whether it has any, including those in their grace period."""
         problems: list[Condition] = []
-        if should_run(inventory, appliance) and not backup_stores.is_lost(appliance, members):
-            has_second_node = len(self._hosts.by_id) + len(self._hosts.down_nodes()) > 1
-            if appliance.provider == BACKUP_PROVIDER and has_second_node and self._splits_records():
-                problems += backup_stores.single_copy_problems(appliance, members)
+        # A shared server keeps running for its removed databases, which need no restore.
+        is_given_up = all(item.database.state != "active" for item in inventory.resources_in(appliance))
+        is_given_up = is_given_up and all(member.is_lost for member in members)
+        if should_run(inventory, appliance) and not is_given_up and not backup_stores.is_lost(appliance, members):
+            if appliance.provider == BACKUP_PROVIDER:
+                can_mirror = len(self._hosts.by_id) + len(self._hosts.down_nodes()) > 1 and self._splits_records()
+                problems += backup_stores.availability_problems(appliance, members, can_mirror=can_mirror)
             described = [await self._with_start_error(appliance, member) for member in members]
             problems += appliance_problems(appliance, described, status, self._named_resources(inventory, appliance))
         if unrecorded and not records.may_hold_unreadable(inventory, appliance):
@@ -329,7 +332,9 @@ class ResourceManager:
         apps, named = self._desired.apps, []
         for resource in filter(records.is_visible, inventory.resources_in(appliance)):
             app_names = sorted(apps[id].name for id in resource.attachments if id in apps)
-            named.append(NamedResource(resource.name, tuple(app_names), resource.database.name))
+            outcome = f"failed: {resource.copy_error}" if resource.copy_error else "is in progress"
+            recovery_state = outcome if resource.withheld_logins else ""
+            named.append(NamedResource(resource.name, tuple(app_names), resource.database.name, recovery_state))
         return sorted(named, key=lambda resource: (not resource.apps, resource.name))
 
     async def _with_start_error(self, appliance: Appliance, member: ObservedMember) -> ObservedMember:

@@ -31,7 +31,14 @@ RECOVERY_S = 7.0
 ALIGNMENT_S = 4.0
 """Outages that begin within this time are published together, so that one alert can list them."""
 RESTART_SILENCE_S, CREATION_SILENCE_S = 180.0, 900.0
-_TRANSIENT_KINDS = ("database-degraded", "database-change-failed", "backup-failed", "backup-test-blocked")
+_TRANSIENT_KINDS = (
+    "database-degraded",
+    "database-change-failed",
+    "backup-failed",
+    "backup-single-copy",
+    "backup-store-down",
+    "backup-test-blocked",
+)
 
 
 @dataclass

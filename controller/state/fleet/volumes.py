@@ -47,7 +47,8 @@ def problem_of(volume: VolumeRecord, node_state: NodeState) -> str:
     app, node = volume.app_name, volume.host_id
     subject = f"volume {volume.name} of app {app}"
     remedies = (
-        f"restore the app from a backup with `hostd restore --app {app} --overwrite FILE`, "
+        f"restore its backup with `flynn -a {app} volume restore {volume.name}`, "
+        f"restore the app from a file with `hostd restore --app {app} --overwrite FILE`, "
         f"or start with an empty volume using `flynn -a {app} volume reset {volume.name}`"
     )
     if volume.is_database_member:
@@ -56,7 +57,7 @@ def problem_of(volume: VolumeRecord, node_state: NodeState) -> str:
         remedies = (
             f"{step}. A backup store, or a member of a database that has a primary, is then replaced automatically. "
             "Otherwise run `flynn pg promote` if one member is left, "
-            "or `flynn pg|redis|mysql restore --at latest` if none is"
+            "or `flynn pg restore --at latest` or `flynn redis|mysql recover` if none is"
         )
     if volume.move:
         return f"{subject} is being moved from node {node} to {volume.move.host_id}"

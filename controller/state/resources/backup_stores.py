@@ -15,7 +15,7 @@ from controller.state.resources.observed import ObservedMember, observe_members
 from discovery.client import Store
 from discovery.wire.errors import Conflict
 from hostd.tables import VOLUMES
-from hostd.types import Condition
+from hostd.types import Condition, node_cause, restart_cause
 
 
 def current_copies(members: Sequence[ObservedMember]) -> list[ObservedMember]:
@@ -104,18 +104,25 @@ def is_lost(appliance: Appliance, members: Sequence[ObservedMember]) -> bool:
     return appliance.provider == BACKUP_PROVIDER and bool(members) and not current_copies(members)
 
 
-def single_copy_problems(appliance: Appliance, members: Sequence[ObservedMember]) -> Iterator[Condition]:
-    """Yield a problem if a running store has one copy. Call this only for a cluster that could hold a second one."""
+def availability_problems(
+    appliance: Appliance, members: Sequence[ObservedMember], *, can_mirror: bool
+) -> Iterator[Condition]:
+    """Yield a problem if a store is down, or has one copy although the cluster `can_mirror` it."""
     healthy = [member for member in members if member.is_healthy and not member.is_lost]
-    if len(healthy) != 1:
-        return
-    others = [member for member in members if member not in healthy and not member.is_lost]
-    if copying := [member.host_id for member in others if member.node_state == "up"]:
-        hint = f"They are being copied to node {copying[0]}. If that never ends, free space on it, "
-        hint += f"or choose another node with `hostd drain {copying[0]}`."
-    elif others:
-        hint = f"Start node {others[0].host_id}. If it is lost, run `hostd remove --force {others[0].host_id}`."
-    else:
-        hint = "No other node accepts jobs. Start or repair one, or end its drain with `hostd undrain NODE`."
-    message = f"The backups of databases and volumes on node {healthy[0].host_id} have no second copy."
-    yield Condition("backup-single-copy", message, hint, subject=appliance.name)
+    missing = [member for member in members if not member.is_healthy and not member.is_lost]
+    causes = (restart_cause(appliance.id), *(node_cause(member.host_id) for member in missing))
+    if all(member.role != "primary" for member in healthy):
+        hint = _down_node_advice(current_copies(members)) or f"See `flynn -a {appliance.name} log -n 100`."
+        message = "The backups of databases and volumes can be neither written nor restored: their store is down."
+        yield Condition("backup-store-down", message, hint, subject=appliance.id, causes=causes)
+    elif can_mirror and len(healthy) == 1:
+        hint = _down_node_advice(missing) or "No other node accepts jobs. Start one, or run `hostd undrain NODE`."
+        if target := next((member.host_id for member in missing if member.node_state == "up"), ""):
+            hint = f"They are being copied to node {target}. If it lacks the space, run `hostd drain {target}`."
+        message = f"The backups of databases and volumes on node {healthy[0].host_id} have no second copy."
+        yield Condition("backup-single-copy", message, hint, subject=appliance.id, causes=causes)
+
+
+def _down_node_advice(members: Sequence[ObservedMember]) -> str:
+    node = next((member.host_id for member in members if member.node_state == "down"), "")
+    return f"Start node {node}. If it is permanently lost, run `hostd remove --force {node}`." if node else ""

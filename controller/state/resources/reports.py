@@ -38,10 +38,6 @@ _WRITE_FAILURE_REASONS = {
     "volume-full": "its volume is full",
 }
 _NAMES_SHOWN_MAX = 3
-_LOST_STORE_ADVICE = (
-    "Its backups are lost unless you recover the volume. Running databases and volumes get another backup store "
-    "automatically. Check their new backups with `flynn pg|redis|mysql backups` and `flynn volume backups`."
-)
 
 
 @dataclass(frozen=True)
@@ -51,6 +47,8 @@ class NamedResource:
     name: str
     apps: tuple[str, ...] = ()
     database: str = ""
+    recovery_state: str = ""
+    """Completes the sentence "Its recovery ...", until that has succeeded."""
 
     def __str__(self) -> str:
         return f"{self.name} of app{'s' * (len(self.apps) > 1)} {_listed(self.apps)}" if self.apps else self.name
@@ -156,13 +154,19 @@ def resource_state(
     return "unavailable", f"{message}. {advice}" if advice else message
 
 
+def _recover_command(resource: NamedResource, provider: str) -> str:
+    return resource.command("pg restore --at latest -r {}" if provider == "postgres" else provider + " recover -r {}")
+
+
 def _recovery_advice(members: Sequence[ObservedMember], resource: NamedResource, provider: str) -> str:
     """Return the next step for an appliance without a primary, or "" if it is not known to need the operator."""
     remaining = [member for member in members if not member.is_lost]
     reachable = [member for member in remaining if member.node_state == "up"]
-    restore = resource.command(_engine_command(provider) + " restore --at latest -r {}")
+    restore = _recover_command(resource, provider)
     if members and not remaining:
-        return f"Recover the volume, or restore from the backups with {restore}."
+        remove = resource.command("resource remove {}")
+        ending = "Switch to the result, and then run" if provider == "postgres" else "To give it up instead, run"
+        return f"Restore it from its backups with {restore}. {ending} {remove}."
     if any(member.volume_used_percent >= _VOLUME_FULL_PERCENT for member in reachable):
         return f"The volume is full. Enlarge it with {resource.command('resource resize {} --disk SIZE')}."
     last_members = reachable or remaining
@@ -316,8 +320,10 @@ def _availability_problem(
         causes.append(restart_cause(appliance.id))
     recovery = _recovery_advice(members, resource, appliance.provider)
     if members and all(member.is_lost for member in members):
-        hint = _LOST_STORE_ADVICE if appliance.provider == BACKUP_PROVIDER else recovery
-        return "database-lost", f"has no data: {states}", hint, []
+        return "database-lost", f"has no data: {states}", recovery, []
+    if has_primary and resource.recovery_state:
+        hint = f"To wait for it, or to repeat it after a failure, run {_recover_command(resource, appliance.provider)}."
+        return "database-lost", f"has no data yet: its recovery {resource.recovery_state}", hint, []
     if not has_primary:
         hint = recovery or _member_advice(members, resource)
         return "database-down", f"accepts no writes: {states or 'it has no member'}", hint, causes
@@ -351,7 +357,7 @@ def appliance_problems(
         causes = (server_cause(appliance.id), *causes)
         return _condition(kind, text, hint, resources=resources, subject=appliance.id, causes=causes)
 
-    if availability := _availability_problem(appliance, members, resource):
+    if appliance.provider != BACKUP_PROVIDER and (availability := _availability_problem(appliance, members, resource)):
         yield problem(*availability)
     yield from _tenant_outages(members, resources)
     if (used_percent := max((m.volume_used_percent for m in members), default=0)) >= VOLUME_WARNING_PERCENT:

@@ -148,13 +148,6 @@ def test_server_without_a_primary_names_the_next_command(members: list[ObservedM
     assert [text for text in known_commands if text in problem.hint] == commands
 
 
-def test_lost_backup_store_is_not_to_be_restored() -> None:
-    store = add_appliance(Inventory(), REMOVED, provider=BACKUP_PROVIDER)
-    (problem,) = reports.appliance_problems(store, [REMOVED], ApplianceStatus(), [])
-    assert problem.kind == "database-lost"
-    assert ("restore" in problem.hint, "another backup store" in problem.hint) == (False, True)
-
-
 @pytest.mark.parametrize(("first", "role"), [(PRIMARY, "lagging"), (REMOVED, "starting")])
 def test_running_replica_behind_a_primary_is_shown_as_lagging(first: ObservedMember, role: str) -> None:
     inventory, members = Inventory(), [first, REPLICA, member(3, "starting")]
@@ -256,13 +249,14 @@ def test_problems_name_the_apps_of_up_to_three_resources() -> None:
         assert appliance.name not in down.message + down.hint
         assert (refused.kind, refused.app, refused.message[-9:]) == ("database-change-failed", "shop", ": locked.")
     for provider, command in (("postgres", "resource resize"), (BACKUP_PROVIDER, "blobstore s3")):
-        down, full = reports.appliance_problems(
+        *outages, full = reports.appliance_problems(
             replace(appliance, provider=provider),
             [member(1, "down", volume_used_percent=95), REPLICA],
             ApplianceStatus(),
             [],
         )
-        assert ("volume is full" in down.hint, command in full.hint) == (True, True)
+        assert command in full.hint
+        assert ["volume is full" in item.hint for item in outages] == [True] * (provider == "postgres")
 
 
 def test_descriptions_distinguish_a_down_node_from_a_lagging_member() -> None:
