@@ -1,0 +1,158 @@
+"""A cluster without S3 grows from one node to three. Each node in turn is then lost for good and replaced.
+
+The recovery uses only the commands of "Recover from a lost node", which are read from the guide.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from controller.model.resources import BackupReport
+from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
+from tests.lab.snapshots import is_serving
+from tests.lab.test_volume_backups import backup_report
+from tests.lab.test_volumes import run_in_app
+from tests.support.waiting import wait_until
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+GUIDE = Path(__file__).parents[2] / "docs/backup-and-recovery.md"
+ENGINES = ("pg", "redis", "mysql")
+TIMEOUT_S = 420.0
+
+
+def guide_command(word: str, lost_name: str = "") -> list[str]:
+    block = GUIDE.read_text().partition("## Recover from a lost node")[2].split("```")[1]
+    commands = [shlex.split(line, comments=True) for line in block.splitlines()]
+    (command,) = (args for args in commands if word in args)
+    names = {"node3": lost_name, "shop": "hello" if word == "volume" else "shop"}
+    return [names.get(arg, arg) for arg in command]
+
+
+@dataclass
+class Estate:
+    """The app `shop` with three databases and the app `hello` with a volume, as seen from a surviving node."""
+
+    lab: Lab
+    node: Machine
+    value: str = ""
+
+    @property
+    def shop(self) -> DatabaseApp:
+        return DatabaseApp(self.node, "shop")
+
+    def write(self, value: str) -> None:
+        """Store a value everywhere, and back it up. PostgreSQL relies on its WAL archive."""
+        self.value, sql = value, f"DELETE FROM note; INSERT INTO note VALUES ('{value}')"
+        self.shop.query(sql)
+        self.shop.flynn("mysql", "console", "--", "-e", sql)
+        self.shop.flynn("redis", "console", "--", "set", "note", value)
+        run_in_app(self.node, f"echo {value} >/data/note; sync /data/note")
+        self.node.run("flynn", "-a", "hello", "volume", "backups", "create", "data", timeout_s=BUILD_TIMEOUT_S)
+        for engine in ("redis", "mysql"):
+            self.shop.flynn(engine, "backups", "create")
+
+    def read(self, prefix: str = "") -> list[str]:
+        return [
+            self.shop.query("SELECT * FROM note", f"{prefix}DATABASE_URL")[0][0],
+            self.shop.flynn("redis", "console", "-r", f"{prefix}REDIS", "--", "get", "note"),
+            self.shop.flynn("mysql", "console", "-r", f"{prefix}MYSQL", "--", "-Ne", "SELECT * FROM note"),
+            run_in_app(self.node, "cat /data/note").strip(),
+        ]
+
+    def backup_ids(self) -> set[str]:
+        """Return the usable backups. PostgreSQL lists only those from which its WAL archive has no gap."""
+        ids = {backup.id for engine in ENGINES for backup in self.shop.backups(engine).backups}
+        return ids | {backup["id"] for backup in backup_report(self.node)["backups"]}
+
+    def doctor(self) -> str:
+        return " ".join(self.node.try_run(*guide_command("doctor")).text.split())
+
+    def is_redundant(self) -> bool:
+        roles = sorted(member.role for resource in self.shop.resources() for member in resource.members)
+        if roles != ["primary"] * 3 + ["standby"] * 2:
+            return False
+        reports = [self.shop.backups(engine) for engine in ENGINES]
+        return all(map(is_settled, reports)) and "No problems found" in self.doctor()
+
+    def wait(self, description: str, condition: Callable[[], object]) -> None:
+        try:
+            wait_until(description, condition, TIMEOUT_S, interval_s=5)
+        except BaseException:
+            print(self.doctor(), *(self.shop.try_flynn(engine, "backups").text for engine in ENGINES), sep="\n")
+            apps = self.node.try_run("flynn", "apps", "--all").out
+            for name in ("controller", *re.findall(r"(?:backups|postgres|redis|mysql)-\w+", apps)):
+                print(self.node.try_run("flynn", "-a", name, "log", "-n", "50").text)
+            raise
+
+    def lose_and_replace(self, lost: Machine) -> None:
+        ids, urls = self.backup_ids(), self.shop.flynn("env")
+        lost_kinds = [
+            item.provider
+            for item in self.shop.resources()
+            if [member.host_id for member in item.members] == [lost.name]
+        ]
+        lost_kinds += ["volume"] * self.has_volume(lost)
+        print(f"losing {lost.name} with {lost_kinds}; {len(ids)} backups on {self.shop.backups().destination}")
+        self.lab.remove(lost)
+        self.node = self.lab.machines()[0]
+        self.wait("the loss is noticed", lambda: f"Node {lost.name} is down" in self.doctor())
+        self.node.run(*guide_command("remove", lost.name))
+        for command in map(guide_command, lost_kinds):
+            self.wait(f"doctor names {command}", partial(self.is_advised, command))
+            self.node.run(*command, "--yes", timeout_s=BUILD_TIMEOUT_S)
+        self.node.run(*guide_command("rotate"), timeout_s=1200)
+        join_command = json.loads(self.node.run(*guide_command("token"), "--json"))["command"]
+        self.lab.add(name={"a": "d", "b": "e", "c": "f"}[lost.name]).run("sh", "-c", join_command)
+        self.wait("redundancy is restored and doctor finds no problem", self.is_redundant)
+        assert (self.read(), self.shop.flynn("env"), is_serving(self.node)) == ([self.value] * 4, urls, True)
+        assert self.backup_ids() >= ids
+
+    def has_volume(self, machine: Machine) -> bool:
+        volumes = json.loads(self.node.run("flynn", "-a", "hello", "volume", "list", "--json"))
+        return any((volume["name"], volume["host_id"]) == ("data", machine.name) for volume in volumes)
+
+    def is_advised(self, command: list[str]) -> bool:
+        return shlex.join(command) in self.doctor()
+
+
+def is_settled(report: BackupReport) -> bool:
+    is_busy = report.is_backup_pending or report.is_verification_pending
+    return report.destination.startswith("nodes ") and report.verified_at > 0 and not is_busy and not report.error
+
+
+def test_backups_survive_the_loss_of_each_node(lab: Lab, node: Machine) -> None:
+    estate, shop = Estate(lab, node), DatabaseApp.create(node, "shop")
+    node.run("hostd", "kit", "accept-risk")
+    for provider in ("redis", "mysql"):
+        node.run(
+            "flynn", "-a", "shop", "resource", "add", provider, "--as", provider.upper(), timeout_s=BUILD_TIMEOUT_S
+        )
+    node.run("flynn", "-a", "hello", "volume", "add", "data:/data", "-s", "64M")
+    node.run("flynn", "-a", "hello", "volume", "backups", "enable", "data")
+    shop.query("CREATE TABLE note (value text)")
+    shop.flynn("mysql", "console", "--", "-e", "CREATE TABLE note (value text)")
+    estate.wait("PostgreSQL has a backup", lambda: shop.backups().backups)
+    estate.write("first")
+    first_time = shop.query("SELECT clock_timestamp()")[0][0].isoformat()
+    first_volume_backup = backup_report(node)["backups"][-1]["id"]
+
+    machines = [node, lab.add_node(), lab.add_node()]
+    estate.wait("the backups have two copies", estate.is_redundant)
+    for machine in machines:
+        estate.write(f"before-{machine.name}")
+        estate.lose_and_replace(machine)
+
+    for engine, variable in zip(ENGINES, ("DATABASE", "REDIS", "MYSQL"), strict=True):
+        estate.shop.flynn(engine, "restore", "--at", first_time, "--as", f"OLD_{variable}")
+    estate.node.run(*guide_command("volume"), "--backup", first_volume_backup, "--yes")
+    assert estate.read("OLD_") == ["first"] * 4
