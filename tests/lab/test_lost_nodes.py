@@ -86,7 +86,7 @@ class Estate:
 
     def wait(self, description: str, condition: Callable[[], object]) -> None:
         try:
-            wait_until(description, condition, TIMEOUT_S, interval_s=5)
+            wait_until(description, condition, TIMEOUT_S)
         except BaseException:
             print(self.doctor(), *(self.shop.try_flynn(engine, "backups").text for engine in ENGINES), sep="\n")
             apps = self.node.try_run("flynn", "apps", "--all").out

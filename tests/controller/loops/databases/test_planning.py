@@ -22,6 +22,7 @@ from controller.model.resources import (
 from controller.state.resources import records
 from controller.state.resources.observed import ObservedMember
 from controller.state.resources.records import retire_lost_members
+from controller.state.resources.windows import recovery_windows, window_at
 from discovery.wire.errors import Conflict
 from tests.controller.state.resources.inventories import add_appliance, add_resource, applied_status, member
 
@@ -366,3 +367,18 @@ def test_volume_backups_use_an_intact_store_and_keep_their_last_repository() -> 
     assert not any(appliance.repository for appliance in inventory.appliances.values())
     plan(inventory, PlanningInput(deleted_app_ids=["shop"]))
     assert inventory.volume_policies == {}
+
+
+def test_each_change_of_destination_keeps_the_earlier_windows(inventory: Inventory) -> None:
+    (name,), repositories = inventory.appliances, []
+    status = ApplianceStatus()
+    for now_s, has_bucket in ((1000, False), (2000, True), (3000, False)):
+        observed = {"statuses": {name: status}, "now_s": now_s, "has_bucket": has_bucket, "is_updated": True}
+        repositories.append(planned_destination(inventory, [PRIMARY], usable_hosts="a", **observed)[0])
+        backups = (StoredBackup(id="1", kind="full", finished_at=now_s + 10),)
+        status.history = BackupHistory(backups=backups, restorable_until_at=now_s + 900, repository=repositories[-1])
+    assert {inventory.resources[item].database.state for item in repositories} == {"active"}
+    windows = recovery_windows(inventory.appliances[name], status.history, has_primary=False)
+    for target_at, index in {1009: None, 1010: 0, 2000: 0, 2005: None, 2500: 1, 3900: 2, 0: 2, 5000: None}.items():
+        window = window_at(windows, target_at)
+        assert (window and repositories.index(window.repository)) == index, target_at

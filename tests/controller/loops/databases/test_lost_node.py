@@ -1,0 +1,186 @@
+"""What the controller does with backup stores, recovery windows and single servers when node `two` is lost."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from controller import tables
+from controller.model.apps import NewApp
+from controller.model.endpoints.resources import ADD_RESOURCE, GET_BACKUPS, RECOVER_RESOURCE
+from controller.model.resources import (
+    Appliance,
+    BackupHistory,
+    CopySet,
+    CopySource,
+    Inventory,
+    NewRecovery,
+    NewResource,
+    StoredBackup,
+    Verification,
+)
+from controller.state.resources import records
+from discovery import clock
+from discovery.wire.errors import Conflict, Invalid
+from hostd import cluster_version
+from hostd.errors import NodeHasVolumes
+from hostd.tables import PROBLEMS
+from hostd.types import Condition
+from tests.controller.loops.databases.test_manager import ManagedServers, published_config
+from tests.controller.loops.databases.test_manager import servers as servers
+from tests.controller.state.fleet.test_volumes import FakeCluster
+from tests.controller.state.fleet.test_volumes import cluster as cluster
+from tests.controller.state.resources.inventories import add_appliance, add_resource, applied_status
+from tests.support.hints import ends_problem, hint_command
+
+
+async def add_servers(servers: ManagedServers, *, data_host: str, store_host: str) -> tuple[Appliance, Appliance]:
+    """Return a Valkey server for the resource `shop-db` with one verified backup, and its backup store."""
+    await cluster_version.advance(servers.store.raw, cluster_version.TOLERANT_RECORDS)
+    await servers.store.raw.delete(tables.BUCKET.key())
+    await servers.inventory.set_image("valkey", servers.image)
+    app = await servers.client.create_app(NewApp(name="shop"))
+
+    def add(current: Inventory) -> tuple[Appliance, Appliance]:
+        store = add_appliance(current, provider="backups", preferred_host_id=store_host)
+        server = add_appliance(current, provider="redis", preferred_host_id=data_host)
+        repository, verification = (
+            records.add_repository(current, store.name),
+            Verification(backup_id="1", verified_at=5),
+        )
+        current.appliances[server.name] = replace(server, repository=repository, verification=verification)
+        add_resource(current, server, "shop-db", attachments={app.id: "REDIS_URL"})
+        return current.appliances[server.name], store
+
+    server, store = await servers.inventory.update(add)
+    await report_backup(servers, server, 1000)
+    for appliance in (server, store):
+        await servers.report(appliance, 1, role="primary")
+    await asyncio.sleep(5)
+    return server, store
+
+
+async def report_backup(servers: ManagedServers, server: Appliance, finished_at: float) -> None:
+    repository = (await servers.inventory.read()).appliances[server.name].repository
+    history = BackupHistory(
+        backups=(StoredBackup(id="1", kind="full", finished_at=finished_at),), repository=repository
+    )
+    await tables.BACKUP_HISTORIES.put(servers.store.raw, f"{server.id}/backups", history)
+
+
+async def problems(servers: ManagedServers, appliance: Appliance) -> list[Condition]:
+    await asyncio.sleep(45)
+    sources = (f"resources/{appliance.name}", f"controller/{appliance.id}")
+    return [item for source in sources for item in await PROBLEMS.get(servers.store.raw, source) or ()]
+
+
+async def stop_node(servers: ManagedServers, cluster: FakeCluster, appliance: Appliance, number: int = 1) -> None:
+    await cluster.stop_node_two()
+    await tables.MEMBER_REPORTS.delete(servers.store.raw, f"{appliance.id}/members/{number}")
+
+
+async def remove_as_advised(cluster: FakeCluster, problem: Condition) -> None:
+    assert hint_command(problem.hint, "remove") == ["hostd", "remove", "--force", "two"]
+    await cluster.nodes.remove("two")
+
+
+async def restore(servers: ManagedServers, target_at: float) -> None:
+    source = CopySource(resource="shop-db", is_from_backup=True, target_at=target_at)
+    await servers.client.send(ADD_RESOURCE("shop", body=NewResource(provider="redis", source=source)))
+
+
+@ends_problem("backup-single-copy")
+async def test_only_the_record_makes_a_member_count_as_a_copy(cluster: FakeCluster, servers: ManagedServers) -> None:
+    _, store = await add_servers(servers, data_host="one", store_host="one")
+    await servers.report(store, 2, role="standby")
+    for in_sync, kinds, destination in (((1,), ["backup-single-copy"], "node one"), ((1, 2), [], "nodes one and two")):
+        await tables.BACKUP_COPIES.put(servers.store.raw, f"{store.id}/copies", CopySet(primary=1, in_sync=in_sync))
+        assert [problem.kind for problem in await problems(servers, store)] == kinds
+        report = await servers.client.send(GET_BACKUPS("shop-db"))
+        assert (report.destination, report.shares_disk) == (destination, bool(kinds))
+    await cluster.nodes.check_no_volumes("two")
+    await stop_node(servers, cluster, store, 2)
+    await remove_as_advised(cluster, *await problems(servers, store))
+    assert not await problems(servers, store)
+
+
+async def test_outdated_copy_is_used_only_after_the_current_one_was_removed(
+    cluster: FakeCluster, servers: ManagedServers
+) -> None:
+    server, store = await add_servers(servers, data_host="one", store_host="two")
+    name, copies = f"{store.id}/copies", CopySet(primary=1, in_sync=(1,), outdated=(2,))
+    await tables.BACKUP_COPIES.put(servers.store.raw, name, copies)
+    await asyncio.sleep(5)
+    await stop_node(servers, cluster, store)
+    await servers.report(store, 2, role="primary")
+    (problem,) = await problems(servers, store)
+    assert await tables.BACKUP_COPIES.get(servers.store.raw, name) == copies
+    with pytest.raises(NodeHasVolumes):
+        await cluster.nodes.check_no_volumes("two")
+    await remove_as_advised(cluster, problem)
+    assert not await problems(servers, store)
+    assert await tables.BACKUP_COPIES.get(servers.store.raw, name) == CopySet(primary=2, in_sync=(2,))
+    assert (await servers.inventory.read()).appliances[server.name].repositories == [server.repository]
+
+
+@ends_problem("backup-store-down")
+async def test_lost_store_leaves_no_problem_and_no_claim_about_its_backups(
+    cluster: FakeCluster, servers: ManagedServers
+) -> None:
+    server, store = await add_servers(servers, data_host="one", store_host="two")
+    assert (await servers.client.send(GET_BACKUPS("shop-db"))).verified_at == 5
+    await stop_node(servers, cluster, store)
+    (problem,) = await problems(servers, store)
+    with pytest.raises(Conflict, match="on node two, which cannot be reached"):
+        await restore(servers, 0)
+    await remove_as_advised(cluster, problem)
+    assert (problem.kind, await problems(servers, store)) == ("backup-store-down", [])
+    await report_backup(servers, server, 2000)
+    report = await servers.client.send(GET_BACKUPS("shop-db"))
+    assert (report.destination, report.verified_at, bool(report.earlier_windows)) == ("node one", 0, False)
+    before = await servers.inventory.read()
+    with pytest.raises(Conflict, match="were lost with node two") as refusal:
+        await restore(servers, 1500)
+    assert refusal.value.hint.startswith("choose a time from 1970-01-01T00:33:21Z to")
+    for target_at in (999, -1, clock.now_s() + 60, 1e300):
+        with pytest.raises(Invalid, match="to that time"):
+            await restore(servers, target_at)
+    assert await servers.inventory.read() == before
+    await restore(servers, 2000)
+
+
+async def test_lost_server_is_refilled_before_its_app_can_log_in_or_it_is_backed_up(
+    cluster: FakeCluster, servers: ManagedServers
+) -> None:
+    server, _ = await add_servers(servers, data_host="two", store_host="one")
+    original = (await servers.inventory.read()).resources["shop-db"]
+    env, recover = (
+        await servers.store.resource_env(*original.attachments),
+        RECOVER_RESOURCE("shop-db", body=NewRecovery()),
+    )
+    await stop_node(servers, cluster, server)
+    with pytest.raises(Conflict, match="still has its volume"):
+        await servers.client.send(recover)
+    await cluster.nodes.remove("two")
+    for number, exit_status in ((2, 1), (3, 0)):
+        (problem,) = await problems(servers, server)
+        assert " ".join(hint_command(problem.hint, "recover")) == "flynn -a shop redis recover -r shop-db"
+        for _attempt in range(2):
+            await servers.client.send(recover)
+            await asyncio.sleep(5)
+        config = await published_config(servers, server)
+        assert (list(config.members), config.repository) == ([number], None)
+        assert original.database.logins[0] not in config.databases[0].logins
+        assert await servers.store.resource_env(*original.attachments) == env
+        status = applied_status((await servers.inventory.read()).resources["shop-db"])
+        await tables.DATABASE_STATUSES.put(servers.store.raw, f"{server.id}/databases", status.databases)
+        await servers.report(server, number, role="primary")
+        await asyncio.sleep(5)
+        (job,) = (job for job in servers.host.up_jobs() if "task" in job.spec.labels)
+        assert server.repository in servers.host.starts[-1].secrets[0].content
+        servers.host.end(job.spec.id, exit_status=exit_status)
+    assert not await problems(servers, server)
+    assert (await servers.inventory.read()).resources["shop-db"] == original
+    assert (await published_config(servers, server)).repository
