@@ -32,6 +32,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from discovery.etcd import api, tls_listener
 from discovery.etcd.gateway import Gateway
 from discovery.etcd.maintenance import NO_TASKS, MaintenanceApi, TaskReport
+from discovery.keyring import Keyring
 from discovery.kit import config
 from discovery.kit import logging as wire_logging
 from discovery.kit.backoff import Backoff
@@ -128,7 +129,15 @@ class Daemon:
     def application(self, tasks: TaskReport = NO_TASKS) -> Any:
         """Return the HTTP application."""
         etcd = api.EtcdApi(self.gateway, self.member, self.watches)
-        maintenance = MaintenanceApi(self.status, self._snapshot, self._metrics, self._change_membership, tasks)
+        maintenance = MaintenanceApi(
+            self.status,
+            self._snapshot,
+            self._metrics,
+            self._change_membership,
+            tasks,
+            keyring=self.member.keyring,
+            reencrypt=self.member.reencrypt,
+        )
         return api.make_application(etcd, api.ServicesApi(self.services, self.catalog), maintenance)
 
     def status(self) -> StoreStatus:
@@ -283,6 +292,7 @@ async def _run_agent(settings: dict[str, Any], stop_requested: asyncio.Event) ->
         if not address.startswith(("https://", "http://", "unix://")):
             raise Invalid(f"invalid URL {address!r} in members", hint="use the form https://HOST:PORT,…")
     tls = _client_tls(settings)
+    keyring = Keyring.beside(Path(settings["state_dir"]))
     agent = Agent.create(addresses, settings["member_id"] or "agent", tls)
     socket = Path(settings["socket"])
     socket.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -291,7 +301,7 @@ async def _run_agent(settings: dict[str, Any], stop_requested: asyncio.Event) ->
         if tls is not None:
             reload = partial(_reload_certificate, tls, settings)
             supervisor.every("certificate reload", _CERTIFICATE_RELOAD_INTERVAL_S, reload)
-        make_app = partial(agent.application, _task_report(supervisor.health))
+        make_app = partial(agent.application, _task_report(supervisor.health), keyring)
         _start_dns(supervisor, settings, agent.catalog, agent.mirror.is_ready)
         async with server.listen_unix(make_app(), socket):
             _start_tls_listener(supervisor, settings, make_app, agent.mirror)

@@ -35,3 +35,16 @@ class NotSynced(Unavailable):
     """An informer has not loaded its table, so it cannot say which records exist."""
 
     code = "not_synced"
+
+
+class KeyUnavailable(Unavailable):
+    """The key of an encrypted file is missing. The file is intact, and must not be discarded."""
+
+    code = "key_unavailable"
+    retry = False
+
+
+class DecryptionFailed(Internal):
+    """Encrypted data fails authentication with its own key."""
+
+    code = "decryption_failed"

@@ -544,6 +544,10 @@ class HostApi:
                 "Run one step of replacing the CA: trust, issue, switch, drop or verify", request=NewCa,
             ),
             Endpoint(
+                "POST", "/encryption-key", lambda _: host.encryption.rotate(),
+                "Rewrite the node's store and job database with a new key",
+            ),
+            Endpoint(
                 "POST", "/cli-config", lambda _: rotation.configure_cli(host.config),
                 "Write the cluster's current key to root's flynn configuration",
             ),

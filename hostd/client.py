@@ -260,6 +260,10 @@ class HostClient:
         """
         await self._http.request("POST", f"/authority/{step}", body=new_ca, timeout_s=_ROTATION_TIMEOUT_S)
 
+    async def rotate_encryption_key(self) -> None:
+        """Rewrite the host's store and job database with a new key. Raises `Conflict` during an update from 0.3.0."""
+        await self._http.request("POST", "/encryption-key", timeout_s=_ROTATION_TIMEOUT_S)
+
     async def configure_cli(self) -> None:
         """Write the cluster's current key and pin to root's `flynn` configuration on the host."""
         await self._http.request("POST", "/cli-config", timeout_s=_ROTATION_TIMEOUT_S)

@@ -167,7 +167,9 @@ class HostDaemon:
         supervisor.loop("image copy", partial(self.host.images.copy_from, cluster.peer_addresses))
         context.network.isolation.start(supervisor, informers, context.network.install_isolation)
         updates.catch_up(context.config, store, supervisor, informers)
-        VersionReporter(context.config, store, context.storage.layers, self._active_specs).start(supervisor, informers)
+        encryption = supervisor.queue("encryption at rest", lambda _: self.host.encryption.reconcile())
+        reporter = VersionReporter(context.config, store, context.storage.layers, self._active_specs, encryption.wake)
+        reporter.start(supervisor, informers)
 
     def _active_specs(self) -> list[JobSpec]:
         return [record.job.spec for record in self._context.records.active()]

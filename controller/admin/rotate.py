@@ -142,6 +142,8 @@ class KeyRotation:
         await self.replace_ca()
         await self.replace_keys()
         await replace_database_credentials(InventoryStore(self._store))
+        await self._on_nodes(lambda host: host.rotate_encryption_key())
+        print_line("      Encrypted each node's store and job database with a new key")
         await self._begin_phase(
             "[7/7] Updating root's flynn configuration, and verifying the keys through every router"
         )

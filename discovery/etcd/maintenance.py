@@ -12,11 +12,12 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from starlette.responses import Response
 
 from discovery.etcd.access import role_of
+from discovery.keyring import Keyring
 from discovery.raft.storage import snapshot
 from discovery.store import codec
 from discovery.store.operations import StateSnapshot
 from discovery.types import StoreStatus
-from discovery.wire.errors import Forbidden, Invalid
+from discovery.wire.errors import Conflict, Forbidden, Invalid
 from discovery.wire.http.server import Endpoint, RequestContext, send_stream
 from discovery.wire.tls import identity
 
@@ -39,6 +40,8 @@ class MaintenanceApi:
         get_state: Returns the whole state with its log index and term.
         get_metrics: Returns metrics in addition to those derived from the status.
         change_membership: Called with the action, member ID, address and node UUID. `None` on an agent.
+        keyring: Encrypts downloaded snapshots.
+        reencrypt: Rewrites the files with the current key. `None` on an agent, which has no files.
     """
 
     def __init__(
@@ -48,7 +51,12 @@ class MaintenanceApi:
         get_metrics: Callable[[], Iterable[Metric]],
         change_membership: Callable[[str, str, str, str], Awaitable[None]] | None = None,
         tasks: TaskReport = NO_TASKS,
+        *,
+        keyring: Keyring,
+        reencrypt: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
+        self._keyring = keyring
+        self._reencrypt_files = reencrypt
         self._tasks = tasks
         self._get_status = get_status
         self._get_state = get_state
@@ -59,10 +67,12 @@ class MaintenanceApi:
         """Return the endpoint table."""
         promote_summary = "Make a member a voter once it has caught up, or add a new member if an address is given"
         new_member_query = {"address": "HOST:PORT of a new member", "uuid": "UUID of the new member's node"}
+        key_query = {"key_id": "the ID of the last key in the node's key file"}
         return [
             Endpoint("GET", "/status", self._status, "Show the daemon's status", StoreStatus),
             Endpoint("GET", "/metrics", self._metrics, "Show Prometheus metrics", bytes, kind="bytes"),
             Endpoint("GET", "/snapshot", self._snapshot, "Download a snapshot of the store", bytes, kind="bytes"),
+            Endpoint("POST", "/reencrypt", self._reencrypt, "Rewrite the files with a new key", query=key_query),
             Endpoint("POST", "/members/{id}/promote", self._change_member, promote_summary, query=new_member_query),
             Endpoint("POST", "/members/{id}/demote", self._change_member, "Turn a voter into a learner"),
             Endpoint("POST", "/members/{id}/remove", self._change_member, "Remove a member"),
@@ -83,11 +93,21 @@ class MaintenanceApi:
         return Response(generate_latest(self), headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
 
     async def _snapshot(self, ctx: RequestContext) -> Response:
-        """Stream the state in the store's checksummed snapshot file format."""
+        """Stream the state in the store's checksummed snapshot file format, encrypted with the node's key."""
         _authorize(ctx, is_maintenance=True)
         state, index, term = await self._get_state()
-        chunks = _iterate_in_thread(snapshot.encode_file(index, term, codec.encode_state(state)))
+        chunks = _iterate_in_thread(
+            filter(None, snapshot.encode_file(index, term, codec.encode_state(state), self._keyring))
+        )
         return await send_stream(ctx, chunks, "application/octet-stream", b"")
+
+    async def _reencrypt(self, ctx: RequestContext) -> None:
+        _authorize(ctx, is_maintenance=True)
+        self._keyring.reload()
+        if ctx.query.get("key_id") != self._keyring.current_id:
+            raise Conflict(f"the requested key is not the last one in {self._keyring.path}", hint="run `hostd rotate`")
+        if self._reencrypt_files is not None:
+            await self._reencrypt_files()
 
     async def _change_member(self, ctx: RequestContext) -> None:
         _authorize(ctx, is_maintenance=True)

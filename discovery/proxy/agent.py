@@ -17,6 +17,7 @@ from discovery.etcd import api, replies, requests
 from discovery.etcd.access import Role, permission_denied
 from discovery.etcd.gateway import Gateway
 from discovery.etcd.maintenance import NO_TASKS, MaintenanceApi, TaskReport
+from discovery.keyring import NO_KEYS, Keyring
 from discovery.proxy.mirror import READ_YOUR_WRITES_TIMEOUT_S, Mirror
 from discovery.proxy.upstream import Upstream
 from discovery.registry.services import Catalog, ServiceRegistry
@@ -97,10 +98,10 @@ class Agent:
         services = ServiceRegistry(mirror, catalog, watches)
         return cls(upstream, mirror, watches, catalog, services, AgentGateway(mirror, upstream))
 
-    def application(self, tasks: TaskReport = NO_TASKS) -> Any:
+    def application(self, tasks: TaskReport = NO_TASKS, keyring: Keyring = NO_KEYS) -> Any:
         """Return the HTTP application."""
         etcd = api.EtcdApi(self.gateway, self.mirror, self.watches)
-        maintenance = MaintenanceApi(self.status, self._snapshot, self._metrics, tasks=tasks)
+        maintenance = MaintenanceApi(self.status, self._snapshot, self._metrics, tasks=tasks, keyring=keyring)
         return api.make_application(etcd, api.ServicesApi(self.services, self.catalog), maintenance)
 
     def status(self) -> StoreStatus:

@@ -1,4 +1,4 @@
-"""Import a store snapshot into an empty etcd cluster: `python -m discovery.proxy.migrate FILE URLS CA CERT`.
+"""Import a store snapshot into an empty etcd cluster: `python -m discovery.proxy.migrate FILE URLS CA CERT [KEYS]`.
 
 Leased keys are skipped. They describe live state, and the lease holders write them again.
 """
@@ -23,14 +23,14 @@ _TXN_KEYS_MAX, _TXN_MAX_BYTES = 100, 1024 * 1024
 """Limits for one transaction. By default, etcd accepts 128 operations and 1.5 MiB."""
 
 
-async def import_snapshot(file: Path, upstream: Upstream) -> dict[str, int]:
+async def import_snapshot(file: Path, upstream: Upstream, key_file: Path | None = None) -> dict[str, int]:
     """Write the keys of a snapshot file to etcd, and return the snapshot's `revision` and the number of `keys`.
 
     Raises:
         Conflict: etcd is not empty.
         ServiceError: The file cannot be read, or etcd failed. Some keys may already have been written.
     """
-    state = offline.read_snapshot(file).state
+    state = offline.read_snapshot(file, key_file).state
     path, body = encode.gateway_request(RangeRequest(key=b"\0", range_end=b"\0", limit=1))
     if replies.decode(await upstream.request(path, body, is_write=False), replies.Reply).kvs:
         raise Conflict("the configured etcd cluster is not empty", hint="empty it with `etcdctl del --prefix ''`")
@@ -56,11 +56,11 @@ def _batches(records: list[KeyVersion]) -> Iterator[list[KeyVersion]]:
         yield batch
 
 
-async def _run(file: str, urls: str, ca: str, certificate: str) -> int:
+async def _run(file: str, urls: str, ca: str, certificate: str, key_file: str = "") -> int:
     try:
         upstream = Upstream(urls.split(","), client_context(certificate, certificate, Path(ca).read_text()))
         try:
-            print(json.dumps(await import_snapshot(Path(file), upstream)))
+            print(json.dumps(await import_snapshot(Path(file), upstream, Path(key_file) if key_file else None)))
         finally:
             await upstream.close()
         return 0

@@ -21,6 +21,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from discovery import clock
+from discovery.keyring import Keyring
 from discovery.raft.bootstrap import MembershipManager
 from discovery.raft.core import LogConflict, RaftCore
 from discovery.raft.fsm import StateMachine
@@ -69,6 +70,8 @@ LOG_ENTRIES_MAX = 20_000
 LOG_MAX_BYTES = 32 * 1024 * 1024
 TRAILING_ENTRY_COUNT = 5_000
 """Number of entries retained in memory after a snapshot, for followers that lag slightly."""
+REENCRYPTION_TIMEOUT_S = 60.0
+_REENCRYPTION_POLL_S = 0.05
 LeaseHandler = Callable[[list[int]], Awaitable[list[int]]]
 
 
@@ -77,6 +80,7 @@ class Member:
 
     Raises:
         CorruptFile: a file in `directory` is corrupt or missing.
+        KeyUnavailable: the key file beside `directory` lacks a key that the files need.
         CodecError: the files were written by an incompatible version.
         Conflict: `directory` is in use or belongs to another member, or it belongs to a cluster and `cluster` is
             `None`.
@@ -93,6 +97,7 @@ class Member:
     ) -> None:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.member_id = member_id
+        self.keyring = Keyring.beside(directory)
         self._directory = directory
         self._disk = disk
         self._cluster = cluster
@@ -121,7 +126,7 @@ class Member:
     def _open(self, files: contextlib.ExitStack, timeouts: RaftTimeouts) -> None:
         """Load the snapshot and the WAL, and create the components that depend on them."""
         directory, disk, cluster = self._directory, self._disk, self._cluster
-        state_machine = StateMachine(snapshot.load(directory, disk))
+        state_machine = StateMachine(snapshot.load(directory, disk, self.keyring))
         has_log = wal.exists(directory, disk)
         if not has_log:
             self._check_missing_wal(state_machine)
@@ -131,7 +136,7 @@ class Member:
         if not has_log:
             wal.clear(directory, disk)
         index, term = state_machine.position
-        self._wal = WriteAheadLog(directory, snapshot_index=index, snapshot_term=term, disk=disk)
+        self._wal = WriteAheadLog(directory, snapshot_index=index, snapshot_term=term, disk=disk, keyring=self.keyring)
         files.callback(self._wal.close)
         self.core = RaftCore(
             self.member_id,
@@ -225,6 +230,19 @@ class Member:
     def disk_bytes(self) -> int:
         """Return the total size of the WAL and the snapshots."""
         return sum(path.stat().st_size for path in self._directory.iterdir() if path.is_file())
+
+    async def reencrypt(self) -> None:
+        """Replace the files that lack the current key with a snapshot. Raises `Unavailable` or `OSError`."""
+        deadline_s = clock.monotonic_s() + REENCRYPTION_TIMEOUT_S
+        self.check_ready()
+        while not self.snapshotter.advance_reencryption():
+            if clock.monotonic_s() > deadline_s:
+                raise Unavailable(
+                    f"the files in {self._directory} were not encrypted within {REENCRYPTION_TIMEOUT_S:g} s",
+                    hint="the store needs a quorum and free disk space; see `hostd doctor`",
+                )
+            self.wake()
+            await asyncio.sleep(_REENCRYPTION_POLL_S)
 
     # Readiness
 

@@ -35,6 +35,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from discovery.errors import DecryptionFailed, KeyUnavailable
+from discovery.keyring import KEY_FILE, Keyring
 from discovery.raft.core import ENTRY_MEMBERSHIP, ENTRY_REGULAR
 from discovery.raft.fsm import StateMachine
 from discovery.raft.membership import config as membership
@@ -58,35 +60,41 @@ def sibling_path(directory: Path, suffix: str) -> Path:
     return directory.with_name(directory.name + suffix)
 
 
-def read_snapshot(file: Path) -> StateMachine:
+def read_snapshot(file: Path, key_file: Path | None = None) -> StateMachine:
     """Load and verify a snapshot file.
 
     Raises:
         NotFound: the file does not exist.
         Unauthorized: the caller may not read it.
-        Invalid: it is unreadable, corrupt or not a snapshot.
+        Invalid: it is unreadable, corrupt or not a snapshot, or `key_file` lacks its key.
     """
     try:
-        return StateMachine(snapshot.load_file(file))
+        return StateMachine(snapshot.load_file(file, keyring=Keyring(key_file)))
+    except KeyUnavailable as error:
+        hint = f"pass --key-file with a copy of /var/lib/hostd/{KEY_FILE} from the node that saved the snapshot"
+        raise Invalid(error.message, hint=hint) from error
     except FileNotFoundError as error:
         raise NotFound(f"{file} does not exist") from error
     except PermissionError as error:
         raise Unauthorized(f"no permission to read {file}", hint="try again with sudo") from error
     except OSError as error:
         raise Invalid(f"{file}: {error.strerror}") from error
-    except (CorruptFile, CodecError) as error:
+    except (CorruptFile, CodecError, DecryptionFailed) as error:
         raise Invalid(f"{error}", hint="use an intact file written by `hostd discovery snapshot save`") from error
 
 
-def stage_snapshot(file: Path, directory: Path, *, may_discard: bool, address: str = "") -> dict[str, int]:
+def stage_snapshot(
+    file: Path, directory: Path, *, may_discard: bool, address: str = "", key_file: Path | None = None
+) -> dict[str, int]:
     """Stage a snapshot as the store that replaces `directory` on the next start, and return its summary.
 
-    The daemon may be running. `address` is this member's Raft address.
+    The daemon may be running. `address` is this member's Raft address. `key_file` has the snapshot's key. The staged
+    store gets this node's own key.
 
     Raises:
         Conflict: `directory` already holds a store and `may_discard` is not set.
     """
-    state_machine = read_snapshot(file)
+    state_machine = read_snapshot(file, key_file)
     if not may_discard and has_store(directory):
         raise Conflict(
             f"{directory} holds a store, which the snapshot would replace",
@@ -117,6 +125,7 @@ def _stage(
         index,
         term,
         codec.encode_snapshot(codec.SnapshotMeta(encoded_membership, command_ids), _bumped_snapshot(state)),
+        keyring=Keyring.beside(directory),
     )
     temp_dir.rename(staged_dir)
     DISK.sync_directory(staged_dir.parent)
@@ -144,10 +153,12 @@ def load_store(directory: Path) -> tuple[StateMachine, int, int]:
 
     Raises:
         CorruptFile, CodecError: the files are corrupt or were written by an incompatible version.
+        KeyUnavailable: the node's key file lacks their key.
     """
-    state_machine = StateMachine(snapshot.load(directory))
+    keyring = Keyring.beside(directory)
+    state_machine = StateMachine(snapshot.load(directory, keyring=keyring))
     index, term = state_machine.position
-    raft_log = WriteAheadLog(directory, snapshot_index=index, snapshot_term=term)
+    raft_log = WriteAheadLog(directory, snapshot_index=index, snapshot_term=term, keyring=keyring)
     try:
         for payload, entry_index, entry_term in [entry for entry in raft_log.entries if entry[1] > index]:
             if payload[0] == ENTRY_MEMBERSHIP:
@@ -260,6 +271,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     restore_parser = commands.add_parser("restore", help="stage a snapshot file as the next store")
     for command in (verify_parser, restore_parser):
         command.add_argument("file", type=Path)
+        command.add_argument("--key-file", type=Path)
     restore_parser.add_argument("--state-dir", type=Path, required=True)
     restore_parser.add_argument("--discard-current", action="store_true")
     restore_parser.add_argument("--address", default="")
@@ -273,10 +285,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         output: dict[str, int] | dict[str, str] = {}
         if options.command == "verify":
-            output = summarize_state(read_snapshot(options.file).state)
+            output = summarize_state(read_snapshot(options.file, options.key_file).state)
         elif options.command == "restore":
             output = stage_snapshot(
-                options.file, options.state_dir, may_discard=options.discard_current, address=options.address
+                options.file,
+                options.state_dir,
+                may_discard=options.discard_current,
+                address=options.address,
+                key_file=options.key_file,
             )
         elif options.command == "adopt":
             output = {"old_store": str(adopt_staged(options.state_dir) or "")}

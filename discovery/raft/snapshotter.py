@@ -68,7 +68,10 @@ class Snapshotter:
         self._install_task: asyncio.Task[None] | None = None
         self._next_retry_s = 0.0
         self._worker = ThreadPoolExecutor(1, "snapshots")
-        self._sender, self._receiver = SnapshotSender(directory, disk), SnapshotReceiver(directory, disk)
+        self._keyring = core.wal.keyring
+        self._is_requested = False
+        self._sender = SnapshotSender(directory, disk, self._keyring)
+        self._receiver = SnapshotReceiver(directory, disk, self._keyring)
 
     def close(self) -> None:
         """Wait for the worker thread and delete any partially received snapshot."""
@@ -81,14 +84,34 @@ class Snapshotter:
 
     # Taking snapshots
 
+    def advance_reencryption(self) -> bool:
+        """Return whether all files have the current key. If not, request a snapshot when it can replace some.
+
+        Raises:
+            OSError: a snapshot cannot be read.
+        """
+        if self._is_saving() or self._install_task is not None:
+            return False
+        index = self._wal.reencryption_index()
+        if index is None and not snapshot.needs_reencryption(self._directory, self._disk, self._keyring):
+            return True
+        self._is_requested = self._core.applied_index >= (index or 0)
+        return False
+
+    def _is_saving(self) -> bool:
+        return self.save_task is not None and not self.save_task.done()
+
     def take_if_due(self, tasks: asyncio.TaskGroup) -> None:
-        """Start writing a snapshot in the background if the log has exceeded its limits.
+        """Start writing a snapshot in the background if the log has exceeded its limits, or one is requested.
 
         Raises:
             OSError: rotating the WAL failed for a reason other than a full disk.
         """
         if not self._is_snapshot_due():
             return
+        if self._is_requested:
+            self._is_requested = False
+            self._receiver.discard()  # A partial transfer has the old key. The leader starts it again.
         index = self._core.applied_index
         term, current_membership = self._core.term_at(index), self._core.membership_at(index)
         meta = codec.SnapshotMeta(
@@ -105,22 +128,23 @@ class Snapshotter:
         self.save_task = tasks.create_task(self._save(index, term, meta, state_snapshot))
 
     def _is_snapshot_due(self) -> bool:
-        if (self.save_task is not None and not self.save_task.done()) or self._install_task is not None:
+        if self._is_saving() or self._install_task is not None:
             return False
         new_entry_count = self._core.applied_index - self.position[0]
         exceeds_limit = (
             new_entry_count > self.limits.log_entries_max or self._wal.uncompacted_bytes > self.limits.log_max_bytes
         )
-        return exceeds_limit and new_entry_count > 0 and clock.monotonic_s() >= self._next_retry_s
+        is_needed = self._is_requested or (exceeds_limit and new_entry_count > 0)
+        return is_needed and clock.monotonic_s() >= self._next_retry_s
 
     async def _save(self, index: int, term: int, meta: codec.SnapshotMeta, state_snapshot: StateSnapshot) -> None:
         try:
             chunks = codec.encode_snapshot(meta, state_snapshot)
-            await self._run_in_worker(snapshot.save, self._directory, index, term, chunks, self._disk)
+            await self._run_in_worker(snapshot.save, self._directory, index, term, chunks, self._disk, self._keyring)
         except OSError as error:
             self._retry_later(error)
             return
-        if self.position[0] >= index:
+        if self.position[0] > index:
             return
         self.position = (index, term)
         pinned_index = self._sender.lowest_index()
@@ -142,6 +166,8 @@ class Snapshotter:
         """
         core = self._core
         for id in list(core.ids_needing_snapshot):
+            if self._is_saving() and not self._sender.has_transfer(id):
+                continue  # The file may be replaced, under the same name, while it is being opened.
             chunk = self._sender.next_chunk(id, core.term, self.position)
             if chunk is not None:
                 core.post(id, chunk)

@@ -17,6 +17,7 @@ import click
 import msgspec
 
 from discovery import clock
+from discovery.keyring import KEY_FILE
 from discovery.kit.cli import CliGroup, WriteFailed
 from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, NotFound, ServiceError, Unavailable
@@ -188,19 +189,22 @@ discovery_group.add_command(snapshot_group)
 def save_snapshot(target: DaemonTarget, path: Path, replace: bool, as_json: bool) -> None:
     """Save the store to a file and verify it.
 
-    The file is written atomically. It contains all keys, including secrets, so only its owner can read it.
+    The file is written atomically. It is encrypted with this node's key, so a restore on another machine also needs a
+    copy of /var/lib/hostd/encryption/keys.
     """
     if path.exists() and not replace:
         raise Conflict(f"{path} exists", hint="choose another name, or pass --replace")
     temp_path = path.with_name(f".{path.name}.{os.getpid()}.tmp")
-    client = local_client("discovery", target.local_config().discovery_socket, SLOW_TIMEOUT_S)
+    config = target.local_config()
+    key_file = config.state_dir / KEY_FILE
+    client = local_client("discovery", config.discovery_socket, SLOW_TIMEOUT_S)
     try:
         try:
             with os.fdopen(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
                 file.writelines(client.stream("/snapshot"))
                 file.flush()
                 os.fsync(file.fileno())
-            summary = _run_offline("verify", str(temp_path))
+            summary = _run_offline("verify", str(temp_path), f"--key-file={key_file}")
             temp_path.rename(path)
         finally:
             temp_path.unlink(missing_ok=True)
@@ -211,13 +215,21 @@ def save_snapshot(target: DaemonTarget, path: Path, replace: bool, as_json: bool
         print_json({"file": str(path), "size_bytes": size_bytes} | msgspec.to_builtins(summary))
     else:
         print(f"{path}: {summary.key_count} keys as of revision {summary.revision}, {format_mib(size_bytes)}")
+    if key_file.exists():
+        print(f"To restore it without this node, keep a current copy of {key_file} in another place.", file=sys.stderr)
 
 
 @snapshot_group.command("restore", example="hostd discovery snapshot restore /root/store.snapshot --discard-current")
 @click.argument("file", type=click.Path())
 @click.option("--discard-current", is_flag=True, help="Proceed even if this node has a store.")
+@click.option(
+    "--key-file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="The keys of the node that saved the snapshot, if that was another node.",
+)
 @click.pass_obj
-def restore_snapshot(target: DaemonTarget, file: str, discard_current: bool) -> None:
+def restore_snapshot(target: DaemonTarget, file: str, discard_current: bool, key_file: Path | None) -> None:
     """Replace the store with a snapshot.
 
     The restored store starts a new cluster with this node as its only member. The current store is renamed, not
@@ -226,9 +238,10 @@ def restore_snapshot(target: DaemonTarget, file: str, discard_current: bool) -> 
     config = target.local_config()
     if not Path(file).exists():
         raise NotFound(f"snapshot {file} does not exist", hint="`hostd discovery snapshot save` creates one")
+    key_file = key_file or config.state_dir / KEY_FILE
     if config.store:
         summary = _run_discovery_module(
-            "discovery.proxy.migrate", file, config.store, config.store_ca, config.store_cert
+            "discovery.proxy.migrate", file, config.store, config.store_ca, config.store_cert, str(key_file)
         )
         print(f"wrote {summary.key_count} keys as of revision {summary.revision} to {config.store}")
         return
@@ -237,7 +250,7 @@ def restore_snapshot(target: DaemonTarget, file: str, discard_current: bool) -> 
     state_format.initialize(config.state_dir)  # on a new node, the restored store is the first state
     directory = config.discovery_state_dir
     flags = [f"--address={config.raft_address}", *(["--discard-current"] if discard_current else [])]
-    summary = _run_offline("restore", file, "--state-dir", str(directory), *flags)
+    summary = _run_offline("restore", file, "--state-dir", str(directory), f"--key-file={key_file}", *flags)
     if pid := _discovery_pid(config):
         _restart_discovery(config, pid)  # the daemon adopts the restored store at startup
     else:

@@ -10,6 +10,7 @@ from discovery.wire.errors import Unavailable
 from discovery.wire.version import VERSION
 from hostd.host import metrics, report, usage
 from hostd.host.drains.manager import LogDrainManager
+from hostd.host.encryption import NodeEncryption
 from hostd.host.gc import DiskCollector
 from hostd.host.history.recorder import UsageRecorder
 from hostd.host.images import ImageService
@@ -31,6 +32,7 @@ class HostService:
         self.images = ImageService(context.config, context.storage, context.records)
         self.volumes = VolumeService(context.storage, context.cgroups)
         self.gc = DiskCollector(context.config, context.storage, jobs)
+        self.encryption = NodeEncryption(context.config, context.store)
         self.log_drains = LogDrainManager(context)
         self.recorder = UsageRecorder(context)
         self.counters = metrics.JobCounters()

@@ -5,6 +5,8 @@ on one thread, in call order. Saves that arrive during a write are batched into 
 
 A save that records a past state change can be deferred. If the disk is full, it is kept in memory and retried until it
 succeeds.
+
+If the node has a key, each job record is encrypted as a whole. Job IDs and metadata are not.
 """
 
 from __future__ import annotations
@@ -22,6 +24,8 @@ from typing import TypeVar
 
 import msgspec
 
+from discovery.errors import DecryptionFailed
+from discovery.keyring import Keyring
 from discovery.wire.errors import Unavailable
 from hostd.errors import HostFull
 from hostd.runtime.network.manager import NetworkState
@@ -32,6 +36,8 @@ T = TypeVar("T")
 
 RETRY_DELAY_S = 1.0
 _WAL_BYTES = 1024 * 1024
+_KEY_ID_NAME = "key_id"
+"""The metadata that names the key with which the whole file was last rewritten."""
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS jobs (
     id TEXT PRIMARY KEY, creation_index INTEGER NOT NULL, record BLOB NOT NULL
@@ -96,10 +102,11 @@ class _PendingSave:
 
 
 class JobStore:
-    """The job database. Call `open` before using it."""
+    """The job database. Call `open` before using it. Raises `KeyUnavailable` if the key file is unreadable."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.keyring = Keyring.beside(path)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="hostd-store")
         self._database: sqlite3.Connection | None = None
         self._deferred_rows: _RowBatch = _RowBatch()
@@ -228,7 +235,7 @@ class JobStore:
         all_rows = self._deferred_rows | rows
         if not all_rows:
             return
-        upserts = [(job_id, *row) for job_id, row in all_rows.jobs.items() if row is not None]
+        upserts = [self._encrypted_row(job_id, *row) for job_id, row in all_rows.jobs.items() if row is not None]
         deletions = [(job_id,) for job_id, row in all_rows.jobs.items() if row is None]
         database = self._connection()
         database.execute("BEGIN")
@@ -245,6 +252,35 @@ class JobStore:
             log.info("%s is writable again", self.path)
             self._deferred_rows = _RowBatch()
 
+    def _encrypted_row(self, job_id: str, creation_index: int, record: bytes) -> tuple[str, int, bytes]:
+        return job_id, creation_index, self.keyring.encrypt(record, f"job {job_id}".encode())
+
+    def _read_rows(self) -> list[tuple[str, int, bytes]]:
+        """Return the decrypted rows in creation order, except damaged ones. Raises `KeyUnavailable`."""
+        query, rows = "SELECT id, creation_index, record FROM jobs ORDER BY creation_index", []
+        for job_id, creation_index, blob in self._connection().execute(query).fetchall():
+            try:
+                rows.append((job_id, creation_index, self.keyring.decrypt(blob, f"job {job_id}".encode(), self.path)))
+            except DecryptionFailed as error:
+                log.error("ignoring the unreadable record of job %s: %s", job_id, error)
+        return rows
+
+    async def reencrypt(self) -> None:
+        """Rewrite the file and its WAL with the current key, unless that is done. Raises `Unavailable`."""
+        key_id = self.keyring.current_id
+
+        def rewrite() -> None:
+            stored_rows = _RowBatch({job_id: (index, record) for job_id, index, record in self._read_rows()})
+            self._write(stored_rows | self._deferred_rows)
+            database = self._connection()
+            database.execute("VACUUM")  # Free pages and the unused parts of pages hold earlier records.
+            database.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+            _preallocate_wal(database)
+            self._write(_RowBatch(metadata={_KEY_ID_NAME: key_id}))
+
+        if await self.get_metadata(_KEY_ID_NAME) != key_id:
+            await self._call_in_thread(rewrite)
+
     def _schedule_retry(self) -> None:
         if self._retry_timer is None:
             self._retry_timer = asyncio.get_running_loop().call_later(RETRY_DELAY_S, self._retry)
@@ -255,12 +291,14 @@ class JobStore:
             self.save(may_defer=True)
 
     async def records(self) -> list[JobRecord]:
-        """Return all records in creation order. Records that cannot be decoded are logged and skipped."""
-        rows = await self._call_in_thread(
-            lambda: self._connection().execute("SELECT id, record FROM jobs ORDER BY creation_index").fetchall()
-        )
+        """Return all records in creation order. Records that cannot be decoded are logged and skipped.
+
+        Raises `KeyUnavailable` if the key is missing, even without records, so that no new key file takes its place.
+        """
+        if key_id := await self.get_metadata(_KEY_ID_NAME):
+            self.keyring.require(key_id, self.path)
         records = []
-        for job_id, blob in rows:
+        for job_id, _, blob in await self._call_in_thread(self._read_rows):
             try:
                 records.append(msgspec.msgpack.decode(blob, type=JobRecord))
             except msgspec.MsgspecError as error:

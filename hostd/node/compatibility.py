@@ -93,11 +93,20 @@ def _held_back_condition(number: int, members: dict[str, NodeVersion]) -> Condit
 
 
 class VersionReporter:
-    """Reports what this node can read, and raises the cluster version once all members have reported."""
+    """Reports what this node can read, and raises the cluster version once all members have reported.
+
+    `on_current` is called when both the cluster version and the state format are the latest.
+    """
 
     def __init__(
-        self, config: HostdConfig, store: Store, layers: LayerCache, active_specs: Callable[[], Iterable[JobSpec]]
+        self,
+        config: HostdConfig,
+        store: Store,
+        layers: LayerCache,
+        active_specs: Callable[[], Iterable[JobSpec]],
+        on_current: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_current = on_current
         self._config = config
         self._store = store
         self._layers = layers
@@ -121,6 +130,7 @@ class VersionReporter:
             raise Conflict(f"this hostd cannot read cluster version {number}; run `hostd update` on an updated node")
         if number == MAX_CLUSTER_VERSION:
             state_format.advance(state_dir, number)
+            self._on_current()
             await NODE_VERSIONS.delete(self._store, uuid)
             self._set_conditions([])
             return None

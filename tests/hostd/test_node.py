@@ -17,6 +17,7 @@ import pytest
 
 from discovery import clock
 from discovery.client import Services
+from discovery.keyring import Keyring
 from discovery.wire.attach import frames as attach_frames
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from discovery.wire.http import server
@@ -574,6 +575,8 @@ def recorded_pid(node: LabNode, job_id: str) -> int:
         (blob,) = database.execute("SELECT record FROM jobs WHERE id = ?", (job_id,)).fetchone()
     finally:
         database.close()
+    path = node.state_dir / "hostd.db"
+    blob = Keyring.beside(path).decrypt(blob, f"job {job_id}".encode(), path)
     pid = msgspec.msgpack.decode(blob, type=JobRecord).job.pid
     stat = Path(f"/proc/{pid}/stat")
     return pid if stat.exists() and stat.read_text().rpartition(")")[2].split()[0] != "Z" else 2**22 + 1

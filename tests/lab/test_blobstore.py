@@ -6,8 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.lab.planted_secrets import state_files
 from tests.lab.snapshots import is_serving
 from tests.support.s3 import S3Server, s3_server
+from tests.support.secret_scan import find_secrets
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
@@ -49,6 +51,10 @@ def test_blobs_move_to_an_s3_server_and_back(lab: Lab, node: Machine, s3: S3Serv
     assert push(node).status == 0
     node.run("flynn", "-a", "hello", "scale", "web=4")
     wait_until("both nodes serve", lambda: is_serving(node) and is_serving(other_node), 60)
+    blob_names = [name for name in s3.objects() if "/sha256/" in name]
+    assert {"." in name for name in blob_names} == {True}, "every blob names its key"
+    assert find_secrets({name: s3.get(name) for name in blob_names}, ["refs/heads/main"]) == []
+    assert find_secrets(state_files(node), [s3.secret]) == []
     assert s3.secret not in node.run("hostd", "ps", "--json") + node.run("sh", "-c", "cat /var/lib/hostd/*.log")
 
     s3.pause()

@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from hostd.types import NodeStatus
+from tests.lab.planted_secrets import current_key_id
 from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
@@ -52,6 +53,19 @@ def test_member_recovers_without_an_operator(lab: Lab, node: Machine) -> None:
     b.run("cmp", "nodes.json", "nodes.json.backup", cwd=STATE_DIR)
     assert "restored it from" in b.run("cat", f"{STATE_DIR}/hostd.log")
     assert volume_names(b) >= volumes_before
+
+
+def test_member_without_its_key_refuses_to_start_and_recovers_from_its_peer(lab: Lab, node: Machine) -> None:
+    b = lab["b"]
+    b.run("hostd", "down")
+    b.run("rm", f"{STATE_DIR}/encryption/keys")
+    refusal = b.try_run("hostd", "up")
+    assert (refusal.status != 0, "encryption/keys is missing" in refusal.text) == (True, True), refusal.text
+    b.run("hostd", "down")
+    b.run("sh", "-c", "mkdir lost-key && mv discovery encryption hostd.db* lost-key", cwd=STATE_DIR)
+    b.run("hostd", "up")
+    wait_until("node b has recovered", partial(is_healthy, b), 90)
+    wait_until("node b has a new key", partial(current_key_id, b), 60)
 
 
 def test_roster_from_another_node_replaces_two_corrupt_files(lab: Lab, node: Machine) -> None:

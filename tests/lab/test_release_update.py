@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import json
+import re
 import socket
 from collections.abc import Iterator
 
@@ -13,6 +15,7 @@ from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.types import Job
 from tests.lab import database_failover as failover
 from tests.lab.database_sessions import InsertWorkload
+from tests.lab.planted_secrets import DUMP_STORE_COMMAND, current_key_id, state_files
 from tests.lab.snapshots import DEPLOY_HELLO_SCRIPT, is_serving, up_jobs, wait_for_platform
 from tests.lab.test_database_update import member_releases
 from tests.lab.test_doctor import expect_healthy
@@ -25,6 +28,7 @@ from tests.lab.test_update import (
     copy_checkout,
     versions,
 )
+from tests.support.secret_scan import find_secrets
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import member_jobs
@@ -102,6 +106,12 @@ def assert_teams_are_isolated(lab: Lab, appliance: str) -> None:
     assert probe("rival", web_jobs + members) == {"closed"}
 
 
+def database_password(node: Machine) -> str:
+    items = json.loads(node.run(*DUMP_STORE_COMMAND))["kvs"]
+    values = b"".join(base64.b64decode(item.get("value", "")) for item in items)
+    return str(re.findall(rb"postgres(?:ql)?://[^:@]+:([^@]+)@", values)[0], "ascii")
+
+
 def has_cron_run_since(node: Machine, since: float) -> bool:
     runs = json.loads(node.run("flynn", "-a", "rival", "cron", "history", "tick", "--json"))
     return any(run["state"] == "done" and run["due_at"] > since for run in runs)
@@ -170,6 +180,10 @@ def test_update_from_the_release_fails_no_request_and_loses_no_data(lab: Lab, wo
         assert new_version != old_version
         assert_teams_are_isolated(lab, workload.appliance)
         assert state_formats(lab) == {1}, "the update can no longer roll back"
+        secrets = [up_jobs(node, "controller")[0].spec.env["CONTROLLER_KEY"], database_password(node)]
+        assert not any(map(current_key_id, lab.machines()))
+        files = state_files(node)
+        assert all(find_secrets(files, [secret]) for secret in secrets), "the release could not read its files"
 
         output = node.run("hostd", "update", timeout_s=INSTALL_TIMEOUT_S)
         print(output)
@@ -185,6 +199,8 @@ def test_update_from_the_release_fails_no_request_and_loses_no_data(lab: Lab, wo
         failover.wait_until_rejoined(workload)
         assert_teams_are_isolated(lab, workload.appliance)
     failover.check_history(workload)
+    for machine in lab.machines():
+        assert find_secrets(state_files(machine), secrets) == []
     node.run("bash", "-ec", PUSH_SCRIPT, cwd="/root/hello")
     get_page = ("curl", "-s", "-H", "Host: hello.flynn.test", "http://127.0.0.1")
     wait_until("the push is served", lambda: all(machine.run(*get_page) == "Updated\n" for machine in lab.machines()))

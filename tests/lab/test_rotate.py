@@ -10,8 +10,12 @@ import pytest
 from hostd.node.ca import CertificateAuthority
 from hostd.types import HostStatus, Job
 from tests.lab.observers import http_load
-from tests.lab.snapshots import is_serving
+from tests.lab.planted_secrets import current_key_id, plant_secrets, state_files
+from tests.lab.snapshots import is_serving, wait_for_platform
+from tests.support.keyring import uses_key
+from tests.support.secret_scan import find_secrets
 from tests.support.waiting import wait_until
+from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1500)]
@@ -93,8 +97,25 @@ def ports_accepting(machine: Machine, certificate: str) -> list[int]:
     ]
 
 
+def assert_encrypted(machine: Machine, secrets: list[str], old_key_id: str = "") -> None:
+    host_key = platform_jobs(machine)["gitreceive"].spec.env["SSH_PRIVATE_KEYS"].splitlines()[4]
+    files = state_files(machine)
+    assert find_secrets(files, [*secrets, host_key, *(key for *_, key in platform_keys(machine))]) == []
+    assert uses_key(files, current_key_id(machine))
+    assert not (old_key_id and uses_key(files, old_key_id))
+
+
+@pytest.fixture(scope="module")
+def secrets(nodes: list[Machine]) -> list[str]:
+    wait_until("every node has a key", lambda: all(map(current_key_id, nodes)), 60)
+    return plant_secrets(nodes[0])
+
+
 @pytest.mark.cluster
-def test_rotation_under_load_revokes_all_old_keys_and_certificates(nodes: list[Machine]) -> None:
+def test_rotation_under_load_revokes_all_old_keys_and_certificates(nodes: list[Machine], secrets: list[str]) -> None:
+    old_key_ids = {machine.name: current_key_id(machine) for machine in nodes}
+    for machine in nodes:
+        assert_encrypted(machine, secrets)
     a, b, c = nodes
     keys, member_certificate = platform_keys(a), c.run("cat", f"{TLS_DIR}/member.pem")
     old_ca = CertificateAuthority.parse(*(a.run("cat", f"{TLS_DIR}/{name}").encode() for name in ("ca.pem", "ca.key")))
@@ -119,6 +140,7 @@ def test_rotation_under_load_revokes_all_old_keys_and_certificates(nodes: list[M
     assert [request for request in new_connection_requests + keep_alive_requests if request.failure] == []
 
     for machine in nodes:
+        assert_encrypted(machine, secrets, old_key_ids[machine.name])
         assert key_statuses(machine, keys) == ["401"] * 3
         assert key_statuses(machine, platform_keys(machine)) == ["200"] * 3
         for certificate in (
@@ -137,6 +159,22 @@ def test_rotation_under_load_revokes_all_old_keys_and_certificates(nodes: list[M
     assert a.try_run("flynn", "apps").status != 0
     a.run("sh", "-c", output.splitlines()[-1])
     a.run("bash", "-c", PUSH_SCRIPT)
+
+
+@pytest.mark.cluster
+def test_cluster_starts_after_a_power_cut_with_only_its_newest_keys(
+    lab: Lab, nodes: list[Machine], secrets: list[str]
+) -> None:
+    for machine in nodes:
+        machine.run("sh", "-c", "sed -i '$!d' keys && sync keys .", cwd="/var/lib/hostd/encryption")
+    cut_power(nodes)
+    for machine in nodes:
+        machine.power_on()
+    wait_for_platform(lab)
+    wait_until("every node serves", lambda: all(is_serving(m) and len(platform_jobs(m)) == 4 for m in nodes), 180)
+    assert secrets[0] in nodes[0].run("flynn", "-a", "hello", "run", "printenv", "TOKEN")
+    for machine in nodes:
+        assert_encrypted(machine, secrets)
 
 
 def test_encrypted_backup_is_restored_with_new_keys(nodes: list[Machine]) -> None:

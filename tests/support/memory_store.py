@@ -17,6 +17,7 @@ from starlette.types import Receive, Scope, Send
 
 from discovery import clock
 from discovery.daemon import Daemon
+from discovery.keyring import NO_KEYS
 from discovery.raft.fsm import StateMachine
 from discovery.raft.member import Member
 from discovery.raft.membership.config import MemberStatus, Peer
@@ -43,6 +44,8 @@ class MemoryMember:
     cluster_id = 0
     term = 1
     is_leader = True
+    keyring = NO_KEYS
+    reencrypt = None
 
     def __init__(self, log: list[bytes]) -> None:
         self._log = log

@@ -13,6 +13,9 @@ gives a record's type:
     4 synced    no fields: an unsynced marker written after each sync
     5 follows   index u64: starts a segment. The entries up to this index are in older segments or in the snapshot
 
+If the node has a key, each entry record is encrypted as a whole (`discovery.keyring`). The checksum covers the
+ciphertext, so whether a record is intact never depends on the key.
+
 Recovery must distinguish two kinds of invalid data. A *torn tail* is the remainder of a write that a crash interrupted
 before its sync returned. It was never acknowledged, so it is safe to truncate. *Corruption* is the loss or alteration
 of synced data, which Raft may have acknowledged.
@@ -50,6 +53,7 @@ from pathlib import Path
 from prometheus_client import Histogram
 
 from discovery import clock
+from discovery.keyring import NO_KEYS, Keyring, key_id_of
 from discovery.raft.storage import frames
 from discovery.raft.storage.disk import DISK, DiskIO
 from discovery.raft.storage.frames import CorruptFile
@@ -80,6 +84,8 @@ Entry = tuple[bytes, int, int]
 class _WalSegment:
     path: Path
     last_index: int = 0
+    key_ids: set[str] = field(default_factory=set)
+    """The keys of its entries. An empty ID stands for plaintext."""
 
 
 @dataclass
@@ -128,12 +134,20 @@ class WriteAheadLog:
 
     Raises:
         CorruptFile: synced data was lost or altered.
+        KeyUnavailable, DecryptionFailed: an intact record cannot be decrypted.
         OSError: a disk operation failed.
     """
 
     def __init__(
-        self, directory: Path, *, snapshot_index: int = 0, snapshot_term: int = 0, disk: DiskIO = DISK
+        self,
+        directory: Path,
+        *,
+        snapshot_index: int = 0,
+        snapshot_term: int = 0,
+        disk: DiskIO = DISK,
+        keyring: Keyring = NO_KEYS,
     ) -> None:
+        self.keyring = keyring
         self._directory = directory
         self._disk = disk
         self._writer = ThreadPoolExecutor(1, "wal")
@@ -185,7 +199,9 @@ class WriteAheadLog:
     def append(self, command: bytes, index: int, term: int) -> None:
         """Append an entry. It is durable after the next `sync`."""
         self.entries.append((command, index, term))
-        self._append_record(_INDEX_TERM_PREFIX.pack(_RECORD_ENTRY, index, term) + command)
+        payload = self.keyring.encrypt(_INDEX_TERM_PREFIX.pack(_RECORD_ENTRY, index, term) + command, _FILE_TYPE)
+        self._segments[-1].key_ids.add(key_id_of(payload))
+        self._append_record(payload)
 
     def batch_from(self, first_index: int, max_bytes: int) -> tuple[list[tuple[int, bytes]], int]:
         """Return (term, command) pairs starting at `first_index`, and their size in bytes.
@@ -290,6 +306,19 @@ class WriteAheadLog:
             self._disk.unlink(self._segments.pop(0).path)
         self.uncompacted_bytes = 0
         self._disk.sync_directory(self._directory)
+
+    def reencryption_index(self) -> int | None:
+        """Return the index from which a snapshot helps to delete entries without the current key, if there are any.
+
+        It is 0 if the last segment has such entries, because any snapshot closes that segment.
+        """
+        current_ids = {self.keyring.current_id}
+        positions = [position for position, segment in enumerate(self._segments) if segment.key_ids - current_ids]
+        if not positions:
+            return None
+        if positions[-1] == len(self._segments) - 1:
+            return 0
+        return max(segment.last_index for segment in self._segments[: positions[-1] + 1])
 
     def reset(self, index: int, term: int) -> None:
         """Discard the whole log and continue after the durable snapshot at (`index`, `term`).
@@ -427,7 +456,10 @@ class WriteAheadLog:
         end_offset_bytes = frames.HEADER_BYTES
         segment = _WalSegment(path)
         for record in frames.decode_all(raw, str(path), may_be_torn=may_be_torn):
-            segment.last_index = max(segment.last_index, _replay(record.payload, recovered_state, path))
+            payload = self.keyring.decrypt(record.payload, _FILE_TYPE, path)
+            segment.last_index = max(segment.last_index, _replay(payload, recovered_state, path))
+            if payload[0] == _RECORD_ENTRY:
+                segment.key_ids.add(key_id_of(record.payload))
             end_offset_bytes = record.end_offset_bytes
         if end_offset_bytes < len(raw) and raw[end_offset_bytes:].strip(b"\0"):
             log.warning(

@@ -12,8 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from discovery import clock
+from discovery.errors import DecryptionFailed
+from discovery.keyring import NO_KEYS, Keyring
 from discovery.raft.storage import snapshot
 from discovery.raft.storage.disk import DiskIO
+from discovery.raft.storage.frames import CorruptFile
 from discovery.raft.transport.messages import CHUNK_BYTES, SnapshotChunk, SnapshotChunkReply
 
 log = logging.getLogger(__name__)
@@ -23,7 +26,7 @@ _RESEND_DELAY_S = 1.0
 
 @dataclass
 class _Transfer:
-    fd: int
+    reader: snapshot.SnapshotReader
     index: int
     term: int
     size_bytes: int
@@ -34,7 +37,8 @@ class _Transfer:
 class SnapshotSender:
     """The leader's side of snapshot transfers."""
 
-    def __init__(self, directory: Path, disk: DiskIO) -> None:
+    def __init__(self, directory: Path, disk: DiskIO, keyring: Keyring = NO_KEYS) -> None:
+        self._keyring = keyring
         self._directory = directory
         self._disk = disk
         self._transfers: dict[str, _Transfer] = {}
@@ -53,19 +57,23 @@ class SnapshotSender:
         if transfer is None:
             path = snapshot.path_of(self._directory, position[0])
             try:
-                size_bytes = self._disk.size_bytes(path)
-                transfer = _Transfer(self._disk.open(path, os.O_RDONLY), *position, size_bytes)
+                reader = snapshot.SnapshotReader(path, self._disk, self._keyring)
             except FileNotFoundError:
                 return None  # A newer snapshot has just replaced the file.
-            self._transfers[id] = transfer
+            size_bytes = reader.size_bytes
+            transfer = self._transfers[id] = _Transfer(reader, *position, size_bytes)
             log.info("%s is too far behind; sending the snapshot at index %d (%d bytes)", id, position[0], size_bytes)
         now_s = clock.monotonic_s()
         if now_s < transfer.last_sent_s + _RESEND_DELAY_S:
             return None
         transfer.last_sent_s = now_s
-        data = self._disk.read(
-            transfer.fd, min(CHUNK_BYTES, transfer.size_bytes - transfer.offset_bytes), transfer.offset_bytes
-        )
+        try:
+            data = transfer.reader.read(CHUNK_BYTES, transfer.offset_bytes)
+        except (CorruptFile, DecryptionFailed) as error:  # Keep running: the state in memory may be the only copy.
+            log.error("cannot send a snapshot to %s until the next one is taken: %s", id, error)
+            if transfer.index != position[0]:
+                self.cancel(id)
+            return None
         return SnapshotChunk(term, transfer.index, transfer.term, transfer.offset_bytes, transfer.size_bytes, data)
 
     def acknowledge(self, id: str, reply: SnapshotChunkReply) -> bool:
@@ -83,7 +91,11 @@ class SnapshotSender:
     def cancel(self, id: str) -> None:
         """End the transfer to a follower, if there is one."""
         if transfer := self._transfers.pop(id, None):
-            self._disk.close(transfer.fd)
+            transfer.reader.close()
+
+    def has_transfer(self, id: str) -> bool:
+        """Return whether a transfer to a follower has begun."""
+        return id in self._transfers
 
     def retain(self, ids: set[str]) -> None:
         """End the transfers to all followers except `ids`."""
@@ -94,12 +106,14 @@ class SnapshotSender:
 class SnapshotReceiver:
     """The follower's side of a snapshot transfer, which writes the chunks to a temporary file."""
 
-    def __init__(self, directory: Path, disk: DiskIO) -> None:
+    def __init__(self, directory: Path, disk: DiskIO, keyring: Keyring = NO_KEYS) -> None:
+        self._keyring = keyring
         self._directory = directory
         self._disk = disk
         self._fd = -1
         self._transfer_key = (0, 0, 0, 0)
         self._received_bytes = 0
+        self._encryptor, self._written_bytes = snapshot.SnapshotEncryptor(None), 0
 
     @property
     def temp_path(self) -> Path:
@@ -113,12 +127,15 @@ class SnapshotReceiver:
         if key != self._transfer_key or self._fd < 0:
             self.discard()
             self._transfer_key = key
+            self._encryptor, self._written_bytes = snapshot.SnapshotEncryptor(self._keyring.current), 0
             self._fd = self._disk.open(self.temp_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
         if (
             chunk.offset_bytes == self._received_bytes
             and self._received_bytes + len(chunk.data) <= chunk.file_size_bytes
         ):
-            self._received_bytes = self._disk.write_all(self._fd, chunk.data, self._received_bytes)
+            self._received_bytes += len(chunk.data)
+            raw = self._encryptor.update(chunk.data, is_last=self._received_bytes == chunk.file_size_bytes)
+            self._written_bytes = self._disk.write_all(self._fd, raw, self._written_bytes)
         return self._received_bytes
 
     def finish(self) -> snapshot.SnapshotFile:
@@ -129,7 +146,7 @@ class SnapshotReceiver:
             CorruptFile: the temporary file is not a valid snapshot.
         """
         self._disk.fsync(self._fd)
-        return snapshot.load_file(self.temp_path, self._disk)
+        return snapshot.load_file(self.temp_path, self._disk, self._keyring)
 
     def publish(self) -> None:
         """Rename the temporary file to this member's latest snapshot. Raises `OSError`."""

@@ -68,6 +68,7 @@ class RotatingHost(InProcessControllerHost):
             ("GET", "/nodes", self.list_nodes, None),
             ("POST", "/authority", self.generate_ca, None),
             ("POST", "/authority/{step}", self.change_ca, NewCa),
+            ("POST", "/encryption-key", self.rotate_encryption_key, None),
             ("POST", "/cli-config", self.configure_cli, None),
         ]
         return [*as_endpoints(rows), *super().endpoints()]
@@ -82,6 +83,9 @@ class RotatingHost(InProcessControllerHost):
         self.steps.append((request.path["step"], request.body))
         if action := self.on_step.get(request.path["step"]):
             await action()
+
+    async def rotate_encryption_key(self, _: server.RequestContext) -> None:
+        self.steps.append(("encrypt", None))
 
     async def configure_cli(self, _: server.RequestContext) -> None:
         self.steps.append(("configure", None))
@@ -200,6 +204,7 @@ async def test_rotation_sends_the_ca_key_only_to_sign_and_waits_until_the_old_ke
         ("switch", NewCa(certificate="ca", key="key")),
         ("drop", NewCa(certificate="ca")),
         ("verify", NewCa(certificate="ca", probe_certificate="probe")),
+        ("encrypt", None),
         ("configure", None),
     ]
     assert host.router_requests == [(await host.output("controller-key"))["value"], old_key] * 2

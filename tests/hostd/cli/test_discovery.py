@@ -73,7 +73,8 @@ async def test_stopped_store_is_forced_offline_and_the_superseded_nodes_are_name
     stand_in.configure(store="https://etcd:2379", store_ca="ca", store_cert="cert")
     assert (await stand_in.hostd("discovery snapshot restore /nonexistent")).status == NotFound.exit_code
     assert (await stand_in.hostd(f"discovery snapshot restore {calls}")).status == 0
-    assert calls.read_text() == f"-I -m discovery.proxy.migrate {calls} https://etcd:2379 ca cert\n"
+    key_file = config.state_dir / "encryption/keys"
+    assert calls.read_text() == f"-I -m discovery.proxy.migrate {calls} https://etcd:2379 ca cert {key_file}\n"
 
 
 async def test_snapshot_replaces_a_file_only_after_it_is_verified(

@@ -1,0 +1,73 @@
+"""Create and replace this node's key for encryption at rest, and rewrite its files with the current key.
+
+Each node has its own keys (`discovery.keyring`), which no other node needs. The first key waits for the state format
+that rules out a rollback to code that cannot decrypt. Rewriting is safe to repeat, and is checked after every start,
+which completes a rotation that a crash interrupted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from discovery.keyring import KEY_FILE
+from discovery.wire.errors import Conflict, Unavailable
+from discovery.wire.http.client import HttpClient
+from hostd import cluster_version
+from hostd.config import HostdConfig
+from hostd.jobs.store import JobStore
+from hostd.node import state_format
+from rootfs.files import sync_dir, write_durably
+
+log = logging.getLogger(__name__)
+
+_STORE_TIMEOUT_S = 90.0
+
+
+class NodeEncryption:
+    """The only writer of the node's key file. Its methods raise `ServiceError`."""
+
+    def __init__(self, config: HostdConfig, database: JobStore) -> None:
+        self._config = config
+        self._database = database
+        self._keyring = database.keyring
+        self._lock = asyncio.Lock()
+
+    async def reconcile(self) -> None:
+        """Encrypt whatever is plaintext or has an older key, if the state format permits it."""
+        if self._is_permitted():
+            async with self._lock:
+                if self._keyring.current is None:
+                    await asyncio.to_thread(self._add_key)
+                await self._rewrite()
+
+    async def rotate(self) -> None:
+        """Add a key, and return once neither the job database nor the store uses an older one."""
+        if not self._is_permitted():
+            raise Conflict(
+                "this node does not encrypt its state until its update is complete", hint="run `hostd update`"
+            )
+        async with self._lock:
+            await asyncio.to_thread(self._add_key)
+            await self._rewrite()
+
+    def _is_permitted(self) -> bool:
+        return (state_format.check(self._config.state_dir) or 0) >= cluster_version.TOLERANT_RECORDS
+
+    def _add_key(self) -> None:
+        path = (self._config.state_dir / KEY_FILE).resolve()
+        self._keyring.reload()  # Keep a key that the operator has added.
+        try:
+            path.parent.mkdir(mode=0o700, exist_ok=True)
+            sync_dir(path.parent.parent)
+            write_durably(path, self._keyring.with_new_key(), mode=0o600)
+        except OSError as error:
+            raise Unavailable(f"cannot write {path}: {error.strerror}", hint="see `hostd doctor`") from error
+        self._keyring.reload()
+        log.info("encrypting this node's state with the new key %s", self._keyring.current_id)
+
+    async def _rewrite(self) -> None:
+        await self._database.reencrypt()
+        if self._config.has_discovery:
+            async with HttpClient(f"unix://{self._config.discovery_socket}", timeout_s=_STORE_TIMEOUT_S) as store:
+                await store.request("POST", "/reencrypt", query={"key_id": self._keyring.current_id})
