@@ -82,7 +82,8 @@ tokens are revoked. The cluster CA for apps is new: remove the old one from brow
 Not replaced: app variables, certificates from ACME or `flynn cert add`, S3 and registry credentials, apps' database
 passwords, and users' SSH keys (review them with `flynn key`). Files from `hostd backup` hold the old keys:
 restore them with --new-keys. The ACME account key and DNS credentials are not replaced either: run
-`hostd acme disable --forget-account`, and set up ACME again."""
+`hostd acme disable --forget-account`, and set up ACME again. The key of the blobs in an S3 bucket also stays.
+If you keep a copy of a node's encryption/keys for store snapshots, copy it again."""
 _EXTERNAL_STORE_WARNING = """\
 Warning: this command cannot replace the client certificate of an external store (`store_cert`).
 A removed node that still has a valid one can read the new keys. Revoke it at the store, and then rotate."""
@@ -415,6 +416,7 @@ def rotate_command(run_dir: Path) -> None:
 
     Replaces the cluster key, the platform's internal keys, the SSH host key, the controller's certificate and both
     certificate authorities, the administrator passwords and certificates of database servers, and the keys of backups.
+    Each node encrypts its store and job database with a new key.
 
     Apps keep running, but their database sessions are closed. Each database server restarts once. PostgreSQL hands over
     to a standby if it has one. Other servers are unavailable while they restart. Every node must be up.
