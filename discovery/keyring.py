@@ -42,10 +42,12 @@ class DataKey:
     """One key. `context` names the place of a value, and must be the same for decryption."""
 
     def __init__(self, secret: bytes) -> None:
+        from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV  # Commands without a key do not load it.
 
         self.secret = secret
         self._cipher = AESGCMSIV(secret)
+        self._decryption_errors = (InvalidTag, ValueError)
         self._prefix = _MARKER + hashlib.sha256(b"hostd key ID" + secret).digest()[:_ID_BYTES]
         self.id = key_id_of(self._prefix)
 
@@ -55,11 +57,9 @@ class DataKey:
 
     def decrypt(self, value: bytes, context: bytes) -> bytes | None:
         """Return the plaintext, or `None` if the value was altered."""
-        from cryptography.exceptions import InvalidTag
-
         try:
             return self._cipher.decrypt(value[_ID_END:_NONCE_END], value[_NONCE_END:], context)
-        except (InvalidTag, ValueError):
+        except self._decryption_errors:
             return None
 
 
