@@ -14,7 +14,8 @@ from discovery import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError, Unavailable
 from hostd.client import NodeRecords
 
-LIST_TIMEOUT_S = 15.0
+LIST_TIMEOUT_S = 20.0
+"""Longer than a blob store waits for its bucket, so that the error names the bucket."""
 
 
 async def evacuate(clients: RootClients, node_id: str) -> None:

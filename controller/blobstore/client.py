@@ -282,19 +282,27 @@ class BlobClient:
 
     async def all_digests(self) -> set[str]:
         """Return the digests of the permanent blobs on all reachable instances."""
-        digests: set[str] = set()
-        for url in await self.instance_urls():
-            with contextlib.suppress(ServiceError):
-                digests |= {blob.digest for blob in await self.list_blobs(url)}
-        return digests
+        locations, _ = await self.locate_reachable()
+        return set(locations)
 
     async def locate_all(self) -> dict[str, list[str]]:
         """Map every digest, in sorted order, to the instances that have it. Raises `Unavailable` if any is down."""
+        locations, errors = await self.locate_reachable()
+        if errors:
+            raise errors[0]
+        return locations
+
+    async def locate_reachable(self) -> tuple[dict[str, list[str]], list[ServiceError]]:
+        """Like `locate_all`, but also return the error of each instance that could not list its blobs."""
         locations: dict[str, list[str]] = {}
+        errors: list[ServiceError] = []
         for url in await self.instance_urls():
-            for blob in await self.list_blobs(url):
-                locations.setdefault(blob.digest, []).append(url)
-        return dict(sorted(locations.items()))
+            try:
+                for blob in await self.list_blobs(url):
+                    locations.setdefault(blob.digest, []).append(url)
+            except ServiceError as error:
+                errors.append(error)
+        return dict(sorted(locations.items())), errors
 
     async def list_bucket(self) -> dict[str, int]:
         """Return the size in bytes of each blob in the S3 bucket, by digest. Empty if there is no bucket."""

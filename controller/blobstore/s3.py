@@ -140,9 +140,10 @@ class Bucket:
     async def is_empty(self) -> bool:
         """Return whether there is no object under the prefix."""
         with self._translate_errors():
-            async for batch in self._s3_store.list():
-                if batch:
-                    return False
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                async for batch in self._s3_store.list():
+                    if batch:
+                        return False
         return True
 
     async def list_directories(self) -> list[str]:
@@ -217,10 +218,8 @@ class Bucket:
 
     async def _list_versions(self, hex_digest: str = "") -> list[_BlobVersion]:
         """Return the versions of one blob or of all, newest last."""
-        with self._translate_errors():
-            async with asyncio.timeout(RESPONSE_TIMEOUT_S if hex_digest else PART_TIMEOUT_S):
-                objects = await self._s3_store.list(f"sha256/{hex_digest}".rstrip("/")).collect_async()
-        return sorted(_BlobVersion.parse(entry["path"], entry["size"]) for entry in objects)
+        objects = await self.list_objects(f"sha256/{hex_digest}".rstrip("/"))
+        return sorted(_BlobVersion.parse(item.path, item.size_bytes) for item in objects)
 
     async def current_key_id(self) -> str:
         """Return the ID of the key for new objects, or an empty string if the cluster has no key yet."""
@@ -306,8 +305,7 @@ class Bucket:
                 await self._delete_version(version)
 
     async def _delete_version(self, version: _BlobVersion) -> None:
-        with self._translate_errors(), suppress(FileNotFoundError):
-            await self._s3_store.delete_async(version.name)
+        await self.delete_object(version.name)
 
     async def encrypt_plaintext(self, key_id: str) -> None:
         """Replace each plaintext object with an encrypted one, which is read back first.

@@ -17,7 +17,7 @@ import hashlib
 import io
 import itertools
 import tarfile
-from collections.abc import AsyncIterable, Iterator
+from collections.abc import AsyncIterable, Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
@@ -32,7 +32,7 @@ from discovery.wire.version import VERSION
 from hostd.cluster_version import BASELINE
 
 FORMAT_VERSION = 4
-"""Format 4 holds the data of cluster version 2, which an older version would ignore or misread."""
+"""Format 4 holds the data of cluster version 2 or partial entries, which an older version would ignore or misread."""
 _FORMAT_WITH_DATABASES = 3
 """Format 3 adds databases. An older version would restore the apps without them, so it must refuse the file."""
 _FORMAT_WITHOUT_DATABASES = 2
@@ -57,6 +57,12 @@ class BackupIndex(msgspec.Struct, frozen=True, kw_only=True):
     created_at: float
     missing: tuple[str, ...] = ()  # descriptions of data that could not be read
     chunks: list[ArchiveChunk]
+    partial: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def partial_names(self) -> tuple[str, ...]:
+        """The entries whose source failed after some of their chunks had been written."""
+        return self.partial or ()
 
     @property
     def id(self) -> str:
@@ -64,8 +70,8 @@ class BackupIndex(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def entry_names(self) -> set[str]:
-        """The names of all entries."""
-        return {chunk.name.rpartition("/")[0] for chunk in self.chunks}
+        """The names of all complete entries."""
+        return {chunk.name.rpartition("/")[0] for chunk in self.chunks}.difference(self.partial_names)
 
     def __str__(self) -> str:
         names = self.entry_names
@@ -82,6 +88,7 @@ class BackupWriter:
         self._compressor: Any = zstandard.ZstdCompressor(write_checksum=True).stream_writer(file, closefd=False)
         self._tar = tarfile.open(fileobj=self._compressor, mode="w|")
         self._chunks: list[ArchiveChunk] = []
+        self._partial_names: set[str] = set()
         self._missing_descriptions: list[str] = []
 
     def add_empty(self, name: str) -> None:
@@ -89,15 +96,17 @@ class BackupWriter:
         self._write_member(f"{name}/000000", b"")
 
     async def add(self, name: str, content: AsyncIterable[bytes]) -> None:
-        """Stream an entry into the archive."""
+        """Stream an entry into the archive. If `content` raises, the archive stays valid without the entry."""
         number, buffer = 0, bytearray()
         async for part in content:
             buffer += part
             while len(buffer) > CHUNK_BYTES:
                 self._write_member(f"{name}/{number:06}", bytes(buffer[:CHUNK_BYTES]))
+                self._partial_names.add(name)
                 del buffer[:CHUNK_BYTES]
                 number += 1
         self._write_member(f"{name}/{number:06}", bytes(buffer))
+        self._partial_names.discard(name)
 
     def add_missing(self, description: str) -> None:
         """Record in the index that some data could not be backed up."""
@@ -113,10 +122,11 @@ class BackupWriter:
         """Write the index, close the archive, and return the index."""
         baseline_format = _FORMAT_WITH_DATABASES if has_databases else _FORMAT_WITHOUT_DATABASES
         index = BackupIndex(
-            format=FORMAT_VERSION if cluster_version > BASELINE else baseline_format,
+            format=FORMAT_VERSION if cluster_version > BASELINE or self._partial_names else baseline_format,
             created_at=clock.now_s(),
             missing=tuple(self._missing_descriptions),
             chunks=self._chunks,
+            partial=tuple(sorted(self._partial_names)) or msgspec.UNSET,
         )
         self._write_member(_INDEX_NAME, msgspec.json.format(msgspec.json.encode(index)))
         self._tar.close()
@@ -186,8 +196,12 @@ def verify(path: Path, identity: Path | None = None) -> BackupIndex:
 
 
 @contextmanager
-def read_entries(path: Path, identity: Path | None = None) -> Iterator[Iterator[tuple[str, Iterator[bytes]]]]:
+def read_entries(
+    path: Path, identity: Path | None = None, skipped_names: Collection[str] = ()
+) -> Iterator[Iterator[tuple[str, Iterator[bytes]]]]:
     """Yield an iterator over each entry's name and chunks. Advancing it discards the previous entry's unread chunks."""
     with _read_members(path, identity) as members:
         entry_groups = itertools.groupby(members, key=lambda chunk: chunk[0].rpartition("/")[0])
-        yield ((name, (chunk for _, chunk in group)) for name, group in entry_groups if name)
+        yield (
+            (name, (chunk for _, chunk in group)) for name, group in entry_groups if name and name not in skipped_names
+        )

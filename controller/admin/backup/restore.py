@@ -243,7 +243,7 @@ async def restore(
     print_line(f"Verified {path}; {index}" + "".join(f"\nmissing: {description}" for description in index.missing))
     async with rootcommand.connect(run_dir) as clients, planned_work(clients.store, "restore"):
         cluster_restore = ClusterRestore(clients)
-        with archive.read_entries(path, identity) as entries:
+        with archive.read_entries(path, identity, index.partial_names) as entries:
             records = read_records(entries)
             if with_new_keys:
                 records = [record for record in records if record.key != tables.CLUSTER_CA.key()]

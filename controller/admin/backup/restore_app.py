@@ -656,12 +656,14 @@ async def restore_app(
     async with rootcommand.connect(run_dir) as clients, planned_work(clients.store, "restore", app=name):
         await refuse_in_drill(clients.store, "restore an app with its workers and schedules")
         edge = await current_settings(clients.store)
-        with archive.read_entries(path, identity) as entries:
+        with archive.read_entries(path, identity, index.partial_names) as entries:
             saved_app = SavedApp(name, read_records(entries), index)
             app_restore = AppRestore(clients, saved_app, edge, may_overwrite=may_overwrite)
             try:
                 missing_data = await app_restore.run(
-                    entries, await clients.blobstore(), lambda: archive.read_entries(path, identity)
+                    entries,
+                    await clients.blobstore(),
+                    lambda: archive.read_entries(path, identity, index.partial_names),
                 )
             except Unavailable as error:
                 raise Unavailable(

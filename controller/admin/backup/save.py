@@ -40,6 +40,9 @@ from hostd.cluster_version import TOLERANT_RECORDS, number_of
 from hostd.tables import CLUSTER_VERSION, NODES
 from hostd.types import MIB
 
+_BLOB_FAILURES_MAX = 3
+"""The number of consecutive blobs that may fail before the rest are omitted, since each can take a timeout."""
+
 
 def _print_omitted_resources(inventory: Inventory) -> None:
     for resource in inventory.resources.values():
@@ -79,15 +82,45 @@ async def _save_volumes(clients: RootClients, records: Sequence[BackupRecord], a
         async with clients.node(volume.host_id) as host, AsyncExitStack() as stack:
             try:
                 content = await stack.enter_async_context(host.export_volume(volume.name_on_host))
+                await archive.add(name, content)
             except NotFound:
                 archive.add_missing(problem_of(msgspec.structs.replace(volume, state="missing"), "up"))
-            except Unavailable as error:
+            except ServiceError as error:
                 archive.add_missing(
                     f"volume {volume.name} of app {volume.app_name} cannot be read from node {volume.host_id} "
                     f"({error.message}). Take another backup when that node is working again"
                 )
-            else:
-                await archive.add(name, content)
+
+
+async def _save_blobs(clients: RootClients, records: Sequence[BackupRecord], archive: BackupWriter) -> None:
+    """Add every blob that can be read. Record those that an app needs and that are missing, with the reason."""
+    saved_digests: set[str] = set()
+    errors: list[ServiceError] = []
+    try:
+        blobs, failure_count = await clients.blobstore(), 0
+        locations, errors = await blobs.locate_reachable()
+    except ServiceError as error:
+        locations, errors = {}, [error]
+    for digest, urls in locations.items():
+        try:
+            async with blobs.stream(digest, urls) as content:
+                await archive.add(f"blobs/{digest.removeprefix('sha256:')}", content)
+        except NotFound:
+            continue  # garbage collected since the listing
+        except ServiceError as error:
+            errors.append(error)
+            if (failure_count := failure_count + 1) == _BLOB_FAILURES_MAX:
+                break
+        else:
+            saved_digests.add(digest)
+            failure_count = 0
+    missing = find_missing({record.key: record.value for record in records}, saved_digests)
+    if errors:
+        archive.add_missing(
+            f"some blobs may be missing ({errors[-1].message}). Take another backup when that is working again"
+        )
+    for condition in missing:
+        archive.add_missing(condition.message if errors else f"{condition.message}. {condition.hint}")
 
 
 async def _encode_lines(records: Iterable[BackupRecord]) -> AsyncIterator[bytes]:
@@ -96,7 +129,7 @@ async def _encode_lines(records: Iterable[BackupRecord]) -> AsyncIterator[bytes]
 
 
 async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
-    """Write a backup of the cluster to `file`. Raises `ServiceError` if the store or a blob store is unreachable."""
+    """Write a backup of the cluster to `file`. Raises `ServiceError` if the store is unreachable."""
     archive = BackupWriter(file)
     async with rootcommand.connect(run_dir) as clients:
         items = (await clients.store.range("")).items
@@ -115,15 +148,7 @@ async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
             )
         await _save_databases(clients, inventory, archive)
         await _save_volumes(clients, records, archive)
-        blobs = await clients.blobstore()
-        saved_digests = set()
-        for digest, urls in (await blobs.locate_all()).items():
-            with contextlib.suppress(NotFound):  # garbage collected since the listing
-                async with blobs.stream(digest, urls) as content:
-                    await archive.add(f"blobs/{digest.removeprefix('sha256:')}", content)
-                saved_digests.add(digest)
-        for condition in find_missing({record.key: record.value for record in records}, saved_digests):
-            archive.add_missing(f"{condition.message}. {condition.hint}")
+        await _save_blobs(clients, records, archive)
     return archive.finish(has_databases=bool(inventory.resources), cluster_version=version)
 
 

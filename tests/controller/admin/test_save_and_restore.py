@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -144,6 +145,38 @@ async def test_incomplete_backup_names_everything_that_it_lacks(shop: ShopCluste
         await shop.restore_on_empty_cluster()
     states = {name: volume.state for name, volume in (await shop.volumes()).items()}
     assert states == {"a": "missing", "b": "missing", "c": "missing", "data": "ready"}
+
+
+async def test_unreachable_blob_store_does_not_cost_the_rest_of_the_backup(shop: ShopCluster) -> None:
+    await shop.stand_ins.add_service("blobstore", "down")
+    assert await shop.back_up() == 69
+    assert str(archive.verify(shop.path)) == "volumes: 1, blobs: 1, databases: 1"
+    for id in ("one", "down"):
+        await shop.stand_ins.clients.services.deregister("blobstore", id)
+    shop.path.unlink()
+    assert await shop.back_up() == 69
+    assert str(archive.verify(shop.path)) == "volumes: 1, blobs: 0, databases: 1"
+
+
+@pytest.mark.parametrize("kind", ["volumes", "blobs"])
+async def test_entry_whose_source_fails_halfway_is_not_restored(
+    shop: ShopCluster, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    add = archive.BackupWriter.add
+
+    async def interrupted() -> AsyncIterator[bytes]:
+        yield bytes(archive.CHUNK_BYTES + 1)
+        raise Unavailable("the connection was reset")
+
+    monkeypatch.setattr(
+        archive.BackupWriter,
+        "add",
+        lambda self, name, content: add(self, name, interrupted() if kind in name else content),
+    )
+    assert await shop.back_up() == 69
+    await shop.restore_on_empty_cluster()
+    is_restored = {"volumes": (await shop.volumes())["data"].state == "ready", "blobs": bool(shop.blob_store.blobs)}
+    assert is_restored == {"volumes": True, "blobs": True, kind: False}
 
 
 async def test_unreadable_records_and_unknown_keys_are_saved_and_do_not_stop_a_restore(
