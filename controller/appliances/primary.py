@@ -13,7 +13,15 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.appliances.providers.base import URGENT_BACKOFF, LocalMember, Provider, ServerProvider
-from controller.model.resources import ApplianceConfig, BackupHistory, DatabaseStatus, RepositoryAccess, database_digest
+from controller.appliances.providers.snapshots import SnapshotProvider
+from controller.model.resources import (
+    HOURLY_BACKUP_KIND,
+    ApplianceConfig,
+    BackupHistory,
+    DatabaseStatus,
+    RepositoryAccess,
+    database_digest,
+)
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.kit.backoff import Backoff
@@ -34,8 +42,17 @@ _BACKUP_BACKOFF = Backoff(RETRY_DELAY_S, BACKUP_RETRY_DELAY_MAX_S)
 
 def is_backup_due(history: BackupHistory, now_s: float) -> bool:
     """Return whether there is no backup since the last 03:00 UTC. A backup dated in the future does not count."""
-    nights = {(backup.finished_at - NIGHTLY_BACKUP_OFFSET_S) // 86400 for backup in history.backups}
+    nights = {
+        (backup.finished_at - NIGHTLY_BACKUP_OFFSET_S) // 86400
+        for backup in history.backups
+        if backup.kind != HOURLY_BACKUP_KIND
+    }
     return (now_s - NIGHTLY_BACKUP_OFFSET_S) // 86400 not in nights
+
+
+def is_hourly_backup_due(history: BackupHistory, now_s: float) -> bool:
+    """Return whether the newest backup would be more than an hour old at the next check."""
+    return not any(abs(now_s - backup.finished_at) < 3600 - HISTORY_INTERVAL_S for backup in history.backups)
 
 
 class PrimaryTasks:
@@ -123,6 +140,13 @@ class PrimaryTasks:
                 is_full = is_requested or config.needs_full_backup or not history.backups
                 await provider.back_up(self._member, repository, is_full=is_full)
                 is_requested = False
+                history = await provider.backup_history(self._member, repository)
+            elif (
+                repository.bucket
+                and isinstance(provider, SnapshotProvider)
+                and is_hourly_backup_due(history, clock.now_s())
+            ):
+                await provider.store_dump(self._member, repository, kind=HOURLY_BACKUP_KIND)
                 history = await provider.backup_history(self._member, repository)
         except ServiceError as error:
             log.warning("failed to back up: %s", error.message)

@@ -21,6 +21,8 @@ from hostd.types import ArgumentList
 BACKUP_PROVIDER = "backups"
 RETENTION_S = 7 * 86400.0
 """How long a removed resource can be recovered, and how long backups are kept."""
+HOURLY_BACKUP_KIND = "hourly"
+"""A dump between the nightly ones. It is kept for a day, and has no test restore of its own."""
 JOB_UID = 65534
 """The user and group that database servers and their clients run as."""
 TASK_REQUEST_PATH = "/run/secrets/task.json"

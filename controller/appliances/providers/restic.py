@@ -84,7 +84,9 @@ class ResticSnapshot(msgspec.Struct, frozen=True):
     def backup(self) -> StoredBackup:
         """Its description for the API."""
         finished_at, size_bytes = (self.summary.backup_end or self.time).timestamp(), self.summary.total_bytes_processed
-        return StoredBackup(id=self.id[:8], kind="snapshot", finished_at=finished_at, size_bytes=size_bytes)
+        return StoredBackup(
+            id=self.id[:8], kind=self.tag("kind") or "snapshot", finished_at=finished_at, size_bytes=size_bytes
+        )
 
 
 def expired_snapshots(snapshots: Sequence[ResticSnapshot]) -> list[ResticSnapshot]:

@@ -19,14 +19,15 @@ from urllib.parse import SplitResult, unquote, urlsplit
 
 from controller.appliances.providers.base import LocalMember, Provider
 from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, run_program, summarize, sync_path
-from controller.appliances.providers.restic import ResticRepository, ResticSnapshot
+from controller.appliances.providers.restic import ResticRepository, ResticSnapshot, expired_snapshots
 from controller.model.errors import EngineFailed
-from controller.model.resources import ApplianceConfig, BackupHistory, RepositoryAccess, format_time
+from controller.model.resources import HOURLY_BACKUP_KIND, ApplianceConfig, BackupHistory, RepositoryAccess, format_time
 from discovery.wire.errors import Invalid, NotFound
 from hostd.types import MIB
 
 log = logging.getLogger(__name__)
 
+HOURLY_BACKUPS_KEPT = 24
 _DUMP_NAME = "dump"
 _AGENT_MEMORY_BYTES = 192 * MIB
 """The memory that the agent and restic need beside the server."""
@@ -52,6 +53,10 @@ class SnapshotProvider(Provider):
         """Replace the data at `url` with that of `database` in a backup. The directory of `dump` is scratch space."""
 
     async def back_up(self, member: LocalMember, repository: RepositoryAccess, *, is_full: bool) -> None:
+        await self.store_dump(member, repository)
+
+    async def store_dump(self, member: LocalMember, repository: RepositoryAccess, **tags: str) -> None:
+        """Take a backup with these additional tags, and delete the expired ones."""
         restic, marker = _member_repository(member, repository), secrets.token_hex(16)
         if member.config.needs_full_backup:
             try:
@@ -60,9 +65,9 @@ class SnapshotProvider(Provider):
                 log.warning("failed to repair the repository, backing up anyway: %s", error)
         await self.write_marker(member, marker)
         command, env = await self.backup_command(member)
-        await restic.back_up_output(command, _DUMP_NAME, env=env, tags={"marker": marker})
+        await restic.back_up_output(command, _DUMP_NAME, env=env, tags={"marker": marker, **tags})
         try:
-            await restic.expire()
+            await restic.expire(expired_dumps)
         except EngineFailed as error:  # restic does not prune until all damaged snapshots have expired
             log.warning("the backup succeeded, but old backups were not deleted: %s", error)
 
@@ -78,6 +83,12 @@ class SnapshotProvider(Provider):
     async def restore(self, config: ApplianceConfig, database: str, target_at: float, url: str) -> None:
         async with _downloaded_dump(config, target_at) as (_, dump):
             await self.load_backup(dump, database, url)
+
+
+def expired_dumps(snapshots: Sequence[ResticSnapshot]) -> list[ResticSnapshot]:
+    """Return the snapshots to delete, given all of them, oldest first."""
+    hourly = [snapshot for snapshot in snapshots if snapshot.backup.kind == HOURLY_BACKUP_KIND]
+    return hourly[:-HOURLY_BACKUPS_KEPT] + expired_snapshots([item for item in snapshots if item not in hourly])
 
 
 def _member_repository(member: LocalMember, repository: RepositoryAccess) -> ResticRepository:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 
 import msgspec
 from msgspec.structs import replace
 
 from controller.model.resources import (
     BACKUP_PROVIDER,
+    HOURLY_BACKUP_KIND,
     Appliance,
     ApplianceStatus,
     BackupHistory,
@@ -114,15 +116,11 @@ def is_verification_due(appliance: Appliance, history: BackupHistory) -> bool:
     """Return whether the newest backup has not been restored yet, or a user asked for a test restore."""
     last = appliance.verification
     is_backup_pending = history.request != appliance.backup_request
-    return (
-        bool(history.backups)
-        and not is_backup_pending
-        and (last.backup_id, last.request)
-        != (
-            history.backups[-1].id,
-            appliance.verification_request,
-        )
-    )
+    if not history.backups or is_backup_pending:
+        return False
+    untested = takewhile(lambda backup: backup.id != last.backup_id, reversed(history.backups))
+    needs_test = any(backup.kind != HOURLY_BACKUP_KIND or last.error for backup in untested)
+    return needs_test or last.request != appliance.verification_request
 
 
 def resource_state(
