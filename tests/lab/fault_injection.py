@@ -619,6 +619,7 @@ def create_cluster(workload: ClusterWorkload, node_count: int) -> None:
     nodes[0].run(
         "bash", "-c", SETUP_SCRIPT, "bash", workload.key_file.with_suffix(".pub").read_text(), workload.monitor.address
     )
+    nodes[0].run("hostd", "kit", "accept-risk")
     for app in ("page", "journal", "other"):
         nodes[0].run(*workload.push_command(app, "0", nodes[0]))
     nodes[0].run("flynn", "-a", "page", "scale", "web=3", "clock=singleton")
