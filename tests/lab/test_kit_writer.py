@@ -126,10 +126,8 @@ def test_recovered_store_continues_in_a_new_prefix_with_its_history(
     s3.delete(old_prefix)
     shop.query(NEXT_SEGMENT_SQL)
     shop.flynn("pg", "backups", "create")
-    variables = {item.attachments["shop"] for item in shop.resources()}
-    shop.flynn("pg", "restore", "--at", moment.isoformat())
-    (variable,) = {item.attachments["shop"] for item in shop.resources()} - variables
-    assert shop.query(ITEMS_SQL, variable) == rows
+    shop.flynn("pg", "restore", "--at", moment.isoformat(), "--as", "OLD")
+    assert shop.query(ITEMS_SQL, "OLD_URL") == rows
     assert "blobs: 0" not in node.run("hostd", "backup", "/root/after")
     wait_until("the kit is complete", lambda: node.try_run("hostd", "kit").status == 0, 180)
     assert "The cluster is protected." in node.run("hostd", "kit", "check", stdin=key.text)

@@ -30,8 +30,14 @@ COVERAGE_INTERVAL_S, GAP_INTERVAL_S = 900.0, 60.0
 GRACE_S = {"kit-old": 60.0, "kit-unverified": 300.0, "kit-incomplete": 900.0}
 """How long each state may last before it is a problem. A new database or volume needs time for its first backup."""
 _GAPS_REPORTED_MAX = 5
-_SUPPRESSORS: tuple[Table[Any], ...] = (tables.KIT_RISK_ACCEPTED, tables.CLUSTER_RESTORE, DRILL)
-_SETTINGS: tuple[Table[Any], ...] = (*_SUPPRESSORS, tables.RECOVERY_KIT, tables.KIT_STATUS, CLUSTER_VERSION)
+_SUPPRESSORS: tuple[Table[Any], ...] = (tables.KIT_RISK_ACCEPTED, DRILL)
+_SETTINGS: tuple[Table[Any], ...] = (
+    *_SUPPRESSORS,
+    tables.CLUSTER_RESTORE,
+    tables.RECOVERY_KIT,
+    tables.KIT_STATUS,
+    CLUSTER_VERSION,
+)
 _DATA: tuple[Table[Any], ...] = (tables.APPS, tables.RESOURCES, VOLUMES)
 _MISSING = Condition(
     "kit-missing",
@@ -86,6 +92,8 @@ class KitProblems:
     async def _needs_kit(self) -> bool:
         """Return whether the cluster has data, and is bootstrapped and updated, so that it can have a kit."""
         of = self._informers.of
+        if of(tables.CLUSTER_RESTORE).revisions:
+            return False
         apps = of(tables.APPS).last_known
         has_data = coverage.app_databases(of(tables.RESOURCES).last_known, apps) or coverage.app_volumes(
             of(VOLUMES).last_known, apps

@@ -78,8 +78,7 @@ class KitWriter:
     async def _reconcile(self) -> float | None:
         await self._informers.wait_synced(*_INPUTS)
         settings = self._informers.of(tables.RECOVERY_KIT).get()
-        is_paused = self._informers.of(tables.CLUSTER_RESTORE).revisions or self._informers.of(DRILL).revisions
-        if settings is None or is_paused:
+        if settings is None or self._informers.of(DRILL).revisions:
             self._enabled.clear()
             self._uploader = self._uploader_inputs = None
             return None
@@ -98,6 +97,8 @@ class KitWriter:
     async def _update(self, changes: KitChanges, settings: KitSettings) -> None:
         from controller.loops.recovery_kit.upload import KitUploader
 
+        if await tables.CLUSTER_RESTORE.get(self._store):
+            raise Unavailable("`hostd restore` has not finished, and must be run again if it was interrupted")
         if not await claim_prefix(self._store):
             raise Unavailable(PREFIX_MOVE_MESSAGE)
         if (access := await read_bucket(self._store)) is None:

@@ -1,0 +1,31 @@
+"""The dashboard shows that a cluster with data has no recovery kit."""
+
+from __future__ import annotations
+
+import asyncio
+
+from controller import tables
+from controller.model.apps import NewApp
+from controller.model.formations import Scale
+from controller.model.releases import ProcessType
+from discovery.client import Store
+from hostd import cluster_version
+from hostd.types import VolumeMount
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import new_release
+from tests.support.dashboard_client import PageClient
+
+
+async def test_overview_asks_for_a_kit_once_an_app_has_data(
+    web: PageClient, client: FullControllerClient, raw_store: Store
+) -> None:
+    await cluster_version.advance(raw_store, cluster_version.TOLERANT_RECORDS)
+    await tables.BOOTSTRAP_OUTPUTS.put(raw_store, "blobstore-key", {"value": "key"})
+    app = await client.create_app(NewApp(name="shop"))
+    await asyncio.sleep(20)
+    assert "hostd kit setup" not in (await web.get("/")).text
+    process = ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/data"),))
+    await client.set_release(app.id, (await new_release(client, app, processes={"web": process})).id)
+    await client.scale(app.id, Scale(processes={"web": 1}))
+    await asyncio.sleep(20)
+    assert "hostd kit setup" in (await web.get("/")).text
