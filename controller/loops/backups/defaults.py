@@ -1,5 +1,6 @@
 """Enable the backups of volumes that have them by default. Runs in the controller leader.
 
+Those are the volumes of compose projects, and those of all apps once the cluster has a recovery kit.
 The result is an ordinary policy, which the app's owner can change. Disabling it stores an opt-out.
 """
 
@@ -9,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from controller import tables
-from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, is_system
 from controller.model.resources import Inventory, VolumeBackupPolicy
 from controller.state.desired import DesiredState
 from controller.state.resources.inventory import InventoryStore
@@ -21,7 +22,7 @@ from discovery.kit.table import Table
 from hostd import cluster_version
 from hostd.tables import CLUSTER_VERSION
 
-_SETTING_TABLES: tuple[Table[Any], ...] = (CLUSTER_VERSION, tables.CLUSTER_RESTORE)
+_SETTING_TABLES: tuple[Table[Any], ...] = (CLUSTER_VERSION, tables.CLUSTER_RESTORE, tables.RECOVERY_KIT)
 
 
 class DefaultPolicies:
@@ -52,7 +53,8 @@ class DefaultPolicies:
         # Release 0.3.0 stores no opt-out, and a restore brings its own policies.
         if version < cluster_version.TOLERANT_RECORDS or self._informers.of(tables.CLUSTER_RESTORE).revisions:
             return False
-        return COMPOSE_PROJECT_META_KEY in app.meta
+        has_kit = bool(self._informers.of(tables.RECOVERY_KIT).revisions)
+        return not is_system(app) and (has_kit or COMPOSE_PROJECT_META_KEY in app.meta)
 
     async def _reconcile(self, app_id: str) -> None:
         await self._desired.wait_synced()
