@@ -33,6 +33,7 @@ from controller.model.resources import (
     PatroniConfig,
     PatroniMember,
     Resource,
+    SeedReport,
     VolumeBackupPolicy,
 )
 from controller.model.schedules import Schedule
@@ -272,6 +273,9 @@ BACKUP_HISTORIES = CATALOG.add(
 )
 BACKUP_COPIES = CATALOG.add(
     Table("/appliances/", CopySet, owner=Owner.APPLIANCE, backup=OMIT, name_pattern=r"[^/]+/copies")
+)
+SEED_REPORTS = CATALOG.add(
+    Table("/appliances/", SeedReport, owner=Owner.APPLIANCE, backup=OMIT, name_pattern=r"[^/]+/seed", is_derived=True)
 )
 FENCE_VOTES = CATALOG.add(
     Table(

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 from controller.appliances.providers.base import COPY_FINISHED, COPY_STARTED, Provider
+from controller.appliances.providers.commands import describe_error
 from controller.appliances.providers.registry import find_provider
 from controller.model.resources import TASK_REQUEST_PATH, TaskRequest
 from discovery.wire.errors import Conflict, ServiceError
@@ -57,7 +58,7 @@ def main() -> int:
             provider.console(request.url, request.args)
         asyncio.run(copy_once(provider, request) if request.is_initial_copy else execute(provider, request))
     except ServiceError as error:
-        print(error.message + (f" ({error.hint})" if error.hint else ""), file=sys.stderr)
+        print(describe_error(error), file=sys.stderr)
         return error.exit_code
     except KeyboardInterrupt:
         return 130

@@ -148,6 +148,23 @@ class RecoveryWindow(msgspec.Struct, frozen=True):
     until_at: float = 0
 
 
+class ApplianceSeed(msgspec.Struct, frozen=True, kw_only=True):
+    """The backups from which a new PostgreSQL appliance is restored physically. It needs cluster version 2.
+
+    Attributes:
+        repository: The name of the repository to read. If it is the appliance's own, its history continues on a new
+            timeline, and no other server may write to it.
+        target_at: The time to restore to. 0 selects the last archived commit.
+        is_isolated: Whether subscriptions are disabled, because the original server may still exist.
+        database: The only database to keep. If it is empty, all are kept, and a gap in the WAL is only a warning.
+    """
+
+    repository: str
+    target_at: float = 0
+    is_isolated: bool = True
+    database: str = ""
+
+
 class Appliance(msgspec.Struct, frozen=True, kw_only=True):
     """A database service. `id` and `name` are also those of its system app.
 
@@ -160,6 +177,7 @@ class Appliance(msgspec.Struct, frozen=True, kw_only=True):
         former_windows: What that repository and those before it can restore, oldest first. They are kept as long.
         backup_request, verification_request, restart_request: Random tokens. Changing one triggers that action.
         waiting_reason: A sentence on why healthy members are not restarted with their new settings yet.
+        seed: Set until the first member has restored it. The server does not start before that.
     """
 
     id: str
@@ -181,6 +199,7 @@ class Appliance(msgspec.Struct, frozen=True, kw_only=True):
     restart_request: str = ""
     waiting_reason: str = ""
     verification: Verification = Verification()
+    seed: ApplianceSeed | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def repositories(self) -> list[str]:
@@ -295,6 +314,36 @@ class RepositoryAccess(msgspec.Struct, frozen=True, kw_only=True):
         return f"RepositoryAccess({self.name!r})"
 
 
+class PrimaryAccess(msgspec.Struct, frozen=True, kw_only=True):
+    """How a restore logs in to its source, to have the newest WAL archived."""
+
+    port: int
+    admin_password: str
+    trusted_pem: str
+
+    def __repr__(self) -> str:
+        return f"PrimaryAccess({self.port})"
+
+
+class SeedConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """An `ApplianceSeed` as the member receives it. `repository` is `None` if it no longer exists."""
+
+    repository: RepositoryAccess | None
+    target_at: float = 0
+    is_isolated: bool = True
+    database: str = ""
+    primary: PrimaryAccess | None = None
+
+
+class SeedReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The outcome of the last attempt to restore a seed. `restored_until_at` is the time of the last commit in it."""
+
+    is_done: bool = False
+    restored_until_at: float = 0
+    error: str = ""
+    warning: str = ""
+
+
 class ApplianceConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The desired state of an appliance, as its jobs receive it.
 
@@ -319,6 +368,13 @@ class ApplianceConfig(msgspec.Struct, frozen=True, kw_only=True):
     is_repository_retired: bool = False
     is_drill: bool | msgspec.UnsetType = msgspec.UNSET
     """Set in a drill, where a server must not run scheduled work or connect to other servers."""
+    seed: SeedConfig | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def primary_access(self) -> PrimaryAccess:
+        """The administrator's login."""
+        secrets = self.secrets
+        return PrimaryAccess(port=self.port, admin_password=secrets.admin_password, trusted_pem=secrets.trusted_pem)
 
 
 MemberRole = Literal["starting", "primary", "standby"]
@@ -430,6 +486,7 @@ class ApplianceStatus(msgspec.Struct, kw_only=True):
     databases: dict[str, DatabaseStatus] = {}
     history: BackupHistory = BackupHistory()
     copies: CopySet | None = None
+    seed: SeedReport | None = None
     is_complete: bool = True
     """False if the history, the copy set or a member's report is unreadable."""
 

@@ -56,6 +56,7 @@ def portable_inventory(inventory: Inventory, app_ids: Collection[str]) -> Invent
             restart_request="",
             waiting_reason="",
             verification=Verification(),
+            seed=msgspec.UNSET,
         )
     for key, policy in inventory.volume_policies.items():
         if policy.app_id in app_ids:

@@ -149,8 +149,12 @@ class Provider(ServerProvider):
     # In a one-off job, with a writable /tmp as large as the volume
 
     @abstractmethod
-    async def verify(self, config: ApplianceConfig) -> None:
-        """Restore the newest backup into a scratch server, and check that it contains a recent marker."""
+    async def verify(self, config: ApplianceConfig) -> dict[str, str]:
+        """Restore each database from the newest backup as `restore` does, and read the result as its app.
+
+        Return the errors that concern only one database, by its name. Raise if the backup itself is unusable, or lacks
+        a recent marker.
+        """
 
     @abstractmethod
     async def restore(self, config: ApplianceConfig, database: str, target_at: float, url: str) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from controller.model.errors import EngineFailed
+from discovery.wire.errors import ServiceError
 
 COMMAND_TIMEOUT_S = 120.0
 TRANSFER_TIMEOUT_S = 24 * 3600.0
@@ -77,6 +78,11 @@ async def run_program(
 def summarize(error_output: bytes) -> str:
     """Return the end of a program's error output as one line."""
     return " ".join(error_output.decode(errors="replace").split())[-_ERROR_LENGTH_MAX:]
+
+
+def describe_error(error: ServiceError) -> str:
+    """Return an error's message and hint as the one line that the controller stores."""
+    return error.message + (f" ({error.hint})" if error.hint else "")
 
 
 def sync_path(path: Path) -> None:

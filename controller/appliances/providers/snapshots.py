@@ -74,11 +74,12 @@ class SnapshotProvider(Provider):
     async def backup_history(self, member: LocalMember, repository: RepositoryAccess) -> BackupHistory:
         return BackupHistory(backups=await _member_repository(member, repository).backups())
 
-    async def verify(self, config: ApplianceConfig) -> None:
+    async def verify(self, config: ApplianceConfig) -> dict[str, str]:
         async with _downloaded_dump(config, 0) as (snapshot, dump):
             marker = await self.read_marker(dump)
         if not marker or marker != snapshot.tag("marker"):
             raise EngineFailed(f"backup {snapshot.backup.id} lacks the marker that was written just before it")
+        return {}
 
     async def restore(self, config: ApplianceConfig, database: str, target_at: float, url: str) -> None:
         async with _downloaded_dump(config, target_at) as (_, dump):

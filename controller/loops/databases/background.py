@@ -161,6 +161,9 @@ class BackgroundWork:
             return None
         backup, bucket = status.history.backups[-1], await self._inventory.bucket()
         config = restore_config(inventory, appliance, bucket)
+        if not appliance.is_shared:
+            databases = (replace(item.database, logins=()) for item in inventory.resources_in(appliance))
+            config = replace(config, databases=tuple(databases))
         request = TaskRequest(provider=appliance.provider, operation="verify", appliance=config)
         task_id = f"verify/{backup.id}/{appliance.verification_request}"
         timeout_s = VERIFICATION_TIMEOUT_MIN_S + backup.size_bytes / VERIFICATION_MIN_BYTES_PER_S

@@ -61,6 +61,7 @@ _REPORT_TABLES: tuple[Table[Any], ...] = (
     tables.DATABASE_REPORTS,
     tables.BACKUP_HISTORIES,
     tables.BACKUP_COPIES,
+    tables.SEED_REPORTS,
 )
 
 
@@ -261,6 +262,8 @@ class ResourceManager:
             if config.repository and config.repository.bucket and not await claim_prefix(self._store):
                 config = replace(config, repository=None)
         except RecordUnreadable:
+            if appliance.seed:  # Without the location of its backups, the member would report them as lost.
+                raise
             stored = await tables.APPLIANCE_CONFIGS.get(self._store, config_name)
             config = appliance_config(inventory, replace(appliance, repository=""), None, addresses, leaving)
             config = replace(config, repository=stored.repository if stored else None)

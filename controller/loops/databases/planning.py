@@ -76,6 +76,7 @@ def plan(inventory: Inventory, observed: PlanningInput) -> None:
     for name, members in observed.in_scope(observed.members):
         if name in inventory.appliances and should_run(inventory, inventory.appliances[name]):
             inventory.appliances[name] = plan_members(inventory.appliances[name], members, observed)
+    _finish_seeds(inventory, observed)
     _assign_repositories(inventory, observed)
     _expire(inventory, observed)
 
@@ -185,6 +186,19 @@ def _suspend_for_trashed_apps(inventory: Inventory, observed: PlanningInput) -> 
             inventory.resources[name] = replace(resource, database=database, expires_in_s=0)
 
 
+def _finish_seeds(inventory: Inventory, observed: PlanningInput) -> None:
+    """Let a restored server start. A copy of one database fails with its first error. A whole server keeps trying."""
+    for name, appliance in observed.in_scope(inventory.appliances):
+        report = observed.statuses.get(name, ApplianceStatus()).seed
+        if not appliance.seed or report is None or records.may_hold_unreadable(inventory, appliance):
+            continue
+        if report.is_done:
+            inventory.appliances[name] = replace(appliance, seed=UNSET)
+        for resource in inventory.resources_in(appliance) if appliance.seed.database else ():
+            source = None if report.is_done else resource.source
+            inventory.resources[resource.name] = replace(resource, source=source, copy_error=report.error)
+
+
 def _assign_repositories(inventory: Inventory, observed: PlanningInput) -> None:
     """Choose the destination of backups. It does not change while the data is unavailable and may need a restore."""
     for name, members in observed.in_scope(observed.members):
@@ -255,6 +269,7 @@ def _usable_stores(inventory: Inventory, observed: PlanningInput) -> list[str]:
 def _expire(inventory: Inventory, observed: PlanningInput) -> None:
     """Retire unused repositories, count down retention times, and drop the records of deleted databases."""
     used_repositories = {name for appliance in inventory.appliances.values() for name in appliance.repositories}
+    used_repositories |= {appliance.seed.repository for appliance in inventory.appliances.values() if appliance.seed}
     used_repositories |= {policy.repository for policy in inventory.volume_policies.values()}
     used_repositories |= set(observed.retained_repositories or ())
     if inventory.unreadable_appliances or inventory.unreadable_policies or observed.retained_repositories is None:
@@ -277,4 +292,6 @@ def _expire(inventory: Inventory, observed: PlanningInput) -> None:
 def should_run(inventory: Inventory, appliance: Appliance) -> bool:
     """Return whether an appliance needs jobs. A dedicated one is stopped while its database is removed."""
     resources = inventory.resources_in(appliance)
+    if appliance.seed and appliance.seed.database and any(resource.copy_error for resource in resources):
+        return False
     return appliance.is_shared or any(resource.database.state == "active" for resource in resources)

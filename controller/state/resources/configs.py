@@ -4,16 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.model.cluster import BucketAccess
 from controller.model.resources import (
     Appliance,
     ApplianceConfig,
+    ApplianceSeed,
     BackupKey,
     Inventory,
+    PrimaryAccess,
     RepositoryAccess,
     Resource,
+    SeedConfig,
     SftpAccess,
 )
 from hostd.types import INTERNAL_ROUTER_HOST
@@ -71,6 +75,21 @@ def backup_keys(inventory: Inventory, bucket: BucketAccess, app_names: Mapping[s
     ]
 
 
+def _seed_config(inventory: Inventory, seed: ApplianceSeed, bucket: BucketAccess | None) -> SeedConfig:
+    primaries = (
+        PrimaryAccess(port=item.port, admin_password=item.secrets.admin_password, trusted_pem=item.secrets.trusted_pem)
+        for item in inventory.appliances.values()
+        if item.repository == seed.repository and not item.seed
+    )
+    return SeedConfig(
+        repository=repository_access(inventory, seed.repository, bucket),
+        target_at=seed.target_at,
+        is_isolated=seed.is_isolated,
+        database=seed.database,
+        primary=next(primaries, None),
+    )
+
+
 def appliance_config(
     inventory: Inventory,
     appliance: Appliance,
@@ -91,6 +110,7 @@ def appliance_config(
         leaving_members=tuple(sorted(leaving_members)),
         databases=tuple(resource.database for resource in inventory.resources_in(appliance)),
         repository=None if is_recovering else repository_access(inventory, appliance.repository, bucket),
+        seed=_seed_config(inventory, appliance.seed, bucket) if appliance.seed else UNSET,
         backup_request=appliance.backup_request,
         needs_full_backup=bool(appliance.verification.error),
         is_repository_retired=appliance.repository in replace(appliance, repository="").repositories,

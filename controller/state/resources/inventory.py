@@ -212,6 +212,7 @@ class InventoryStore:
             history=histories.readable.get(f"{appliance_id}/backups", BackupHistory()),
             copies=copies.readable.get(f"{appliance_id}/copies"),
             is_complete=not copies.unreadable and not members.unreadable and not histories.unreadable,
+            seed=tables.SEED_REPORTS.decode_all(items).readable.get(f"{appliance_id}/seed"),
         )
 
     async def image(self, name: str) -> ImageStatus:

@@ -156,6 +156,15 @@ def _recover_command(resource: NamedResource, provider: str) -> str:
     return resource.command("pg restore --at latest -r {}" if provider == "postgres" else provider + " recover -r {}")
 
 
+def seeding_state(state: tuple[ResourceState, str], status: ApplianceStatus) -> tuple[ResourceState, str]:
+    """Refine the result of `resource_state` for an appliance that has a seed."""
+    if state[0] != "provisioning":
+        return state
+    if status.seed and status.seed.error:
+        return "failed", f"the restore failed: {status.seed.error}"
+    return ("copying", "restoring the backups") if status.members else state
+
+
 def _recovery_advice(members: Sequence[ObservedMember], resource: NamedResource, provider: str) -> str:
     """Return the next step for an appliance without a primary, or "" if it is not known to need the operator."""
     remaining = [member for member in members if not member.is_lost]
@@ -355,6 +364,10 @@ def appliance_problems(
         causes = (server_cause(appliance.id), *causes)
         return _condition(kind, text, hint, resources=resources, subject=appliance.id, causes=causes)
 
+    if appliance.seed and status.members:
+        if status.seed and status.seed.error and not appliance.seed.database:  # A copy reports its own failure.
+            yield problem("database-down", f"cannot be restored: {status.seed.error}", log_hint)
+        return
     if appliance.provider != BACKUP_PROVIDER and (availability := _availability_problem(appliance, members, resource)):
         yield problem(*availability)
     yield from _tenant_outages(members, resources)

@@ -113,6 +113,7 @@ class ResourceService:
         try:
             members = await self._members(appliance, status)
             state = reports.resource_state(resource, members, status, await self.inventory.image(provider.image))
+            state = reports.seeding_state(state, status) if appliance.seed else state
         except RecordUnreadable as error:
             members, state = [], ("unavailable", f"its state is unknown, because {error.message}")
         app_names = {}

@@ -139,8 +139,9 @@ class RecordingProvider(ValkeyProvider):
     async def restore(self, config: ApplianceConfig, database: str, target_at: float, url: str) -> None:
         self._record((database, target_at, url))
 
-    async def verify(self, config: ApplianceConfig) -> None:
+    async def verify(self, config: ApplianceConfig) -> dict[str, str]:
         self._record("verify")
+        return {}
 
     async def is_empty(self, url: str) -> bool:
         return not self.has_data

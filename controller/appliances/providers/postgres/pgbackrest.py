@@ -33,6 +33,7 @@ _FIRST_GENERATION_DIRECTORIES = ("pgbackrest", "backup", "archive")
 
 class _ArchiveRange(msgspec.Struct):
     start: str | None = None
+    stop: str | None = None
 
 
 class _BackupTimes(msgspec.Struct):
@@ -41,6 +42,10 @@ class _BackupTimes(msgspec.Struct):
 
 class _BackupSize(msgspec.Struct):
     size: int = 0
+
+
+class _DatabaseReference(msgspec.Struct):
+    name: str
 
 
 class BackupSet(msgspec.Struct):
@@ -52,6 +57,7 @@ class BackupSet(msgspec.Struct):
     timestamp: _BackupTimes
     info: _BackupSize
     error: bool = False
+    databases: list[_DatabaseReference] = msgspec.field(default=[], name="database-ref")
 
 
 class _StanzaInfo(msgspec.Struct):
@@ -59,7 +65,10 @@ class _StanzaInfo(msgspec.Struct):
 
 
 def _decode_backups(info_output: str) -> list[BackupSet]:
-    stanzas = msgspec.json.decode(info_output, type=list[_StanzaInfo])
+    try:
+        stanzas = msgspec.json.decode(info_output, type=list[_StanzaInfo])
+    except msgspec.DecodeError:  # Its status quotes wrongly decrypted bytes without escaping them.
+        raise EngineFailed("the repository's index is damaged, or has another passphrase") from None
     return stanzas[0].backup if stanzas else []
 
 
@@ -68,16 +77,42 @@ def segment_number(name: str) -> int:
     return int(name[8:16], 16) * _SEGMENTS_PER_LOG + int(name[16:24], 16)
 
 
+class WalArchive:
+    """The archived segments that lead to the newest timeline.
+
+    After a restore or a failover, an older timeline can continue beyond the point at which the next one branches off.
+    Recovery never reads those segments, and cannot start from a backup that was taken there.
+    """
+
+    def __init__(self, segments: Iterable[str]) -> None:
+        names = sorted(segments, reverse=True)
+        self._first_numbers = {name[:8]: segment_number(name) for name in names}
+        numbers = {segment_number(name) for name in names if not self._is_abandoned(name)}
+        self.last_number = max(numbers, default=-1)
+        self._contiguous_from = self.last_number
+        while self._contiguous_from - 1 in numbers:
+            self._contiguous_from -= 1
+
+    def _is_abandoned(self, name: str) -> bool:
+        own_timeline, number = name[:8], segment_number(name)
+        return any(timeline > own_timeline and first <= number for timeline, first in self._first_numbers.items())
+
+    def follows(self, backup: BackupSet) -> bool:
+        """Return whether the newest segment descends from a backup. There may be gaps in between."""
+        last = backup.archive.stop or backup.archive.start
+        return last is not None and not self._is_abandoned(last) and segment_number(last) <= self.last_number
+
+    def is_contiguous_from(self, backup: BackupSet) -> bool:
+        """Return whether all segments from a backup to the newest one exist."""
+        first = backup.archive.start
+        return first is not None and self.follows(backup) and segment_number(first) >= self._contiguous_from
+
+
 def usable_backups(backups: Sequence[BackupSet], segments: Iterable[str]) -> list[StoredBackup]:
     """Return the backups from which the archive is contiguous up to its newest segment."""
-    numbers = set(map(segment_number, segments))
-    first = max(numbers, default=-1)
-    while first - 1 in numbers:
-        first -= 1
     return [
         StoredBackup(id=item.label, kind=item.type, finished_at=item.timestamp.stop, size_bytes=item.info.size)
-        for item in backups
-        if numbers and item.archive.start and segment_number(item.archive.start) >= first
+        for item in filter(WalArchive(segments).is_contiguous_from, backups)
     ]
 
 
@@ -87,7 +122,7 @@ class PgBackRest:
     def __init__(self, run_dir: Path, data_dir: Path, port: int = 5432) -> None:
         self._port = port
         self._run_dir = run_dir
-        self._data_dir = data_dir
+        self.data_dir = data_dir
         self._config_file = run_dir / "pgbackrest.conf"
         self._repository: RepositoryAccess | None = None
         self.command = ("pgbackrest", f"--config={self._config_file}", f"--stanza={_STANZA}")
@@ -120,7 +155,7 @@ class PgBackRest:
             **({"archive-push-queue-max": queue_max_bytes} if queue_max_bytes else {}),
         }
         lines = ["[global]", *(f"{name}={value}" for name, value in options.items()), f"[{_STANZA}]"]
-        lines += [f"pg1-path={self._data_dir}", f"pg1-socket-path={self._run_dir}", "pg1-user=postgres"]
+        lines += [f"pg1-path={self.data_dir}", f"pg1-socket-path={self._run_dir}", "pg1-user=postgres"]
         lines += [f"pg1-port={self._port}"]
         write_private(path, "\n".join(lines) + "\n")
 
@@ -165,10 +200,14 @@ class PgBackRest:
     async def run(self, *args: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
         """Run a command and return its output. Raises `EngineFailed`.
 
-        After `configure`, `info` and `restore` read all generations, and so does the restored server's recovery.
+        After `configure`, `info` and `restore` read all generations.
         """
-        generations = await self._generations(self._repository) if args[0] in ("info", "restore") else []
-        return await run_program((*self._command_for(generations), *args), timeout_s=timeout_s)
+        command = await self.read_command() if args[0] in ("info", "restore") else self.command
+        return await run_program((*command, *args), timeout_s=timeout_s)
+
+    async def read_command(self) -> tuple[str, ...]:
+        """Return the command that reads all generations."""
+        return self._command_for(await self._generations(self._repository))
 
     def _command_for(self, generations: Sequence[RepositoryAccess]) -> tuple[str, ...]:
         """Return the command that works on these generations, or on the configured one if there are none."""
@@ -224,9 +263,13 @@ class PgBackRest:
                 await run_program((*self.command[:2], "repo-rm", "--recurse", directory))
             await self.run("stanza-create")
 
-    async def backups(self) -> list[BackupSet]:
+    async def backups(self, *options: str) -> list[BackupSet]:
         """Return the backups, oldest first."""
-        return _decode_backups(await self.run("info", "--output=json"))
+        return _decode_backups(await self.run("info", "--output=json", *options))
+
+    async def databases(self, backup: BackupSet) -> list[str]:
+        """Return the names of the databases in a backup."""
+        return [database.name for item in await self.backups(f"--set={backup.label}") for database in item.databases]
 
     async def segments(self) -> list[str]:
         """Return the names of the archived WAL segments."""

@@ -25,6 +25,8 @@ ALLOWED_EXTENSIONS = ("pg_stat_statements", "vector")
 """Extensions that a database's owner may create, in addition to those that PostgreSQL marks as trusted."""
 SECRETS_TAG = "secrets_revision"
 """Patroni copies this tag to its member key, which shows that it has reloaded its configuration."""
+LOCALE_OPTIONS = {"encoding": "UTF8", "locale-provider": "builtin", "locale": "C.UTF-8"}
+"""The built-in locale sorts the same way with every version of glibc, so updates cannot corrupt indexes."""
 _ARCHIVE_SCRIPT = Path(__file__).with_name("archive.sh")
 HBA_RULES = (
     "local all postgres trust",  # The socket is in a directory that only this job can see.
@@ -151,8 +153,7 @@ def patroni_config(member: LocalMember, env: Mapping[str, str], archive_command:
         },
         "bootstrap": {
             "dcs": cluster_settings(member.config.volume_bytes),
-            # The built-in locale sorts the same way with every version of glibc, so updates cannot corrupt indexes.
-            "initdb": [{"encoding": "UTF8"}, {"locale-provider": "builtin"}, {"locale": "C.UTF-8"}, "data-checksums"],
+            "initdb": [*({name: value} for name, value in LOCALE_OPTIONS.items()), "data-checksums"],
         },
         "watchdog": {"mode": "off"},
         "postgresql": _postgresql_section(member, certificate, private_key, archive_command),
@@ -187,7 +188,7 @@ def _postgresql_section(
             "ssl_key_file": private_key,
             "archive_mode": "on",
             "archive_command": shlex.join(("sh", str(_ARCHIVE_SCRIPT), "%p", *archive_command)),
-            "archive_timeout": "60s",
+            "archive_timeout": "30s",  # Each switch ends a 16 MiB segment, which counts toward the archive queue.
             "wal_receiver_timeout": "15s",
             "wal_sender_timeout": "15s",
             "wal_retrieve_retry_interval": "250ms",

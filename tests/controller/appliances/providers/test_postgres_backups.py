@@ -51,6 +51,7 @@ def member(programs: ScriptedPrograms, tmp_path: Path) -> LocalMember:
     programs.reply("pg_switch_wal", segment(9))
     programs.reply("FROM marker WHERE token", "1")
     programs.reply("^pg_dump", "PGDMP")
+    programs.reply("pg_last_xact_replay_timestamp", "1200.5")
     set_repository(programs, {8: 1000}, [8, 9])
     return local_member(tmp_path)
 
@@ -130,15 +131,14 @@ async def test_restored_server_must_have_the_newest_marker(programs: ScriptedPro
 async def test_restore_reaches_its_time_or_names_the_last_time_before_a_gap(
     programs: ScriptedPrograms, member: LocalMember, segments: list[int], target_at: float, targets: list[str] | None
 ) -> None:
-    set_repository(programs, {7: 1000}, segments)
-    programs.reply("pg_last_xact_replay_timestamp", "1200.5")
+    set_repository(programs, {6: 800, 7: 1000}, [6, *segments])
     if targets is None:
         with pytest.raises(EngineFailed, match="changes after 1970-01-01T00:20:01Z cannot be restored"):
             await PROVIDER.restore(member.config, "db_1", target_at, URL)
         return
     await PROVIDER.restore(member.config, "db_1", target_at, URL)
-    restores = programs.find(" restore --archive-mode=off")
-    assert [item.text.partition("--target=1970-01-01 ")[2][:8] or "end" for item in restores] == targets
+    restores = programs.find("--archive_command= --restore_command")
+    assert [item.text.partition("--recovery_target_time=1970-01-01 ")[2][:8] or "end" for item in restores] == targets
     assert [item.env["PGDATABASE"] for item in programs.find("^pg_dump|ANALYZE")] == ["db_1", "db_2"]
     assert programs.find("^pg_dump")[0].env["PGUSER"] == "restore_db_1"
 

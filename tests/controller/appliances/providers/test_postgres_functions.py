@@ -41,11 +41,16 @@ def backup_set(label: str, start: str | None) -> BackupSet:
         ),
         pytest.param([segment(n) for n in (254, 255, 257, 258)], ["new"], id="gap-between-backups"),
         pytest.param([segment(n) for n in (254, 255, 256, 257, 259)], [], id="gap-after-backups"),
+        pytest.param([*map(segment, (254, 255, 257)), segment(256, 2)], ["old"], id="restored-up-to-a-gap"),
+        pytest.param(
+            [*map(segment, range(254, 258)), segment(256, 2), segment(257, 2)], ["old"], id="restored-to-a-time"
+        ),
         pytest.param([], [], id="empty-archive"),
     ],
 )
 def test_backup_is_usable_only_with_all_later_wal(segments: list[str], labels: list[str]) -> None:
-    backups = [backup_set("offline", None), backup_set("old", segment(254)), backup_set("new", segment(257))]
+    new_start = segment(257) if segment(257) in segments else segment(257, 2)
+    backups = [backup_set("offline", None), backup_set("old", segment(254)), backup_set("new", new_start)]
     assert [backup.id for backup in usable_backups(backups, segments)] == labels
 
 

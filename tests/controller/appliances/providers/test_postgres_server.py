@@ -18,7 +18,8 @@ from msgspec.structs import replace
 
 from controller.appliances.providers.base import COPY_STARTED, LocalMember
 from controller.appliances.providers.postgres import client, failover, settings
-from controller.appliances.providers.postgres.provider import SCRATCH_HBA_RULES, PostgresProvider, owner_env
+from controller.appliances.providers.postgres.provider import PostgresProvider, owner_env
+from controller.appliances.providers.postgres.recovery import SCRATCH_HBA_RULES
 from controller.model.errors import EngineFailed
 from controller.model.resources import Database
 from controller.state.resources import records

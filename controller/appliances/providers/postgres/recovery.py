@@ -1,0 +1,221 @@
+"""Restore a backup into a data directory and replay its WAL. Every kind of restore, and the test restore, starts here.
+
+Nothing in this module writes to a repository. A restored server that archived its new timeline to the source's
+repository would make later restores lose rows.
+
+Source: PostgreSQL 17 manual, chapters 19.5 and 25.3; pgBackRest 2.55 command reference, "Restore".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import shlex
+import shutil
+import signal
+import tempfile
+from collections.abc import AsyncIterator, Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, running_process, summarize
+from controller.appliances.providers.postgres.client import ADMIN_OPTIONS, BIN_DIR, query, session_env, socket_env
+from controller.appliances.providers.postgres.pgbackrest import BackupSet, PgBackRest, WalArchive
+from controller.model.errors import EngineFailed
+from controller.model.resources import PrimaryAccess, format_time
+from discovery import clock
+from discovery.kit.files import write_private
+from hostd.types import INTERNAL_ROUTER_HOST
+
+log = logging.getLogger(__name__)
+ARCHIVE_TIMEOUT_S = 60.0
+"""How long a marker may take to reach the repository."""
+SCRATCH_HBA_RULES = ("local all postgres trust", "local samerole all trust")
+_POLL_INTERVAL_S = 0.05
+_SCRATCH_PARAMETERS = {
+    "listen_addresses": "",
+    "hot_standby": "off",
+    "fsync": "off",
+    "autovacuum": "off",
+    "shared_buffers": "64MB",
+    "max_wal_size": "256MB",
+    "max_logical_replication_workers": 0,  # A subscription would take changes that belong to the original.
+    "log_min_messages": "fatal",
+}
+HOLD_WAL = {"archive_mode": "on", "archive_command": ""}
+"""Parameters that keep new WAL and timeline histories pending, for the server that uses the directory next."""
+_INHERITED_FILES = ("patroni.dynamic.json", "postmaster.opts", "standby.signal", "postgresql.conf.backup")
+_MARKER_SQL = """
+CREATE TABLE IF NOT EXISTS marker (token text PRIMARY KEY, written_at timestamptz NOT NULL DEFAULT now());
+DELETE FROM marker WHERE written_at < now() - interval '1 day';
+INSERT INTO marker VALUES ('{token}');
+SELECT pg_walfile_name(pg_switch_wal() - 1);
+"""
+_LAST_COMMIT_SQL = "SELECT coalesce(extract(epoch FROM pg_last_xact_replay_timestamp()), 0)"
+_ENDED_EARLY_SQL = "SELECT pg_last_wal_replay_lsn() - '0/0' <= {number} * pg_size_bytes('16MB')"
+_TIME_HINT = "choose another time; `flynn pg backups` shows the recovery window and any gap"
+
+
+@dataclass(frozen=True)
+class RecoveryPoint:
+    """The time of the last replayed commit, or of the backup if that is later, and whether later WAL was missing."""
+
+    reached_at: float
+    is_at_gap: bool
+
+    @property
+    def end_at(self) -> int:
+        """The first whole second that includes this point."""
+        return int(self.reached_at) + 1
+
+    def gap_error(self) -> EngineFailed:
+        end = format_time(self.end_at)
+        return EngineFailed(
+            f"the WAL archive has a gap, so the changes after {end} cannot be restored",
+            hint=f"to accept their loss, restore with --at {end}",
+        )
+
+
+def primary_env(primary: PrimaryAccess, directory: Path) -> dict[str, str]:
+    """Return the variables that connect the administrator to another job's server. Its CA is written to `directory`."""
+    write_private(directory / "primary.crt", primary.trusted_pem)
+    url = f"postgres://postgres:{primary.admin_password}@{INTERNAL_ROUTER_HOST}:{primary.port}/postgres"
+    tls = {"PGSSLMODE": "verify-ca", "PGSSLROOTCERT": str(directory / "primary.crt")}
+    return session_env(url) | tls | {"PGOPTIONS": ADMIN_OPTIONS}
+
+
+async def archive_marker(env: Mapping[str, str], pgbackrest: PgBackRest) -> str:
+    """Commit a marker row on the primary, wait until its WAL is in the repository, and return the row's token.
+
+    The repository itself is checked, because pgBackRest reports success for WAL that it drops from a full queue.
+    """
+    token = secrets.token_hex(8)
+    segment = await query(env, _MARKER_SQL.format(token=token), timeout_s=ARCHIVE_TIMEOUT_S)
+    deadline_s, delay_s = clock.monotonic_s() + ARCHIVE_TIMEOUT_S, 0.25
+    while True:
+        await asyncio.sleep(delay_s)
+        if segment in await pgbackrest.segments():
+            return token
+        if clock.monotonic_s() > deadline_s:
+            raise EngineFailed(
+                f"WAL segment {segment} did not reach the repository within {ARCHIVE_TIMEOUT_S:g} s; "
+                "the destination may be unreachable, or too full to accept it"
+            )
+        delay_s = min(2 * delay_s, 4.0)
+
+
+async def archive_newest(primary: PrimaryAccess | None, pgbackrest: PgBackRest, directory: Path) -> str:
+    """Like `archive_marker`, but return no token without a working primary. The archive is then used as it is."""
+    try:
+        return await archive_marker(primary_env(primary, directory), pgbackrest) if primary else ""
+    except EngineFailed as error:
+        log.warning("the newest changes may not be archived: %s", error.message)
+        return ""
+
+
+async def recover(
+    pgbackrest: PgBackRest, target_at: float, *, marker: str = "", database: str = "", accepts_gap: bool = False
+) -> RecoveryPoint:
+    """Fill `pgbackrest.data_dir` with the state at `target_at`, or the newest for 0. The files are not synced.
+
+    The newest state must contain `marker`. If `database` is set, the other tenants' databases may be unusable.
+
+    Recovery to a time needs a later commit, so it cannot reach the last commit before a gap. For the time that the
+    error names, all WAL up to the gap is replayed instead.
+
+    Raises:
+        EngineFailed: The backups do not cover the target, or cannot be read.
+    """
+    archive = WalArchive(await pgbackrest.segments())  # This is first, because `info` hides an unreachable repository.
+    backups = [backup for backup in await pgbackrest.backups() if archive.follows(backup)]
+    if not backups:
+        raise EngineFailed("the repository has no complete backup that its passphrase can read")
+    earlier = [backup for backup in backups if not target_at or backup.timestamp.stop + 1 <= target_at]
+    if not earlier:
+        oldest = format_time(backups[0].timestamp.stop + 1)
+        raise EngineFailed("the backups do not cover that time", hint=f"choose {oldest} or later")
+    backup = earlier[-1]
+    if not target_at or (backup is backups[-1] and not archive.is_contiguous_from(backup)):
+        async with _recovered_server(pgbackrest, backup, 0, database) as env:
+            is_at_gap = not archive.is_contiguous_from(backup) or await _has_ended_early(env, archive, marker)
+            point = RecoveryPoint(await _reached_at(env, backup), is_at_gap)
+        if point.is_at_gap and not accepts_gap and not 0 < target_at <= point.end_at:
+            raise point.gap_error()
+        if not target_at or target_at >= point.reached_at:
+            return point
+        await asyncio.to_thread(shutil.rmtree, pgbackrest.data_dir)
+    async with _recovered_server(pgbackrest, backup, target_at, database) as env:
+        return RecoveryPoint(await _reached_at(env, backup), is_at_gap=False)
+
+
+async def _reached_at(env: Mapping[str, str], backup: BackupSet) -> float:
+    return max(float(await query(env, _LAST_COMMIT_SQL)), backup.timestamp.stop)
+
+
+async def _has_ended_early(env: Mapping[str, str], archive: WalArchive, marker: str) -> bool:
+    """PostgreSQL takes an invalid record or a missing timeline history for the end of the WAL."""
+    if marker:
+        return await query(env, f"SELECT count(*) FROM marker WHERE token = '{marker}'") != "1"  # noqa: S608
+    return await query(env, _ENDED_EARLY_SQL.format(number=archive.last_number)) == "t"
+
+
+@contextlib.asynccontextmanager
+async def _recovered_server(
+    pgbackrest: PgBackRest, backup: BackupSet, target_at: float, database: str
+) -> AsyncIterator[dict[str, str]]:
+    others = [name for name in await pgbackrest.databases(backup) if name != database] if database else []
+    # `--db-include` refuses a database that is newer than the backup.
+    exclusions = [f"--db-exclude={name}" for name in others if name.startswith("db_")]
+    await pgbackrest.run("restore", f"--set={backup.label}", *exclusions, timeout_s=TRANSFER_TIMEOUT_S)
+    for name in _INHERITED_FILES:
+        (pgbackrest.data_dir / name).unlink(missing_ok=True)
+    for name in ("postgresql.conf", "postgresql.auto.conf"):
+        write_private(pgbackrest.data_dir / name, "")
+    # PostgreSQL takes every status up to 125 for the end of the archive. Only 1 means that the file does not exist.
+    fetch = f'{shlex.join(await pgbackrest.read_command())} archive-get %f "%p" || exit $(($? == 1 ? 1 : 255))'
+    parameters = HOLD_WAL | {"restore_command": fetch, "recovery_target_action": "promote"}
+    if target_at:
+        parameters["recovery_target_time"] = f"{datetime.fromtimestamp(target_at, UTC):%Y-%m-%d %H:%M:%S.%f}+00"
+    async with scratch_server(pgbackrest.data_dir, parameters) as env:
+        yield env
+
+
+@contextlib.asynccontextmanager
+async def scratch_server(data_dir: Path, parameters: Mapping[str, object]) -> AsyncIterator[dict[str, str]]:
+    """Run a server without a network port, and yield its administrator's variables. Raises `EngineFailed`.
+
+    It is shut down cleanly, unless the caller raises.
+    """
+    with tempfile.TemporaryDirectory() as name, (log_path := Path(name, "server.log")).open("wb") as output:
+        write_private(hba_file := Path(name, "pg_hba.conf"), "\n".join(SCRATCH_HBA_RULES) + "\n")
+        parameters = {**parameters, **_SCRATCH_PARAMETERS, "hba_file": hba_file, "unix_socket_directories": name}
+        args = (f"{BIN_DIR}/postgres", f"-D{data_dir}", *(f"--{key}={value}" for key, value in parameters.items()))
+        async with running_process(args, stop_signal=signal.SIGQUIT, stdout=output, stderr=output) as server:
+            while not _is_ready(data_dir / "postmaster.pid"):
+                if server.returncode is not None:
+                    raise _server_error(log_path, "did not start")
+                await asyncio.sleep(_POLL_INTERVAL_S)
+            yield socket_env(Path(name), 5432)
+            with contextlib.suppress(ProcessLookupError):
+                server.send_signal(signal.SIGINT)
+            if await server.wait() not in (0, -signal.SIGINT):
+                raise _server_error(log_path, "did not shut down cleanly")
+
+
+def _server_error(log_path: Path, event: str) -> EngineFailed:
+    lines = log_path.read_bytes().splitlines()
+    errors = b" ".join(line for line in lines if any(level in line for level in (b"ERROR", b"FATAL", b"PANIC")))
+    if b"recovery ended before configured recovery target" in errors:
+        reason = "the WAL archive has a gap or ends before it"
+        return EngineFailed(f"the backups do not cover that time, because {reason}", hint=_TIME_HINT)
+    return EngineFailed(f"the restored server {event}: {summarize(errors)}")
+
+
+def _is_ready(pid_file: Path) -> bool:
+    """Return whether a server accepts connections. `pg_ctl --wait` would already return during recovery."""
+    with contextlib.suppress(FileNotFoundError):
+        return pid_file.read_text().split()[-1:] == ["ready"]
+    return False

@@ -1,0 +1,133 @@
+"""Physical restores, with the image's PostgreSQL and pgBackRest."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from controller.model.errors import EngineFailed
+from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, repository_in, sql
+from tests.controller.appliances.providers.postgres_servers import origin as origin
+from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
+from tests.controller.appliances.providers.test_backup_store import DATABASE_TWO, RunningBackupStore
+from tests.controller.appliances.providers.test_backup_store import server as server
+from tests.support.waiting import async_wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.real_time]
+SUBSCRIBE_SQL = """
+CREATE SUBSCRIPTION s CONNECTION 'host=/missing password=publisher-secret' PUBLICATION p WITH (connect = false);
+ALTER SUBSCRIPTION s ENABLE
+"""
+SUBSCRIPTIONS_SQL = "SELECT subenabled, subslotname FROM pg_subscription"
+
+
+@pytest.fixture
+def target(server: RunningBackupStore, tmp_path_factory: pytest.TempPathFactory) -> ImageServer:
+    return ImageServer.create(tmp_path_factory.mktemp("pg"), repository_in(server, DATABASE_TWO))
+
+
+def files_in(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize("is_to_time", [False, True])
+async def test_copied_stanza_is_continued_and_earlier_times_stay_restorable(
+    origin: ImageServer, target: ImageServer, server: RunningBackupStore, is_to_time: bool
+) -> None:
+    database, old_url = await origin.add("CREATE TABLE t AS SELECT 1")
+    await origin.admin(SUBSCRIBE_SQL)
+    (origin.data_dir / "patroni.dynamic.json").write_text("{}")
+    await origin.back_up()
+    times_s = []
+    for number in (2, 3):
+        times_s.append(await origin.now_s())
+        await sql(old_url, f"INSERT INTO t VALUES ({number})")
+    await origin.back_up()
+    shutil.copytree(server.directory / "one", server.directory / "two", dirs_exist_ok=True)
+    report = await target.seed(target.repository, is_isolated=False, target_at=times_s[1] if is_to_time else 0)
+    assert (report.is_done, report.warning, report.restored_until_at < times_s[1]) == (True, "", is_to_time)
+    assert not (target.data_dir / "patroni.dynamic.json").exists()
+    async with target.running():
+        with pytest.raises(EngineFailed, match="authentication failed"):
+            await sql(PROVIDER.url(database, target.member.ports[0]), "")
+        await sql(await target.ensure(database), "INSERT INTO t VALUES (4)")
+        assert await target.seed(target.repository) == report
+        assert await target.admin(SUBSCRIPTIONS_SQL) == "t|s"
+        assert len((await target.archive()).backups) == (1 if is_to_time else 2)
+        newest, (_, url) = "1\n2\n4" if is_to_time else "1\n2\n3\n4", await origin.add()
+        await PROVIDER.restore(target.member.config, database.name, 0, url)
+        assert await sql(url, "TABLE t") == newest
+        await target.back_up()
+        for target_at, rows in ((times_s[0], "1"), (0, newest)):
+            await PROVIDER.restore(target.member.config, database.name, target_at, url)
+            assert await sql(url, "TABLE t") == rows
+
+
+async def test_drill_only_reads_and_leaves_no_data_directory_after_a_failure(
+    origin: ImageServer, target: ImageServer, server: RunningBackupStore
+) -> None:
+    database, url = await origin.add("CREATE TABLE t AS SELECT 1")
+    await origin.admin(SUBSCRIBE_SQL)
+    await origin.back_up()
+    segments = [
+        await origin.admin(
+            f"INSERT INTO t VALUES ({number}); SELECT pg_walfile_name(pg_switch_wal() - 1)", database.name
+        )
+        for number in (2, 3)
+    ]
+    await sql(url, "INSERT INTO t VALUES (4)")
+    await origin.archive()
+    await origin.admin("ALTER SYSTEM SET archive_command = ''; SELECT pg_reload_conf()")
+    (damaged,) = server.directory.rglob(f"{segments[1]}-*")
+    damaged.write_bytes(b"damaged")
+    for repository, target_at, reason in (
+        (target.repository, 0, "no complete backup"),
+        (replace(origin.repository, passphrase="wrong"), 0, "passphrase"),
+        (origin.repository, 1000, "do not cover that time"),
+        (origin.repository, 0, "could not restore file"),  # A read error is not the end of the archive.
+    ):
+        with pytest.raises(EngineFailed, match=reason):
+            await target.seed(repository, target_at=target_at)
+        assert not list(target.member.data_dir.glob("pgdata*"))
+    damaged.unlink()
+    before = files_in(server.directory / "one")
+    async with asyncio.TaskGroup() as group:
+        attempt = group.create_task(target.seed(origin.repository))
+        await async_wait_until("the replay starts", (target.member.data_dir / "pgdata.new/postmaster.pid").exists, 300)
+        attempt.cancel()
+    assert not target.data_dir.exists()
+    assert "has a gap" in (await target.seed(origin.repository)).warning
+    async with target.running():
+        assert await sql(await target.ensure(database), "TABLE t") == "1\n2"
+        assert await target.admin(SUBSCRIPTIONS_SQL) == "f|"
+        await target.back_up()
+        assert await PROVIDER.verify(target.member.config) == {}
+    assert files_in(server.directory / "one") == before
+
+
+async def test_restored_tenant_has_no_trace_of_the_other_tenants(origin: ImageServer, target: ImageServer) -> None:
+    older, older_url = await origin.add("CREATE TABLE t AS SELECT 'secret-row' AS body")
+    await origin.admin(SUBSCRIBE_SQL, older.name)
+    await origin.back_up()
+    origin.repository = replace(origin.repository, passphrase="rotated", former_passphrases=("phrase",))
+    await origin.archive()
+    database, url = await origin.add("CREATE TABLE t AS SELECT 'own-row' AS body")
+    newer, _ = await origin.add(f"CREATE TABLE t AS SELECT 'secret-row' AS body; GRANT ALL ON t TO {older.name}")
+    await sql(older_url, f"INSERT INTO t TABLE t; ALTER DATABASE {older.name} SET application_name = 'secret-setting'")
+    for name in ("template1", "postgres", database.name):
+        await origin.admin("ANALYZE pg_authid, pg_database", name)
+    await sql(url, f"ALTER DATABASE {database.name} SET default_transaction_read_only = on")
+    hashes = await origin.admin("SELECT right(rolpassword, 40) FROM pg_authid")
+    traces = ["secret-row", "secret-setting", "publisher-secret", older.name, newer.name, *hashes.split()]
+    await target.seed(origin.repository, database=database.name, primary=origin.member.config.primary_access)
+    files = files_in(target.member.data_dir)
+    assert [(path, trace) for path, content in files.items() for trace in traces if trace.encode() in content] == []
+    assert any(b"own-row" in content for content in files.values())
+    async with target.running():
+        assert await sql(await target.adopt(database), "TABLE t; SHOW transaction_read_only") == "own-row\non"
+        await target.back_up()
+        assert await PROVIDER.verify(target.member.config) == {}
