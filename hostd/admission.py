@@ -14,6 +14,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import PurePosixPath
 
+import msgspec
+
 from discovery.wire.errors import Invalid
 from discovery.wire.limits import check_maxima
 from hostd.errors import InvalidSpec
@@ -145,6 +147,8 @@ def check_files(spec: JobSpec) -> None:
         _check_path("mounts.source", mount.source)
     for volume in spec.volumes:
         check_volume_name(volume.name)
+        if spec.snapshot_pause_max_s is not msgspec.UNSET and not volume.is_read_only:
+            raise InvalidSpec(f"the snapshot of volume {volume.name} cannot be writable", hint="mount it read-only")
 
 
 def is_volume_name(name: str) -> bool:

@@ -574,8 +574,11 @@ class HostApi:
             Endpoint("DELETE", "/volumes/{name}", self.remove_volume, "Delete an unused volume"),
             Endpoint(
                 "POST", "/volumes/{name}/content", lambda request: volumes.send(request, request.path["name"]),
-                "Export a volume as a tar archive, freezing its jobs during the copy", bytes,
-                kind="bytes", query={"unused": "read it in place, and fail if a job uses it"},
+                "Export a snapshot of a volume as a tar archive", bytes, kind="bytes",
+                query={
+                    "unused": "read it in place, and fail if a job uses it",
+                    "pause_max_s": "read the files in use if a snapshot would pause writes for longer",
+                },
             ),
             Endpoint(
                 "PUT", "/volumes/{name}/content", lambda request: volumes.receive(request, request.path["name"]),

@@ -24,6 +24,7 @@ from hostd.errors import NodeHasVolumes
 from hostd.tables import ALL_REDUNDANT_VOLUMES, NODES, REDUNDANT_VOLUMES, ROSTER, VOLUMES
 from hostd.types import (
     API_VERSION,
+    SNAPSHOT_OUTCOME_HEADER,
     ClusterRecord,
     ClusterReport,
     Condition,
@@ -45,6 +46,7 @@ from hostd.types import (
     NodeReport,
     NodeStatus,
     Roster,
+    SnapshotOutcome,
     Stats,
     UsageReport,
     UsageSums,
@@ -334,13 +336,27 @@ class HostClient:
     def export_volume(
         self, name: str, *, require_unused: bool = False
     ) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
-        """Stream a volume's content as a tar archive. Jobs that use the volume are frozen while it is copied.
+        """Stream a volume's content as a tar archive. Writes to the volume are paused for a snapshot.
 
         With `require_unused` the volume is read in place, and `VolumeInUse` is raised if a job has it mounted.
         """
         return self._http.stream(
             "POST", _volume_path(name) + "/content", query={"unused": "1"} if require_unused else None
         )
+
+    @asynccontextmanager
+    async def back_up_volume(
+        self, name: str, pause_max_s: int
+    ) -> AsyncIterator[tuple[SnapshotOutcome | None, AsyncIterator[bytes]]]:
+        """Like `export_volume`, but read the files in use if no snapshot is possible within the limit.
+
+        Release 0.3.0 ignores the limit, always takes a snapshot, and reports no outcome.
+        """
+        headers: dict[bytes, bytes] = {}
+        path, query = _volume_path(name) + "/content", {"pause_max_s": str(pause_max_s)}
+        async with self._http.stream("POST", path, query=query, on_headers=headers.update) as content:
+            header = headers.get(SNAPSHOT_OUTCOME_HEADER.encode())
+            yield msgspec.json.decode(header, type=SnapshotOutcome) if header else None, content
 
     async def import_volume(self, name: str, content: AsyncIterator[bytes]) -> None:
         """Replace the content of an unused volume with a tar archive from `export_volume`."""

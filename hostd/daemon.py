@@ -220,9 +220,9 @@ async def open_context(config: HostdConfig) -> AsyncIterator[HostContext]:
         grants = StoreGrants(config) if config.store_url and retirement is None else NullGrantIssuer()
         if isinstance(grants, StoreGrants):
             stack.push_async_callback(grants.close)
-        storage = _create_storage_step(config, clients)
-        stack.push_async_callback(storage.close)
         cgroups = open_cgroups(config.cgroup_parent, device=find_disk(config.state_dir))
+        storage = _create_storage_step(config, clients, cgroups)
+        stack.push_async_callback(storage.close)
         yield HostContext(
             config=config,
             conditions=conditions,
@@ -260,13 +260,14 @@ def _open_clients(
     return _DiscoveryClients(registry, services, cluster, join_server)
 
 
-def _create_storage_step(config: HostdConfig, clients: _DiscoveryClients) -> StorageStep:
+def _create_storage_step(config: HostdConfig, clients: _DiscoveryClients, cgroups: CgroupStep) -> StorageStep:
     return StorageStep(
         config.state_dir,
         resolve=_resolver(clients.services),
         service_tls=TlsFiles(config.tls_dir / CA_FILE, config.member_pem).client_context,
         peer_addresses=clients.cluster.peer_addresses if clients.cluster else tuple,
         disk_pool_size=config.temp_disk_pool_count,
+        freezer=cgroups,
     )
 
 

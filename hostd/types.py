@@ -394,6 +394,20 @@ class VolumeMount(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int = 0
 
 
+SNAPSHOT_OUTCOMES_FILE = "volume-snapshots.json"
+SNAPSHOT_OUTCOME_HEADER = "snapshot-outcome"
+PAUSE_LIMIT_MAX_S = 600
+PauseSeconds = Annotated[float, msgspec.Meta(ge=0, le=PAUSE_LIMIT_MAX_S)]
+
+
+class SnapshotOutcome(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether a backup reads a volume as of one instant. Otherwise it reads the volume in use, and `error` says why."""
+
+    is_instant: bool = False
+    pause_s: float = 0
+    error: str = ""
+
+
 class BindMount(msgspec.Struct, frozen=True, kw_only=True):
     """A host path mounted into the job. This is privileged and reserved for the platform's own jobs."""
 
@@ -516,6 +530,9 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
             The job connects to `STORE_URL` with the files named by `STORE_CERT`, `STORE_KEY` and `STORE_CA`.
         user_namespace: `host` is privileged. Root in the job is then the host's root, confined only by capabilities
             and seccomp.
+        snapshot_pause_max_s: Mount a snapshot of each volume instead of the volume, if that pauses its writers for at
+            most this long. 0 takes no snapshot. `/etc/SNAPSHOT_OUTCOMES_FILE` has a `SnapshotOutcome` for each mount
+            path. The mounts must be read-only, and do not conflict with exclusive ones.
         inherits_proxy: Add the host's proxy variables to the environment.
         restart: With `always`, hostd starts a successor (new ID, same spec) whenever the job ends without a stop
             request, including after a power failure. `on-failure` does the same unless the job exited 0. Any other
@@ -546,6 +563,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     read_only_paths: Annotated[tuple[LineStr, ...], max_items(2048)] = ()
     resources: Resources = Resources()
     capabilities_add: NameList = ()
+    snapshot_pause_max_s: PauseSeconds | msgspec.UnsetType = msgspec.UNSET
     can_bind_mount: bool = False
     can_mount_overlay: bool | msgspec.UnsetType = msgspec.UNSET
     has_host_network: bool = False
@@ -1358,7 +1376,7 @@ class VolumeSource(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VolumeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """A point-in-time copy of a volume. `frozen_job_ids` lists the jobs that were frozen during the copy."""
+    """A point-in-time copy of a volume. `frozen_job_ids` lists the jobs that could not write during the copy."""
 
     volume: str
     name: str

@@ -34,7 +34,7 @@ packages=(python3 python3-venv mmdebstrap nftables iptables iproute2 e2fsprogs z
 compiler_packages=(gcc libc6-dev musl-tools)
 test_packages=(etcd-server postgresql haproxy nginx-light docker-registry git-lfs "${compiler_packages[@]}" python3-dev tini
     tcpdump podman runc buildah umoci zsh fish libnginx-mod-stream knot knot-dnsutils chromium libnss3-tools
-    apache2-utils busybox-static rsyslog rsyslog-gnutls)
+    apache2-utils busybox-static rsyslog rsyslog-gnutls xfsprogs btrfs-progs)
 vm_packages=(qemu-system-x86 qemu-system-arm qemu-utils kmod)
 python_packages=(hostd netns discovery controller router buildpack rootfs)
 sources=("${python_packages[@]}" vagrant/provision.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)

@@ -1,12 +1,13 @@
 """The job that backs up, tests and restores volumes. It reads a `VolumeJobRequest` and prints a `VolumeJobResult`.
 
 A snapshot holds the mount point itself, as the directory `NAME`, so that the owner and mode of the volume's root are
-restored too.
+restored too. For a backup, hostd mounts an instant copy of the volume if it can, and otherwise the volume itself.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 import signal
@@ -21,9 +22,13 @@ from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, run_pro
 from controller.appliances.providers.restic import ResticRepository, ResticSnapshot, expired_snapshots
 from controller.model.errors import EngineFailed
 from controller.model.volume_backups import MOUNTS_DIR, REQUEST_PATH, VolumeJobItem, VolumeJobRequest, VolumeJobResult
+from discovery import clock
 from discovery.wire.fields import decode_strict
+from hostd.types import SNAPSHOT_OUTCOMES_FILE, SnapshotOutcome
 
 RECENT_SNAPSHOT_COUNT = 24
+_FILE_CLOCK_LAG_S = 0.05
+"""File times come from a clock that advances only once per tick."""
 _ST_NOSYMFOLLOW = 0x2000  # statfs(2)
 
 
@@ -38,13 +43,53 @@ def surplus_snapshots(snapshots: Sequence[ResticSnapshot]) -> list[ResticSnapsho
 async def _forbid_symlinks(path: Path) -> None:
     """Stop the kernel from following symlinks on a mount (MS_NOSYMFOLLOW in mount(2)). They can still be read.
 
-    The app keeps writing to the volume. It could otherwise replace a directory with a symlink while restic reads it,
+    The app may keep writing to the volume. It could otherwise replace a directory with a symlink while restic reads it,
     and so get this job's credentials into the backup. A restore would then expose them to the app.
     """
     options = "remount,bind,ro,nosuid,nodev,nosymfollow"
     await run_program(["mount", "--no-mtab", "-o", options, path], env={"LIBMOUNT_FORCE_MOUNT2": "always"})
     if not os.statvfs(path).f_flag & _ST_NOSYMFOLLOW:
         raise EngineFailed("the node's kernel lacks the mount option nosymfollow, which was added in Linux 5.10")
+
+
+def _snapshot_outcome(path: Path) -> SnapshotOutcome:
+    """Return what hostd has mounted at `path`. Release 0.3.0 always mounts the volume itself, and writes no file."""
+    file = Path("/etc", SNAPSHOT_OUTCOMES_FILE)
+    if not file.exists():
+        return SnapshotOutcome()
+    return msgspec.json.decode(file.read_bytes(), type=dict[str, SnapshotOutcome])[str(path)]
+
+
+def _may_have_hidden_changes(path: Path, snapshots: Sequence[ResticSnapshot]) -> bool:
+    """Return whether a file may differ from restic's parent snapshot although its times and size are the same.
+
+    A write through mmap(2) updates the times only if the page is clean. A freeze cleans all pages, so any write after
+    an instant is visible. A backup of a volume in use cleans them when it starts. A page that is dirtied during that
+    backup can change again after restic has read it, and its file's last change then lies within that backup.
+    """
+    earlier = [snapshot for snapshot in snapshots if snapshot.time.timestamp() <= clock.now_s()]
+    parent = max(earlier, key=lambda snapshot: snapshot.time, default=None)
+    if parent is None or parent.backup.kind == "instant":
+        return False
+    started_at, finished_at = float(parent.tag("synced_at") or 0), parent.backup.finished_at
+    for directory, _, names in os.walk(path):
+        for name in names:
+            with contextlib.suppress(OSError):
+                if started_at <= Path(directory, name).lstat().st_ctime <= finished_at:
+                    return True
+    return False
+
+
+async def _store_files(repository: ResticRepository, item: VolumeJobItem, outcome: SnapshotOutcome) -> str:
+    """Create a restic snapshot, and return its ID."""
+    path, snapshots = Path(MOUNTS_DIR, item.name), await repository.snapshots()
+    if outcome.is_instant:
+        tags = {"kind": "instant"}
+    else:
+        tags = {"synced_at": str(clock.now_s() - _FILE_CLOCK_LAG_S)}
+        await run_program(["sync", "--file-system", path], timeout_s=TRANSFER_TIMEOUT_S)
+    must_read_all = item.needs_repair or _may_have_hidden_changes(path, snapshots)
+    return await repository.back_up_directory(Path(MOUNTS_DIR), tags=tags, options=["--force"] if must_read_all else [])
 
 
 async def _back_up(repository: ResticRepository, item: VolumeJobItem) -> VolumeJobResult:
@@ -55,13 +100,17 @@ async def _back_up(repository: ResticRepository, item: VolumeJobItem) -> VolumeJ
             await repository.repair()
     except EngineFailed as failure:  # Only a new backup resets `needs_repair`, so raising would stop all backups.
         error = f"the backup was stored, but the repository was not repaired: {failure.message}"
-    snapshot_id = await repository.back_up_directory(Path(MOUNTS_DIR), options=["--force"] if item.needs_repair else [])
+    outcome = _snapshot_outcome(Path(MOUNTS_DIR, item.name))
+    snapshot_id = await _store_files(repository, item, outcome)
     try:
         await repository.expire(surplus_snapshots)
     except EngineFailed as failure:
         error = f"the backup was stored, but old ones were not deleted: {failure.message}"
     backups = await repository.backups()
     new_backup = next(backup for backup in backups if snapshot_id.startswith(backup.id))
+    new_backup = msgspec.structs.replace(
+        new_backup, pause_s=outcome.pause_s or msgspec.UNSET, snapshot_error=outcome.error or msgspec.UNSET
+    )
     return VolumeJobResult(error=error, new_backup=new_backup, remaining_ids=tuple(backup.id for backup in backups))
 
 

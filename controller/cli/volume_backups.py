@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 import click
+from msgspec import UNSET
 
 from controller.cli import output
 from controller.cli.options import json_option, parse_duration_s, with_app, yes_option
@@ -102,13 +103,22 @@ def list_backups(session: Session, name: str | None, is_json: bool) -> None:
     if name and reports[0].backups:
         print()
         rows = [
-            (b.id, output.format_utc(b.finished_at), output.format_age(b.finished_at), f"{b.size_bytes / MIB:.1f} MiB")
+            (
+                b.id,
+                output.format_utc(b.finished_at),
+                output.format_age(b.finished_at),
+                f"{b.size_bytes / MIB:.1f} MiB",
+                "yes" if b.kind == "instant" else "no",
+                f"{b.pause_s or 0:.2f} s",
+            )
             for b in reversed(reports[0].backups)
         ]
-        output.print_table(("ID", "TIME", "AGE", "SIZE"), rows)
+        output.print_table(("ID", "TIME", "AGE", "SIZE", "INSTANT", "PAUSE"), rows)
     for report in reports:
         if report.waiting_reason and not report.pending:
             print(f"The backups of volume {report.name} are waiting: {report.waiting_reason}")
+        if report.backups:
+            print(report.consistency)
         _print_destination_advice(report)
         print_notes(report)
 
@@ -123,19 +133,28 @@ def list_backups(session: Session, name: str | None, is_json: bool) -> None:
     help="If the volume's node is lost, restore the last backup on another node. Default: no.",
 )
 @click.option("--failover-after", metavar="DURATION", help="How long the node must have been down. Default: 5m.")
+@click.option("--max-pause", metavar="DURATION", help="How long a snapshot may pause writes, up to 10m. Default: 10s.")
 @with_app
 def enable(
-    session: Session, name: str, every: str | None, has_failover: bool | None, failover_after: str | None
+    session: Session,
+    name: str,
+    every: str | None,
+    has_failover: bool | None,
+    failover_after: str | None,
+    max_pause: str | None,
 ) -> None:
     """Back up a volume on a schedule, or change the settings.
 
-    The first backup starts in the background. Files are read while the app runs. Backups are kept for seven days.
+    The first backup starts in the background. Each is one instant, unless its snapshot needs a longer pause or more
+    disk space. The files are then read while the app runs. Backups are kept for seven days.
     A failover loses everything that was written since the last backup.
     """
+    pause_max_s = parse_duration_s(max_pause)
     new = NewVolumeBackupPolicy(
         interval_s=parse_duration_s(every),
         has_failover=has_failover,
         failover_grace_s=parse_duration_s(failover_after),
+        pause_max_s=UNSET if pause_max_s is None else pause_max_s,
     )
     session.send(ENABLE_VOLUME_BACKUPS(session.app, name, body=new))
     report = _find_report(fetch_reports(session), name)
@@ -165,6 +184,7 @@ def create(session: Session, name: str) -> None:
     session.send(REQUEST_VOLUME_BACKUP(session.app, name))
     report = _wait_for(session, name, "backup")
     print(f"Backup {report.backups[-1].id} of volume {name} is stored on {report.destination}")
+    print(report.consistency)
     _print_destination_advice(report)
 
 

@@ -217,6 +217,7 @@ class VolumeBackupPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """The scheduled backups of the volume `name` of an app. `repository` is assigned by the controller.
 
     With `has_failover`, the volume is restored on another node once its own has been down for `failover_grace_s`.
+    `pause_max_s` limits the pause for a snapshot.
     """
 
     app_id: str
@@ -224,6 +225,7 @@ class VolumeBackupPolicy(msgspec.Struct, frozen=True, kw_only=True):
     interval_s: float
     has_failover: bool = False
     failover_grace_s: float = 300.0
+    pause_max_s: float | msgspec.UnsetType = msgspec.UNSET
     repository: str = ""
 
 
@@ -435,12 +437,18 @@ class DatabaseStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StoredBackup(msgspec.Struct, frozen=True, kw_only=True):
-    """One backup. `size_bytes` is the size of the data, before compression and deduplication."""
+    """One backup. `size_bytes` is the size of the data, before compression and deduplication.
+
+    A volume's backup has the kind `instant` if it was read from a snapshot of the volume. `snapshot_error` says why
+    an attempt to take one failed, and `pause_s` is how long the attempt paused writes.
+    """
 
     id: str
     kind: str
     finished_at: float
     size_bytes: int = 0
+    pause_s: float | msgspec.UnsetType = msgspec.UNSET
+    snapshot_error: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class BackupHistory(msgspec.Struct, frozen=True, kw_only=True):

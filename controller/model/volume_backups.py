@@ -11,6 +11,7 @@ from discovery.wire.limits import NameStr
 
 REQUEST_PATH = "/run/secrets/request.json"
 MOUNTS_DIR = "/volumes"
+DEFAULT_PAUSE_MAX_S = 10.0
 
 VolumeRunKind = Literal["backup", "verify", "restore", "failover"]
 
@@ -159,6 +160,7 @@ class NewVolumeBackupPolicy(msgspec.Struct, frozen=True, kw_only=True):
     interval_s: float | None = None
     has_failover: bool | None = None
     failover_grace_s: float | None = None
+    pause_max_s: float | msgspec.UnsetType = msgspec.UNSET
 
 
 class NewVolumeRestore(msgspec.Struct, frozen=True, kw_only=True):
@@ -173,6 +175,7 @@ class VolumeBackupReport(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         interval_s: 0 if backups are disabled.
         destination: The nodes or the bucket, or empty until one is assigned.
+        pause_max_s: The longest pause for a snapshot, unless it is the default.
         shares_disk: Whether the backups are on the volume's own node.
         pending: The operations that are requested or running. `waiting_reason` explains why they cannot start yet.
         errors: The error of the last attempt of each operation that failed.
@@ -183,6 +186,7 @@ class VolumeBackupReport(msgspec.Struct, frozen=True, kw_only=True):
     interval_s: float = 0
     has_failover: bool = False
     failover_grace_s: float = 0
+    pause_max_s: float | msgspec.UnsetType = msgspec.UNSET
     destination: str = ""
     shares_disk: bool = False
     is_in_bucket: bool = False
@@ -192,3 +196,18 @@ class VolumeBackupReport(msgspec.Struct, frozen=True, kw_only=True):
     waiting_reason: str = ""
     errors: dict[VolumeRunKind, str] = {}
     notes: tuple[str, ...] = ()
+
+    @property
+    def consistency(self) -> str:
+        """Sentences on whether the newest backup is one instant, and on its pause. Empty if there is no backup."""
+        if not self.backups:
+            return ""
+        backup = self.backups[-1]
+        pause = f" Writes were paused for {backup.pause_s:.2f} s." if backup.pause_s else ""
+        if backup.kind == "instant":
+            return f"The newest backup of volume {self.name} is one instant.{pause}"
+        reason = f", because {backup.snapshot_error}" if backup.snapshot_error else ""
+        return (
+            f"The newest backup of volume {self.name} was read while it was in use{reason}. "
+            f"Files that changed meanwhile, such as a database, may be inconsistent.{pause}"
+        )

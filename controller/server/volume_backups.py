@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Literal
 
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from controller import tables
@@ -28,17 +29,20 @@ from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, Invalid, NotFound
+from hostd import cluster_version
+from hostd.types import PAUSE_LIMIT_MAX_S
 
 _DURATION_RANGES_S = {
     "interval_s": ("backup interval", 60, 7 * 86400, "1 minute to 7 days"),
     "failover_grace_s": ("grace period", 10, 7 * 86400, "10 seconds to 7 days"),
+    "pause_max_s": ("pause", 0, PAUSE_LIMIT_MAX_S, "0 to 10 minutes"),
 }
 
 
 def check_policy(new: NewVolumeBackupPolicy) -> None:
     """Raise `Invalid` if a duration is out of range."""
     for field, (label, minimum_s, maximum_s, allowed) in _DURATION_RANGES_S.items():
-        if (duration_s := getattr(new, field)) is not None and not minimum_s <= duration_s <= maximum_s:
+        if (duration_s := getattr(new, field)) not in (None, UNSET) and not minimum_s <= duration_s <= maximum_s:
             raise Invalid(f"a {label} of {duration_s:g} s is out of range", hint=f"use {allowed}")
 
 
@@ -89,7 +93,7 @@ class VolumeBackupService:
 
     async def enable(self, app: App, name: str, new: NewVolumeBackupPolicy) -> None:
         """Create or change a volume's policy. Raises `VolumeNotFound` or `Invalid`."""
-        changes = {field: value for field, value in asdict(new).items() if value is not None}
+        changes = {field: value for field, value in asdict(new).items() if value not in (None, UNSET)}
         check_policy(new)
         key = f"{app.id}.{name}"
         processes = (await self._store.release(app.id, app.release_id)).processes.values() if app.release_id else ()
@@ -99,12 +103,21 @@ class VolumeBackupService:
             raise VolumeNotFound(f"{app.name} has no volume {name[:80]!r}", hint=hint)
         if reason := unsupported_reason(app.id, name, processes):
             raise Invalid(reason)
+        is_exclusive = any(mount.is_exclusive for item in processes for mount in item.volumes if mount.name == key)
+        if is_exclusive or new.pause_max_s is not UNSET:
+            await cluster_version.require(self._store.raw, cluster_version.TOLERANT_RECORDS, "snapshots of volumes")
 
         def change(inventory: Inventory) -> None:
             default = VolumeBackupPolicy(app_id=app.id, name=name, interval_s=DEFAULT_INTERVAL_S)
             inventory.volume_policies[key] = replace(inventory.volume_policies.get(key, default), **changes)
 
+        def retry_snapshot(state: VolumeBackupState) -> VolumeBackupState:
+            has_failed = any(backup.snapshot_error for backup in state.status(name).backups[-1:])
+            return state.with_status(name, is_backup_requested=True) if has_failed else state
+
         await self._inventory.update(change)
+        if new.pause_max_s is not UNSET:
+            await self._change(app, name, retry_snapshot)
 
     async def disable(self, app: App, name: str) -> None:
         """Remove a volume's policy, and keep it from getting a default one."""

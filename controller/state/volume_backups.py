@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from msgspec import UNSET
+
 from controller.model.releases import ProcessType
 from controller.model.resources import VolumeBackupPolicy, format_time
 from controller.model.volume_backups import (
@@ -66,6 +68,7 @@ def build_report(
         interval_s=policy.interval_s if policy else 0,
         has_failover=policy is not None and policy.has_failover,
         failover_grace_s=policy.failover_grace_s if policy else 0,
+        pause_max_s=policy.pause_max_s if policy else UNSET,
         backups=status.backups,
         verified_at=status.verified_at,
         pending=tuple(kind for kind, (is_requested, _) in operations.items() if is_requested or kind == running),
@@ -91,6 +94,14 @@ def find_conditions(app_name: str, state: VolumeBackupState, *, is_stuck: bool) 
             problems.append(
                 ("volume-backup-failed", name, message, f"To retry now, run `{command} backups create {name}`.")
             )
+        if status.backups and all(backup.snapshot_error for backup in status.backups[-2:]):  # One may be bad luck.
+            reason = status.backups[-1].snapshot_error
+            message = f"Volume {subject} is backed up while in use, so a database on it may be inconsistent: {reason}."
+            hint = (
+                f"Free disk space if it is short, or allow more time with `{command} backups enable {name} --max-pause "
+                f"DURATION`. If its files never change, run `{command} backups enable {name} --max-pause 0s`."
+            )
+            problems.append(("volume-backup-not-instant", name, message, hint))
         if status.verification_error:
             message = f"The test restore of volume {subject} failed: {status.verification_error}."
             problems.append(
@@ -116,10 +127,6 @@ def unsupported_reason(app_id: str, name: str, processes: Iterable[ProcessType])
     """Return why a volume cannot have backups with these process types, or an empty string."""
     if name == BUILD_CACHE_VOLUME:
         return f"volume {name} is a cache, which the next build recreates"
-    for process in processes:
-        for mount in (mount for mount in process.volumes if mount.name == f"{app_id}.{name}"):
-            if process.is_global:
-                return f"volume {name} belongs to a global process type, which has a separate copy on each node"
-            if mount.is_exclusive:
-                return f"volume {name} is exclusive, so a backup job cannot mount it. Use `hostd backup` instead"
+    if any(mount.name == f"{app_id}.{name}" for item in processes if item.is_global for mount in item.volumes):
+        return f"volume {name} belongs to a global process type, which has a separate copy on each node"
     return ""

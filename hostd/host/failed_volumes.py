@@ -3,6 +3,8 @@
 ext4 accepts writes again only after its last mount is gone. Many programs keep running after a write error, so hostd
 stops them. Their restart policy or the controller then starts them again. While the host's disk is full, the volume
 could not be mounted again, so the jobs keep running and can still read.
+
+To prevent such errors, backup jobs that hold snapshots are stopped before the disk is full.
 """
 
 from __future__ import annotations
@@ -25,11 +27,11 @@ async def check(node_id: str, volumes: VolumeStore, jobs: JobManager, conditions
     names = await asyncio.to_thread(volumes.failed_names)
     job_ids = sorted({job_id for name in names for job_id in volumes.users(name)})
     conditions.set("volume", _condition(node_id, names, job_ids) if job_ids else None)
-    if job_ids and has_space_for_repair(volumes.path):
-        for job_id in job_ids:
-            with contextlib.suppress(JobNotFound):
-                if run := jobs.run_of(job_id):
-                    run.request_stop(prevent_restart=False)
+    repairable_ids = job_ids if job_ids and has_space_for_repair(volumes.path) else []
+    for job_id in (*repairable_ids, *volumes.readers_to_evict()):
+        with contextlib.suppress(JobNotFound):
+            if run := jobs.run_of(job_id):
+                run.request_stop(prevent_restart=False)
 
 
 def _condition(node_id: str, names: tuple[str, ...], job_ids: list[str]) -> Condition:

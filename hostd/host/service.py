@@ -30,7 +30,7 @@ class HostService:
 
     def __init__(self, context: HostContext, jobs: JobManager, health: TaskHealth) -> None:
         self.images = ImageService(context.config, context.storage, context.records)
-        self.volumes = VolumeService(context.storage, context.cgroups)
+        self.volumes = VolumeService(context.storage)
         self.gc = DiskCollector(context.config, context.storage, jobs)
         self.encryption = NodeEncryption(context.config, context.store)
         self.log_drains = LogDrainManager(context)

@@ -192,6 +192,8 @@ class HealthChecker:
     is_listening: Callable[[], bool] = lambda: True
     on_timeout: Callable[[str], None] = lambda _: None
     exec_probe: Callable[[HealthCheck], Awaitable[str]] | None = None
+    was_paused: Callable[[float], bool] = lambda _: False
+    """Whether a snapshot has paused the job after a time on the monotonic clock."""
 
     async def run(self) -> None:
         """Monitor the port until cancelled. `on_change(is_up, reason)` is called after discovery is updated."""
@@ -209,6 +211,15 @@ class HealthChecker:
             downtime_s += await self._wait_until_up(earlier_downtime_s=downtime_s)
 
     async def _probe(self, check: HealthCheck) -> str:
+        """Probe until the job passes, or fails without having been paused."""
+        while True:
+            started_s = clock.monotonic_s()
+            problem = await self._probe_once(check)
+            if not problem or not self.was_paused(started_s):
+                return problem
+            await asyncio.sleep(check.interval_s)
+
+    async def _probe_once(self, check: HealthCheck) -> str:
         """Probe once. On a shared port another job could respond, so first check that this job listens."""
         try:
             if not self.is_listening():

@@ -421,6 +421,7 @@ class JobRun:
             is_listening=self._listener_check(index, port),
             on_timeout=self._on_health_timeout,
             exec_probe=ExecProbe(self._execs, self.spec.id),
+            was_paused=lambda since_s: self._context.storage.volumes.was_paused(self.spec.id, since_s),
         )
 
     def _listener_check(self, index: int, port: Port) -> Callable[[], bool]:

@@ -24,7 +24,7 @@ from hostd.fencing import Fence
 from hostd.host.volumes import VolumeService
 from hostd.node import tls_listener
 from hostd.node.updates import UpdateRequest, UpdateStatus
-from hostd.runtime.storage.volumes import VolumeStore
+from hostd.runtime.storage.manager import StorageStep
 from hostd.types import (
     LOG_BUFFER_MIN_BYTES,
     MIB,
@@ -48,14 +48,15 @@ class ServedApi:
     client: HostClient
 
     def __init__(self, directory: Path) -> None:
-        self.volumes = VolumeStore(directory)
+        self.storage = StorageStep(directory)
+        self.storage.disks.unavailable_reason = "no loop devices"
+        self.volumes = self.storage.volumes
         self.volumes.open()
 
     @classmethod
     async def start(cls, node: StandInNode, node_id: str = "a") -> ServedApi:
         api, config = cls(node.directory / node_id), node.config
-        storage = SimpleNamespace(volumes=api.volumes, disks=SimpleNamespace(unavailable_reason="no loop devices"))
-        volumes = VolumeService(cast(Any, storage), cast(Any, None))
+        volumes = VolumeService(api.storage)
         host = SimpleNamespace(config=config, images=None, volumes=volumes, cluster=SimpleNamespace(nodes={"a", "b"}))
         ended_job = make_job("old", "done", labels={"app_name": "shop"}, volumes=(VolumeMount(name="data", path="/d"),))
         jobs = SimpleNamespace(list=lambda _: [ended_job])

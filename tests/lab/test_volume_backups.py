@@ -51,7 +51,8 @@ def test_volume_is_restored_and_fails_over(lab: Lab, node: Machine) -> None:
         60,
     )
     volume("backups", "enable", "data", "--failover", "--failover-after", "15s")
-    volume("backups", "create", "data")
+    assert "is one instant. Writes were paused for" in volume("backups", "create", "data")
+    assert "Volume data of app hello was paused for" in node.try_run("hostd", "backup", "/root/whole").text
     volume("backups", "verify", "data")
     report = backup_report(node)
     assert (report["shares_disk"], report["errors"], report["verified_at"] > 0) == (False, {}, True)

@@ -8,6 +8,16 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
+from tests.support import machine
+
+FILE_SYSTEMS = [
+    "ext4",
+    pytest.param("xfs", marks=pytest.mark.needs(machine.XFS)),
+    pytest.param("btrfs", marks=pytest.mark.needs(machine.BTRFS)),
+]
+
 
 @contextlib.contextmanager
 def mount_small_disk(directory: Path) -> Iterator[Path]:
@@ -41,12 +51,13 @@ def fill_completely(directory: Path) -> Path:
 
 
 @contextlib.contextmanager
-def mount_real_disk(directory: Path, size_bytes: int) -> Iterator[Path]:
-    """Mount a loop-backed ext4 file system of `size_bytes` on `directory`."""
+def mount_real_disk(directory: Path, size_bytes: int, file_system: str = "ext4") -> Iterator[Path]:
+    """Mount a loop-backed file system of `size_bytes` on `directory`."""
     image = directory.with_name(f"{directory.name}.img")
     with image.open("wb") as file:
         file.truncate(size_bytes)
-    subprocess.run(["mkfs.ext4", "-q", "-m", "0", str(image)], check=True)
+    options = ["-m", "0"] if file_system == "ext4" else []
+    subprocess.run([f"mkfs.{file_system}", "-q", *options, str(image)], check=True)
     subprocess.run(["mount", "-o", "loop", str(image), str(directory)], check=True)
     try:
         yield directory

@@ -69,6 +69,11 @@ def _has_loop_devices_and_ext4() -> bool:
     return os.access("/dev/loop-control", os.W_OK) and "ext4" in Path("/proc/filesystems").read_text().split()
 
 
+def _has_file_system(name: str) -> bool:
+    module_dir = Path("/lib/modules", os.uname().release, "kernel/fs", name)
+    return name in Path("/proc/filesystems").read_text().split() or module_dir.exists()
+
+
 def _is_on_block_device(path: str) -> bool:
     source = subprocess.check_output(["findmnt", "--noheadings", "--nofsroot", "-o", "SOURCE", "-T", path], text=True)
     return source.startswith("/dev/")
@@ -136,6 +141,8 @@ X86_64 = MachineFact("needs x86_64", lambda: os.uname().machine == "x86_64")
 CGROUP_V1 = MachineFact("needs cgroup v1", lambda: cgroup_version() == 1)
 CGROUP_V2_MOUNT = MachineFact("needs a cgroup v2 mount", lambda: bool(_mount_points("cgroup2")))
 LOOP_EXT4 = MachineFact("needs loop devices and ext4", _has_loop_devices_and_ext4)
+XFS = MachineFact("needs XFS in the kernel", lambda: _has_file_system("xfs"))
+BTRFS = MachineFact("needs Btrfs in the kernel", lambda: _has_file_system("btrfs"))
 VAR_TMP_ON_DISK = MachineFact("needs /var/tmp on a block device", lambda: _is_on_block_device("/var/tmp"))
 IDMAPPED_TMPFS = MachineFact("needs Linux 6.3 for idmapped mounts of tmpfs", lambda: _kernel_version() >= (6, 3))
 

@@ -2,7 +2,7 @@
 
 A backup contains the store's keys (except those that describe the current nodes and jobs), a dump of each database,
 the apps' volumes, and all blobs. It omits images, which can be built or pulled again, build caches, per-node volumes
-and logs. Apps keep running, but a job that writes to a volume is frozen while that volume is copied.
+and logs. Apps keep running, but writes to a volume are paused while its snapshot is taken.
 
 Databases are dumped before volumes are copied, so the backup contains every file that a dumped row refers to.
 """
@@ -38,8 +38,9 @@ from discovery.kit.cli import CliCommand, WriteFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
 from hostd.cluster_version import TOLERANT_RECORDS, number_of
 from hostd.tables import CLUSTER_VERSION, NODES
-from hostd.types import MIB
+from hostd.types import MIB, SnapshotOutcome, VolumeRecord
 
+DEFAULT_PAUSE_MAX_S = 60
 _BLOB_FAILURES_MAX = 3
 """The number of consecutive blobs that may fail before the rest are omitted, since each can take a timeout."""
 
@@ -71,7 +72,21 @@ async def _save_databases(clients: RootClients, inventory: Inventory, archive: B
             archive.add_empty(completion_entry(name))
 
 
-async def _save_volumes(clients: RootClients, records: Sequence[BackupRecord], archive: BackupWriter) -> None:
+def _print_outcome(volume: VolumeRecord, outcome: SnapshotOutcome) -> None:
+    subject = f"Volume {volume.name} of app {volume.app_name}"
+    if not outcome.is_instant:
+        click.echo(
+            f"{subject} was read while it was in use, because {outcome.error or '--max-pause is 0'}. "
+            "Files that changed meanwhile, such as a database, may be inconsistent.",
+            err=True,
+        )
+    if outcome.pause_s:
+        click.echo(f"{subject} was paused for {outcome.pause_s:.2f} s.", err=True)
+
+
+async def _save_volumes(
+    clients: RootClients, records: Sequence[BackupRecord], archive: BackupWriter, pause_max_s: int
+) -> None:
     """Add each volume to the archive, or record why it is missing and how to fix that."""
     nodes = await NODES.list(clients.store)
     member_ids = nodes.names() - {id for id, node in nodes.readable.items() if node.is_superseded}
@@ -81,7 +96,9 @@ async def _save_volumes(clients: RootClients, records: Sequence[BackupRecord], a
             continue
         async with clients.node(volume.host_id) as host, AsyncExitStack() as stack:
             try:
-                content = await stack.enter_async_context(host.export_volume(volume.name_on_host))
+                outcome, content = await stack.enter_async_context(
+                    host.back_up_volume(volume.name_on_host, pause_max_s)
+                )
                 await archive.add(name, content)
             except NotFound:
                 archive.add_missing(problem_of(msgspec.structs.replace(volume, state="missing"), "up"))
@@ -90,6 +107,9 @@ async def _save_volumes(clients: RootClients, records: Sequence[BackupRecord], a
                     f"volume {volume.name} of app {volume.app_name} cannot be read from node {volume.host_id} "
                     f"({error.message}). Take another backup when that node is working again"
                 )
+            else:
+                if outcome:
+                    _print_outcome(volume, outcome)
 
 
 async def _save_blobs(clients: RootClients, records: Sequence[BackupRecord], archive: BackupWriter) -> None:
@@ -128,7 +148,7 @@ async def _encode_lines(records: Iterable[BackupRecord]) -> AsyncIterator[bytes]
         yield msgspec.json.encode(record) + b"\n"
 
 
-async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
+async def save(run_dir: Path, file: IO[bytes], pause_max_s: int = DEFAULT_PAUSE_MAX_S) -> BackupIndex:
     """Write a backup of the cluster to `file`. Raises `ServiceError` if the store is unreachable."""
     archive = BackupWriter(file)
     async with rootcommand.connect(run_dir) as clients:
@@ -147,12 +167,12 @@ async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
                 "Repair it as `hostd doctor` describes, and take another backup"
             )
         await _save_databases(clients, inventory, archive)
-        await _save_volumes(clients, records, archive)
+        await _save_volumes(clients, records, archive, pause_max_s)
         await _save_blobs(clients, records, archive)
     return archive.finish(has_databases=bool(inventory.resources), cluster_version=version)
 
 
-def _save_to_file(run_dir: Path, path: Path, recipients: Sequence[str]) -> BackupIndex:
+def _save_to_file(run_dir: Path, path: Path, recipients: Sequence[str], pause_max_s: int) -> BackupIndex:
     """Write a backup to a temporary file, sync it and rename it, so that `path` is never incomplete."""
     if path.exists():
         raise Conflict(f"{path} exists", hint="choose another name")
@@ -160,7 +180,7 @@ def _save_to_file(run_dir: Path, path: Path, recipients: Sequence[str]) -> Backu
     try:
         with os.fdopen(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             with encrypting(file, recipients) as stream:
-                index = asyncio.run(save(run_dir, stream))
+                index = asyncio.run(save(run_dir, stream, pause_max_s))
             file.flush()
             os.fsync(file.fileno())
         temp_path.rename(path)
@@ -172,18 +192,18 @@ def _save_to_file(run_dir: Path, path: Path, recipients: Sequence[str]) -> Backu
     return index
 
 
-def back_up(run_dir: Path, name: str, recipients: Sequence[str] = ()) -> None:
+def back_up(run_dir: Path, name: str, recipients: Sequence[str] = (), pause_max_s: int = DEFAULT_PAUSE_MAX_S) -> None:
     """Write a backup to the file `name`, or to stdout for `-`. Raises `Unavailable` afterwards if it is incomplete."""
     rootcommand.require_access(run_dir)
     if name == "-":
         if sys.stdout.isatty():
             raise Invalid("refusing to write a backup to a terminal", hint="hostd backup - | ssh other 'cat >FILE'")
         with encrypting(sys.stdout.buffer, recipients) as stream:
-            index = asyncio.run(save(run_dir, stream))
+            index = asyncio.run(save(run_dir, stream, pause_max_s))
         sys.stdout.buffer.flush()
     else:
         path = Path(name)
-        index = _save_to_file(run_dir, path, recipients)
+        index = _save_to_file(run_dir, path, recipients, pause_max_s)
         print_line(f"{path}: {index}, {path.stat().st_size / MIB:.1f} MiB")
     if index.missing:
         raise Unavailable("the backup is incomplete: " + "; ".join(index.missing))
@@ -205,12 +225,21 @@ def back_up(run_dir: Path, name: str, recipients: Sequence[str] = ()) -> None:
     metavar="RECIPIENT",
     help="Encrypt with age to this age or SSH public key. Repeatable.",
 )
-def backup_command(run_dir: Path, file: str, recipients: Sequence[str]) -> None:
+@click.option(
+    "--max-pause",
+    "pause_max_s",
+    type=click.IntRange(0, 86400),
+    default=DEFAULT_PAUSE_MAX_S,
+    metavar="SECONDS",
+    help="How long writes to a volume may be paused for its snapshot. A volume that needs longer is read while it is "
+    f"in use. Default: {DEFAULT_PAUSE_MAX_S}.",
+)
+def backup_command(run_dir: Path, file: str, recipients: Sequence[str], pause_max_s: int) -> None:
     """Back up the cluster to one file.
 
     The backup contains the cluster's keys and all apps, with their databases, volumes, slugs and git repositories.
     """
-    back_up(run_dir, file, recipients)
+    back_up(run_dir, file, recipients, pause_max_s)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

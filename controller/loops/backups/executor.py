@@ -19,6 +19,7 @@ from controller.model.errors import EngineFailed, NoHosts, ResourceNotReady, Vol
 from controller.model.releases import ProcessType
 from controller.model.resources import StoredBackup
 from controller.model.volume_backups import (
+    DEFAULT_PAUSE_MAX_S,
     MOUNTS_DIR,
     REQUEST_PATH,
     VolumeBackupState,
@@ -44,6 +45,7 @@ from controller.state.resources.inventory import InventoryStore, is_applied
 from controller.state.store import ControllerStore
 from discovery.kit.stored_task import Attempt, AttemptEnded, AttemptMissing, AttemptRunning, PreparedAttempt, StoredTask
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
+from hostd import cluster_version
 from hostd.client import HostClient
 from hostd.errors import HostFull
 from hostd.types import MIB, Job, JobSpec, Resources, SecretFile, VolumeMount, VolumeName
@@ -90,6 +92,9 @@ class VolumeRuns(JobExecutor):
         if reason := planning.backup_blocked_reason(observed, name):
             raise VolumeUnavailable(reason)
         volume, repository = observed.volumes[name], observed.policies[name].repository
+        exclusive = {mount.name for process in observed.processes for mount in process.volumes if mount.is_exclusive}
+        if f"{volume.app_id}.{name}" in exclusive and not await self._has_snapshots():
+            raise VolumeUnavailable(f"volume {name} is exclusive, so it has no backups until every node is updated")
         client = self._client(volume.host_id)
         inventory = await self._inventory.read()
         resource = inventory.resources.get(repository)
@@ -172,14 +177,24 @@ class VolumeRuns(JobExecutor):
 
         async def start() -> AttemptEnded | None:
             try:
-                await raise_if_refused(self._start(run))
+                await raise_if_refused(self._start(task.owner, run))
             except ServiceError as error:
                 return AttemptEnded(error.message)
             return None
 
         return PreparedAttempt(Attempt(run.job_id, run.host_id), start)
 
-    async def _start(self, run: VolumeRun) -> None:
+    async def _has_snapshots(self) -> bool:
+        """Return whether all nodes can mount snapshots. Release 0.3.0 would refuse the job."""
+        return await cluster_version.current(self._store.raw) >= cluster_version.TOLERANT_RECORDS
+
+    async def _pause_max_s(self, app_id: str, run: VolumeRun) -> float | msgspec.UnsetType:
+        if run.kind != "backup" or not await self._has_snapshots():
+            return msgspec.UNSET
+        policy = await tables.VOLUME_POLICIES.get(self._store.raw, f"{app_id}.{run.items[0].name}")
+        return DEFAULT_PAUSE_MAX_S if policy is None or policy.pause_max_s is msgspec.UNSET else policy.pause_max_s
+
+    async def _start(self, app_id: str, run: VolumeRun) -> None:
         """Create the run's new volumes and start its job. Raises `ServiceError`."""
         client, is_backup = self._client(run.host_id), run.kind == "backup"
         artifacts = await self._store.artifacts(await self._artifact_ids())
@@ -189,6 +204,7 @@ class VolumeRuns(JobExecutor):
             # The job changes the flags of the volume's mount, for which it needs a mount namespace that it owns.
             args=("unshare", "--mount", *_JOB_ARGS) if is_backup else _JOB_ARGS,
             can_bind_mount=is_backup,
+            snapshot_pause_max_s=await self._pause_max_s(app_id, run),
             env={"PATH": translate.DEFAULT_PATH} | translate.config_of(artifacts).env,
             working_dir=translate.config_of(artifacts).working_dir or "/",
             user="0",  # to read and set every owner

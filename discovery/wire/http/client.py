@@ -304,6 +304,7 @@ class HttpClient:
         query: dict[str, str] | None = None,
         headers: dict[str, str] | None = None,
         data: bytes | AsyncIterator[bytes] = b"",
+        on_headers: Callable[[Mapping[bytes, bytes]], object] = lambda _: None,
     ) -> AsyncIterator[AsyncIterator[bytes]]:
         """Send a request and yield an iterator over the response body. Only connecting has a timeout."""
         payload = data if body is None else msgspec.json.encode(body)
@@ -314,6 +315,7 @@ class HttpClient:
                     raise error_from_response(response.status, await response.read(), self.address)
                 if headers and "Range" in headers and response.status != 206:
                     raise Unavailable(f"{self.address} cannot resume the download: got status {response.status}")
+            on_headers(response.headers)
             yield self._iter_body(response)
 
     async def _iter_body(self, response: HttpResponse) -> AsyncIterator[bytes]:

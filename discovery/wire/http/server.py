@@ -421,6 +421,7 @@ async def send_stream(
     keep_alive: bytes,
     *,
     buffer_bytes: int = 0,
+    headers: dict[str, str] | None = None,
 ) -> Response:
     """Stream `parts` until the iterator ends or the client disconnects.
 
@@ -431,8 +432,9 @@ async def send_stream(
         keep_alive: Sent after each `SSE_KEEP_ALIVE_INTERVAL_S` without data. If it is not empty, the stream counts
             as unbounded and is interrupted at shutdown.
         buffer_bytes: The size of the socket's send buffer. A large one saves context switches on a busy host.
+        headers: Further response headers.
     """
-    await ctx.start_response(content_type, cache_control="no-cache", x_accel_buffering="no")
+    await ctx.start_response(content_type, cache_control="no-cache", x_accel_buffering="no", **(headers or {}))
     if buffer_bytes:
         with suppress(OSError):  # Exceeding the system's limit requires CAP_NET_ADMIN.
             sock = ctx.transport.get_extra_info("socket")

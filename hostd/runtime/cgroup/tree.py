@@ -157,6 +157,10 @@ class CgroupStep(ABC):
         with suppress(KernelError):
             self._set_frozen(job_id, False)
 
+    def thaw_setting(self, job_id: str) -> tuple[str, str]:
+        """Return a file and the value to write to it, with which another process can thaw the job."""
+        return f"{self._v2_prefix}{job_id}/cgroup.freeze", "0"
+
     def _set_frozen(self, job_id: str, is_frozen: bool) -> None:
         write_file(Path(f"{self._v2_prefix}{job_id}/cgroup.freeze"), str(int(is_frozen)))
 

@@ -170,6 +170,11 @@ class CgroupV1(CgroupStep):
         for name, value in io_limits(resources).items():
             self._set("blkio", job_id, name, f"{device} {value}")
 
+    def thaw_setting(self, job_id: str) -> tuple[str, str]:
+        if "freezer" in self._roots:
+            return self._path("freezer", job_id) + "freezer.state", "THAWED"
+        return super().thaw_setting(job_id)
+
     def _set_frozen(self, job_id: str, is_frozen: bool) -> None:
         if "freezer" in self._roots:
             self._set("freezer", job_id, "state", "FROZEN" if is_frozen else "THAWED")

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hostd.runtime.storage.volumes import run_write_command
+from hostd.runtime.storage.snapshots import run_write_command
 from rootfs.errors import NameInvalid
 from rootfs.layers.lookup import find
 

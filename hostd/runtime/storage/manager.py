@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -34,6 +35,7 @@ from hostd.client import HostClient
 from hostd.errors import HostFull, ImageNotFound, InvalidSpec, LaunchFailed
 from hostd.runtime.storage import copyup, secret_files
 from hostd.runtime.storage.hostlayer import HostLayers, create_public_dir
+from hostd.runtime.storage.pause import JobFreezer
 from hostd.runtime.storage.temp_disks import (
     DEFAULT_POOL_SIZE,
     ROOT_DIR,
@@ -44,9 +46,19 @@ from hostd.runtime.storage.temp_disks import (
     TempDisk,
     TempDiskPool,
 )
-from hostd.runtime.storage.volume_disks import DATA_DIR, VolumeDisk
+from hostd.runtime.storage.volume_disks import DATA_DIR, VolumeDisk, mount_snapshot
 from hostd.runtime.storage.volumes import VolumeStore
-from hostd.types import INTERNAL_ROUTER_HOST, ImageUser, JobSpec, LayerRef, Resources, link_addresses, parse_job_id
+from hostd.types import (
+    INTERNAL_ROUTER_HOST,
+    SNAPSHOT_OUTCOMES_FILE,
+    ImageUser,
+    JobSpec,
+    LayerRef,
+    Resources,
+    SnapshotOutcome,
+    link_addresses,
+    parse_job_id,
+)
 from netns.syscalls import closing
 from rootfs import mounts
 from rootfs.artifacts import ArtifactFetcher, ResolveService, ServiceTls
@@ -67,6 +79,8 @@ _CONCURRENT_LAYERS_MAX = 3
 """Per job. Each download occupies a thread, so an image with many layers would otherwise delay other launches."""
 FETCH_STALL_TIMEOUT_S = 30.0
 """The stall timeout of a download from another host. After it, the layer is requested from the next host."""
+P = ParamSpec("P")
+T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
@@ -96,6 +110,7 @@ class StorageStep:
         service_tls: ServiceTls | None = None,
         peer_addresses: Callable[[], Iterable[str]] = tuple,
         disk_pool_size: int = DEFAULT_POOL_SIZE,
+        freezer: JobFreezer | None = None,
     ) -> None:
         """Create the step without accessing the state directory. `peer_addresses` lists hosts that may have layers."""
         self.images = ImageStore(state_dir / "images")
@@ -106,7 +121,9 @@ class StorageStep:
         self._fetch_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._state_dir = state_dir
         self._jobs_dir = state_dir / "jobs"
-        self.volumes = VolumeStore(state_dir)
+        self.volumes = VolumeStore(state_dir, freezer)
+        self.snapshot_lock = asyncio.Lock()
+        """Concurrent snapshots would lengthen each other's pauses, and count on the same free space."""
         self._host_layers = HostLayers(state_dir / "host")
         self._state_mounts: list[str] = []
         self._kernel_paths = mounts.probe_kernel_paths()
@@ -127,7 +144,7 @@ class StorageStep:
 
     def _open(self) -> None:
         self._jobs_dir.mkdir(parents=True, exist_ok=True)
-        self.volumes.open()
+        self.volumes.open({path.name for path in self._jobs_dir.iterdir()})
         for path in self._jobs_dir.glob(_TRASH_PREFIX + "*"):
             remove_tree(path, _log_removal_failure)
         if self._downloads.path.exists():
@@ -169,7 +186,7 @@ class StorageStep:
         check_files(spec)
         with _translate_errors():
             self._layers_by_job[spec.id] = tuple(layer.digest for layer in spec.layers)
-            self.volumes.acquire(spec.id, spec.volumes)
+            self.volumes.acquire(spec.id, spec.volumes, is_reader=spec.snapshot_pause_max_s is not msgspec.UNSET)
             lower = await self._prepare_lower_dirs(spec.layers)
             host_layer = self._host_layers.cached_layer(lower)
             if host_layer is None:
@@ -177,6 +194,8 @@ class StorageStep:
             lower.append(host_layer)
             etc = _etc_files(hostname, nameserver, ip)
             etc["hosts"] += _link_hosts(spec, ip)
+            if spec.snapshot_pause_max_s is not msgspec.UNSET:
+                etc[SNAPSHOT_OUTCOMES_FILE] = await self._snapshot_volumes(spec, spec.snapshot_pause_max_s)
             if not self.disks.unavailable_reason:
                 self._keep_disk(spec.id, await self.disks.take(spec.resources.temp_disk_bytes))
             # These cases may sync a disk or access arbitrary paths, so they run in a thread.
@@ -184,6 +203,22 @@ class StorageStep:
                 return await asyncio.to_thread(self._prepare, spec, lower, etc, uid_base, cgroups)
             # Creating a few files is faster than waking a thread.
             return self._prepare(spec, lower, etc, uid_base, cgroups)
+
+    async def take_snapshot(self, reader_id: str, name: str, pause_max_s: float) -> SnapshotOutcome:
+        """Run `VolumeStore.snapshot_for` once no other snapshot is being taken."""
+        async with self.snapshot_lock:
+            return await run_to_completion(self.volumes.snapshot_for, reader_id, name, pause_max_s)
+
+    async def _snapshot_volumes(self, spec: JobSpec, pause_max_s: float) -> str:
+        """Take the snapshots for a job, and return their outcomes as JSON."""
+        await run_to_completion(self.volumes.remove_snapshots_of, spec.id)  # left by an interrupted launch
+        names = sorted({volume.name for volume in spec.volumes})
+        outcomes = {name: await self.take_snapshot(spec.id, name, pause_max_s) for name in names}
+        return msgspec.json.encode({volume.path: outcomes[volume.name] for volume in spec.volumes}).decode()
+
+    def _snapshot_path(self, job_id: str, name: str) -> Path | None:
+        path = self.volumes.reader_path(job_id, name)
+        return path if job_id in self.volumes.snapshot_owners and path.exists() else None
 
     async def _prepare_lower_dirs(self, layers: tuple[LayerRef, ...]) -> list[Path]:
         missing = {layer.digest: layer for layer in layers if not self.layers.has(layer.digest)}
@@ -330,8 +365,11 @@ class StorageStep:
             if self.volumes.path_of(volume.name).is_file() and self.volumes.size_bytes(volume.name) < volume.size_bytes:
                 # A mounted volume cannot grow, so wait until the mounts of ended jobs are closed.
                 wait([unmount for unmount, names in self._unmounts.items() if volume.name in names])
-            fill = copyup.volume_initializer(image, volume.path, spec.user)
-            disk = self.volumes.mount(volume.name, 0 if self.disks.unavailable_reason else volume.size_bytes, fill)
+            if snapshot := self._snapshot_path(spec.id, volume.name):
+                disk = mount_snapshot(snapshot) if snapshot.is_file() else None
+            else:
+                fill = copyup.volume_initializer(image, volume.path, spec.user)
+                disk = self.volumes.mount(volume.name, 0 if self.disks.unavailable_reason else volume.size_bytes, fill)
             if disk is not None:
                 disks.append(disk)
                 by_name[f"volume-{index}"] = disk
@@ -370,7 +408,7 @@ class StorageStep:
 
         `pid` is any process of the job, and `device` comes from its `StorageState`.
         """
-        self.volumes.acquire(spec.id, spec.volumes)
+        self.volumes.acquire(spec.id, spec.volumes, is_reader=spec.snapshot_pause_max_s is not msgspec.UNSET)
         try:
             root = os.open(f"/proc/{pid}/root", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError:  # The process has just exited.
@@ -390,9 +428,10 @@ class StorageStep:
         binds = []
         for index, volume in enumerate(spec.volumes):
             name = f"volume-{index}"
-            source = (
-                self._jobs_dir / spec.id / name / DATA_DIR if name in volumes else self.volumes.path_of(volume.name)
-            )
+            if name in volumes:
+                source = self._jobs_dir / spec.id / name / DATA_DIR
+            else:
+                source = self._snapshot_path(spec.id, volume.name) or self.volumes.path_of(volume.name)
             binds.append(Bind(source=str(source), target=volume.path, is_read_only=volume.is_read_only))
         for mount in spec.mounts:
             source, volumes_dir = Path(mount.source), os.path.realpath(self.volumes.path)
@@ -442,6 +481,8 @@ class StorageStep:
         self._layers_by_job.pop(parse_job_id(job_id), None)
         self._release(job_id)
         self.volumes.release(job_id)
+        if job_id in self.volumes.snapshot_owners:
+            await run_to_completion(self.volumes.remove_snapshots_of, job_id)
         if not self._move_to_trash(job_id):
             await asyncio.to_thread(remove_tree, self._jobs_dir / job_id, _log_removal_failure)
 
@@ -496,6 +537,16 @@ class StorageStep:
         await asyncio.to_thread(self._removal_executor.shutdown)
         await asyncio.to_thread(self.disks.close)
         await asyncio.to_thread(self.layers.close)
+
+
+async def run_to_completion(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Run a function in a thread. If the caller is cancelled, wait for the function before propagating that."""
+    task = asyncio.ensure_future(asyncio.to_thread(function, *args, **kwargs))
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        await asyncio.wait({task})
+        raise
 
 
 def _etc_files(hostname: str, nameserver: str, ip: str) -> dict[str, str]:

@@ -26,7 +26,6 @@ import os
 import re
 import tempfile
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -202,25 +201,21 @@ def _fsck(path: Path, *, is_full_check: bool) -> None:
     _run_e2fsprogs("e2fsck", "-pf" if is_full_check else "-p", str(path), max_ok_status=_FSCK_REPAIRED)
 
 
-@contextlib.contextmanager
-def frozen(path: Path) -> Iterator[None]:
-    """Freeze a volume so that its image file is consistent. Writes by jobs block until the context exits."""
-    with closing(mount(path).fd) as fd, closing(_open_root(fd)) as root_fd:
-        syscalls.freeze(root_fd)
-        try:
-            yield
-        finally:
-            syscalls.thaw(root_fd)
+def mount_snapshot(path: Path) -> VolumeDisk:
+    """Return a read-only mount of a copy of a frozen image, which needs no check."""
+    loop_fd, number = _attach(path)
+    with closing(loop_fd):
+        return VolumeDisk(loopdev.mount(number, (("ro", None),)), loopdev.device_number(number))
 
 
 def thaw(path: Path) -> None:
-    """Thaw a volume that was left frozen by a killed hostd."""
+    """Thaw a volume that was left frozen, because hostd and its watchdog were both killed."""
     attached = loopdev.find_attached(path)
     if attached is None:
         return
     loop_fd, number = attached
     os.close(loop_fd)
-    with closing(loopdev.mount(number, _MOUNT_OPTIONS)) as fd, closing(_open_root(fd)) as root_fd:
+    with closing(loopdev.mount(number, _MOUNT_OPTIONS)) as fd, closing(open_root(fd)) as root_fd:
         try:
             syscalls.thaw(root_fd)
         except KernelError as error:
@@ -228,7 +223,7 @@ def thaw(path: Path) -> None:
                 raise
 
 
-def _open_root(mount_fd: int) -> int:
+def open_root(mount_fd: int) -> int:
     """Open the root directory of a mount, because the mount fd itself does not support ioctl."""
     return os.open(f"/proc/self/fd/{mount_fd}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 

@@ -5,6 +5,8 @@ directory, limited only by the host's disk. A snapshot is a copy at `snapshots/N
 the original if the file system supports reflinks. Copies are staged, synced and then renamed, so they appear
 atomically. `open` cleans up after a crash.
 
+A *reader* is a backup job or an export. Its snapshots are at `volumes/.snapshot-READER/NAME/data`, and end with it.
+
 An exclusive volume serves one job at a time, and a volume that is in use cannot be restored or removed. Methods that
 access the disk are blocking.
 
@@ -23,25 +25,29 @@ import hashlib
 import logging
 import os
 import secrets
+import shutil
 import stat
 import tempfile
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 
 from discovery.wire.errors import AlreadyExists, Conflict, NotFound
 from hostd.admission import check_volume_name, is_volume_name
 from hostd.errors import HostFull, VolumeInUse, VolumeMissing
-from hostd.runtime.storage import loopdev, volume_disks
+from hostd.runtime.storage import cloning, loopdev, snapshots, volume_disks
+from hostd.runtime.storage.pause import FileSystemPause, JobFreezer, JobPause, VolumePause
 from hostd.runtime.storage.volume_disks import VolumeDisk
-from hostd.types import MIB, VolumeMount, VolumeSnapshot, parse_volume_name
-from rootfs import commands
+from hostd.types import MIB, SnapshotOutcome, VolumeMount, VolumeSnapshot, parse_volume_name
+from netns.syscalls import closing
 from rootfs.files import sync_dir
 from rootfs.layers.removal import remove_tree
 
 DATA_DIR, _STAGING_PREFIX, _BACKUP_PREFIX = "data", ".new-", ".old-"
 EXPORT_PREFIX = "tmp-export-"
-"""The name prefix of temporary snapshots that exist while a client reads a volume. `open` deletes them."""
+"""The name prefix of the temporary snapshots of release 0.3.0. `open` deletes them."""
+_READER_PREFIX = ".snapshot-"
+UNLIMITED_PAUSE_S = 86400
 _DIGEST_BLOCK_BYTES = 65536
 _log = logging.getLogger(__name__)
 
@@ -49,7 +55,13 @@ _log = logging.getLogger(__name__)
 class VolumeStore:
     """The volumes of one state directory."""
 
-    def __init__(self, state_dir: Path) -> None:
+    def __init__(self, state_dir: Path, freezer: JobFreezer | None = None) -> None:
+        """`freezer` is needed for snapshots of directories that jobs use."""
+        self._freezer = freezer
+        self._reader_ids: set[str] = set()
+        self.snapshot_owners: set[str] = set()
+        """The readers that have snapshots."""
+        self._last_pauses: dict[str, VolumePause] = {}
         self.path = state_dir / "volumes"
         self._snapshots_dir = state_dir / "snapshots"
         self._users: dict[str, dict[str, bool]] = {}
@@ -59,8 +71,11 @@ class VolumeStore:
         self._usage_lock = threading.Lock()
         self._mount_locks: dict[str, threading.Lock] = {}
 
-    def open(self) -> None:
-        """Create the directories, and roll back or finish operations that a crash interrupted."""
+    def open(self, job_ids: Collection[str] = ()) -> None:
+        """Create the directories, and roll back or finish operations that a crash interrupted.
+
+        The jobs `job_ids` may still be reading their snapshots, which are kept.
+        """
         for directory in (self.path, self._snapshots_dir):
             directory.mkdir(parents=True, exist_ok=True)
         for backup_path in self.path.glob(f"{_BACKUP_PREFIX}*"):
@@ -69,8 +84,9 @@ class VolumeStore:
                 backup_path.rename(self.path / name)  # Roll back an interrupted restore.
             else:
                 remove_tree(backup_path)
-        for partial_copy in self._snapshots_dir.glob(f"*/{_STAGING_PREFIX}*"):  # the source volume may still be frozen
-            if (path := self.path / partial_copy.parent.name).is_file():
+        copied_names = {copy.parent.name for copy in self._snapshots_dir.glob(f"*/{_STAGING_PREFIX}*")}
+        for name in copied_names | {copy.name for copy in self.path.glob(f"{_READER_PREFIX}*/*")}:
+            if (path := self.path / name).is_file():
                 try:
                     volume_disks.thaw(path)
                 except OSError as error:
@@ -78,18 +94,26 @@ class VolumeStore:
         copies = (*self._snapshots_dir.glob(f"*/{_STAGING_PREFIX}*"), *self._snapshots_dir.glob(f"*/{EXPORT_PREFIX}*"))
         for leftover in (*self.path.glob(f"{_STAGING_PREFIX}*"), *copies):
             remove_tree(leftover)
+        for subvolume in self.path.glob(f"{snapshots.SUBVOLUME_PREFIX}*"):
+            try:
+                cloning.delete_subvolume(subvolume)
+            except OSError as error:
+                _log.warning("cannot remove %s, will retry at the next start: %s", subvolume, error)
+        self.snapshot_owners = {path.name.removeprefix(_READER_PREFIX) for path in self.path.glob(f"{_READER_PREFIX}*")}
+        for reader_id in self.snapshot_owners.difference(job_ids):
+            self.remove_snapshots_of(reader_id)
 
     # Usage tracking
 
-    def acquire(self, job_id: str, mounts: Iterable[VolumeMount]) -> None:
-        """Record that a job uses these volumes. Raises `VolumeInUse`."""
+    def acquire(self, job_id: str, mounts: Iterable[VolumeMount], *, is_reader: bool = False) -> None:
+        """Record that a job uses these volumes. A reader conflicts with no job. Raises `VolumeInUse`."""
         requested_mounts = tuple(mounts)
         with self._usage_lock:
             for mount in requested_mounts:
                 other_users = {
                     user: is_exclusive
                     for user, is_exclusive in self._users.get(mount.name, {}).items()
-                    if user != job_id
+                    if user != job_id and user not in self._reader_ids and not is_reader
                 }
                 self._check_not_busy(mount.name)
                 if other_users and (mount.is_exclusive or any(other_users.values())):
@@ -99,6 +123,8 @@ class VolumeStore:
                     )
             for mount in requested_mounts:
                 self._users.setdefault(mount.name, {})[job_id] = mount.is_exclusive
+            if is_reader:
+                self._reader_ids.add(job_id)
 
     def _check_not_busy(self, name: str) -> None:
         if name in self._busy_volumes:
@@ -107,6 +133,7 @@ class VolumeStore:
     def release(self, job_id: str) -> None:
         """Record that a job no longer uses any volume."""
         with self._usage_lock:
+            self._reader_ids.discard(job_id)
             for name in [name for name, users in self._users.items() if users.pop(job_id, None) is not None]:
                 if not self._users[name]:
                     del self._users[name]
@@ -201,7 +228,7 @@ class VolumeStore:
             path.chmod(0o755)  # Non-root users in jobs need access, regardless of the daemon's umask.
             if fill is not None:
                 fill(path)
-                _sync(path)
+                snapshots.sync(path)
             return
         volume_disks.create_image(path, size_bytes)
         if fill is not None:
@@ -281,6 +308,7 @@ class VolumeStore:
         path = self._existing_volume(name)
         with self._operation_lock, self._block_new_jobs(name):
             trash = self.path / f"{_STAGING_PREFIX}{secrets.token_hex(6)}"
+            self._last_pauses.pop(name, None)
             path.rename(trash)
             sync_dir(self.path)
             remove_tree(trash)
@@ -303,12 +331,12 @@ class VolumeStore:
         return tuple(sorted(snapshots, key=lambda snapshot: (snapshot.created_at, snapshot.name)))
 
     def snapshot(self, name: str, snapshot: str) -> VolumeSnapshot:
-        """Take a snapshot of a volume. The caller must prevent writes until it returns.
+        """Take a snapshot of a volume, pausing writes to it for as long as that takes.
 
         Raises `NotFound`, `AlreadyExists` if the snapshot name is in use, or `HostFull`. A failure leaves nothing
         behind.
         """
-        source = self._existing_volume(name)
+        self._existing_volume(name)
         target = self._snapshots_dir / name / check_volume_name(snapshot)
         with self._operation_lock, self._block_new_jobs(name, must_be_unused=False):
             if target.exists():
@@ -317,8 +345,9 @@ class VolumeStore:
             sync_dir(self._snapshots_dir)
             staging = Path(tempfile.mkdtemp(dir=target.parent, prefix=_STAGING_PREFIX))
             try:
-                with self._frozen(name, source):
-                    _copy(source, staging / DATA_DIR)
+                with self._prepare_pause(name, UNLIMITED_PAUSE_S) as pause:
+                    snapshots.copy_instant(self.path / name, staging / DATA_DIR, pause, 0)
+                snapshots.sync(staging)
                 staging.rename(target)
                 sync_dir(target.parent)
             except BaseException:
@@ -327,12 +356,64 @@ class VolumeStore:
         return VolumeSnapshot(volume=name, name=snapshot, created_at=target.stat().st_mtime)
 
     @contextlib.contextmanager
-    def _frozen(self, name: str, path: Path) -> Iterator[None]:
+    def _prepare_pause(self, name: str, max_s: float) -> Iterator[VolumePause]:
+        path, mount_lock = self._existing_volume(name), self._mount_locks.setdefault(name, threading.Lock())
         if path.is_dir():
-            yield
+            with mount_lock:  # A job that starts later waits for this lock before it can write.
+                writers = [user for user in self.users(name) if user not in self._reader_ids]
+                self._last_pauses[name] = JobPause(self._freezer, writers, max_s)
+                yield self._last_pauses[name]
             return
-        with self._mount_locks.setdefault(name, threading.Lock()), volume_disks.frozen(path):
-            yield
+        with mount_lock:
+            disk = volume_disks.mount(path)
+        with contextlib.closing(disk), closing(volume_disks.open_root(disk.fd)) as root_fd:
+            self._last_pauses[name] = FileSystemPause(root_fd, max_s)
+            yield self._last_pauses[name]
+
+    def was_paused(self, job_id: str, since_s: float) -> bool:
+        """Return whether a snapshot has paused one of a job's volumes after a time on the monotonic clock."""
+        return any(pause and pause.ended_s >= since_s for pause in map(self._last_pauses.get, self.used_by(job_id)))
+
+    def snapshot_for(self, reader_id: str, name: str, pause_max_s: float) -> SnapshotOutcome:
+        """Try to take a snapshot at `reader_path`, for a reader that has acquired the volume.
+
+        The caller must take one snapshot at a time, and call `remove_snapshots_of` in the end. Raises `NotFound` and
+        the errors of `volume_disks.mount`.
+        """
+        if not pause_max_s:
+            return SnapshotOutcome()
+        target = self.reader_path(reader_id, name)
+        with self._prepare_pause(name, pause_max_s) as pause:
+            try:
+                self.snapshot_owners.add(reader_id)
+                target.parent.mkdir(mode=0o700, parents=True)
+                snapshots.copy_instant(self.path / name, target, pause, snapshots.disk_reserve_bytes(self.path))
+                return SnapshotOutcome(is_instant=True, pause_s=round(pause.duration_s, 3))
+            except TimeoutError:
+                error = f"a snapshot needs a pause of more than {pause_max_s:g} s"
+            except HostFull as failure:
+                error = failure.message
+            except OSError as failure:
+                error = f"the snapshot failed: {failure}"
+        remove_tree(target.parent)
+        if not any(target.parent.parent.glob("*")):
+            self.remove_snapshots_of(reader_id)
+        return SnapshotOutcome(pause_s=round(min(pause.duration_s, pause_max_s), 3), error=error[:200])
+
+    def reader_path(self, reader_id: str, name: str) -> Path:
+        """Return the path of a reader's snapshot of a volume."""
+        return self.path / f"{_READER_PREFIX}{reader_id}" / name / DATA_DIR
+
+    def remove_snapshots_of(self, reader_id: str) -> None:
+        """Remove the snapshots of a reader, if it has any."""
+        remove_tree(self.path / f"{_READER_PREFIX}{reader_id}")
+        self.snapshot_owners.discard(reader_id)
+
+    def readers_to_evict(self) -> list[str]:
+        """Return the readers with snapshots if the disk is about to fill up. A clone grows as its volume changes."""
+        if self.snapshot_owners and shutil.disk_usage(self.path).free < snapshots.disk_reserve_bytes(self.path) // 2:
+            return sorted(self.snapshot_owners)
+        return []
 
     def restore(self, name: str, snapshot: str) -> None:
         """Restore a volume from a snapshot, which is kept. Raises `NotFound`, `VolumeInUse` or `HostFull`."""
@@ -349,11 +430,16 @@ class VolumeStore:
         """Create a staging directory for `put`."""
         return Path(tempfile.mkdtemp(dir=self.path, prefix=_STAGING_PREFIX))
 
+    def convert_staged(self, staging: Path, size_bytes: int) -> None:
+        """Replace the directory `data` in a staging directory with an image of its files. Raises `HostFull`."""
+        files = (staging / DATA_DIR).rename(staging / "files")
+        self._create(staging / DATA_DIR, size_bytes, lambda data: _copy(files, data))
+
     def put(self, name: str, staging: Path) -> None:
         """Create or replace a volume from `data` in the staging directory. Raises `VolumeInUse`."""
         check_volume_name(name)
         with self._operation_lock, self._block_new_jobs(name):
-            _sync(staging)
+            snapshots.sync(staging)
             self._replace(name, staging / DATA_DIR)
 
     def _replace(self, name: str, new_path: Path) -> None:
@@ -433,20 +519,5 @@ def _file_digest(path: Path) -> str:
 
 
 def _copy(source: Path, target: Path) -> None:
-    """Copy a tree with all its metadata and sync it. The copy is killed if hostd dies."""
-    run_write_command("cp", "-a", "--reflink=auto", "-T", source, target)
-    _sync(target)
-
-
-def _sync(path: Path) -> None:
-    run_write_command("sync", "-f", path)  # coreutils' `sync -f` is syncfs(2)
-
-
-def run_write_command(*command: str | Path) -> None:
-    """Run a command that writes files, such as cp. Raises `HostFull` on ENOSPC and `OSError` on other failures."""
-    result = commands.run(*command)
-    if result.returncode != 0:
-        first_line = result.stderr.strip().partition("\n")[0][:300]
-        if os.strerror(errno.ENOSPC) in result.stderr:
-            raise HostFull(f"no space left for the copy: {first_line}", hint="free some disk space")
-        raise OSError(errno.EIO, first_line)
+    snapshots.copy(source, target)
+    snapshots.sync(target)

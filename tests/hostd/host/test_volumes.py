@@ -6,8 +6,6 @@ import asyncio
 import os
 import subprocess
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, cast
 
 import pytest
 from starlette.responses import Response
@@ -19,7 +17,7 @@ from discovery.wire.http.server import Endpoint, RequestContext
 from hostd.client import HostClient
 from hostd.errors import VolumeInUse
 from hostd.host.volumes import VolumeService
-from hostd.runtime.storage.volumes import VolumeStore
+from hostd.runtime.storage.manager import StorageStep
 from hostd.types import Volume, VolumeMount
 from tests.hostd.stand_in import StandInNode
 from tests.hostd.test_daemon import open_host, write_cgroup
@@ -28,10 +26,11 @@ from tests.support.waiting import async_wait_until
 
 @pytest.fixture
 def service(tmp_path: Path) -> VolumeService:
-    store = VolumeStore(tmp_path)
+    storage = StorageStep(tmp_path)
+    store = storage.volumes
     store.open()
     (store.ensure("data") / "file").write_text("content")
-    return VolumeService(cast(Any, SimpleNamespace(volumes=store)), cast(Any, None))
+    return VolumeService(storage)
 
 
 async def test_snapshot_name_that_startup_would_delete_is_refused(service: VolumeService) -> None:
@@ -53,12 +52,12 @@ async def test_export_removes_its_temporary_snapshot(service: VolumeService) -> 
         client.stream("GET", "/data") as chunks,
     ):
         assert b"content" in b"".join([chunk async for chunk in chunks])
-        await async_wait_until("the snapshot is removed", lambda: not service.store.snapshots())
+        await async_wait_until("the snapshot is removed", lambda: not any(service.store.path.glob(".*")))
 
 
 async def test_jobs_are_frozen_during_a_snapshot_and_thawed_even_if_it_fails(stand_in: StandInNode) -> None:
     context = await open_host(stand_in)
-    service, store = VolumeService(context.storage, context.cgroups), context.storage.volumes
+    service, store = VolumeService(context.storage), context.storage.volumes
     write_cgroup(stand_in, "jobs/web", {"cgroup.freeze": 0, "cgroup.events": "frozen 1"})
     state_file = store.ensure("data") / "frozen"  # The snapshot captures the state of the freezer.
     state_file.hardlink_to(stand_in.directory / "cgroup/jobs/web/cgroup.freeze")

@@ -25,7 +25,7 @@ async def test_volume_is_released_when_its_receiver_fails(
     store = VolumeStore(tmp_path)
     store.open()
     (store.ensure("data") / "file").write_bytes(os.urandom(1024**2) * 48)  # more than all buffers hold
-    sender = volumes.VolumeService(cast(Any, SimpleNamespace(volumes=store)), cast(Any, None))
+    sender = volumes.VolumeService(cast(Any, SimpleNamespace(volumes=store)))
     requests: asyncio.Queue[RequestContext] = asyncio.Queue()
     send_finished = asyncio.Event()
 

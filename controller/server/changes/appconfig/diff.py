@@ -6,6 +6,7 @@ import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from controller.model.app_config import (
@@ -100,7 +101,7 @@ def resolve(current: AppConfig, wanted: AppConfig, prune: Collection[str] = ()) 
 
 
 def _given_fields(struct: Any) -> dict[str, Any]:
-    return {name: value for name, value in asdict(struct).items() if value is not None}
+    return {name: value for name, value in asdict(struct).items() if value not in (None, UNSET)}
 
 
 def _keyed(subject: str, entries: Sequence[tuple[str, T]]) -> dict[str, T]:

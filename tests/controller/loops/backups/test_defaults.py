@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.model.apps import COMPOSE_PROJECT_META_KEY
+from controller.model.recovery_kit import KitSettings
 from controller.model.volume_backups import NewVolumeBackupPolicy
 from controller.state.store import ControllerStore
 from hostd import cluster_version
@@ -42,3 +43,13 @@ async def test_compose_volume_is_backed_up_until_its_owner_opts_out(
         assert await intervals_s(store) == []
         await service.enable(shop, "data", NewVolumeBackupPolicy(interval_s=120))
         assert await intervals_s(store) == [120]
+
+
+async def test_recovery_kit_covers_every_app_once_all_nodes_are_updated(
+    client: FullControllerClient, cluster: FakeCluster, store: ControllerStore
+) -> None:
+    await deploy_shop(client, cluster)
+    await tables.RECOVERY_KIT.put(store.raw, "", KitSettings(recipient="", mac_key=b""))
+    assert await intervals_s(store) == []
+    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
+    assert await intervals_s(store) == [3600]

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -34,6 +35,7 @@ from discovery import clock
 from discovery.client import Services
 from discovery.kit.cli import run_cli
 from discovery.wire.errors import Conflict, Invalid, NotFound
+from hostd import cluster_version
 from hostd.errors import LaunchFailed
 from hostd.tables import PROBLEMS, VOLUMES
 from hostd.types import JobSpec
@@ -45,6 +47,7 @@ from tests.controller.loops.backups.test_planning import BACKUP, DATA, MOVING, R
 from tests.controller.state.fleet.test_volumes import FakeCluster, deploy_shop, mounted_volumes
 from tests.controller.state.fleet.test_volumes import cluster as cluster
 from tests.controller.state.resources.inventories import add_appliance, member
+from tests.support.hints import ends_problem, hint_command
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.virtual_time import real_time
 from tests.support.waiting import async_wait_until
@@ -80,9 +83,10 @@ class BackedUpShop:
         found: tuple[FakeHost, JobSpec] = await async_wait_until(f"a {kind} job runs", find)
         return found
 
-    async def finish(self, kind: str, error: str = "") -> JobSpec:
+    async def finish(self, kind: str, /, error: str = "", **fields: Any) -> JobSpec:
         host, spec = await self.job(kind)
         backup = StoredBackup(id=spec.id[-8:], kind="snapshot", finished_at=clock.now_s() - 600)
+        backup = replace(backup, **fields)
         result = VolumeJobResult(error=error, new_backup=backup if kind == "backup" and not error else None)
         host.write_log(spec.id, encode(result).decode())
         host.end(spec.id, status="crashed" if error else "done", exit_status=int(bool(error)))
@@ -436,3 +440,47 @@ async def test_unreadable_record_keeps_the_history_and_the_repository(shop: Back
     assert (await shop.report(), await tables.RESOURCES.list(store)) == (report, repositories)
     await shop.service.request(shop.app, "data", "backup")
     await shop.finish("backup")
+
+
+async def test_snapshots_wait_until_every_node_is_updated(shop: BackedUpShop) -> None:
+    with pytest.raises(Conflict, match="until every node is updated"):
+        await shop.service.enable(shop.app, "data", NewVolumeBackupPolicy(pause_max_s=5))
+    for expected in (msgspec.UNSET, 10):
+        await shop.service.request(shop.app, "data", "backup")
+        assert (await shop.finish("backup")).snapshot_pause_max_s == expected
+        await cluster_version.advance(shop.store.raw, cluster_version.TOLERANT_RECORDS)
+
+
+@ends_problem("volume-backup-not-instant")
+async def test_backup_that_is_not_an_instant_is_a_problem_until_it_may_pause_longer(
+    shop: BackedUpShop, home: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def flynn(*args: str) -> str:
+        with real_time():
+            assert await asyncio.to_thread(run_cli, flynn_command, args) == 0
+        return capsys.readouterr().out
+
+    await cluster_version.advance(shop.store.raw, cluster_version.TOLERANT_RECORDS)
+    await flynn("cluster", "add", "default", shop.url, KEY)
+    await shop.service.request(shop.app, "data", "backup")
+    await shop.finish("backup", snapshot_error="it is large")
+    await shop.wait_for_doctor("may be inconsistent: it is large")
+    assert "read while it was in use, because it is large" in await flynn("-a", "shop", "volume", "backups")
+    (problem,) = await PROBLEMS.get(shop.store.raw, f"volume-backups/{shop.app.id}") or []
+    await flynn(*hint_command(problem.hint, "--max-pause", DURATION="1m")[1:])
+    assert (await shop.finish("backup", kind="instant", pause_s=12.5)).snapshot_pause_max_s == 60
+    await shop.wait_for_doctor("")
+    assert "is one instant. Writes were paused for 12.50 s" in await flynn("-a", "shop", "volume", "backups")
+
+
+async def test_test_restore_runs_the_job_of_a_real_restore(shop: BackedUpShop) -> None:
+    def essentials(spec: JobSpec) -> object:
+        sent = next(item for item in (*shop.cluster.one.starts, *shop.cluster.two.starts) if item.id == spec.id)
+        request = msgspec.json.decode(sent.secrets[0].content, type=VolumeJobRequest)
+        mounts, resources = [replace(mount, name="") for mount in spec.volumes], replace(spec.resources, cpu_weight=1)
+        return request.items, replace(spec, id="", labels={}, secrets=(), volumes=mounts, resources=resources)
+
+    await shop.service.request(shop.app, "data", "verify")
+    tested = await shop.finish("verify")
+    await shop.service.restore(shop.app, "data", NewVolumeRestore())
+    assert essentials(await shop.finish("restore")) == essentials(tested)

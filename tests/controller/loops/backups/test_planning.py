@@ -110,9 +110,9 @@ def test_volume_is_restored_on_the_node_of_a_volume_that_is_mounted_with_it() ->
     )
 
 
-def test_exclusive_and_per_node_volumes_are_refused() -> None:
+def test_per_node_volumes_are_refused_and_exclusive_ones_are_not() -> None:
     exclusive = ProcessType(volumes=(replace(MOUNTS[0], is_exclusive=True),))
-    assert "exclusive" in planning.backup_blocked_reason(planning_input(processes=[exclusive]), "data")
+    assert not planning.backup_blocked_reason(planning_input(processes=[exclusive]), "data")
     assert "global" in unsupported_reason("id", "data", [ProcessType(volumes=MOUNTS, is_global=True)])
 
 

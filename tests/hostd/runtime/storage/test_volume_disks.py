@@ -252,8 +252,9 @@ def test_snapshot_of_a_mounted_volume_can_be_restored(volumes: VolumeStore) -> N
 def test_crash_during_snapshot_leaves_no_volume_frozen(volumes: VolumeStore) -> None:
     disk = mount_volume(volumes)
     program = (
-        "import signal, os; from pathlib import Path; from hostd.runtime.storage import volumes\n"
-        "volumes._copy = lambda *_: os.kill(os.getpid(), signal.SIGKILL)\n"
+        "import signal, os; from pathlib import Path; from hostd.runtime.storage import pause, snapshots, volumes\n"
+        "pause._WATCHDOG_SCRIPT = 'kill -9 $$'\n"
+        "snapshots.copy = lambda *_: os.kill(os.getpid(), signal.SIGKILL)\n"
         f"volumes.VolumeStore(Path({str(volumes.path.parent)!r})).snapshot('data', 'first')"
     )
     result = subprocess.run([sys.executable, "-c", program], cwd=Path(__file__).parents[4], check=False)

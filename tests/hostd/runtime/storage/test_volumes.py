@@ -15,6 +15,7 @@ import pytest
 
 from discovery.wire.errors import AlreadyExists, Conflict, NotFound
 from hostd.errors import HostFull, InvalidSpec, VolumeInUse, VolumeMissing
+from hostd.runtime.storage import snapshots
 from hostd.runtime.storage import volumes as volumes_module
 from hostd.runtime.storage.volumes import VolumeStore
 from hostd.types import VolumeMount
@@ -107,12 +108,12 @@ def test_job_cannot_acquire_volume_during_copy(volumes: VolumeStore, monkeypatch
     volumes.ensure("data")
     copy_started, release_copy = threading.Event(), threading.Event()
 
-    def slow_copy(source: Path, target: Path) -> None:
+    def slow_copy(source: Path, target: Path, timeout_s: float) -> None:
         copy_started.set()
         assert release_copy.wait(10)
         shutil.copytree(source, target)
 
-    monkeypatch.setattr(volumes_module, "_copy", slow_copy)
+    monkeypatch.setattr(snapshots, "copy", slow_copy)
     copy_thread = threading.Thread(target=volumes.snapshot, args=("data", "x"))
     copy_thread.start()
     assert copy_started.wait(10)
