@@ -319,7 +319,7 @@ def test_last_standby_is_promoted_only_on_request_after_a_forced_recovery(lab: L
 
     def advice() -> str:
         report = survivor.try_run("hostd", "doctor").text
-        return report if "flynn pg promote -r hello-postgres" in " ".join(report.split()) else ""
+        return report if "flynn -a hello pg promote -r hello-postgres" in " ".join(report.split()) else ""
 
     print(wait_until("doctor names the command", advice, 180))
     assert "may lack the newest commits" in app.flynn("pg", "info")
@@ -344,7 +344,7 @@ def test_full_volume_is_reported_loses_nothing_and_recovers_after_a_resize(lab: 
     with app.connect() as session, pytest.raises(psycopg.OperationalError, match="No space left on device"):
         fill(session)
     (finding,) = wait_until("doctor reports the volume", lambda: findings(node, "database-volume"))
-    assert "flynn resource resize" in str(finding)
+    assert "flynn -a hello resource resize hello-postgres" in str(finding)
     app.flynn("resource", "resize", "--disk", "1G")
     assert add_note(app)[:-1] == notes
     assert app.query("SELECT batch, count(*) FROM filler GROUP BY 1 ORDER BY 1")[: len(batches)] == batches
