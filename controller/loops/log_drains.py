@@ -53,4 +53,6 @@ def _problem(info: LogDrainInfo, app_name: str) -> Condition:
     command = f"flynn -a {app_name} drain" if app_name else "flynn drain list --all-apps"
     message = f"node {node} cannot send the logs of {app_name or 'all apps'} to {info.url}: {error}"
     hint = f"check the receiver; `{command}` shows how much is pending and dropped"
+    removal = f"{command} remove" if app_name else "flynn drain remove --all-apps"
+    hint += f". If it is gone, run `{removal} {info.id}`"
     return Condition("log_drain", message, hint, app=app_name, subject=info.id)

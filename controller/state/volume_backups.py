@@ -84,7 +84,8 @@ def find_conditions(app_name: str, state: VolumeBackupState, *, is_stuck: bool) 
     command = f"flynn -a {app_name} volume"
     if is_stuck:
         message = f"The volume backups of app {app_name} cannot start: {state.waiting_reason}."
-        problems.append(("volume-backup-waiting", "", message, f"See `{command} backups`."))
+        hint = f"They start once that is fixed. If a volume needs none, run `{command} backups disable NAME`."
+        problems.append(("volume-backup-waiting", "", message, hint))
     for name, status in sorted(state.volumes.items()):
         subject, restore = f"{name} of app {app_name}", status.last_restore
         if status.backup_error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, TypeVar
@@ -14,10 +14,13 @@ import pytest
 
 from controller.daemon import ControllerDaemon, ControllerSettings
 from controller.loops.rollouts import rollout
+from controller.model.alerts import Problem
 from controller.model.apps import App, NewApp
 from controller.model.deployments import NewDeployment
 from controller.model.formations import Scale
+from controller.model.problem_kinds import PROBLEM_KINDS
 from controller.model.releases import NewArtifact, NewRelease, ProcessType, Release
+from controller.state.alerts import problems
 from controller.state.certificates import cluster_ca, signer
 from controller.state.leader import FencedStore
 from controller.state.store import ControllerStore
@@ -68,6 +71,22 @@ def task_bugs() -> Iterator[list[BaseException]]:
 def undeclared_keys() -> Iterator[list[str]]:
     with forbid_undeclared_keys() as keys:
         yield keys
+
+
+@pytest.fixture(autouse=True)
+def undeclared_problem_kinds() -> Iterator[None]:
+    """Fail if a controller reports a kind of problem that `PROBLEM_KINDS` lacks."""
+    kinds, merge_by_id = set[str](), problems.merge_by_id
+
+    def record_kinds(found: Iterable[Problem]) -> dict[str, Problem]:
+        merged = merge_by_id(found)
+        kinds.update(problem.kind for problem in merged.values())
+        return merged
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(problems, "merge_by_id", record_kinds)
+        yield
+    assert kinds <= PROBLEM_KINDS.keys()
 
 
 @pytest.fixture

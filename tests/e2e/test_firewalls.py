@@ -10,6 +10,7 @@ import pytest
 
 from tests.e2e.test_faults import DOMAIN, VersionedApp
 from tests.netns import firewalls
+from tests.support.hints import ends_problem
 from tests.support.waiting import wait_until
 from vagrant.lab.sandbox import Sandbox, sh
 
@@ -37,6 +38,7 @@ def network_problems(sandbox: Sandbox) -> list[str]:
 
 
 @pytest.mark.parametrize("rules", ["DOCKER_RULES", "UFW_RULES", "TAILSCALE_RULES"], indirect=True)
+@ends_problem("network")
 def test_push_and_curl_work_from_outside(sandbox: Sandbox, app: VersionedApp, rules: str) -> None:
     problems = network_problems(sandbox)
     if rules == "UFW_RULES":  # with ufw, the operator must open the ports

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from hostd.types import Condition, Job
+from tests.support.hints import ends_problem
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
@@ -65,6 +66,7 @@ def cluster(healthy_lab: Lab) -> Iterator[Lab]:
     expect_healthy(healthy_lab)
 
 
+@ends_problem("disk")
 def test_full_disk_is_reported(cluster: Lab) -> None:
     cluster["c"].fill_disk()
     try:
@@ -73,6 +75,7 @@ def test_full_disk_is_reported(cluster: Lab) -> None:
         cluster["c"].free_disk()
 
 
+@ends_problem("store")
 def test_node_cut_off_from_the_store_is_reported(cluster: Lab) -> None:
     cluster.cut_store("c")
     try:
@@ -83,6 +86,7 @@ def test_node_cut_off_from_the_store_is_reported(cluster: Lab) -> None:
         cluster.heal()
 
 
+@ends_problem("node-unreachable")
 def test_frozen_node_is_reported(cluster: Lab) -> None:
     cluster["c"].freeze()
     try:
@@ -93,6 +97,7 @@ def test_frozen_node_is_reported(cluster: Lab) -> None:
 
 
 @pytest.mark.parametrize("offset_s", [60, -100 * 86400])
+@ends_problem("clock")
 def test_wrong_clock_is_reported(cluster: Lab, offset_s: int) -> None:
     cluster["c"].set_clock_offset(offset_s)
     try:

@@ -17,6 +17,8 @@ from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.types import HostStatus, JoinRequest, NodeStatus, Roster
 from tests.lab.snapshots import is_serving
+from tests.lab.test_doctor import doctor_findings
+from tests.support.hints import ends_problem, hint_command
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
@@ -84,6 +86,7 @@ def test_node_rejoins_after_an_address_change(lab: Lab) -> None:
         SyncHttpClient(f"https://{a.address}:1115", tls=unverified_tls_context()).request("GET", "/ping")
 
 
+@ends_problem("removed")
 def test_removed_node_stops_its_jobs_and_rejoins_with_its_volumes(lab: Lab) -> None:
     b, c, old_uuid = lab["b"], lab["c"], status(lab["c"]).uuid
     c.run("mkdir", VOLUME_DIR)
@@ -131,6 +134,7 @@ def test_token_admits_one_machine_and_is_revoked_on_its_removal(lab: Lab) -> Non
     wait_until("node c has rejoined", partial(all_nodes_up, c, "abc"), 90)
 
 
+@ends_problem("node-superseded")
 def test_old_majority_stops_its_jobs_after_force_new_cluster(lab: Lab) -> None:
     a, b, c = lab.machines()
     status_before = status(c)
@@ -144,8 +148,10 @@ def test_old_majority_stops_its_jobs_after_force_new_cluster(lab: Lab) -> None:
     for old_node in (a, b):
         wait_until(f"{old_node.name} has stopped its jobs", partial(is_deactivated, old_node, "old generation"), 60)
     assert "hostd remove b" in b.try_run("sh", stdin=create_join_token(c)["command"]).text
+    hints = {item["node"]: item["hint"] for item in doctor_findings(c) if item["kind"] == "node-superseded"}
     for name in "ab":
-        c.run("hostd", "remove", "--force", name)  # a and b may have the only copies of a blob
+        c.run(*hint_command(hints[name], "remove"), "--force")  # a and b may have the only copies of a blob
+    wait_until("the problems end", lambda: "node-superseded" not in str(doctor_findings(c)), 30)
     b.run("sh", stdin=create_join_token(c)["command"])
     wait_until("node b has rejoined", partial(all_nodes_up, c, "bc"), 90)
     assert status(b).generation == status(c).generation

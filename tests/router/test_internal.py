@@ -27,6 +27,7 @@ from router.routes import Routes, internal_route_key, primary_key
 from router.types import Route
 from router.validation import INTERNAL_PORTS
 from tests.router.helpers import running_discovery, wait_for_status
+from tests.support.hints import ends_problem
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 
@@ -304,6 +305,7 @@ async def test_draining_router_leaves_new_sessions_to_its_successor_and_follows_
     await async_wait_until("the old router has exited", harness.router_tasks[0].done, timeout_s=10)
 
 
+@ends_problem("internal-route")
 async def test_port_in_use_is_reported_and_affects_no_other_route(harness: InternalRouteHarness) -> None:
     await harness.add_database("a")
     await harness.add_database("other", "other-db", OTHER_PORT)

@@ -117,12 +117,22 @@ class AppProblems:
             else:
                 continue
             message = f"Process {group.type} of app {app.name} {reason}."
-            hint = _process_hint(app, group.type, kind, up_count)
+            hint = self._process_hint(app, group.type, kind, up_count)
             problems.append(Condition(kind, message, hint, app=app.name, subject=group.type))
         self._degraded_since_s.pop(app.id, None)
         if degraded_since_s:
             self._degraded_since_s[app.id] = degraded_since_s
         return problems
+
+    def _process_hint(self, app: App, type: str, kind: str, up_count: int) -> str:
+        command = f"flynn -a {app.name}"
+        hint = f"See `{command} ps --all` and `{command} log -t {type}`."
+        volumes = self._desired.volumes_of(app.id).values()
+        if is_system(app) or any(problem_of(volume, self._hosts.node_state(volume.host_id)) for volume in volumes):
+            return hint  # The message has the remedy for a volume.
+        if kind == "app-waiting":
+            return f"{hint} To do without the waiting jobs, run `{command} scale {type}={up_count}`."
+        return f"{hint} If the last release is the cause, run `{command} release rollback`."
 
     def _missing_volumes(self, app_id: str) -> list[Condition]:
         """Report missing volumes that no job waits for, such as one that was deleted while a job was using it."""
@@ -154,16 +164,6 @@ class AppProblems:
             if has_failed and now_s - self._hosts.times(job).changed_s < FAILURE_WINDOW_S:
                 failures[group_of(job)].append(job)
         return failures
-
-
-def _process_hint(app: App, type: str, kind: str, up_count: int) -> str:
-    command = f"flynn -a {app.name}"
-    hint = f"See `{command} ps --all` and `{command} log -t {type}`."
-    if is_system(app):
-        return hint
-    if kind == "app-waiting":
-        return f"{hint} To do without the waiting jobs, run `{command} scale {type}={up_count}`."
-    return f"{hint} If the last release is the cause, run `{command} release rollback`."
 
 
 def _describe_failure(job: Job) -> str:

@@ -10,9 +10,13 @@ from playwright.async_api import Page, expect
 
 from controller.daemon import ControllerDaemon
 from controller.model.alerts import AlertChannel
+from controller.server.cluster_status import current_problems
 from controller.state.store import ControllerStore
 from discovery.wire.tls.certificates import create_ca
+from hostd import cluster_version
 from hostd.client import NodeRecords
+from hostd.problems import publish_problems
+from hostd.tables import SILENCES
 from hostd.types import Condition, Node
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
@@ -20,6 +24,7 @@ from tests.controller.fake_host import FakeHost
 from tests.support.alert_receivers import SMTP_PASSWORD, SMTP_USER, hook_receiver, mail_receiver
 from tests.support.browser import assert_accessible
 from tests.support.dashboard_client import PageClient
+from tests.support.waiting import async_wait_until
 
 
 @pytest.mark.slow
@@ -135,3 +140,15 @@ async def test_mail_channel_keeps_every_field_of_its_form(web: PageClient, store
     assert (channel.url, channel.recipients) == ("smtps://a.test", ("a@a.test", "b@a.test"))
     assert 'id="channel-ops"' in (await web.get("/alerts")).text
     assert (await web.post("/alerts/other/test")).status == 404
+
+
+async def test_silence_is_added_shown_and_removed(web: PageClient, store: ControllerStore) -> None:
+    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
+    await publish_problems(store.raw, "test", [Condition("disk", "It is full.")])
+    assert (await web.post("/silences", {"reason": "New disk", "duration": "1 hour", "kind": "disk"})).status == 303
+    await async_wait_until("the problem is listed", lambda: current_problems(store))
+    page = (await web.get("/alerts")).text
+    assert all(text in page for text in ("New disk", "kind disk", "Silenced, ends"))
+    (id,) = (await SILENCES.list(store.raw)).names()
+    await web.post(f"/silences/{id}/remove")
+    assert "Silenced" not in (await web.get("/alerts")).text

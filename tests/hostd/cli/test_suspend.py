@@ -12,6 +12,7 @@ from hostd.host.report import _store_view
 from hostd.tables import SUSPENSIONS
 from hostd.types import Node, Suspension
 from tests.hostd.stand_in import StandInNode, make_job
+from tests.support.hints import ends_problem
 
 
 async def add_app(node: StandInNode, app: App, *, is_readable: bool) -> None:
@@ -22,6 +23,7 @@ async def add_app(node: StandInNode, app: App, *, is_readable: bool) -> None:
 
 
 @pytest.mark.parametrize(("argument", "is_readable"), [("shop", True), ("shop", False), ("id1", False)])
+@ends_problem("app-suspended")
 async def test_app_is_suspended_stopped_reported_and_resumed(
     stand_in: StandInNode, argument: str, is_readable: bool
 ) -> None:
@@ -41,6 +43,7 @@ async def test_app_is_suspended_stopped_reported_and_resumed(
     (problem,) = (await _store_view(stand_in.store.address)).problems
     assert (problem.kind, problem.app) == ("app-suspended", "shop")
     assert (await stand_in.hostd(problem.hint.split("`")[1].removeprefix("hostd "))).status == 0
+    assert not (await _store_view(stand_in.store.address)).problems
     assert "is not suspended" in (await stand_in.hostd(f"resume {argument}")).stderr
 
 
