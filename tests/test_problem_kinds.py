@@ -14,6 +14,7 @@ UNTESTED_KINDS = {
     "acme-job": "its hint names a log, because the cause is unknown",
     "backup-test-blocked": "it ends by itself once a node has room",
     "cluster-version": "it needs two installed releases",
+    "dashboard": "it needs a failed or interrupted installation",
     "leader": "its hint names a log, because the cause is unknown",
     "memory": "lab machines share the memory of the test machine",
     "mtu": "the remedy is in the operator's network",

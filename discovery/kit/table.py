@@ -152,7 +152,7 @@ class Table(Generic[T]):
             reason = re.sub(r"""['"].*['"]""", "...", str(error), flags=re.DOTALL)[:200]
             hint = (
                 f"as root on a node, inspect it with `hostd discovery get {shlex.quote(key)}`, "
-                "and repair it with `hostd discovery put`"
+                f"and repair it with `hostd discovery put {shlex.quote(key)} --file FILE`"
             )
             raise RecordUnreadable(f"the record {key} is unreadable: {reason}", hint=hint, key=key) from None
 

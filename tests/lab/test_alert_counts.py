@@ -20,6 +20,9 @@ from controller.appliances.write_probe import PROBE_INTERVAL_S
 from controller.model.resources import JOB_UID, ResourceInfo
 from hostd.types import HostStatus, Job
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
+from tests.lab.snapshots import up_jobs
+from tests.lab.test_doctor import doctor_findings
+from tests.lab.test_rotate import ROTATE_AND_KILL_SCRIPT
 from tests.support.hints import ends_problem, hint_command
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import connect_from, member_jobs
@@ -307,3 +310,45 @@ def test_loss_of_the_leader_with_two_databases_and_the_volume_sends_at_most_thre
         cluster.expect_outage(provider, lost_s)
     assert all(text in listing for text in ("is degraded", f"Start node {name}.", "Start the node."))
     assert len(cluster.messages) - count <= 3
+
+
+def hints_of(machine: Machine, kind: str) -> list[str]:
+    return [finding["hint"] for finding in doctor_findings(machine) if finding["kind"] == kind]
+
+
+@ends_problem("rotation")
+def test_rotation_sends_nothing_unless_it_is_killed(cluster: WatchedCluster) -> None:
+    cluster.wait_until_resolved()
+    node, count = cluster.app.node, len(cluster.messages)
+    node.run("bash", "-c", ROTATE_AND_KILL_SCRIPT, "-", "[1/7]")
+    cluster.wait_for("the interruption is reported", lambda: cluster.messages[count:], 150)
+    node.run(*hint_command(cluster.messages[count]["problem"]["hint"], "rotate"), timeout_s=1800)
+    cluster.wait_until_healthy()
+    assert {item["problem"]["kind"] for item in cluster.messages[count:]} == {"rotation"}
+
+
+def test_restore_sends_nothing(cluster: WatchedCluster) -> None:
+    node, count = cluster.app.node, len(cluster.messages)
+    node.run("hostd", "backup", "/root/backup.tar.zst")
+    node.run("hostd", "restore", "--remove-apps", "/root/backup.tar.zst", timeout_s=1800)
+    cluster.wait_until_healthy()
+    assert "hook" in cluster.app.flynn("alert", "list")
+    assert [item for item in cluster.messages[count:] if item["event"] == "started"] == []
+
+
+@ends_problem("blob")
+def test_push_replaces_missing_blobs(cluster: WatchedCluster) -> None:
+    node = cluster.app.node
+    for machine in cluster.lab.machines():
+        for job in up_jobs(machine, "blobstore"):
+            machine.run("hostd", "exec", job.spec.id, "--", "sh", "-c", "rm -rf /data/blobs/sha256/*")
+    cluster.wait_for("the blobs are reported", lambda: "rebuild" in str(hints_of(node, "blob")), 150)
+    env = (
+        "env",
+        "EMAIL=me@lab.test",
+        "GIT_SSH_COMMAND=ssh -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null",
+    )
+    node.run(*env, "git", "commit", "--allow-empty", "-m", "Again", cwd="/root/hello")
+    for hint in hints_of(node, "blob"):
+        node.run(*env, *hint_command(hint, "git push"), cwd="/root/hello")
+    cluster.wait_for("the problems end", lambda: not hints_of(node, "blob"), 150)

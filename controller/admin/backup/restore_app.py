@@ -237,12 +237,13 @@ class AppRestore:
                 with suppress(ServiceError):  # if this fails, the next run discards them
                     await self._discard_staged()
                 raise
-        await self._stop_jobs()
-        variables: dict[str, str] = {}
-        if self._resources.has_dumps:
-            with reopen_archive() as dump_entries:
-                variables = await self._resources.load(dump_entries)
-        await self._finish(variables)
+        async with planned_work(self._store, "restore", app=self._app.name):
+            await self._stop_jobs()
+            variables: dict[str, str] = {}
+            if self._resources.has_dumps:
+                with reopen_archive() as dump_entries:
+                    variables = await self._resources.load(dump_entries)
+            await self._finish(variables)
         return await self._describe_missing(available_digests)
 
     # Journal
@@ -653,7 +654,7 @@ async def restore_app(
     step failed, or after the restore if the backup lacked a volume or a blob of the app.
     """
     index = await asyncio.to_thread(archive.verify, path, identity)
-    async with rootcommand.connect(run_dir) as clients, planned_work(clients.store, "restore", app=name):
+    async with rootcommand.connect(run_dir) as clients:
         await refuse_in_drill(clients.store, "restore an app with its workers and schedules")
         edge = await current_settings(clients.store)
         with archive.read_entries(path, identity, index.partial_names) as entries:

@@ -27,9 +27,10 @@ END_DELAY_S = 60.0
 SLOW_END_DELAY_S = 180.0
 """The end delay of problems that recur slowly, and of those that a new leader has yet to find again."""
 DISRUPTED_RUN_DELAY_S = 150.0
-"""The start delay of a cron run that failed while a node was down or drained. The next run may succeed by then."""
+"""The start delay of a cron run or backup that failed while a node was down or drained. The next one may succeed."""
 MOVE_DELAY_S = 600.0
 MUTED_RECHECK_S = 5.0
+_REPEATED_RUN_KINDS = ("backup-failed", "cron-failed", "volume-backup-failed")
 _SLOW_KINDS = (*PROCESS_KINDS, "cron-failed")
 
 
@@ -50,8 +51,10 @@ class _Episode:
         kind, causes = self.problem.kind, self.problem.causes or ()
         if kind in (*OUTAGE_KINDS, "deploy-failed"):  # The resource manager has already waited for a failover.
             return 0.0
+        if kind in _REPEATED_RUN_KINDS and self.is_disrupted:
+            return DISRUPTED_RUN_DELAY_S
         if kind == "cron-failed":  # A run can fail before the outage of its database is known.
-            return DISRUPTED_RUN_DELAY_S if self.is_disrupted else START_DELAY_S if causes else 0.0
+            return START_DELAY_S if causes else 0.0
         return MOVE_DELAY_S if MOVE_CAUSE in causes else START_DELAY_S
 
 

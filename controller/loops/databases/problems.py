@@ -123,7 +123,7 @@ class ApplianceProblems:
         move_ids = {volume.move.id for volume in self._desired.volumes_of(appliance.id).values() if volume.move}
         id, placement = f"restart-{appliance.id}", (groups, move_ids)
         is_changing = bool(move_ids) or len(groups) != len(members) or not members
-        if placement != history.placement and (history.placement is not None or is_changing):
+        if placement != history.placement and (history.placement is not None or (is_changing and (groups or is_new))):
             reason = f"A {appliance.provider} server is {'being created' if is_new else 'restarting'}"
             silence = Silence(id=id, reason=reason, work="restart", cause=restart_cause(appliance.id))
             await put_silence(self._store, silence, CREATION_SILENCE_S if is_new else RESTART_SILENCE_S)

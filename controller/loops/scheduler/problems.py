@@ -131,6 +131,8 @@ class AppProblems:
         if is_system(app) or any(problem_of(volume, self._hosts.node_state(volume.host_id)) for volume in volumes):
             return hint  # The message has the remedy for a volume.
         if kind == "app-waiting":
+            if drained := self._hosts.draining_nodes():
+                hint += f" To use node {drained[0]} again, run `hostd undrain {drained[0]}`."
             return f"{hint} To do without the waiting jobs, run `{command} scale {type}={up_count}`."
         return f"{hint} If the last release is the cause, run `{command} release rollback`."
 

@@ -267,6 +267,10 @@ class HostTracker:
         """Return the nodes that belong to the cluster but are not registered."""
         return sorted(set(self._member_ids) - self.by_id.keys())
 
+    def draining_nodes(self) -> list[str]:
+        """Return the nodes that are being drained, whether they are up or not."""
+        return sorted(id for id, node in self._node_records.items() if node.is_draining)
+
     def jobs_on_down_nodes(self) -> list[Job]:
         """Return the last known jobs of the nodes that are down."""
         return [job for id in self.down_nodes() for job in self._last_jobs.get(id, ())]

@@ -38,13 +38,14 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.loops.alerts.conftest import Operator
-from tests.controller.loops.alerts.test_outages import add_server
+from tests.controller.loops.alerts.test_outages import add_server, lose_node_two
 from tests.controller.loops.backups.test_manager import BackedUpShop, shorten_grace_period
 from tests.controller.loops.backups.test_manager import shop as shop
 from tests.controller.loops.certificates.test_certificates import new_certificate
 from tests.controller.loops.databases.test_manager import ManagedServers, finish_task
 from tests.controller.loops.databases.test_manager import servers as servers
 from tests.controller.state.certificates.acme.test_planning import PUBLIC, failed, record
+from tests.controller.state.fleet.test_volumes import FakeCluster
 from tests.controller.state.fleet.test_volumes import cluster as cluster
 from tests.router.helpers import route
 from tests.support.alert_receivers import HookReceiver
@@ -70,8 +71,9 @@ def run_hostd(short_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[lis
             process = await asyncio.create_subprocess_exec(Path(sys.executable).with_name("hostd"), *command[1:])
             assert await process.wait() == 0
 
-    (short_dir / "hostd.toml").write_text(f'run_dir = "{short_dir}"\nstate_dir = "{short_dir}/state"\n')
+    (short_dir / "hostd.toml").write_text(f'state_dir = "{short_dir}/state"\n')
     monkeypatch.setenv("HOSTD_CONFIG", str(short_dir / "hostd.toml"))
+    monkeypatch.setenv("HOSTD_RUN_DIR", str(short_dir))
     return run
 
 
@@ -92,13 +94,22 @@ async def test_rollback_ends_the_problem_of_a_bad_release(
 
 
 @ends_problem("app-waiting")
-async def test_scaling_down_ends_the_wait_for_a_node(
-    app: App, client: FullControllerClient, host: FakeHost, raw_store: Store, operator: Operator
+async def test_scaling_down_or_undraining_ends_the_wait_for_a_node(
+    app: App,
+    client: FullControllerClient,
+    raw_store: Store,
+    operator: Operator,
+    run_hostd: Callable[[list[str]], Awaitable[None]],
 ) -> None:
-    await NodeRecords(raw_store).add(Node(id=host.id, address="127.0.0.1", is_draining=True))
+    await operator.flynn("-a", app.name, "scale", "web=0")
+    await NodeRecords(raw_store).add(Node(id="one", address="127.0.0.1", is_draining=True))
     await asyncio.sleep(1)
-    await client.scale(app.id, Scale(processes={"web": 2}))
+    await client.scale(app.id, Scale(processes={"web": 1}))
     await operator.follow_hint("app-waiting", "scale")
+    await client.scale(app.id, Scale(processes={"web": 1}))
+    (problem,) = await operator.wait_for("app-waiting")
+    await run_hostd(hint_command(problem.hint, "undrain"))
+    await operator.wait_for("app-waiting", is_present=False)
 
 
 @ends_problem("cron-failed")
@@ -111,7 +122,7 @@ async def test_manual_run_ends_a_failed_run(
 
     await operator.flynn("-a", app.name, "cron", "add", "nightly", "0 0 1 1 *", "--", "serve", "nightly")
     await asyncio.gather(client.send(RUN_SCHEDULE(app.name, "nightly")), end_run(1))
-    await asyncio.gather(operator.follow_hint("cron-failed", "cron run"), end_run(0))
+    await asyncio.gather(operator.follow_hint("cron-failed", "cron run", "--detached"), end_run(0))
 
 
 @ends_problem("alert-channel")
@@ -148,14 +159,14 @@ async def test_removal_ends_a_failing_log_drain(
 
 @ends_problem("record")
 async def test_put_repairs_a_record(
-    app: App, raw_store: Store, operator: Operator, run_hostd: Callable[[list[str]], Awaitable[None]]
+    app: App, tmp_path: Path, raw_store: Store, operator: Operator, run_hostd: Callable[[list[str]], Awaitable[None]]
 ) -> None:
     stored = await raw_store.get(tables.APPS.key(app.id))
     assert stored
     await raw_store.put(stored.key, b"{")
     (problem,) = await operator.wait_for("record")
-    key = hint_command(problem.hint, "get")[-1]
-    await run_hostd([*hint_command(problem.hint, "put"), key, stored.value.decode()])
+    (tmp_path / "record").write_bytes(stored.value)
+    await run_hostd(hint_command(problem.hint, "put", FILE=str(tmp_path / "record")))
     await operator.wait_for("record", is_present=False)
 
 
@@ -170,7 +181,10 @@ async def test_retry_ends_a_failed_volume_job(shop: BackedUpShop, operator: Oper
 
 @ends_problem("volume-failover-failed", "volume-failed-over")
 async def test_failover_problems_end_with_the_node_and_the_old_copy(
-    shop: BackedUpShop, operator: Operator, run_hostd: Callable[[list[str]], Awaitable[None]], short_dir: Path
+    shop: BackedUpShop,
+    operator: Operator,
+    run_hostd: Callable[[list[str]], Awaitable[None]],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     await shorten_grace_period(shop)
     await shop.cluster.stop_node_two()
@@ -185,7 +199,7 @@ async def test_failover_problems_end_with_the_node_and_the_old_copy(
     await shop.cluster.start_node_two()
     await shop.finish("backup")
     (problem,) = await operator.wait_for("volume-failed-over")
-    (short_dir / "hostd.toml").write_text(f'run_dir = "{shop.cluster.two.run_dir}"\n')
+    monkeypatch.setenv("HOSTD_RUN_DIR", str(shop.cluster.two.run_dir))
     await run_hostd(hint_command(problem.hint, "volume remove"))
     await operator.wait_for("volume-failed-over", is_present=False)
 
@@ -270,7 +284,7 @@ async def test_retry_orders_a_certificate_again(
     if kind == "certificate-overdue":
         await Certificates(raw_store).put(replace(issued, issued_at=now_s - 80 * 86400, expires_at=now_s + 86400))
     await ACME_SETTINGS.put(raw_store, "", replace(PUBLIC, thumbprint="print"))
-    await answer(failed("validation"))
+    await answer(failed("refused"))
     await asyncio.sleep(5)
     (problem,) = await operator.wait_for(kind)
     assert not await ACME_TASKS.get(raw_store, name)
@@ -279,3 +293,11 @@ async def test_retry_orders_a_certificate_again(
         assert await asyncio.to_thread(acme.main, ["--run-dir", str(short_dir), *args]) == 0
     await answer(AcmeResult(settings_serial=0, record=issued, renew_at=now_s + 86400, wait_s=3600))
     await operator.wait_for(kind, is_present=False)
+
+
+@ends_problem("database-lost")
+async def test_removal_ends_a_lost_database(cluster: FakeCluster, servers: ManagedServers, operator: Operator) -> None:
+    await operator.connect(servers.client.address)
+    await lose_node_two(servers, cluster, await add_server(servers, "shop", hosts=("two",)))
+    await cluster.nodes.remove("two")
+    await operator.follow_hint("database-lost", "resource remove", "-y")
