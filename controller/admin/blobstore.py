@@ -72,7 +72,7 @@ class BlobLocation:
             new_access = msgspec.structs.replace(new_access, prefix=old_access.prefix)
         await (await self._clients.blobstore()).probe_bucket(new_access)
         await ensure_blob_key(self._clients.store)
-        await self._redeploy(new_access)
+        await self.redeploy(new_access)
 
     async def use_disks(self, *, abandon_bucket: bool) -> None:
         """Move all blobs back to the disks. Raises `Unavailable` if a copy fails. The call is safe to retry."""
@@ -82,7 +82,7 @@ class BlobLocation:
             raise Conflict(f"the recovery kit needs the bucket {access.url}", hint="first run `hostd kit off`")
         if not abandon_bucket and await tables.BLOB_RETENTION.get(self._clients.store) is not None:
             raise Conflict(PREFIX_MOVE_MESSAGE, hint="try again later")
-        await self._redeploy(msgspec.structs.replace(access, is_draining=True))
+        await self.redeploy(msgspec.structs.replace(access, is_draining=True))
         blobs = await self._clients.blobstore()
         while not abandon_bucket and (bucket_sizes_bytes := await blobs.list_bucket()):
             size_mib = sum(bucket_sizes_bytes.values()) / MIB
@@ -93,9 +93,9 @@ class BlobLocation:
                 except Unavailable as error:
                     hint = "run the command again, or pass --abandon-bucket to discard the remaining blobs"
                     raise Unavailable(f"failed to copy {digest} from the bucket: {error.message}", hint=hint) from error
-        await self._redeploy(None)
+        await self.redeploy(None)
 
-    async def _redeploy(self, access: BucketAccess | None) -> None:
+    async def redeploy(self, access: BucketAccess | None) -> None:
         """Save the bucket setting and redeploy the blob store with it."""
         text = msgspec.json.encode(access).decode() if access else ""
 

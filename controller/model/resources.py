@@ -84,6 +84,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
         copy_start_error: Why the copy's job could not be started. The controller keeps trying.
         expires_in_s: For a disabled database, the time left until it is deleted. It counts down on the leader's
             monotonic clock, so that a wrong wall clock cannot delete data early.
+        foreign_bucket: Where a drill reads a repository of another cluster. It never receives backups.
         passphrase, former_passphrases: The encryption keys of a repository. See `RepositoryAccess`.
     """
 
@@ -101,6 +102,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     copy_start_error: str = ""
     expires_in_s: float = 0
     passphrase: str = ""
+    foreign_bucket: BucketAccess | msgspec.UnsetType = msgspec.UNSET
     former_passphrases: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     created_at: float = 0
 

@@ -82,11 +82,11 @@ class RootResourceClient:
         except ServiceError as error:
             print_line(f"Warning: {name} is not backed up until the next scheduled backup: {error.message}")
 
-    async def wait_until_ready(self, names: Collection[str]) -> dict[str, str]:
+    async def wait_until_ready(self, names: Collection[str], timeout_s: float = READY_TIMEOUT_S) -> dict[str, str]:
         """Wait for new resources and print their progress. Return the reason for each that did not become ready."""
         pending, failures = dict.fromkeys(names, "it was not created"), dict[str, str]()
         started_s = clock.monotonic_s()
-        while pending and (elapsed_s := clock.monotonic_s() - started_s) < READY_TIMEOUT_S:
+        while pending and (elapsed_s := clock.monotonic_s() - started_s) < timeout_s:
             for info in await self.send(LIST_RESOURCES()):
                 if info.name not in pending:
                     continue
@@ -100,7 +100,7 @@ class RootResourceClient:
                     print_line(f"Waiting for {info.name}: {message}")
             if pending:
                 await asyncio.sleep(_POLL_INTERVAL_S)
-        return failures | {name: f"not ready after {READY_TIMEOUT_S:g} s: {text}" for name, text in pending.items()}
+        return failures | {name: f"not ready after {timeout_s:.0f} s: {text}" for name, text in pending.items()}
 
     async def dump(self, app_id: str, name: str) -> AsyncGenerator[bytes, None]:
         """Yield a consistent dump of an app's resource. The dump is complete only if the iterator ends normally."""

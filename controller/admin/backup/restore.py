@@ -1,4 +1,4 @@
-"""`hostd restore`: restore a backup to a new cluster, which may have any number of nodes.
+"""`hostd restore`: restore a backup file or a recovery kit to a new cluster, which may have any number of nodes.
 
 1. Verify the whole file before changing anything.
 2. Restart the platform with the old cluster's keys, so that existing `flynn` and git configurations keep working. It
@@ -7,14 +7,15 @@
 4. Write the formations, deployments and schedules.
 
 Because step 4 comes last, no app starts without its data, and an interrupted restore can be run again. It omits
-the apps whose databases could not be restored.
+the apps whose databases could not be restored. For a kit, `restore_kit` performs steps 1 and 3.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Awaitable, Collection, Iterator, Sequence
 from pathlib import Path
 
 import click
@@ -34,25 +35,34 @@ from controller.admin.backup.records import (
     with_local_image,
 )
 from controller.admin.backup.restore_app import restore_app
+from controller.admin.backup.restore_kit import KitRestore, KitSource
 from controller.admin.backup.restore_resources import ClusterResourceRestore, check_no_databases, remove_appliances
-from controller.admin.backup.selection import BackupRecord, volumes_by_entry
+from controller.admin.backup.selection import BackupRecord, portable_records, volumes_by_entry
+from controller.admin.blobstore import read_bucket_access
 from controller.admin.bootstrap.actions import Bootstrapper
 from controller.admin.bootstrap.command import MANIFEST_PATH, StepPrinter, bootstrap, load_manifest
 from controller.admin.bootstrap.dashboard import release_names
 from controller.admin.bootstrap.steps import BootstrapManifest, DeployDashboard, GenRandom, SecretStep
+from controller.admin.recovery_kit import read_recovery_key, wait_for_version
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.admin.rotate import configure_clis
-from controller.model.apps import is_system
+from controller.cli.resources.engines import parse_restore_time
+from controller.model.apps import App, is_system
 from controller.state.dashboard import DASHBOARD
+from controller.state.drill import is_drill as is_cluster_a_drill
 from controller.state.fleet.volumes import new_volume_id
+from controller.state.recovery_kit.reader import RecoveryKit
 from controller.state.store import ControllerStore
+from discovery import clock
 from discovery.kit.cli import CliCommand
 from discovery.kit.table import INCLUDE
-from discovery.wire.errors import Conflict, Unavailable
+from discovery.types import Delete
+from discovery.wire.errors import Conflict, ServiceError, Unavailable
+from hostd import cluster_version
 from hostd.client import NodeRecords
-from hostd.silences import planned_work
-from hostd.tables import DRILL, VOLUMES
-from hostd.types import DRILL_NOTICE, HOST_SERVICE, VolumeRecord
+from hostd.problems import publish_problems
+from hostd.tables import DRILL, PROBLEMS, SUSPENSIONS, VOLUMES
+from hostd.types import DRILL_NOTICE, HOST_SERVICE, Condition, VolumeRecord
 from router.routes import Routes
 from router.settings import update_settings
 from router.tables import SETTINGS, SLEEP_STATES
@@ -61,6 +71,12 @@ _JOB_TABLES = (tables.FORMATIONS, tables.DEPLOYMENTS, tables.SCHEDULES, tables.W
 """These records start jobs, so they are written after the data."""
 _NODE_STATE_PREFIX = "/discoverd/"
 _POLL_INTERVAL_S = 0.5
+_PROBLEM_SOURCE = "restore"
+_UNFINISHED = Condition(
+    "restore-unfinished",
+    "A restore has not finished. Until it has, its apps do not start and no recovery kit is written.",
+    "If it was interrupted, repeat `hostd restore FILE` or `hostd restore --from URL` with the same options.",
+)
 
 
 def _is_copied_before_data(record: BackupRecord) -> bool:
@@ -82,10 +98,11 @@ class ClusterRestore:
         self._records = ControllerStore(clients.store)
         self._routes = Routes(clients.store)
 
-    async def remove_apps(self, backup_id: str, records: Sequence[BackupRecord], *, may_remove_apps: bool) -> None:
-        """Delete the existing apps and databases, and mark the restore as in progress.
+    async def removable_apps(self, backup_id: str, *, may_remove_apps: bool) -> tuple[list[App], list[App]]:
+        """Return all apps that the restore would delete, and those of them that are in the trash.
 
-        Raises `Conflict` if any exist, unless `may_remove_apps` is set or an earlier run of this restore created them.
+        Raises `Conflict` if an app or a database exists, unless `may_remove_apps` is set or an earlier run of this
+        restore created it.
         """
         marker = await tables.CLUSTER_RESTORE.get(self._store)
         apps = [app for app in (await tables.APPS.list(self._store)).complete().values() if not is_system(app)]
@@ -100,6 +117,13 @@ class ClusterRestore:
             )
         if is_protected:
             await check_no_databases(self._clients)
+        return apps, trashed_apps
+
+    async def remove_apps(self, backup_id: str, records: Sequence[BackupRecord], *, may_remove_apps: bool) -> None:
+        """Mark the restore as in progress, and delete the existing apps and databases. See `removable_apps`."""
+        apps, trashed_apps = await self.removable_apps(backup_id, may_remove_apps=may_remove_apps)
+        await tables.CLUSTER_RESTORE.put(self._store, "", backup_id)  # The emptied cluster must not reach its kit.
+        await publish_problems(self._store, _PROBLEM_SOURCE, [_UNFINISHED])
         if not may_remove_apps:
             await self._preserve_original_volumes(records)
         for app in apps:
@@ -110,7 +134,6 @@ class ClusterRestore:
             print_line("Waiting for the existing apps to be deleted")
         while (await self._store.range(tables.TOMBSTONES.prefix)).items:
             await asyncio.sleep(_POLL_INTERVAL_S)
-        await tables.CLUSTER_RESTORE.put(self._store, "", backup_id)
 
     async def _preserve_original_volumes(self, records: Sequence[BackupRecord]) -> None:
         """Drop the records that still have the backup's volume IDs, so that deleting their apps keeps the data.
@@ -194,7 +217,7 @@ class ClusterRestore:
                 id in record.key or id.encode() in record.value for id in stopped_ids
             ):
                 await self._store.put(record.key, record.value)
-        await tables.CLUSTER_RESTORE.delete(self._store)
+        await self._store.txn([], [Delete(tables.CLUSTER_RESTORE.key()), Delete(PROBLEMS.key(_PROBLEM_SOURCE))])
 
     async def install_dashboard(self) -> None:
         """Deploy the dashboard. This comes last, because an app in an older backup may have one of its names."""
@@ -225,6 +248,11 @@ def _stopped_apps_error(records: Sequence[BackupRecord], stop_reasons: dict[str,
     )
 
 
+def _select(records: Sequence[BackupRecord], *, with_new_keys: bool, is_drill: bool) -> list[BackupRecord]:
+    selected = [record for record in records if not (with_new_keys and record.key == tables.CLUSTER_CA.key())]
+    return drill.drill_records(selected) if is_drill else selected
+
+
 async def restore(
     run_dir: Path,
     path: Path,
@@ -244,12 +272,9 @@ async def restore(
     async with rootcommand.connect(run_dir) as clients, planned_work(clients.store, "restore"):
         cluster_restore = ClusterRestore(clients)
         with archive.read_entries(path, identity, index.partial_names) as entries:
-            records = read_records(entries)
-            if with_new_keys:
-                records = [record for record in records if record.key != tables.CLUSTER_CA.key()]
+            records = _select(read_records(entries), with_new_keys=with_new_keys, is_drill=is_drill)
             if is_drill:
                 await drill.check_no_bucket(clients.store)
-                records = drill.drill_records(records)
             await cluster_restore.remove_apps(index.id, records, may_remove_apps=may_remove_apps)
             await (drill.mark_as_drill(clients.store, index.id) if is_drill else DRILL.delete(clients.store))
             await cluster_restore.restart_platform(records, with_new_keys=with_new_keys)
@@ -270,16 +295,107 @@ async def restore(
     print_line(f"Restored {app_count} apps. They are starting; check with `flynn apps`.")
 
 
+async def restore_from_kit(
+    run_dir: Path,
+    source: KitSource,
+    *,
+    may_remove_apps: bool = False,
+    with_new_keys: bool = False,
+    is_drill: bool = False,
+) -> None:
+    """Restore a recovery kit, and print the time to which each part was restored.
+
+    Raises `ServiceError` for a kit that cannot be used before changing anything. Raises `Unavailable` after the restore
+    if some data was not restored.
+    """
+    async with rootcommand.connect(run_dir) as clients:
+        store, cluster = clients.store, ClusterRestore(clients)
+        if not may_remove_apps and (committed := await source.open_committed(store)):
+            await _finish_interrupted(clients, committed)
+            return
+        kit = await source.open()
+        print_line(f"Checking version {kit.version.sequence} of the recovery kit {kit.access.url}/{kit.access.prefix}")
+        await cluster_version.require(store, kit.cluster_version, "this recovery kit")
+        await cluster.removable_apps(kit.access.prefix, may_remove_apps=may_remove_apps)
+        if is_drill:
+            await drill.check_no_bucket(store)
+        data = KitRestore(clients, kit, is_drill=is_drill)
+        await data.check(source)
+        records = _select(data.plan.records, with_new_keys=with_new_keys, is_drill=is_drill)
+        await data.copy_history()
+        async with planned_work(store, "restore"):
+            await data.leave_current_bucket()
+            await cluster.remove_apps(kit.access.prefix, records, may_remove_apps=may_remove_apps)
+            await (drill.mark_as_drill(store, kit.access.prefix) if is_drill else DRILL.delete(store))
+            await cluster.restart_platform(records, with_new_keys=with_new_keys)
+            # The controller does not restore the volumes of a suspended app.
+            await cluster.write_records([record for record in records if not SUSPENSIONS.name_of(record.key)])
+            await data.restore_blobs()
+            await data.request_data()
+            failures = await _attempt(cluster.install_dashboard(), "the dashboard was not deployed")
+            if with_new_keys:
+                await configure_clis(clients)
+            await data.wait_for_data()
+            await cluster.write_records([record for record in records if SUSPENSIONS.name_of(record.key)])
+            failures += await data.finish_data()
+            print_line(data.report())
+            await data.commit()
+            await cluster.start_apps(records, ())
+            if not is_drill:
+                failures += await _attempt(wait_for_version(store, source.key), "the new recovery kit was not written")
+    if is_drill:
+        print_line(DRILL_NOTICE)
+    if failures:
+        raise Unavailable(
+            "\n  ".join(["the cluster was restored and its other apps are starting, but:", *failures]),
+            hint='see "If a part is not restored" in docs/recovery-kit.md',
+        )
+    print_line(
+        f"Restored {len(tables.APPS.decode_all(records).names())} apps. They are starting; check with `flynn apps`."
+    )
+    if not is_drill:
+        print_line("This cluster now writes its own recovery kit, which the same recovery key opens.")
+
+
+async def _finish_interrupted(clients: RootClients, kit: RecoveryKit) -> None:
+    is_drill = await is_cluster_a_drill(clients.store)
+    records = _select(portable_records(kit.items), with_new_keys=False, is_drill=is_drill)
+    await ClusterRestore(clients).start_apps(records, ())
+    print_line("The interrupted run had finished restoring data. The apps are starting; check with `hostd doctor`.")
+
+
+async def _attempt(step: Awaitable[object], failure: str) -> list[str]:
+    """Run a step that the apps do not need. Return a list with its error, or an empty one."""
+    try:
+        await step
+    except ServiceError as error:
+        return [f"{failure}: {error.message}"]
+    return []
+
+
 @click.command(
     "hostd restore",
     cls=CliCommand,
     example="hostd restore /root/cluster.tar.zst",
-    epilog="Exits with 64 if FILE is corrupt, with 66 if it has no such app, with 69 if a node is unreachable or the "
+    epilog="Exits with 64 if the key is wrong or the backup is corrupt, with 66 if there is no such app or kit, with "
+    "69 if a node or the bucket is unreachable or the "
     "backup lacks a database or part of the app, and with 75 if the cluster has apps or databases or the app's name, "
     "domain or port is in use.",
 )
 @rootcommand.run_dir_option
-@click.argument("file", type=click.Path(path_type=Path), help="A file written by `hostd backup`.")
+@click.argument("file", type=click.Path(path_type=Path), required=False, help="A file written by `hostd backup`.")
+@click.option("--from", "url", metavar="URL", help="Restore the recovery kit in this bucket, instead of FILE.")
+@click.option("--key-file", type=click.Path(path_type=Path), metavar="FILE", help="With --from: the recovery key.")
+@click.option("--region", metavar="REGION", help="With --from: the bucket's region. Default: us-east-1.")
+@click.option(
+    "--ca", "ca_file", type=click.Path(path_type=Path), metavar="FILE", help="With --from: the S3 service's private CA."
+)
+@click.option(
+    "--prefix", default="", metavar="PREFIX", help="With --from: the kit, if several clusters have used the key."
+)
+@click.option("--at", "time_text", metavar="TIME", help="With --from: restore the state and the data of this time.")
+@click.option("--version", type=click.IntRange(min=1), metavar="N", help="With --from: use this version of the state.")
+@click.option("--allow-partial", is_flag=True, help="With --from: restore an incomplete kit as far as possible.")
 @click.option("--app", metavar="NAME", help="Restore only this app.")
 @click.option("--overwrite", is_flag=True, help="With --app: replace the app and its data if it exists.")
 @click.option("--remove-apps", is_flag=True, help="First delete the existing apps, databases and their data.")
@@ -293,7 +409,15 @@ async def restore(
 @click.option("--drill", "is_drill", is_flag=True, help="Restore a copy without workers, schedules or alerts.")
 def restore_command(
     run_dir: Path,
-    file: Path,
+    file: Path | None,
+    url: str | None,
+    key_file: Path | None,
+    region: str | None,
+    ca_file: Path | None,
+    prefix: str,
+    time_text: str | None,
+    version: int | None,
+    allow_partial: bool,
     app: str | None,
     overwrite: bool,
     remove_apps: bool,
@@ -305,8 +429,35 @@ def restore_command(
 
     Restores the apps, databases, volumes, git repositories and keys to a new cluster. With --app, restores only that
     app, on any cluster, and changes nothing else. After an interruption, run the same command again.
+
+    With --from, the bucket's keys are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and the recovery key from
+    HOSTD_RECOVERY_KEY, or else from prompts.
     """
-    if app is None:
+    if url is not None:
+        if file or app or overwrite or identity:
+            raise click.UsageError("--from cannot be combined with FILE, --app, --overwrite or --identity")
+        if time_text and version:
+            raise click.UsageError("--at cannot be combined with --version")
+        if not re.fullmatch(r"[-\w]{0,100}", prefix):
+            raise click.UsageError("--prefix takes a name such as hostd-0123456789abcdef")
+        target_at, _ = parse_restore_time(time_text or "latest", clock.now_s())
+        rootcommand.require_access(run_dir)  # before prompting for the keys
+        access = msgspec.structs.replace(read_bucket_access(url, region or "us-east-1", ca_file), prefix=prefix)
+        source = KitSource(
+            access=access,
+            key=read_recovery_key(key_file),
+            version=version or 0,
+            target_at=target_at,
+            allows_partial=allow_partial,
+        )
+        asyncio.run(
+            restore_from_kit(run_dir, source, may_remove_apps=remove_apps, with_new_keys=new_keys, is_drill=is_drill)
+        )
+    elif file is None:
+        raise click.UsageError("pass FILE or --from URL")
+    elif any((key_file, region, ca_file, prefix, time_text, version, allow_partial)):
+        raise click.UsageError("--key-file, --region, --ca, --prefix, --at, --version and --allow-partial need --from")
+    elif app is None:
         if overwrite:
             raise click.UsageError("--overwrite needs --app")
         asyncio.run(

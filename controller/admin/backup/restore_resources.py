@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import hashlib
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from secrets import token_hex
 
 from controller import tables
@@ -34,6 +34,7 @@ from hostd.types import Resources
 from router.tables import INTERNAL_PREFIX
 
 _POLL_INTERVAL_S = 0.5
+_FIRST_DATABASES_MAX = 8
 _RETRY_HINT = "run the same command again"
 _NO_DUMP_REASON = "the backup has no complete dump of it"
 
@@ -75,6 +76,35 @@ async def remove_appliances(clients: RootClients) -> None:
     await store.txn([], [Delete(prefix, is_prefix=True) for prefix in (APPLIANCE_DATA_PREFIX, INTERNAL_PREFIX)])
 
 
+async def add_in_batches(store: InventoryStore, added: Inventory) -> None:
+    """Add any number of records, although a transaction has a limit. Raises `Conflict` if ports may be in use.
+
+    A repository is added together with its user, and a server with its first databases. The controller would otherwise
+    retire them.
+    """
+    if added.appliances and (await store.read()).appliances:
+        raise Conflict("a resource was added during the restore", hint=_RETRY_HINT)
+    remaining = dict(added.resources)
+
+    async def add(batch: Inventory, names: Iterable[str]) -> None:
+        resources = {name: remaining.pop(name) for name in names if name in remaining}
+
+        def merge(inventory: Inventory) -> None:
+            inventory.resources |= resources
+            inventory.appliances |= batch.appliances
+            inventory.volume_policies |= batch.volume_policies
+
+        await store.update(merge)
+
+    for name, appliance in added.appliances.items():
+        first_names = [resource.name for resource in added.resources_in(appliance)[:_FIRST_DATABASES_MAX]]
+        await add(Inventory(appliances={name: appliance}), [*appliance.repositories, *first_names])
+    for key, policy in added.volume_policies.items():
+        await add(Inventory(volume_policies={key: policy}), [policy.repository])
+    for name in list(remaining):
+        await add(Inventory(), [name])
+
+
 class ClusterResourceRestore:
     """Restore all resources under their old names and URLs. `entry_names` lists the entries of the archive."""
 
@@ -89,14 +119,7 @@ class ClusterResourceRestore:
     async def create(self) -> None:
         """Create the empty databases and wait for them. The apps' records must exist. Raises `ServiceError`."""
         restored = restorable_inventory(self._saved, self._names, lambda: token_hex(16))
-
-        def add(inventory: Inventory) -> None:
-            if restored.appliances and inventory.appliances:
-                raise Conflict("a resource was added during the restore", hint=_RETRY_HINT)
-            inventory.resources |= restored.resources
-            inventory.appliances |= restored.appliances
-
-        await self._inventory.update(add)
+        await add_in_batches(self._inventory, restored)
         self._failures |= await self._client.wait_until_ready(self._names)
 
     async def load(self, entry: str, chunks: Iterator[bytes]) -> None:
@@ -121,7 +144,7 @@ class ClusterResourceRestore:
             await self._client.delete(name, self._saved.resources[name].attachments)
         for name in {self._saved.resources[name].appliance: name for name in self._loaded_names}.values():
             await self._client.request_backup(name)
-        await self._inventory.update(lambda inventory: inventory.volume_policies.update(self._saved.volume_policies))
+        await add_in_batches(self._inventory, Inventory(volume_policies=self._saved.volume_policies))
         return {
             app_id: f"database {name} was not restored ({reason})"
             for name, reason in self._failures.items()

@@ -40,6 +40,7 @@ def repository_access(inventory: Inventory, name: str, bucket: BucketAccess | No
         name=name, passphrase=repository.passphrase, former_passphrases=repository.former_passphrases
     )
     if not repository.appliance:
+        bucket = repository.foreign_bucket or bucket
         return replace(access, bucket=repository_bucket(repository, bucket)) if bucket else None
     backup_store, login = inventory.appliances[repository.appliance], repository.database.logins[0]
     sftp = SftpAccess(

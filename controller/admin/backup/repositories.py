@@ -1,0 +1,86 @@
+"""Inspect and copy backup repositories in a bucket, by the names of their objects.
+
+This needs neither a passphrase nor pgBackRest or restic, which a new cluster does not have yet. It finds missing
+objects that a name reveals. Damaged content is found when it is restored.
+
+Sources: "Repository Layout" in restic's references; pgBackRest 2.55's `repo-ls`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from controller.appliances.providers.postgres.pgbackrest import segment_number
+from controller.blobstore.s3 import Bucket
+from controller.blobstore.types import BucketObject
+from controller.model.cluster import BucketAccess
+
+_KEY_DIRECTORY = r"(?P<directory>(?:gen-\w+/)?)"
+_SNAPSHOT = re.compile(_KEY_DIRECTORY + r"snapshots/(?P<id>[0-9a-f]{8})[0-9a-f]+")
+_MANIFEST = re.compile(_KEY_DIRECTORY + r"backup/main/(?P<id>[-\w]+)/backup\.manifest")
+_SEGMENT = re.compile(r"/([0-9A-F]{24})-[0-9a-f]{40}")
+_BACKUP_START = re.compile(r"/([0-9A-F]{24})\.[0-9A-F]{8}\.backup")
+_COPY_ORDER = (r"/snapshots/|\.info(\.copy)?$", r"/index/|/backup\.manifest(\.copy)?$", r"")
+"""An object refers only to objects of later groups, which were stored before it."""
+
+
+@dataclass(frozen=True)
+class ListedBackup:
+    """A backup whose snapshot or manifest exists. `missing_path` names something that it needs and that does not."""
+
+    stored_at: float
+    missing_path: str
+
+
+def listed_backups(objects: Sequence[BucketObject]) -> dict[str, ListedBackup]:
+    """Return the backups of a repository by their `StoredBackup.id`."""
+    paths = {item.path for item in objects}
+    for path in list(paths):
+        paths.update(path[: separator.end()] for separator in re.finditer("/", path))
+    backups = {}
+    for item in objects:
+        if match := _SNAPSHOT.fullmatch(item.path):
+            needed = ["config", "keys/", "index/", "data/"]
+        elif match := _MANIFEST.fullmatch(item.path):
+            full_label = match["id"].partition("_")[0]
+            needed = ["backup/main/backup.info", "archive/main/archive.info", f"backup/main/{full_label}/bundle/"]
+        else:
+            continue
+        needed = [match["directory"] + path for path in needed]
+        missing = (path for path in needed if path not in paths and f"{path}.copy" not in paths)
+        backups[match["id"]] = ListedBackup(item.stored_at, next(missing, ""))
+    return backups
+
+
+def has_wal_gap(objects: Sequence[BucketObject]) -> bool:
+    """Return whether a segment is missing between the start of the newest backup and the end of the archive."""
+    numbers = {segment_number(name) for item in objects for name in _SEGMENT.findall(item.path)}
+    starts = [segment_number(name) for item in objects for name in _BACKUP_START.findall(item.path)]
+    first = max(starts or numbers, default=0)
+    return sum(number >= first for number in numbers) != max([first, *numbers]) - first + 1
+
+
+def last_archived_at(objects: Sequence[BucketObject]) -> float:
+    """Return when the newest WAL segment was stored, or 0."""
+    return max((item.stored_at for item in objects if _SEGMENT.search(item.path)), default=0)
+
+
+async def copy_directory(access: BucketAccess, directory: str, target_prefix: str) -> None:
+    """Copy a directory of `access.prefix` to another prefix, without restic's locks. Raises `Unavailable`.
+
+    The old cluster may still be writing. Each group is listed after the one before it was copied, so the copy has no
+    backup without its data.
+    """
+    bucket = Bucket(replace(access, prefix=""))
+    for group in _COPY_ORDER:
+        objects = await bucket.list_objects(f"{access.prefix}/{directory}")
+        members = [item for item in objects if _group_of(item.path) == group and "/locks/" not in item.path]
+        await bucket.copy_objects(members, access.prefix, target_prefix)
+
+
+def _group_of(path: str) -> str:
+    return next(pattern for pattern in _COPY_ORDER if re.search(pattern, path))
