@@ -20,6 +20,7 @@ from pathlib import Path
 
 import click
 import msgspec
+from hostd.silences import planned_work
 
 from controller import tables
 from controller.admin import rootcommand
