@@ -16,7 +16,7 @@ import math
 import random
 import re
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -197,6 +197,11 @@ class Bucket:
         copied_at = {item.path.removeprefix(target): item.stored_at for item in await self.list_objects(target)}
         objects = [item for item in await self.list_objects(source) if skipped_dir not in item.path.split("/")]
         missing = [item for item in objects if copied_at.get(item.path.removeprefix(source), 0) < item.stored_at]
+        await self.copy_objects(missing, source, target)
+        return len(missing)
+
+    async def copy_objects(self, objects: Sequence[BucketObject], source: str, target: str) -> None:
+        """Copy objects of the directory `source` to `target`. An object that is deleted meanwhile is skipped."""
 
         async def copy(item: BucketObject) -> None:
             path = target + item.path.removeprefix(source)
@@ -207,9 +212,8 @@ class Bucket:
                     chunks = (await self._s3_store.get_async(item.path)).stream()
                     await self._s3_store.put_async(path, chunks, max_concurrency=_CONCURRENT_PARTS_MAX)
 
-        for start in range(0, len(missing), _CONCURRENT_COPIES_MAX):
-            await asyncio.gather(*map(copy, missing[start : start + _CONCURRENT_COPIES_MAX]))
-        return len(missing)
+        for start in range(0, len(objects), _CONCURRENT_COPIES_MAX):
+            await asyncio.gather(*map(copy, objects[start : start + _CONCURRENT_COPIES_MAX]))
 
     async def list_blobs(self) -> list[Blob]:
         """Return all blobs in the bucket."""

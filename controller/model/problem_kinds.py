@@ -46,6 +46,7 @@ PROBLEM_KINDS: dict[str, ProblemSeverity] = {
     "node-unreachable": "critical",
     "record": "critical",
     "removed": "critical",
+    "restore-unfinished": "warning",
     "rotation": "warning",
     "service": "critical",
     "starts": "warning",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
@@ -138,7 +139,10 @@ class KitPlan:
             appliance = replace(appliance, seed=seed)
             self._keep_removed_databases(saved)
         if can_continue:
-            appliance = replace(appliance, repository=current, former_repository=former)
+            windows = tuple(window for window in saved.former_windows or () if self._adopt(window.repository))
+            appliance = replace(
+                appliance, repository=current, former_repository=former, former_windows=windows or UNSET
+            )
             self.histories[appliance.id] = replace(history, error="", request="", is_request_failed=False)
         else:
             appliance = replace(appliance, former_repository=source)
@@ -179,7 +183,7 @@ class KitPlan:
         key = f"{volume.app_id}.{volume.name}"
         item = self.volumes[key] = DataItem(f"volume {volume.name} of app {volume.app_name}")
         if (policy := self.inventory.volume_policies.get(key)) is None:
-            item.error = "its backups were disabled"
+            item.error = "it was excluded from backups"
             return
         if not (usable := self._usable(item.label, saved.repository, saved.backups)):
             item.error = _NO_BACKUP

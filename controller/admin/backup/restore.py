@@ -20,7 +20,6 @@ from pathlib import Path
 
 import click
 import msgspec
-from hostd.silences import planned_work
 
 from controller import tables
 from controller.admin import rootcommand
@@ -62,6 +61,7 @@ from discovery.wire.errors import Conflict, ServiceError, Unavailable
 from hostd import cluster_version
 from hostd.client import NodeRecords
 from hostd.problems import publish_problems
+from hostd.silences import planned_work
 from hostd.tables import DRILL, PROBLEMS, SUSPENSIONS, VOLUMES
 from hostd.types import DRILL_NOTICE, HOST_SERVICE, Condition, VolumeRecord
 from router.routes import Routes
@@ -395,7 +395,13 @@ async def _attempt(step: Awaitable[object], failure: str) -> list[str]:
     "--prefix", default="", metavar="PREFIX", help="With --from: the kit, if several clusters have used the key."
 )
 @click.option("--at", "time_text", metavar="TIME", help="With --from: restore the state and the data of this time.")
-@click.option("--version", type=click.IntRange(min=1), metavar="N", help="With --from: use this version of the state.")
+@click.option(
+    "--kit-version",
+    "version",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="With --from: use this version of the state.",
+)
 @click.option("--allow-partial", is_flag=True, help="With --from: restore an incomplete kit as far as possible.")
 @click.option("--app", metavar="NAME", help="Restore only this app.")
 @click.option("--overwrite", is_flag=True, help="With --app: replace the app and its data if it exists.")
@@ -438,7 +444,7 @@ def restore_command(
         if file or app or overwrite or identity:
             raise click.UsageError("--from cannot be combined with FILE, --app, --overwrite or --identity")
         if time_text and version:
-            raise click.UsageError("--at cannot be combined with --version")
+            raise click.UsageError("--at cannot be combined with --kit-version")
         if not re.fullmatch(r"[-\w]{0,100}", prefix):
             raise click.UsageError("--prefix takes a name such as hostd-0123456789abcdef")
         target_at, _ = parse_restore_time(time_text or "latest", clock.now_s())
@@ -457,7 +463,9 @@ def restore_command(
     elif file is None:
         raise click.UsageError("pass FILE or --from URL")
     elif any((key_file, region, ca_file, prefix, time_text, version, allow_partial)):
-        raise click.UsageError("--key-file, --region, --ca, --prefix, --at, --version and --allow-partial need --from")
+        raise click.UsageError(
+            "--key-file, --region, --ca, --prefix, --at, --kit-version and --allow-partial need --from"
+        )
     elif app is None:
         if overwrite:
             raise click.UsageError("--overwrite needs --app")

@@ -22,7 +22,7 @@ from controller.admin.backup.inventory import readable_inventory
 from controller.admin.backup.kit_plan import KitPlan
 from controller.admin.backup.repositories import copy_directory
 from controller.admin.backup.restore_resources import add_in_batches
-from controller.admin.blobstore import BlobLocation, new_prefix
+from controller.admin.blobstore import BlobLocation
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.blobstore.encryption import fixed_keys
 from controller.blobstore.errors import BlobCorrupt, BlobKeyMissing, BlobNotFound
@@ -31,7 +31,7 @@ from controller.model.cluster import BucketAccess
 from controller.model.errors import KitPartial
 from controller.model.resources import BACKUP_PROVIDER, Inventory, format_time
 from controller.model.volume_backups import VolumeBackupState
-from controller.state.bucket import read_bucket
+from controller.state.bucket import new_prefix, read_bucket
 from controller.state.missing_blobs import find_missing
 from controller.state.recovery_kit.keys import RecoveryKey
 from controller.state.recovery_kit.reader import RecoveryKit, list_kits, open_kit
@@ -181,9 +181,12 @@ class KitRestore:
         failures = await RootResourceClient(self._clients).wait_until_ready(pending, self._timeout_s)
         for name, item in pending.items():
             item.error = failures.get(name, "")
-            appliance = self.plan.inventory.appliances[self.plan.inventory.resources[name].appliance]
+            resource = self.plan.inventory.resources[name]
+            appliance = self.plan.inventory.appliances[resource.appliance]
             if report := (await self._inventory.status(appliance.id)).seed:
                 item.restored_to_at, item.warning = report.restored_until_at or item.restored_to_at, report.warning
+            if item.warning and resource.created_at > item.restored_to_at:
+                item.error = "it is empty, because it was created after the last archived commit"
         for key, item in self.plan.volumes.items():
             if not item.error:
                 print_line(f"Waiting for {item.label}")
@@ -212,7 +215,10 @@ class KitRestore:
         for app_id in app_ids:
             await SUSPENSIONS.put(self._store, app_id, Suspension(app_name=apps[app_id].name, stops_jobs=True))
         items = (*self.plan.databases.values(), *self.plan.volumes.values())
-        failures = [*self.plan.defects, *(f"{item.label}: {item.error}" for item in items if item.error)]
+        failures = [
+            *self.plan.defects,
+            *(f"{item.label}: {item.error or item.warning}" for item in items if item.error or item.warning),
+        ]
         return [*dict.fromkeys(failures), *sorted(f"app {apps[app_id].name} is suspended" for app_id in app_ids)]
 
     def report(self) -> str:

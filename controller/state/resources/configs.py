@@ -99,7 +99,7 @@ def appliance_config(
     leaving_members: Collection[int] = (),
 ) -> ApplianceConfig:
     """Return an appliance's configuration. `addresses` has the IP address of each member's node."""
-    is_recovering = any(resource.withheld_logins for resource in inventory.resources_in(appliance))
+    is_recovering = not appliance.is_shared and any(item.withheld_logins for item in inventory.resources_in(appliance))
     return ApplianceConfig(
         id=appliance.id,
         name=appliance.name,
