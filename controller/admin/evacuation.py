@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Sequence
 
 from controller import tables
-from controller.admin.backup.selection import BackupRecord
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, BLOBSTORE_SERVICE, RootClients, print_line
 from controller.blobstore.client import BlobClient
 from controller.state.missing_blobs import find_missing, read_blobstore_key, read_records
 from discovery import clock
+from discovery.types import KeyValue
 from discovery.wire.errors import Conflict, NotFound, ServiceError, Unavailable
 from hostd.client import NodeRecords
 
@@ -50,7 +50,8 @@ async def evacuate(clients: RootClients, node_id: str) -> None:
 
     if not sources:
         for key, value in records.items():
-            if error := tables.CATALOG.error_of(BackupRecord(key, value)):
+            item = KeyValue(key=key, value=value, create_revision=0, mod_revision=0, version=0)
+            if error := tables.CATALOG.error_of(item):
                 message = f"the blob store on node {node_id} is unreachable and may have last copies: {error.message}"
                 raise Conflict(message, hint=error.hint)
         if missing_blob_conditions := find_missing(records, _digests(targets)):
