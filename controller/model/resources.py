@@ -372,6 +372,8 @@ class ApplianceConfig(msgspec.Struct, frozen=True, kw_only=True):
     is_repository_retired: bool = False
     is_drill: bool | msgspec.UnsetType = msgspec.UNSET
     """Set in a drill, where a server must not run scheduled work or connect to other servers."""
+    is_spare: bool | msgspec.UnsetType = msgspec.UNSET
+    """Set while a dedicated server is being filled or is only a spare copy. It must then run no scheduled work."""
     seed: SeedConfig | msgspec.UnsetType = msgspec.UNSET
 
     @property

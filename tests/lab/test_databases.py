@@ -379,18 +379,17 @@ def test_single_server_survives_a_kill_and_has_a_verified_backup(
 
 
 @pytest.mark.parametrize("provider", ["redis", "mysql"])
-def test_failed_clean_restore_names_the_backup_taken_before_it(node: Machine, provider: str) -> None:
+def test_refused_clean_restore_takes_a_backup_and_says_that_nothing_changed(node: Machine, provider: str) -> None:
     app = DatabaseApp(node, f"uses-{provider}")  # created by the previous test
     (node.root / "root/garbage.dump").write_text("garbage")
     result = app.try_flynn(provider, "restore", "-f", "/root/garbage.dump")
     assert (result.status, "--clean" in result.err, "incomplete" in result.err) == (75, True, False), result.text
     old_id = app.backups(provider).backups[-1].id
     result = app.try_flynn(provider, "restore", "--clean", "-y", "-f", "/root/garbage.dump")
-    assert result.status in (64, 70), result.text
+    assert result.status == 64, result.text
     new_id = app.backups(provider).backups[-1].id
     assert new_id != old_id
-    for text in ("may be incomplete", new_id, "--at latest"):
-        assert text in result.err
+    assert ("was not changed" in result.err, "--no-backup" in result.err) == (True, False), result.text
     assert "maxclients" not in result.err
 
 

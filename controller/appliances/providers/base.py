@@ -170,7 +170,10 @@ class Provider(ServerProvider):
 
     @abstractmethod
     async def load(self, url: str, input_fd: int, *, replaces_data: bool) -> None:
-        """Load a dump. A damaged dump must change nothing. Raises `Conflict` if data exists and may not be replaced."""
+        """Load a dump. A damaged dump must change nothing. Raises `Conflict` if data exists and may not be replaced.
+
+        `Conflict` and `Invalid` promise that the database is unchanged.
+        """
 
     @abstractmethod
     async def is_empty(self, url: str) -> bool:

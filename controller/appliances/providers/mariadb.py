@@ -6,6 +6,7 @@ A revoked login is locked, not dropped, because views, triggers and routines run
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import logging
@@ -15,6 +16,7 @@ import re
 import secrets
 import signal
 import subprocess
+import tempfile
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -23,23 +25,26 @@ from urllib.parse import parse_qsl, unquote
 
 from controller.appliances.providers.base import COPY_FINISHED, COPY_STARTED, LocalMember, wait_for_exit
 from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, engine_env, run_program, running_process
+from controller.appliances.providers.mariadb_dump import MARKER_DATABASE, adapt_dump, backup_marker, without_definer
 from controller.appliances.providers.snapshots import (
     SnapshotProvider,
+    before_any_change,
     ensure_initialized,
     scratch_directory,
     server_memory_bytes,
     split_url,
     spool,
+    unused_port,
     wait_until_ready,
 )
 from controller.model.errors import EngineFailed
 from controller.model.resources import Database, Login, WriteFailure
+from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Conflict, Invalid
 from hostd.types import MIB
 
 log = logging.getLogger(__name__)
 
-_MARKER_DATABASE = "flynn_backup"
 _PROBE_WRITE_SQL = """
 SET SESSION max_statement_time = 5;
 CREATE DATABASE IF NOT EXISTS flynn_probe;
@@ -56,17 +61,12 @@ _LIST_ROUTINES = "SELECT routine_name FROM information_schema.routines WHERE rou
 _LIST_CONTENTS = "SHOW TABLES; SHOW EVENTS;" + _LIST_ROUTINES
 _LIST_VIEWS = "SELECT HEX(table_name) FROM information_schema.views WHERE table_schema = DATABASE()"
 _INVALID_VIEW_ERROR = "ERROR 1356 "  # ER_VIEW_INVALID
-_STRIP_DEFINERS = (
-    "sed",
-    "-E",
-    r":top; /^(DELIMITER ;;|\/\*![0-9]+ (CREATE ALGORITHM=|SET time_zone ))/"
-    r'{n; s#^(CREATE |/\*![0-9]+ (CREATE\*/ /\*![0-9]+ )?)DEFINER=(@?(`[^`]*`|"[^"]*"))+#\1#; b top}',
-)
-"""Only an administrator may name another account as the definer.
-
-Only the line after the preamble of a routine, trigger, view or event is changed. Table data cannot match. A routine's
-body can, if it quotes both lines, so the result must never be run as the administrator.
-"""
+_LIST_VIEWS_OF_OTHER_LOGINS = _LIST_VIEWS + " AND definer <> CURRENT_USER()"
+_LIST_TRANSACTION_HISTORIES = """SELECT HEX(table_name) FROM information_schema.columns
+WHERE table_schema = DATABASE() AND data_type = 'bigint' AND /*M!100300 generation_expression = 'ROW END' OR */ FALSE"""
+_LOAD_SETTINGS = "--init-command=SET check_constraint_checks = 0, innodb_strict_mode = 0"
+"""An app can turn these checks off too, so its tables and rows need not pass them."""
+_TEST_LOAD_HINT = "edit that line of the dump; it must run on MariaDB, with privileges on one database only"
 _TLS_OPTIONS = {
     "DISABLED": ("--skip-ssl",),
     "PREFERRED": ("--skip-ssl-verify-server-cert",),
@@ -131,7 +131,7 @@ class MariadbCli:
         """Run the statements of a dump, which may not run programs or read local files."""
         options = ("--binary-mode", "--sandbox", "--local-infile=0", "--skip-print-query-on-error", _PACKET_OPTION)
         with path.open("rb") as file:
-            args = self.command("mariadb", *options)
+            args = self.command("mariadb", *options, "--comments", _LOAD_SETTINGS)
             await run_program(args, env=self.env, stdin=file.fileno(), timeout_s=TRANSFER_TIMEOUT_S)
 
     async def invalid_view_options(self) -> list[str]:
@@ -139,10 +139,8 @@ class MariadbCli:
         options = []
         for row in (await self.query(_LIST_VIEWS)).split():
             view = bytes.fromhex(row).decode()
-            # mariadb-dump fails on this statement. The app chose the name, so hex hides it from the client's parser.
-            statement = f"SHOW FIELDS FROM `{view.replace('`', '``')}`".encode().hex()
             try:
-                await self.query(f"SET @s = CONVERT(x'{statement}' USING utf8mb4); PREPARE s FROM @s; EXECUTE s")
+                await self.query(_sql_for_name("SHOW FIELDS FROM", view))  # mariadb-dump fails on this statement.
             except EngineFailed as error:
                 if _INVALID_VIEW_ERROR not in error.message:
                     raise
@@ -150,9 +148,43 @@ class MariadbCli:
                 options.append(f"--ignore-table={self.database}.{view}")
         return options
 
+    async def dump_options(self) -> list[str]:
+        """Return the options for a dump of the default database, and log what it will omit."""
+        options = [*_DUMP_OPTIONS, *await self.invalid_view_options()]
+        if rows := (await self.query(_LIST_TRANSACTION_HISTORIES)).split():  # `--dump-history` fails on these.
+            name = bytes.fromhex(rows[0]).decode()
+            log.warning("skipping the history of all tables, because %r is versioned by transaction ID", name)
+            return options
+        return ["--dump-history", *options]
+
+    async def adopt_views(self) -> None:
+        """Become the definer of the default database's views, because only the definer may run `ALTER VIEW`."""
+        for row in (await self.query(_LIST_VIEWS_OF_OTHER_LOGINS)).split():
+            view = bytes.fromhex(row).decode()
+            try:
+                await self._adopt_view(view)
+            except EngineFailed as error:
+                log.warning("view %r keeps its definer: %s", view, error.message)
+
+    async def _adopt_view(self, view: str) -> None:
+        sql = "SET lock_wait_timeout = 2, character_set_results = binary;" + _sql_for_name("SHOW CREATE VIEW", view)
+        with tempfile.TemporaryFile() as file:  # The definition is in the character set of the session that created it.
+            args = self.command("mariadb", "--skip-column-names", "--raw")
+            await run_program(args, env=self.env, input_text=sql, stdout=file.fileno())
+            file.seek(len(view.encode()) + 1)
+            definition, character_set, collation = file.read().rstrip().rsplit(b"\t", 2)
+        statement = b"CREATE OR REPLACE" + without_definer(definition).removeprefix(b"CREATE")
+        await self.query(
+            f"SET lock_wait_timeout = 2, character_set_client = '{character_set.decode()}', "
+            f"collation_connection = '{collation.decode()}'; EXECUTE IMMEDIATE x'{statement.hex()}'"
+        )
+
     async def dump(self, output_fd: int) -> None:
         """Write a dump of the default database, without its invalid views."""
-        args = self.command("mariadb-dump", *_DUMP_OPTIONS, *await self.invalid_view_options())
+        args = self.command("mariadb-dump", *await self.dump_options())
+        # New tables inherit the collation. mariadb-dump writes it only together with the database's name.
+        collation = await self.query("SELECT @@collation_database")
+        os.write(output_fd, f"ALTER DATABASE COLLATE '{collation}';\n".encode())
         await run_program(args, env=self.env, stdout=output_fd, timeout_s=TRANSFER_TIMEOUT_S)
 
 
@@ -170,15 +202,17 @@ class MariadbProvider(SnapshotProvider):
             f"--port={member.ports[0]}",
             "--innodb-flush-log-at-trx-commit=1",
             # The other half is for sessions and the server's fixed overhead.
-            f"--innodb-buffer-pool-size={max(server_memory_bytes(member) // 2 // MIB, 16)}M",
-            f"--max-connections={max(server_memory_bytes(member) // (4 * MIB), 25)}",
+            f"--innodb-buffer-pool-size={max(server_memory_bytes(member.memory_bytes) // 2 // MIB, 16)}M",
+            f"--max-connections={max(server_memory_bytes(member.memory_bytes) // (4 * MIB), 25)}",
         ]
         async with running_process(args, stop_signal=signal.SIGTERM) as server:
             await wait_until_ready(server, lambda: MariadbCli.for_socket(member.run_dir).query("SELECT 1"))
             with contextlib.suppress(EngineFailed):  # a server with a full volume must still start
                 await _load_time_zones(member.run_dir)
             member.set_role("primary")
-            await wait_for_exit(server, "mariadbd")
+            async with supervise(member.health) as supervisor:
+                member.loop(supervisor, "event scheduler", lambda: _configure_events(member))
+                await wait_for_exit(server, "mariadbd")
 
     async def ensure_database(self, member: LocalMember, database: Database) -> None:
         admin = MariadbCli.for_socket(member.run_dir)
@@ -188,6 +222,11 @@ class MariadbProvider(SnapshotProvider):
         accounts = (await admin.query("SELECT user FROM mysql.global_priv WHERE host = '%'")).split()
         for username in set(accounts) - {login.username for login in logins}:
             await admin.query(f"ALTER USER '{_checked_identifier(username)}'@'%' ACCOUNT LOCK; KILL USER '{username}'")
+        if len(logins) == 1 and len(accounts) > 1:
+            try:
+                await MariadbCli.for_socket(member.run_dir, database.name, logins[0]).adopt_views()
+            except EngineFailed as error:  # The app may have used up its connections.
+                log.warning("the views keep their definers: %s", error.message)
         if database.state == "deleted":
             await admin.query(f"DROP DATABASE IF EXISTS `{_checked_identifier(database.name)}`")
 
@@ -197,7 +236,7 @@ class MariadbProvider(SnapshotProvider):
 
     async def write_marker(self, member: LocalMember, marker: str) -> None:
         await MariadbCli.for_socket(member.run_dir).query(
-            f"CREATE DATABASE IF NOT EXISTS {_MARKER_DATABASE}; USE {_MARKER_DATABASE};"  # noqa: S608
+            f"CREATE DATABASE IF NOT EXISTS {MARKER_DATABASE}; USE {MARKER_DATABASE};"  # noqa: S608
             "CREATE TABLE IF NOT EXISTS marker (id INT PRIMARY KEY, value TEXT);"
             f"REPLACE INTO marker VALUES (1, '{_checked_identifier(marker)}')"
         )
@@ -207,22 +246,26 @@ class MariadbProvider(SnapshotProvider):
             _checked_identifier(database.name) for database in member.config.databases if database.state != "deleted"
         ]
         admin = MariadbCli.for_socket(member.run_dir)
-        options = list(_DUMP_OPTIONS)
+        options = []
         for name in names:
-            options += await replace(admin, database=name).invalid_view_options()
+            options += await replace(admin, database=name).dump_options()
         # The marker comes last, so a truncated dump cannot contain it.
-        return admin.command("mariadb-dump", *options, "--databases", *names, _MARKER_DATABASE), {}
+        return admin.command("mariadb-dump", *options, "--databases", *names, MARKER_DATABASE), {}
 
     async def read_marker(self, dump: Path) -> str:
-        async with _server_from_backup(dump) as client:
-            return await replace(client, database=_MARKER_DATABASE).query("SELECT value FROM marker")
+        return await asyncio.to_thread(backup_marker, dump)
 
     async def load_backup(self, dump: Path, database: str, url: str) -> None:
-        with dump.with_name("database.sql").open("w+b") as file:
-            async with _server_from_backup(dump) as client:
-                await replace(client, database=_checked_identifier(database)).dump(file.fileno())
-            file.seek(0)
-            await _replace_data(MariadbCli.for_url(url), await spool(file.fileno(), dump, _STRIP_DEFINERS))
+        target = MariadbCli.for_url(url)
+        source = await asyncio.to_thread(adapt_dump, dump, target.database)
+        if database not in (source, ""):
+            raise EngineFailed(f"the backup does not contain the database {database}", hint="choose another time")
+        await _replace_data(target, dump)
+
+    @contextlib.asynccontextmanager
+    async def scratch_database(self, memory_bytes: int) -> AsyncIterator[str]:
+        async with _scratch_server(f"db_{secrets.token_hex(8)}") as url:
+            yield url
 
     def console(self, url: str, args: Sequence[str]) -> NoReturn:
         client = MariadbCli.for_url(url)
@@ -233,18 +276,18 @@ class MariadbProvider(SnapshotProvider):
 
     async def load(self, url: str, input_fd: int, *, replaces_data: bool) -> None:
         target = MariadbCli.for_url(url)
-        # An app can drop its own database. Its privileges remain.
-        await replace(target, database="").query(f"CREATE DATABASE IF NOT EXISTS `{target.database}`")
-        if not replaces_data:
-            await _require_empty(target)
         with scratch_directory() as directory:
-            dump = await spool(input_fd, directory / "dump.sql", _STRIP_DEFINERS)
-            _check_complete(dump)
+            with before_any_change():
+                # An app can drop its own database. Its privileges remain.
+                await replace(target, database="").query(f"CREATE DATABASE IF NOT EXISTS `{target.database}`")
+                if not replaces_data:
+                    await _require_empty(target)
+                dump = await spool(input_fd, directory / "dump.sql")
+                await asyncio.to_thread(adapt_dump, dump, target.database)
             # DDL is not transactional, so the dump is first test-loaded with the same name and privileges.
-            async with _scratch_server() as run_dir:
-                login = Login("dry_run", secrets.token_hex(16))
-                await MariadbCli.for_socket(run_dir).query(_grant_sql(target.database, [login]))
-                await MariadbCli.for_socket(run_dir, target.database, login).run_file(dump)
+            with before_any_change(_TEST_LOAD_HINT):
+                async with _scratch_server(target.database) as scratch_url:
+                    await MariadbCli.for_url(scratch_url).run_file(dump)
             if not replaces_data:  # The app may have written during the upload and the test load.
                 await _require_empty(target)
             await _replace_data(target, dump)
@@ -271,6 +314,18 @@ def _checked_identifier(name: str) -> str:
     return name
 
 
+def _sql_for_name(command: str, name: str) -> str:
+    """Return SQL that runs a command on an object. The app chose its name, so hex hides it from the client's parser."""
+    statement = f"{command} `{name.replace('`', '``')}`".encode().hex()
+    return f"SET @s = CONVERT(x'{statement}' USING utf8mb4); PREPARE s FROM @s; EXECUTE s"
+
+
+async def _configure_events(member: LocalMember) -> None:
+    """Every server starts with its event scheduler off. Only one that an app relies on turns it on."""
+    state = "OFF" if member.config.is_drill or member.config.is_spare else "ON"
+    await MariadbCli.for_socket(member.run_dir).query(f"SET GLOBAL event_scheduler = {state}")
+
+
 def _grant_sql(database: str, logins: Sequence[Login]) -> str:
     """Return the statements that create a database, and logins with privileges on nothing else."""
     pattern = _checked_identifier(database).replace("_", r"\_")  # GRANT treats an underscore as a wildcard
@@ -284,17 +339,6 @@ def _grant_sql(database: str, logins: Sequence[Login]) -> str:
             f"ALTER USER {account} ACCOUNT UNLOCK",
         ]
     return ";".join(statements)
-
-
-def _check_complete(dump: Path) -> None:
-    """Raise `Invalid` unless a dump has its last line. One that is cut between statements would load without error."""
-    with dump.open("rb") as file:
-        file.seek(max(0, dump.stat().st_size - 100))
-        if b"\n-- Dump completed" not in file.read():
-            raise Invalid(
-                "the dump is truncated, or is not the uncompressed output of mariadb-dump or mysqldump",
-                hint="it must end with the comment `Dump completed`; run other SQL files in the console",
-            )
 
 
 async def _require_empty(target: MariadbCli) -> None:
@@ -337,18 +381,21 @@ def _server_args(data_dir: Path, run_dir: Path) -> list[str]:
         f"--pid-file={run_dir}/mariadb.pid",
         "--skip-name-resolve",  # also prevents blocking the router's address after aborted connections
         _PACKET_OPTION,  # A dump has a binary value in hex, so loading it needs twice the limit that inserting it did.
+        "--innodb-snapshot-isolation=OFF",  # As in MySQL. Apps written for it do not retry after error 1020.
         "--key-buffer-size=8M",
         "--aria-pagecache-buffer-size=16M",
     ]
 
 
 @contextlib.asynccontextmanager
-async def _scratch_server() -> AsyncIterator[Path]:
-    """Run an empty server that listens only on a socket in the private directory that is returned."""
+async def _scratch_server(database: str) -> AsyncIterator[str]:
+    """Run a server that only this job can reach and that runs no events. Yield an app's URL for an empty database."""
     with scratch_directory() as run_dir:
         await _initialize(run_dir / "data")
+        admin, login, port = MariadbCli.for_socket(run_dir), Login("dry_run", secrets.token_hex(16)), unused_port()
         options = [
-            "--skip-networking",
+            "--bind-address=127.0.0.1",
+            f"--port={port}",
             f"--secure-file-priv={run_dir}",  # The job has secrets.
             "--skip-ssl",
             "--innodb-flush-log-at-trx-commit=0",
@@ -357,26 +404,7 @@ async def _scratch_server() -> AsyncIterator[Path]:
         async with running_process(
             [*_server_args(run_dir / "data", run_dir), *options], stderr=subprocess.DEVNULL
         ) as server:
-            await wait_until_ready(
-                server, lambda: MariadbCli.for_socket(run_dir).query("SELECT 1"), run_dir / "log.err"
-            )
-            yield run_dir
-
-
-@contextlib.asynccontextmanager
-async def _server_from_backup(dump: Path) -> AsyncIterator[MariadbCli]:
-    """Load a backup into a scratch server, and yield a client. Deletes `dump` to free disk space.
-
-    The app wrote parts of the backup, so the client has privileges only on the databases that a backup contains.
-    """
-    with dump.open("rb") as file:
-        dump.unlink()
-        await spool(file.fileno(), dump, _STRIP_DEFINERS)
-    async with _scratch_server() as run_dir:
-        login = Login("restore", secrets.token_hex(16))
-        app_grant_sql = rf"GRANT ALL ON `db\_%`.* TO '{login.username}'@'%'"
-        await MariadbCli.for_socket(run_dir).query(f"{_grant_sql(_MARKER_DATABASE, [login])};{app_grant_sql}")
-        client = MariadbCli.for_socket(run_dir, login=login)
-        await client.run_file(dump)
-        dump.unlink()
-        yield client
+            await wait_until_ready(server, lambda: admin.query("SELECT 1"), run_dir / "log.err")
+            await _load_time_zones(run_dir)  # An event can name one.
+            await admin.query(_grant_sql(database, [login]))
+            yield f"mysql://{login.username}:{login.password}@127.0.0.1:{port}/{database}"

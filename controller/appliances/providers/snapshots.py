@@ -1,7 +1,8 @@
 """The common part of engines that run as a single server and are backed up as nightly dumps in restic.
 
 Before each dump, a random marker is written to the server. The snapshot is tagged with it. A test restore must find
-the same marker in the restored data, which verifies that the dump is loadable and was current when it was taken.
+the same marker in the dump, which shows that it was current. It then restores the dump into a scratch server as
+`restore --at` would, and reads all of it back with an app's login as `fork` would.
 """
 
 from __future__ import annotations
@@ -9,15 +10,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import secrets
 import shutil
+import socket
 import tempfile
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from urllib.parse import SplitResult, unquote, urlsplit
 
-from controller.appliances.providers.base import LocalMember, Provider
+from controller.appliances.providers.base import LocalMember, Provider, pipe_between
 from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, run_program, summarize, sync_path
 from controller.appliances.providers.restic import ResticRepository, ResticSnapshot, expired_snapshots
 from controller.model.errors import EngineFailed
@@ -46,11 +49,25 @@ class SnapshotProvider(Provider):
 
     @abstractmethod
     async def read_marker(self, dump: Path) -> str:
-        """Load a backup into a scratch server and return its marker. The directory of `dump` is scratch space."""
+        """Return the marker in a backup. The directory of `dump` is scratch space."""
 
     @abstractmethod
     async def load_backup(self, dump: Path, database: str, url: str) -> None:
-        """Replace the data at `url` with that of `database` in a backup. The directory of `dump` is scratch space."""
+        """Replace the data at `url` with a backup, which must be of `database` if that is not empty.
+
+        The directory of `dump` is scratch space.
+        """
+
+    @abstractmethod
+    def scratch_database(self, memory_bytes: int) -> contextlib.AbstractAsyncContextManager[str]:
+        """Run an empty server like one with this memory limit (0 if unknown), and yield the URL of a new app login."""
+
+    async def copy(self, source_url: str, url: str, *, replaces_data: bool) -> None:
+        async def dump(output_fd: int) -> None:
+            with before_any_change():  # The load waits for the end of its input.
+                await self.dump(source_url, output_fd)
+
+        await pipe_between(dump, lambda fd: self.load(url, fd, replaces_data=replaces_data))
 
     async def back_up(self, member: LocalMember, repository: RepositoryAccess, *, is_full: bool) -> None:
         await self.store_dump(member, repository)
@@ -65,7 +82,8 @@ class SnapshotProvider(Provider):
                 log.warning("failed to repair the repository, backing up anyway: %s", error)
         await self.write_marker(member, marker)
         command, env = await self.backup_command(member)
-        await restic.back_up_output(command, _DUMP_NAME, env=env, tags={"marker": marker, **tags})
+        tags = {"marker": marker, "memory": str(member.memory_bytes), **tags}
+        await restic.back_up_output(command, _DUMP_NAME, env=env, tags=tags)
         try:
             await restic.expire(expired_dumps)
         except EngineFailed as error:  # restic does not prune until all damaged snapshots have expired
@@ -77,8 +95,12 @@ class SnapshotProvider(Provider):
     async def verify(self, config: ApplianceConfig) -> dict[str, str]:
         async with _downloaded_dump(config, 0) as (snapshot, dump):
             marker = await self.read_marker(dump)
-        if not marker or marker != snapshot.tag("marker"):
-            raise EngineFailed(f"backup {snapshot.backup.id} lacks the marker that was written just before it")
+            if not marker or marker != snapshot.tag("marker"):
+                raise EngineFailed(f"backup {snapshot.backup.id} lacks the marker that was written just before it")
+            async with self.scratch_database(int(snapshot.tag("memory") or 0)) as url:
+                await self.load_backup(dump, "", url)
+                with Path(os.devnull).open("wb") as null:
+                    await self.dump(url, null.fileno())
         return {}
 
     async def restore(self, config: ApplianceConfig, database: str, target_at: float, url: str) -> None:
@@ -119,12 +141,25 @@ def scratch_directory() -> Iterator[Path]:
         yield Path(name)
 
 
-async def spool(input_fd: int, path: Path, command: Sequence[str] = ("cat",)) -> Path:
-    """Write a stream to the file `path` through the filter `command`, and return `path`."""
+@contextlib.contextmanager
+def before_any_change(hint: str = "") -> Iterator[None]:
+    """Raise a failure as `Invalid`, whose exit status tells the client that the database is unchanged."""
+    try:
+        yield
+    except EngineFailed as error:
+        raise Invalid(error.message, hint=error.hint or hint) from error
+
+
+def unused_port() -> int:
+    """Return a loopback port for a scratch server."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+async def spool(input_fd: int, path: Path) -> Path:
+    """Write a stream to the file `path`, and return `path`."""
     with path.open("wb") as file:
-        await run_program(
-            command, env={"LC_ALL": "C"}, stdin=input_fd, stdout=file.fileno(), timeout_s=TRANSFER_TIMEOUT_S
-        )
+        await run_program(("cat",), stdin=input_fd, stdout=file.fileno(), timeout_s=TRANSFER_TIMEOUT_S)
     return path
 
 
@@ -137,9 +172,9 @@ def split_url(url: str, schemes: Sequence[str], hint: str) -> SplitResult:
     raise Invalid("the database URL is malformed", hint=f"{hint}, with special characters percent-encoded")
 
 
-def server_memory_bytes(member: LocalMember) -> int:
+def server_memory_bytes(memory_bytes: int) -> int:
     """Return the part of the job's memory limit that is left for the server."""
-    return max(member.memory_bytes - _AGENT_MEMORY_BYTES, member.memory_bytes // 4)
+    return max(memory_bytes - _AGENT_MEMORY_BYTES, memory_bytes // 4)
 
 
 async def ensure_initialized(data_dir: Path, initialize: Callable[[Path], Awaitable[None]]) -> None:

@@ -22,11 +22,13 @@ from controller.appliances.providers.base import LocalMember, wait_for_exit
 from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, engine_env, run_program, running_process
 from controller.appliances.providers.snapshots import (
     SnapshotProvider,
+    before_any_change,
     ensure_initialized,
     scratch_directory,
     server_memory_bytes,
     split_url,
     spool,
+    unused_port,
     wait_until_ready,
 )
 from controller.model.errors import EngineFailed
@@ -46,6 +48,10 @@ _PROBE_WRITE = f"""#!lua
 redis.call('SELECT', {_MARKER_DATABASE}) redis.call('SET', 'flynn:probe', '') return redis.call('DEL', 'flynn:probe')"""
 """Both commands reach the AOF. A script is atomic, so no client or dump sees the key."""
 _PROBE_ERRORS = {"OOM ": "memory-full", "READONLY ": "read-only", "ERR max number of clients": "connections"}
+_UNREADABLE_DUMP_HINT = (
+    "use an intact RDB file of Valkey 8, or of Redis 7.2 or older; "
+    "from a newer server, copy the keys with ordinary commands through `flynn tunnel redis`"
+)
 _COPY_KEY = "flynn:copy-marker"
 _IN_MARKER_DATABASE = ("-n", str(_MARKER_DATABASE))
 _COUNT_KEYS = f"""local count = 0
@@ -121,13 +127,10 @@ class ValkeyProvider(SnapshotProvider):
             "dir": data_dir,
             "port": member.ports[0],
             "unixsocket": member.run_dir / "valkey.sock",
-            "aclfile": _write_acl(member, self._session_passwords),
+            "aclfile": _write_acl(member.run_dir, self._session_passwords),
             "appendonly": "yes",
             "appendfsync": "always",
-            # A rewrite or backup forks the server. Copy-on-write can then double its memory.
-            "maxmemory": server_memory_bytes(member) // 2,
-            "maxmemory-policy": "noeviction",
-            "repl-diskless-sync-delay": 0,
+            **_app_settings(member.memory_bytes),
         }
         async with running_process(_server_args(settings), stop_signal=signal.SIGTERM) as server:
             await wait_until_ready(server, lambda: ValkeyCli.for_admin(member).call("DBSIZE"))
@@ -137,7 +140,7 @@ class ValkeyProvider(SnapshotProvider):
     async def ensure_database(self, member: LocalMember, database: Database) -> None:
         admin, passwords = ValkeyCli.for_admin(member), _active_passwords([database])
         self._session_passwords |= passwords
-        _write_acl(member, passwords)
+        _write_acl(member.run_dir, passwords)
         await admin.call("ACL", "LOAD")
         if self._session_passwords != passwords:
             await admin.call("CLIENT", "KILL", "USER", "default")
@@ -165,17 +168,27 @@ class ValkeyProvider(SnapshotProvider):
         async with _scratch_server(dump.parent, {"dbfilename": dump.name}) as scratch:
             return await scratch.call("EVAL", _READ_MARKER, "0")
 
+    @contextlib.asynccontextmanager
+    async def scratch_database(self, memory_bytes: int) -> AsyncIterator[str]:
+        password, port = secrets.token_hex(16), unused_port()
+        with scratch_directory() as directory:
+            settings = {"bind": "127.0.0.1", "port": port, "aclfile": _write_acl(directory, [password])}
+            async with _scratch_server(directory, settings | _app_settings(memory_bytes), password):
+                yield f"redis://:{password}@127.0.0.1:{port}"
+
     async def load_backup(self, dump: Path, database: str, url: str, *, replaces_data: bool = True) -> None:
         target, parts = ValkeyCli.for_url(url), urlsplit(url)
-        async with _scratch_server(dump.parent, {"dbfilename": dump.name}) as scratch:
+        async with contextlib.AsyncExitStack() as stack:
+            with before_any_change(_UNREADABLE_DUMP_HINT):
+                scratch = await stack.enter_async_context(_scratch_server(dump.parent, {"dbfilename": dump.name}))
             needed_bytes, limit_bytes = (
                 await scratch.memory_bytes("used_memory"),
                 await target.memory_bytes("maxmemory"),
             )
-            if needed_bytes > 0.95 * limit_bytes:  # the rest is for the buffers of the transfer
+            if limit_bytes and needed_bytes > 0.95 * limit_bytes:  # the rest is for the buffers of the transfer
                 raise Invalid(
                     f"the dump needs {needed_bytes // MIB} MiB, but the server can hold {limit_bytes // MIB} MiB",
-                    hint="raise the memory limit of the resource",
+                    hint="raise the memory limit with `flynn resource resize`, or pass --memory for a new resource",
                 )
             with (dump.parent / "functions").open("w+b") as file:
                 await run_program([*scratch.args, "-e", "-D", "", "FUNCTION", "DUMP"], stdout=file.fileno())
@@ -224,13 +237,24 @@ def _active_passwords(databases: Sequence[Database]) -> set[str]:
     return {login.password for database in databases if database.state == "active" for login in database.logins}
 
 
-def _write_acl(member: LocalMember, passwords: Collection[str]) -> Path:
+def _app_settings(memory_bytes: int) -> dict[str, object]:
+    return {
+        # A rewrite or backup forks the server. Copy-on-write can then double its memory.
+        "maxmemory": server_memory_bytes(memory_bytes) // 2,
+        "maxmemory-policy": "noeviction",
+        "repl-diskless-sync-delay": 0,
+        # Expiry and generic commands. An ACL cannot allow CONFIG SET for this one setting.
+        "notify-keyspace-events": "KEgx",
+    }
+
+
+def _write_acl(run_dir: Path, passwords: Collection[str]) -> Path:
     """Write the ACL file and return its path. A user without passwords cannot log in."""
 
     def hashed(password: str) -> str:
         return "#" + hashlib.sha256(password.encode()).hexdigest()
 
-    path = member.run_dir / "users.acl"
+    path = run_dir / "users.acl"
     path.write_text(
         f"user admin on {hashed(_ADMIN_PASSWORD)} ~* &* +@all\n"
         f"user default on {' '.join([*map(hashed, passwords), _APP_RULES])}\n"
@@ -244,10 +268,11 @@ def _server_args(settings: dict[str, object]) -> list[str]:
 
 
 @contextlib.asynccontextmanager
-async def _scratch_server(directory: Path, settings: dict[str, object]) -> AsyncIterator[ValkeyCli]:
-    """Run a server that listens only on a private socket. Raises `EngineFailed` if its data is damaged."""
+async def _scratch_server(directory: Path, settings: dict[str, object], password: str = "") -> AsyncIterator[ValkeyCli]:
+    """Run a server, by default only on a private socket. Raises `EngineFailed` if its data is damaged."""
     with scratch_directory() as run_dir:
-        client, log_file = ValkeyCli(("valkey-cli", "-s", str(run_dir / "socket"))), run_dir / "log"
+        env = {"REDISCLI_AUTH": password} if password else {}
+        client, log_file = ValkeyCli(("valkey-cli", "-s", str(run_dir / "socket")), env), run_dir / "log"
         settings = {"dir": directory, "port": 0, "unixsocket": run_dir / "socket", "logfile": log_file, **settings}
         # The default of maxclients exceeds a job's file limit, and the warnings about that would hide a load error.
         args = _server_args({**settings, "sanitize-dump-payload": "yes", "loglevel": "warning", "maxclients": 16})

@@ -269,8 +269,9 @@ def _non_atomic_load(
     try:
         yield
     except BaseException as error:
-        is_refused = isinstance(error, click.exceptions.Exit) and error.exit_code == Conflict.exit_code
-        if needs_backup or not is_refused:
+        if isinstance(error, click.exceptions.Exit) and error.exit_code in (Conflict.exit_code, Invalid.exit_code):
+            output.print_notice(f"{name} was not changed.")
+        else:
             output.print_notice(f"The restore did not finish, so the data in {name} may be incomplete. {advice}")
         raise
 

@@ -269,6 +269,8 @@ class ResourceManager:
             config = replace(config, repository=stored.repository if stored else None)
         if await is_drill(self._store):
             config = replace(config, is_drill=True)
+        if self._splits_records() and records.is_spare(inventory, appliance):
+            config = replace(config, is_spare=True)
         databases = {
             prefix + database.name: database for database in (*config.databases, *unrecorded.values()) if database
         }

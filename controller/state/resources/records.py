@@ -95,6 +95,15 @@ def used_by(inventory: Inventory, app_id: str) -> list[Resource]:
     return [item for item in attached if item in chosen or item.provider not in providers]
 
 
+def is_spare(inventory: Inventory, appliance: Appliance) -> bool:
+    """Return whether a dedicated appliance is still being filled, or no app has it as more than a spare copy."""
+    return not appliance.has_several_tenants and not any(
+        resource.source is None and resource in used_by(inventory, app_id)
+        for resource in inventory.resources_in(appliance)
+        for app_id in resource.attachments
+    )
+
+
 def unused_name(inventory: Inventory, base: str) -> str:
     """Return `base`, or `base-2` and so on if a resource has that name."""
     names = itertools.chain([base], (f"{base}-{number}" for number in itertools.count(2)))

@@ -208,6 +208,7 @@ class ResourceService:
         lost_names = [
             name for name, item in inventory.appliances.items() if item.is_shared and await self._is_lost(item)
         ]
+        new = _with_room_for_source(inventory, provider, new)
         await self._check_memory(new.memory_bytes)
         team_app_ids = await self._jobs.admission.team_app_ids(app, forecast)
 
@@ -600,6 +601,18 @@ def add_resource(
         created_at=clock.now_s(),
     )
     return name
+
+
+def _with_room_for_source(inventory: Inventory, provider: Provider, new: NewResource) -> NewResource:
+    """Raise the default limits of a copy to those of its source, whose data might not fit otherwise."""
+    source = inventory.resource(new.source.resource) if new.source else None
+    if source is None or (server := inventory.appliances[source.appliance]).is_shared:
+        return new
+    if provider.is_shareable and not new.is_dedicated:
+        return new
+    memory_bytes = server.memory_bytes if server.memory_bytes > provider.default_memory_bytes else 0
+    volume_bytes = max(server.volume_bytes, provider.default_volume_bytes)
+    return replace(new, memory_bytes=new.memory_bytes or memory_bytes, volume_bytes=new.volume_bytes or volume_bytes)
 
 
 def _check_database_budget(inventory: Inventory, app: App) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-REAL_PROGRAMS = ("cat", "sed")
+REAL_PROGRAMS = ("cat",)
 SERVER_PROGRAMS = ("mariadbd", "postgres", "python3", "valkey-server")
 """These run until they get a signal, unless their reply is a failure."""
 

@@ -12,9 +12,11 @@ from pathlib import Path
 import pytest
 
 from controller.appliances.providers.registry import PROVIDER_NAMES, find_provider
+from controller.cli.resources import backups
 from controller.cli.resources.engines import SOURCE_URL_VARIABLE, parse_restore_time, read_source_url
 from controller.cli.resources.selection import ENGINES, parse_url_variable
 from controller.cli.resources.transfer import format_progress
+from controller.model.resources import StoredBackup
 from discovery.wire.errors import Invalid
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import FakeControllerApi
@@ -197,3 +199,16 @@ def test_clean_restore_requires_a_backup_or_the_no_backup_option(
     assert (result.code, "--no-backup" in result.err, (home / "started").exists()) == (1, True, False)
     result = flynn(*command, "--no-backup")
     assert (result.code, "may be incomplete" in result.err, (home / "started").exists()) == (130, True, True)
+    controller.resource_job_script = "exit 64"
+    result = flynn(*command, "--no-backup")
+    assert (result.code, "was not changed" in result.err, "--no-backup" in result.err) == (64, True, False)
+
+
+def test_load_that_fails_halfway_names_the_backup_taken_before_it(
+    flynn: FlynnRunner, controller: FakeControllerApi, app: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backups, "take_backup", lambda *_: (StoredBackup(id="1a2b", kind="", finished_at=0), None))
+    controller.resource_job_script = "exit 70"
+    result = flynn("redis", "restore", "--clean", "-y", "-f", os.devnull)
+    for text in ("may be incomplete", "backup 1a2b", "--at latest"):
+        assert text in result.err

@@ -27,7 +27,7 @@ WHERE usename IN ('postgres', 'replicator') AND client_addr IS NOT NULL;
 """
 
 
-class MemberCredentials:
+class CredentialReloader:
     """The files and roles that hold an appliance's secrets. Creating it writes the files, including `patroni.yml`."""
 
     def __init__(self, member: LocalMember, archive_command: Sequence[str]) -> None:

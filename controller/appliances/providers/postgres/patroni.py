@@ -14,7 +14,7 @@ from controller.appliances.providers.base import LocalMember, wait_for_exit
 from controller.appliances.providers.commands import running_process
 from controller.appliances.providers.postgres import settings
 from controller.appliances.providers.postgres.client import query, socket_env
-from controller.appliances.providers.postgres.credentials import MemberCredentials
+from controller.appliances.providers.postgres.credentials import CredentialReloader
 from controller.appliances.providers.postgres.failover import LeaseRevoker
 from controller.appliances.providers.postgres.pgbackrest import PgBackRest
 from controller.appliances.providers.postgres.settings import patroni_name
@@ -68,7 +68,7 @@ class PatroniSupervisor:
         one of them fails, the job ends, and a stopped server acknowledges nothing.
         """
         member = self._member
-        credentials = MemberCredentials(member, member_pgbackrest(member).command)
+        credentials = CredentialReloader(member, member_pgbackrest(member).command)
         revoker = LeaseRevoker(member)
         await revoker.prepare()
         args = ("python3", "-m", "patroni", member.run_dir / "patroni.yml")

@@ -16,9 +16,11 @@ from msgspec.structs import replace
 
 from controller.appliances import store_keys
 from controller.appliances.providers.base import LocalMember
+from controller.appliances.providers.postgres import settings
 from controller.appliances.providers.postgres.patroni import REINITIALIZE_AFTER_S
 from controller.appliances.providers.postgres.provider import PostgresProvider
 from controller.model.errors import EngineFailed
+from controller.state.resources import records
 from discovery.client import Store
 from discovery.wire.http.server import Endpoint, RequestContext, application, listen_tcp, read_body
 from hostd.types import MIB
@@ -189,3 +191,26 @@ async def test_patroni_starts_without_its_old_lease_and_its_exit_ends_the_job(
     assert (json.loads(Path(process.args[-1]).read_text())["name"], process.returncode) == ("member_1", -signal.SIGTERM)
     with pytest.RaisesGroup(pytest.RaisesExc(EngineFailed, match="exited with status 3")):
         await asyncio.wait_for(PostgresProvider().serve(member), 5)
+
+
+@pytest.mark.parametrize("is_fenced", [False, True])
+async def test_new_secrets_are_confirmed_after_the_reload_and_do_not_lift_a_fence(
+    patroni: FakePatroni, programs: ScriptedPrograms, monkeypatch: pytest.MonkeyPatch, is_fenced: bool
+) -> None:
+    member, signals, ca_file = patroni.member, list[int](), settings.replication_ca_file(patroni.member)
+    if is_fenced:
+        ca_file.unlink()
+    secrets = replace(records.new_secrets("db"), revision="1")
+    with monkeypatch.context() as patch:
+        patch.setattr(programs.find("-m patroni")[0], "send_signal", signals.append)
+        member.config = replace(member.config, secrets=secrets)
+        await patroni.configure(1, 2, 3)
+        assert signals == []
+        await patroni.set("members/member_1", STANDBY, 1)
+    assert (signals, member.secrets_revision) == ([signal.SIGHUP], "")
+    assert not ca_file.exists() if is_fenced else ca_file.read_text() == secrets.certificate
+    tags = json.loads((member.run_dir / "patroni.yml").read_text())["tags"]
+    await patroni.set("members/member_1", STANDBY | {"tags": tags}, 1)
+    assert (member.secrets_revision, programs.take("ALTER ROLE|pg_terminate")) == ("1", ["pg_terminate"])
+    await patroni.set("leader", "member_1")  # The old primary may have failed before it changed the password.
+    assert programs.find(f"ALTER ROLE replicator PASSWORD '{secrets.admin_password}'")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import os
 import signal
-import subprocess
 import traceback
 from pathlib import Path
 
@@ -14,7 +13,7 @@ from msgspec.structs import replace
 
 from controller.appliances import task
 from controller.appliances.providers.base import COPY_STARTED, Provider
-from controller.appliances.providers.mariadb import _STRIP_DEFINERS, MariadbCli, MariadbProvider
+from controller.appliances.providers.mariadb import MariadbCli, MariadbProvider
 from controller.appliances.providers.snapshots import ensure_initialized
 from controller.appliances.providers.valkey import ValkeyCli, ValkeyProvider
 from controller.model.errors import EngineFailed
@@ -30,7 +29,7 @@ from tests.controller.state.resources.inventories import local_member
 OLD, NEW = Login("db_1_old", "old"), Login("db_1_new", "new")
 DATABASE = Database(name="db_1", logins=(OLD,))
 MYSQL_URL, REDIS_URL = "mysql://app:p%40ss@target:1/db_2", "redis://:p%40ss@target:1"
-SQL_DUMP = "DELIMITER ;;\nCREATE DEFINER=`a`@`b` FUNCTION f\n-- Dump completed\n"
+SQL_DUMP = "USE db_1;\nDELIMITER ;;\nCREATE DEFINER=`a`@`b` FUNCTION f;;\n-- Dump completed\n"
 
 
 async def load(provider: Provider, url: str, path: Path, dump: str, *, replaces_data: bool) -> None:
@@ -71,23 +70,6 @@ def test_mariadb_url_parameter_that_cannot_be_honoured_is_refused(query: str) ->
         MariadbCli.for_url(f"mysql://u:p@host/db?{query}")
 
 
-@pytest.mark.parametrize("definer", ["DEFINER=`app`@`%`", 'DEFINER="app"@"%"', "DEFINER=`role`"])
-def test_definers_are_removed_from_statements_but_not_from_routine_bodies(definer: str) -> None:
-    dump = """DELIMITER ;;
-CREATE {0} FUNCTION `f`() RETURNS text
-RETURN 'first line
-CREATE DEFINER=`a`@`b` second line' ;;
-/*!50003 SET time_zone             = 'SYSTEM' */ ;
-DELIMITER ;;
-/*!50106 CREATE*/ /*!50117 {0}*/ /*!50106 EVENT `e` ON SCHEDULE EVERY 1 DAY DO SELECT 1 */ ;;
-/*!50003 SET time_zone             = 'SYSTEM' */ ;;
-/*!50106 CREATE*/ /*!50117 {0}*/ /*!50106 EVENT `older_layout` ON SCHEDULE EVERY 1 DAY DO SELECT 1 */ ;;
-/*!50001 CREATE ALGORITHM=UNDEFINED */
-/*!50013 {0} SQL SECURITY DEFINER */
-"""
-    assert subprocess.check_output(_STRIP_DEFINERS, input=dump.format(definer), text=True) == dump.format("")
-
-
 @pytest.mark.parametrize("needs_full_backup", [False, True])
 async def test_backup_is_tagged_with_the_marker_that_was_written_before_it(
     programs: ScriptedPrograms, tmp_path: Path, needs_full_backup: bool
@@ -112,9 +94,12 @@ async def test_backup_is_tagged_with_the_marker_that_was_written_before_it(
 async def test_verification_requires_the_marker_of_the_newest_backup(
     programs: ScriptedPrograms, tmp_path: Path, provider: Provider
 ) -> None:
-    config = local_member(tmp_path).config
+    config = local_member(tmp_path, databases=(DATABASE,)).config
     programs.reply(LIST, "[]", snapshot_listing(1), snapshot_listing(1, 2, marker="abc"))
-    programs.reply("'GET'|SELECT value FROM marker", "", "older", "abc")
+    markers = ("", "older", "abc")
+    programs.reply("'GET'", *markers)
+    programs.reply("^restic.* dump ", *(f"\nINSERT INTO `marker` VALUES (1,'{text}');\n{SQL_DUMP}" for text in markers))
+    programs.reply("INFO memory", "used_memory:1\nmaxmemory:0")
     with pytest.raises(NotFound, match="no backups yet"):
         await provider.verify(config)
     for backup_id in ("00000001", "00000002"):
@@ -130,12 +115,11 @@ async def test_restore_loads_the_newest_backup_up_to_the_time_without_privileges
     config = local_member(tmp_path).config
     programs.reply(LIST, snapshot_listing(1, 2, 3))
     programs.reply("^restic.* dump ", SQL_DUMP)
-    programs.reply("^mariadb-dump.* db_1", SQL_DUMP)
     with pytest.raises(Invalid, match="no backup that old"):
         await MariadbProvider().restore(config, "db_1", 86399, MYSQL_URL)
     await MariadbProvider().restore(config, "db_1", 2 * 86400, MYSQL_URL)
     assert programs.take(r"\d+full|--user=\w+(?= --binary-mode --sandbox)|CREATE .*FUNCTION|DROP DATABASE `\w+`") == [
-        "00000002full", "--user=restore", "CREATE  FUNCTION", "DROP DATABASE `db_2`", "--user=app", "CREATE  FUNCTION",
+        "00000002full", "DROP DATABASE `db_2`", "--user=app", "CREATE  FUNCTION",
     ]  # fmt: skip
 
 
@@ -186,7 +170,7 @@ async def test_mariadb_replaces_data_only_with_a_dump_that_passed_a_test_load(
         (SQL_DUMP, False, Conflict),
         (SQL_DUMP, False, Conflict),
         (SQL_DUMP[:-12], True, Invalid),
-        (SQL_DUMP, True, EngineFailed),
+        (SQL_DUMP, True, Invalid),
     ):
         with pytest.raises(error):
             await load(MariadbProvider(), MYSQL_URL, tmp_path, dump, replaces_data=replaces_data)

@@ -580,3 +580,16 @@ async def test_member_release_is_stored_again_although_the_leader_has_cached_it(
     await store.raw.txn([], [Delete(table.key(appliance.id), is_prefix=True) for table in (RELEASES, FORMATIONS)])
     (formation,) = await async_wait_until("the member is scaled up", lambda: store.formations(appliance.id), 700)
     assert [release.id for release in await store.releases(appliance.id)] == [formation.release_id]
+
+
+async def test_new_access_key_of_the_bucket_reaches_a_running_server(servers: ManagedServers) -> None:
+    appliance = await servers.add("db")
+    jobs, bucket = servers.jobs(appliance), replace(BUCKET, secret_access_key="replaced")
+    await servers.store.raw.put(tables.BUCKET.key(), encode({"access": encode(bucket).decode()}))
+    await asyncio.sleep(1)
+    config = await tables.APPLIANCE_CONFIGS.get(servers.store.raw, f"{appliance.id}/config")
+    assert config
+    assert config.repository
+    assert config.repository.bucket
+    assert (config.repository.name, config.repository.bucket.secret_access_key) == (appliance.repository, "replaced")
+    assert servers.jobs(appliance)["member-1"].spec.id == jobs["member-1"].spec.id

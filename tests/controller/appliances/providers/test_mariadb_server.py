@@ -1,0 +1,181 @@
+"""Backups, copies and imports on the real MariaDB of its image."""
+
+from __future__ import annotations
+
+import asyncio
+import pwd
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from controller.appliances.providers import mariadb
+from controller.appliances.providers.base import COPY_FINISHED, COPY_STARTED
+from controller.appliances.providers.commands import run_program
+from controller.appliances.providers.mariadb import MariadbCli, MariadbProvider
+from controller.model.errors import EngineFailed
+from controller.model.resources import JOB_UID
+from controller.state.resources import records
+from discovery.wire.errors import Invalid
+from tests.controller.appliances.providers.snapshot_servers import SnapshotServer, serving
+from tests.controller.appliances.providers.test_backup_store import RunningBackupStore
+from tests.controller.appliances.providers.test_backup_store import server as server
+from tests.support.image_programs import image_programs
+from tests.support.waiting import async_wait_until
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.slow, pytest.mark.timeout(1800)]
+PROVIDER = MariadbProvider()
+PUBLIC_SCHEMAS = {
+    "freeradius-config": ("main/mysql/schema.sql", "main/mysql/process-radacct.sql"),
+    "icinga2-ido-mysql": ("schema/mysql.sql",),
+    "icingaweb2-module-director": ("schema/mysql.sql",),
+    "pdns-backend-mysql": ("schema/schema.mysql.sql",),
+    "roundcube-core": ("SQL/mysql.initial.sql",),
+}
+"""The schema files of Debian packages. Their tables have different names, so they share one database."""
+AWKWARD_SCHEMA = r"""
+CREATE TABLE notes (id INT AUTO_INCREMENT PRIMARY KEY, body TEXT, raw BLOB, hidden INT INVISIBLE DEFAULT 7,
+    size INT AS (LENGTH(body)) STORED, ratio DOUBLE DEFAULT (1e0 / 3), place POINT DEFAULT POINT(1, 2));
+INSERT INTO notes (body, raw) VALUES
+    ('😀\\'';\nUSE `{db}`;\nALTER DATABASE `{db}` CHARACTER SET latin1;\n', x'00275c0a'),
+    ('\nDELIMITER ;;\nCREATE DEFINER=`a`@`b` {db}.t /* -- #', NULL);
+CREATE SEQUENCE ids NOCACHE;
+CREATE TABLE `a;'b` (id INT DEFAULT NEXTVAL(ids)) PARTITION BY HASH (id) PARTITIONS 2;
+INSERT INTO `a;'b` VALUES (), ();
+CREATE TABLE history (x INT) WITH SYSTEM VERSIONING; INSERT INTO history VALUES (1); UPDATE history SET x = 2;
+CREATE TRIGGER {db}.stamp BEFORE INSERT ON {db}.notes FOR EACH ROW SET NEW.hidden = 8;
+CREATE FUNCTION total() RETURNS INT RETURN (SELECT /* it's kept */ COUNT(*) FROM `{db}`.notes);
+CREATE VIEW totals AS SELECT {db}.total() AS n, 'é😀' AS text FROM history;
+CREATE VIEW a_nested AS SELECT totals.* FROM totals JOIN information_schema.engines ON engine = 'InnoDB';
+SET time_zone = 'Europe/Paris';
+CREATE EVENT purge_notes ON SCHEDULE EVERY 1 SECOND DO DELETE FROM {db}.notes;
+SET sql_mode = 'NO_BACKSLASH_ESCAPES,ANSI_QUOTES,ALLOW_INVALID_DATES', check_constraint_checks = 0;
+CREATE FUNCTION "quoted"() RETURNS TEXT RETURN CONCAT('\', ';;
+USE `{db}`;
+DELIMITER ;;
+CREATE DEFINER=`a`@`b` {db}.t');
+CREATE TABLE lax (day DATE, n INT CHECK (n > 0)) ENGINE = MyISAM; INSERT INTO lax VALUES ('2026-02-30', -1);
+SET sql_mode = ORACLE;
+DELIMITER //
+CREATE PACKAGE tools AS FUNCTION one RETURN INT; END//
+CREATE PACKAGE BODY tools AS FUNCTION one RETURN INT AS BEGIN RETURN 1; END; END//
+DELIMITER ;
+ALTER DATABASE COLLATE utf8mb4_bin;
+SET NAMES latin1;
+CREATE VIEW legacy AS SELECT 'é' AS text;
+"""
+AWKWARD_QUERIES = """
+SELECT *, hidden FROM notes; SELECT x, row_start, row_end FROM history FOR SYSTEM_TIME ALL ORDER BY x;
+SELECT * FROM lax; SELECT * FROM a_nested; SELECT * FROM legacy; SELECT * FROM ids; SELECT * FROM `a;'b`;
+SELECT quoted(), @@collation_database;
+SELECT routine_name, routine_type, routine_definition LIKE '%kept%', sql_mode, database_collation
+    FROM information_schema.routines WHERE routine_schema = DATABASE() ORDER BY 1, 2;
+SELECT event_name, status, time_zone FROM information_schema.events;
+SELECT trigger_name FROM information_schema.triggers
+"""
+
+
+@pytest.fixture(scope="module")
+def mariadb_image() -> Iterator[None]:
+    with image_programs("mariadb"), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(mariadb, "_os_user", lambda: pwd.getpwuid(JOB_UID).pw_name)
+        yield
+
+
+@pytest.fixture
+async def origin(mariadb_image: None, server: RunningBackupStore) -> AsyncIterator[SnapshotServer]:
+    async with serving(PROVIDER, server) as origin:
+        yield origin
+
+
+async def sql(url: str, statements: str) -> str:
+    client = MariadbCli.for_url(url)
+    args = client.command("mariadb", "--comments", "--skip-column-names", "--binary-as-hex")
+    return (await run_program(args, env=client.env, input_text=statements, timeout_s=900)).strip()
+
+
+async def plain_dump(client: MariadbCli, *options: str) -> str:
+    return await run_program(client.command("mariadb-dump", "--routines", "--hex-blob", *options), env=client.env)
+
+
+async def test_awkward_schema_survives_a_new_login_a_restore_and_a_fork(origin: SnapshotServer) -> None:
+    await sql(origin.url, AWKWARD_SCHEMA.format(db=origin.database.name))
+    expected = await sql(origin.url, AWKWARD_QUERIES)
+    await origin.configure(databases=(replace(origin.database, logins=(records.new_login(origin.database.name),)),))
+    assert await sql(origin.url, AWKWARD_QUERIES) == expected
+    await origin.back_up()
+    assert not await PROVIDER.verify(origin.member.config)
+    async with PROVIDER.scratch_database(0) as url:
+        for fill in (origin.restore, lambda url: PROVIDER.copy(origin.url, url, replaces_data=True)):
+            await PROVIDER.set_copy_marker(url, COPY_STARTED)
+            await fill(url)
+            assert await PROVIDER.copy_marker(url) == COPY_STARTED
+            await PROVIDER.set_copy_marker(url, COPY_FINISHED)
+            await asyncio.sleep(2)  # The event would delete the notes.
+            assert await sql(url, AWKWARD_QUERIES) == expected
+            assert await sql(url, "INSERT INTO `a;'b` VALUES () RETURNING id") == "3"
+    await sql(origin.url, "ALTER VIEW totals AS SELECT 1; ALTER FUNCTION total COMMENT 'x'; DROP TRIGGER stamp")
+
+    await origin.configure(is_spare=False, is_drill=True)
+    await asyncio.sleep(2)
+    assert await sql(origin.url, "SELECT total(), @@innodb_snapshot_isolation") == "2\t0"
+    await origin.configure(is_drill=False)
+    await async_wait_until("the event runs", lambda: sql(origin.url, "SELECT 1 FROM DUAL WHERE total() = 0"), 60)
+
+
+async def test_public_schemas_are_restored_unchanged(origin: SnapshotServer, tmp_path: Path) -> None:
+    def download() -> list[str]:
+        subprocess.run(["apt-get", "download", "-qq", *PUBLIC_SCHEMAS], check=True, cwd=tmp_path)
+        for name in PUBLIC_SCHEMAS:
+            subprocess.run(["dpkg", "--extract", *tmp_path.glob(f"{name}_*.deb"), tmp_path / name], check=True)
+        return [
+            next((tmp_path / name).rglob(file)).read_text() for name, files in PUBLIC_SCHEMAS.items() for file in files
+        ]
+
+    async def contents(url: str) -> str:
+        client = MariadbCli.for_url(url)
+        return (await plain_dump(client, "--compact")).replace(origin.database.logins[0].username, "dry_run")
+
+    for schema in await asyncio.to_thread(download):
+        await sql(origin.url, schema)
+    await origin.back_up()
+    async with PROVIDER.scratch_database(0) as url:
+        await origin.restore(url)
+        assert (expected := await contents(origin.url)).count("CREATE TABLE") > 150
+        assert await contents(url) == expected
+
+
+async def test_import_skips_server_state_and_a_refused_one_changes_nothing(origin: SnapshotServer) -> None:
+    admin = MariadbCli.for_socket(origin.member.run_dir)
+    await admin.query(
+        "CREATE DATABASE other; CREATE DATABASE shop COLLATE latin1_bin; USE shop; CREATE SEQUENCE ids;"
+        "CREATE TABLE shop (id INT DEFAULT NEXTVAL(ids)); INSERT INTO shop VALUES ();"
+        "CREATE VIEW v AS SELECT id FROM shop"
+    )
+    dump = await plain_dump(admin, "--add-drop-database", "--databases", "shop")
+    await origin.load(f"SET @@SESSION.SQL_LOG_BIN= 0;\nSET @@GLOBAL.GTID_PURGED='a:1,\nb:2';\n{dump}".encode())
+    for refused, message in (
+        (await plain_dump(admin, "--databases", "shop", "other"), "more than one database"),
+        (dump + "CREATE USER x;\n-- Dump completed", f"at line {len(dump.splitlines()) + 1}: .* CREATE USER privilege"),
+    ):
+        with pytest.raises(Invalid, match=message):
+            await origin.load(refused.encode())
+    with pytest.raises(Invalid, match="Access denied"):
+        await PROVIDER.copy(origin.url + "_absent", origin.url, replaces_data=True)
+    assert await sql(origin.url, "SELECT id, @@collation_database FROM v") == "1\tlatin1_bin"
+
+
+async def test_backup_that_an_app_could_not_restore_fails_its_test(
+    origin: SnapshotServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    await MariadbCli.for_socket(origin.member.run_dir, origin.database.name).query(
+        "CREATE TABLE t (x INT, s BIGINT UNSIGNED AS ROW START, e BIGINT UNSIGNED AS ROW END,"
+        " PERIOD FOR SYSTEM_TIME (s, e)) WITH SYSTEM VERSIONING; INSERT INTO t (x) VALUES (1);"
+        "CREATE VIEW accounts AS SELECT user FROM mysql.global_priv"
+    )
+    await origin.back_up()
+    assert "skipping the history" in caplog.text
+    with pytest.raises(EngineFailed, match=r"denied .*global_priv"):
+        await PROVIDER.verify(origin.member.config)
