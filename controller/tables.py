@@ -32,6 +32,7 @@ from controller.model.resources import (
     MemberReport,
     PatroniConfig,
     PatroniMember,
+    RecoveryWindow,
     Resource,
     SeedReport,
     VolumeBackupPolicy,
@@ -271,6 +272,17 @@ BACKUP_HISTORIES = CATALOG.add(
         is_derived=True,
     )
 )
+BACKUP_WINDOWS = CATALOG.add(
+    Table(
+        "/appliances/",
+        list[RecoveryWindow],
+        owner=Owner.APPLIANCE,
+        backup=OMIT,
+        name_pattern=r"[^/]+/windows",
+        is_derived=True,
+    )
+)
+"""`BackupHistory.earlier_windows`, which release 0.3.0 would refuse as a field."""
 BACKUP_COPIES = CATALOG.add(
     Table("/appliances/", CopySet, owner=Owner.APPLIANCE, backup=OMIT, name_pattern=r"[^/]+/copies")
 )

@@ -120,7 +120,9 @@ class PrimaryTasks:
         self._history = await self._back_up_if_due(
             provider, config, config.repository, self._history or BackupHistory()
         )
-        await self._publish(tables.BACKUP_HISTORIES, name, self._history)
+        windows = list(self._history.earlier_windows or ())
+        await self._publish(tables.BACKUP_WINDOWS, f"{config.id}/windows", windows or None)
+        await self._publish(tables.BACKUP_HISTORIES, name, replace(self._history, earlier_windows=msgspec.UNSET))
         if not self._history.error:
             self._backup_retry_delay_s = RETRY_DELAY_S
             return HISTORY_INTERVAL_S

@@ -156,13 +156,12 @@ def test_archive_outage_leaves_a_reported_gap_and_is_followed_by_a_new_backup(ap
     wait_until("doctor no longer reports the outage", lambda: not findings(app.node, "backup-failed"), 30)
 
     result = app.try_flynn("pg", "restore", "--at", time_in_gap.isoformat(), "--as", "GAP")
-    assert (result.status != 0, "the backups do not cover that time" in result.err) == (True, True), result.text
-    assert "choose another time; `flynn pg backups`" in result.err, result.text
+    assert (result.status != 0, "cannot be restored to that time" in result.err) == (True, True), result.text
+    assert (", or from " in result.err, len(app.resources())) == (True, 1), result.text
     # No commit follows this time, and it is on a later timeline than the first backup.
     app.flynn("pg", "restore", "--at", app.query("SELECT clock_timestamp()")[0][0].isoformat(), "--as", "COPY")
     assert app.query(NOTES_SQL, "COPY_URL") == notes
-    for variable in ("GAP_URL", "COPY_URL"):
-        app.flynn("resource", "remove", variable, "--purge", "-y")
+    app.flynn("resource", "remove", "COPY_URL", "--purge", "-y")
 
 
 def test_restoring_an_old_store_does_not_rewind_the_database(app: DatabaseApp) -> None:

@@ -60,6 +60,8 @@ class LocalMember:
     """This and `is_promotable` are sent with the next heartbeat. See `MemberReport`."""
     secrets_revision: str = ""
     """The revision of `config.secrets` that the server has loaded, if its provider `uses_secrets`."""
+    archive_repository: str = ""
+    """The name of the repository that receives the server's WAL."""
     primary_guards: Sequence[Compare] = ()
     """Conditions that the store must meet for this member to receive the appliance's connections."""
     notifier: ChangeNotifier = field(default_factory=ChangeNotifier)

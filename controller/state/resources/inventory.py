@@ -206,10 +206,13 @@ class InventoryStore:
         listed = tables.DATABASE_STATUSES.decode_all(items).readable.get(f"{appliance_id}/databases", {})
         separate = tables.DATABASE_REPORTS.decode_all(items).readable
         copies = tables.BACKUP_COPIES.decode_all(items)
+        history = histories.readable.get(f"{appliance_id}/backups", BackupHistory())
+        windows = tables.BACKUP_WINDOWS.decode_all(items).readable.get(f"{appliance_id}/windows", [])
+        windows = [window for window in windows if window.repository == history.repository]
         return ApplianceStatus(
             members={int(name.rpartition("/")[2]): report for name, report in members.readable.items()},
             databases=listed | {name.rpartition("/")[2]: report for name, report in separate.items()},
-            history=histories.readable.get(f"{appliance_id}/backups", BackupHistory()),
+            history=replace(history, earlier_windows=tuple(windows) or UNSET),
             copies=copies.readable.get(f"{appliance_id}/copies"),
             is_complete=not copies.unreadable and not members.unreadable and not histories.unreadable,
             seed=tables.SEED_REPORTS.decode_all(items).readable.get(f"{appliance_id}/seed"),

@@ -48,7 +48,7 @@ from controller.state.resources.inventory import InventoryStore, app_variables, 
 from controller.state.resources.observed import ObservedMember, observe_members
 from controller.state.resources.operations import DatabaseJobs
 from controller.state.resources.records import find_resource, retire_lost_members
-from controller.state.resources.windows import describe_choice, recovery_windows, window_at, windows_in
+from controller.state.resources.windows import describe_choice, recovery_windows, window_at
 from controller.state.store import ControllerStore, event_put
 from discovery import clock
 from discovery.errors import RecordUnreadable
@@ -490,7 +490,7 @@ class ResourceService:
         location = locations.get(appliance.repository, RepositoryLocation())
         if location.loss:
             history = BackupHistory(error=f"the backups {location.loss}", request=history.request)
-        earlier = (*(appliance.former_windows or ()), *windows_in(history)[: len(history.earlier_windows or ())])
+        earlier = (*(appliance.former_windows or ()), *(history.earlier_windows or ()))
         return BackupReport(
             destination=location.destination or "not chosen yet",
             shares_disk=reports.shares_disk(await self._members(appliance, status), location.only_host_id),

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from msgspec.structs import replace
-
 from controller.model.resources import Appliance, BackupHistory, RecoveryWindow, format_time
 
 UNCONFIRMED_WAL_S = 360.0
@@ -14,7 +12,7 @@ UNCONFIRMED_WAL_S = 360.0
 
 def windows_in(history: BackupHistory, until_at: float = 0) -> list[RecoveryWindow]:
     """Return the windows of one repository, oldest first. `until_at` ends the last one, if it is continuous."""
-    windows = [replace(window, repository=history.repository) for window in history.earlier_windows or ()]
+    windows = list(history.earlier_windows or ())
     first_at = next((backup.finished_at for backup in history.backups), 0)
     if not windows:  # Release 0.3.0 does not report where a gap starts.
         first_at = history.oldest_backup_at or first_at

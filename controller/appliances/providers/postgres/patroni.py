@@ -19,7 +19,7 @@ from controller.appliances.providers.postgres.failover import LeaseRevoker
 from controller.appliances.providers.postgres.pgbackrest import PgBackRest
 from controller.appliances.providers.postgres.settings import patroni_name
 from controller.model.errors import EngineFailed
-from controller.model.resources import MemberRole, PatroniMember, RepositoryAccess
+from controller.model.resources import MemberRole, PatroniMember
 from controller.tables import PATRONI, PATRONI_CONFIGS, PATRONI_MEMBERS
 from discovery import clock
 from discovery.client import compare_value
@@ -137,10 +137,11 @@ class PatroniSupervisor:
                 await asyncio.sleep(_PROMOTION_POLL_INTERVAL_S)
 
     async def _configure_archiving(self) -> None:
-        config = self._member.config
-        # Without a destination, archiving fails and WAL is kept up to its limit. The last one must not stay in use.
-        repository = config.repository or RepositoryAccess(name="none", passphrase="none")  # noqa: S106
-        member_pgbackrest(self._member).configure(repository, settings.wal_limit_bytes(config.volume_bytes))
+        """Apply the repository's settings. A primary changes to another repository when it next checks its backups."""
+        member, repository = self._member, self._member.config.repository
+        if repository and (member.role != "primary" or member.archive_repository in ("", repository.name)):
+            member_pgbackrest(member).configure(repository, settings.wal_limit_bytes(member.config.volume_bytes))
+            member.archive_repository = repository.name
 
     async def _manage_cluster(self) -> float | None:
         """On the primary, keep the shared settings current and switch over on request."""

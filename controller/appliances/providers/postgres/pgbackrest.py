@@ -60,6 +60,10 @@ class BackupSet(msgspec.Struct):
     databases: list[_DatabaseReference] = msgspec.field(default=[], name="database-ref")
 
 
+class _ListedFile(msgspec.Struct):
+    time: int = 0
+
+
 class _StanzaInfo(msgspec.Struct):
     backup: list[BackupSet] = []
 
@@ -273,9 +277,15 @@ class PgBackRest:
 
     async def segments(self) -> list[str]:
         """Return the names of the archived WAL segments."""
+        return [name for listing in await self._list_archive() for name in _SEGMENT_FILE.findall(listing)]
+
+    async def archived_at(self, segment: str) -> int:
+        """Return when the repository received a segment, or 0 if it lacks it."""
+        listings = await self._list_archive("--output=json", f"--filter={segment}-")
+        decoder = msgspec.json.Decoder(dict[str, _ListedFile])
+        return max((file.time for listing in listings for file in decoder.decode(listing).values()), default=0)
+
+    async def _list_archive(self, *options: str) -> list[str]:
         commands = [self._command_for([item]) for item in await self._generations(self._repository)] or [self.command]
-        names = []
-        for command in commands:
-            listing = await run_program((*command[:2], "repo-ls", "--recurse", f"archive/{_STANZA}"))
-            names += _SEGMENT_FILE.findall(listing)
-        return names
+        args = ("repo-ls", *options, "--recurse", f"archive/{_STANZA}")
+        return [await run_program((*command[:2], *args)) for command in commands]

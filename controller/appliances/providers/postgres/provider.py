@@ -14,6 +14,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from msgspec import UNSET
+
 from controller.appliances.providers.base import LocalMember, Provider, pipe_between
 from controller.appliances.providers.commands import (
     TRANSFER_TIMEOUT_S,
@@ -22,6 +24,7 @@ from controller.appliances.providers.commands import (
 )
 from controller.appliances.providers.postgres import client, roles, seed, settings
 from controller.appliances.providers.postgres.client import BIN_DIR, query, session_env, socket_env
+from controller.appliances.providers.postgres.continuity import complete_archive, windows_before_gaps
 from controller.appliances.providers.postgres.patroni import PatroniSupervisor, member_pgbackrest
 from controller.appliances.providers.postgres.pgbackrest import PgBackRest, usable_backups
 from controller.appliances.providers.postgres.recovery import (
@@ -112,15 +115,21 @@ class PostgresProvider(Provider):
                 f"pgBackRest cannot use {repository.bucket.url}; set an https URL with `hostd blobstore s3`"
             )
         pgbackrest = member_pgbackrest(member)
+        if member.archive_repository not in ("", repository.name):
+            with contextlib.suppress(EngineFailed):  # Extend the old repository's window to now, if it is reachable.
+                await _archive_marker(socket_env(member.run_dir, member.ports[0]), pgbackrest)
+        member.archive_repository = repository.name
         pgbackrest.configure(repository, settings.wal_limit_bytes(member.config.volume_bytes))
         await pgbackrest.ensure_stanza()
         marked_at = clock.now_s()
         await archive_marker(socket_env(member.run_dir, member.ports[0]), pgbackrest)
         backups = await pgbackrest.backups()
         error = "the newest backup has pages with a wrong checksum" if backups and backups[-1].error else ""
-        usable = tuple(usable_backups(backups, await pgbackrest.segments()))
+        segments = await complete_archive(pgbackrest, settings.data_directory(member) / "pg_wal")
+        usable = tuple(usable_backups(backups, segments))
         return BackupHistory(
             backups=usable,
+            earlier_windows=await windows_before_gaps(pgbackrest, repository.name, backups, segments) or UNSET,
             oldest_backup_at=backups[0].timestamp.stop if backups else 0,
             restorable_until_at=marked_at if usable else 0,
             error=error,

@@ -13,7 +13,7 @@ from controller.appliances.providers.base import LocalMember
 from controller.appliances.providers.postgres.pgbackrest import PgBackRest
 from controller.appliances.providers.postgres.provider import PostgresProvider
 from controller.model.errors import EngineFailed
-from controller.model.resources import RepositoryAccess
+from controller.model.resources import RecoveryWindow, RepositoryAccess
 from discovery import clock
 from hostd.types import INTERNAL_ROUTER_HOST
 from tests.controller.appliances.programs import ProgramExit, ScriptedProcess, ScriptedPrograms
@@ -37,6 +37,7 @@ def set_repository(programs: ScriptedPrograms, backups: dict[int, float], segmen
         for first, time_s in backups.items()
     ]
     programs.reply(" info ", json.dumps([{"backup": items}]))
+    programs.reply("repo-ls --output=json", '{"segment": {"time": 600}}')
     programs.reply("repo-ls --recurse", "".join(f"17-1/{segment(number)}-{'a' * 40}.zst\n" for number in segments))
 
 
@@ -73,6 +74,7 @@ async def test_history_has_only_the_backups_whose_wal_is_archived(
     set_repository(programs, {5: 500, 8: 800}, [5, 8, 9])
     history = await PROVIDER.backup_history(member, REPOSITORY)
     assert ([backup.id for backup in history.backups], history.oldest_backup_at, history.error) == (["8"], 500, "")
+    assert history.earlier_windows == (RecoveryWindow("repo", 500, 605),)
     assert history.restorable_until_at == pytest.approx(clock.now_s(), abs=1)
     expected = f"""repo1-path=/p repo1-s3-bucket=b repo1-s3-endpoint=s3.test repo1-s3-uri-style=path repo1-s3-key=id
         repo1-s3-key-secret=key repo1-cipher-pass=phrase repo1-retention-full=7 archive-push-queue-max={2560 * 2**20}
