@@ -1,4 +1,4 @@
-"""A cluster without S3 grows from one node to three. Each node in turn is then lost for good and replaced.
+"""A cluster without S3 grows from one node to three. Each node in turn is then permanently lost and replaced.
 
 The recovery uses only the commands of "Recover from a lost node", which are read from the guide.
 """

@@ -107,7 +107,7 @@ async def _read_frame(reader: asyncssh.SSHReader[bytes]) -> bytes:
 
 
 class MirrorSender:
-    """The primary's end. Its methods do not raise: a failure closes the stream, which ends `is_current` for good."""
+    """The primary's end. Its methods do not raise: a failure closes the stream, which ends `is_current`."""
 
     def __init__(self, root: Path, reader: asyncssh.SSHReader[bytes], writer: asyncssh.SSHWriter[bytes]) -> None:
         self._root, self._reader, self._writer = root, reader, writer

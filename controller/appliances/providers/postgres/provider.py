@@ -117,7 +117,7 @@ class PostgresProvider(Provider):
         pgbackrest = member_pgbackrest(member)
         if member.archive_repository not in ("", repository.name):
             with contextlib.suppress(EngineFailed):  # Extend the old repository's window to now, if it is reachable.
-                await _archive_marker(socket_env(member.run_dir, member.ports[0]), pgbackrest)
+                await archive_marker(socket_env(member.run_dir, member.ports[0]), pgbackrest)
         member.archive_repository = repository.name
         pgbackrest.configure(repository, settings.wal_limit_bytes(member.config.volume_bytes))
         await pgbackrest.ensure_stanza()
