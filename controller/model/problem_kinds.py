@@ -55,6 +55,7 @@ PROBLEM_KINDS: dict[str, ProblemSeverity] = {
     "version": "warning",
     "volume": "warning",
     "volume-backup-failed": "warning",
+    "volume-backup-not-instant": "warning",
     "volume-backup-unverified": "warning",
     "volume-backup-waiting": "warning",
     "volume-failed-over": "warning",

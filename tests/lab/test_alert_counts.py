@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import socket
 import threading
 import time
@@ -18,7 +19,7 @@ import pytest
 
 from controller.appliances.write_probe import PROBE_INTERVAL_S
 from controller.model.resources import JOB_UID, ResourceInfo
-from hostd.types import HostStatus, Job
+from hostd.types import MIB, HostStatus, Job
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
 from tests.lab.snapshots import up_jobs
 from tests.lab.test_doctor import doctor_findings
@@ -32,6 +33,7 @@ from vagrant.lab.sandbox import entered_namespace
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
 ALERT_DEADLINE_S = 30.0
 POWER_OFF_S = 60.0
+AS_SERVER = ("setpriv", f"--reuid={JOB_UID}")
 CRON_SCRIPT = "exec 3<>/dev/tcp/router.internal/${REDIS_URL##*:} && echo PING >&3 && read -t 20 -u 3"
 FILL_MEMORY_SCRIPT = "for i = 1, 40 do redis.call('SETRANGE', 'filler' .. i, 1000000, 'x') end"
 
@@ -204,8 +206,9 @@ def fill_valkey(cluster: WatchedCluster, undo: ExitStack) -> None:
 
 
 def fill_postgres_volumes(cluster: WatchedCluster, undo: ExitStack) -> None:
-    for machine, job in cluster.members("postgres", "primary", "standby"):
-        machine.try_run("fallocate", "--length", "11G", f"/proc/{job.pid}/root/data/filler")
+    for machine, job in cluster.members("postgres", "standby") + cluster.members("postgres", "primary"):
+        size_bytes = shutil.disk_usage(machine.root / f"proc/{job.pid}/root/data").free - 4 * MIB
+        machine.run("hostd", "exec", job.spec.id, "--", *AS_SERVER, "fallocate", f"-l{size_bytes}", "/data/filler")
 
 
 def use_all_mariadb_connections(cluster: WatchedCluster, undo: ExitStack) -> None:
@@ -226,8 +229,7 @@ def use_all_postgres_connections(cluster: WatchedCluster, undo: ExitStack) -> No
 def make_mariadb_read_only(cluster: WatchedCluster, undo: ExitStack) -> None:
     ((machine, job),) = cluster.members("mysql", "primary")
     client = ("mariadb", "--no-defaults", "--socket=/tmp/member/mariadb.sock", "--skip-ssl", "--user=nobody")
-    as_server = ("setpriv", f"--reuid={JOB_UID}")
-    machine.run("hostd", "exec", job.spec.id, "--", *as_server, *client, "-e", "SET GLOBAL read_only = ON")
+    machine.run("hostd", "exec", job.spec.id, "--", *AS_SERVER, *client, "-e", "SET GLOBAL read_only = ON")
 
 
 def make_postgres_read_only(cluster: WatchedCluster, undo: ExitStack) -> None:

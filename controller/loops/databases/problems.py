@@ -115,14 +115,16 @@ class ApplianceProblems:
     async def _silence_restart(
         self, history: _ServerHistory, appliance: Appliance, members: Sequence[ObservedMember], *, is_new: bool
     ) -> None:
-        """Hold a silence from each deliberate start, stop or move of a member until the server has recovered.
+        """Hold a silence from each deliberate start, stop, move or drain of a member until the server has recovered.
 
-        Only those change a formation or a volume's move. The scheduler replaces a failed job without either.
+        The scheduler replaces a failed job without a change to its formation, so a crash starts no silence.
         """
         groups = {group for group, count in self._desired.counts(appliance.id).items() if count}
         move_ids = {volume.move.id for volume in self._desired.volumes_of(appliance.id).values() if volume.move}
-        id, placement = f"restart-{appliance.id}", (groups, move_ids)
-        is_changing = bool(move_ids) or len(groups) != len(members) or not members
+        drained = [member for member in members if member.is_draining and len(members) > 1]
+        id, placement = f"restart-{appliance.id}", (groups, move_ids, [member.number for member in drained])
+        is_handing_over = any(member.role == "primary" for member in drained)
+        is_changing = is_handing_over or bool(move_ids) or len(groups) != len(members) or not members
         if placement != history.placement and (history.placement is not None or (is_changing and (groups or is_new))):
             reason = f"A {appliance.provider} server is {'being created' if is_new else 'restarting'}"
             silence = Silence(id=id, reason=reason, work="restart", cause=restart_cause(appliance.id))
