@@ -16,6 +16,7 @@ import asyncio
 import re
 import sys
 from collections.abc import Awaitable, Collection, Iterator, Sequence
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import click
@@ -270,12 +271,14 @@ async def restore(
     """
     index = await asyncio.to_thread(archive.verify, path, identity)
     print_line(f"Verified {path}; {index}" + "".join(f"\nmissing: {description}" for description in index.missing))
-    async with rootcommand.connect(run_dir) as clients, planned_work(clients.store, "restore"):
+    async with rootcommand.connect(run_dir) as clients, AsyncExitStack() as stack:
         cluster_restore = ClusterRestore(clients)
         with archive.read_entries(path, identity, index.partial_names) as entries:
             records = _select(read_records(entries), with_new_keys=with_new_keys, is_drill=is_drill)
             if is_drill:
                 await drill.check_no_bucket(clients.store)
+            await cluster_restore.removable_apps(index.id, may_remove_apps=may_remove_apps)  # A refusal writes nothing.
+            await stack.enter_async_context(planned_work(clients.store, "restore"))
             await cluster_restore.remove_apps(index.id, records, may_remove_apps=may_remove_apps)
             await (drill.mark_as_drill(clients.store, index.id) if is_drill else DRILL.delete(clients.store))
             await cluster_restore.restart_platform(records, with_new_keys=with_new_keys)
