@@ -63,6 +63,7 @@ class PrimaryTasks:
         self._provider = provider
         self._job_id = job_id
         self._statuses: dict[str, DatabaseStatus] = {}
+        self._has_owner_logins = member.config.has_owner_logins
         self._history: BackupHistory | None = None
         self._served_request: tuple[RepositoryAccess | None, str] | None = None
         self._backup_retry_delay_s = RETRY_DELAY_S
@@ -81,6 +82,8 @@ class PrimaryTasks:
 
     async def _apply_databases(self) -> float:
         databases = self._member.config.databases
+        if self._has_owner_logins != self._member.config.has_owner_logins:
+            self._has_owner_logins, self._statuses = self._member.config.has_owner_logins, {}
         self._statuses = statuses = {item.name: self._statuses.get(item.name, DatabaseStatus()) for item in databases}
         for database in databases:
             if statuses[database.name].digest == (digest := database_digest(database)):

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import sys
 from pathlib import Path
 
 from controller.appliances.providers.base import COPY_FINISHED, COPY_STARTED, Provider
 from controller.appliances.providers.commands import describe_error
 from controller.appliances.providers.registry import find_provider
-from controller.model.resources import TASK_REQUEST_PATH, TaskRequest
+from controller.model.resources import DATABASES_FAILED_STATUS, TASK_REQUEST_PATH, TaskRequest
 from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.fields import decode_strict
 
@@ -26,11 +27,20 @@ async def execute(provider: Provider, request: TaskRequest) -> None:
         case "load", _:
             await provider.load(request.url, sys.stdin.fileno(), replaces_data=request.replaces_data)
         case "verify", config if config:
-            await provider.verify(config)
+            _report_database_errors(await provider.verify(config))
         case "restore", config if config:
             await provider.restore(config, request.database, request.target_at, request.url)
         case _:
             raise AssertionError(f"incomplete request for {request.operation}")
+
+
+def _report_database_errors(errors: dict[str, str]) -> None:
+    """Exit with a failure if there are any, so that a controller that cannot read them reports no success."""
+    for name, error in errors.items():
+        print(json.dumps({name: error}), flush=True)
+    if errors:
+        print(f"the dumps of {len(errors)} of its databases cannot be loaded", file=sys.stderr)
+        sys.exit(DATABASES_FAILED_STATUS)
 
 
 async def copy_once(provider: Provider, request: TaskRequest) -> None:

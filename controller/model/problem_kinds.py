@@ -28,6 +28,7 @@ PROBLEM_KINDS: dict[str, ProblemSeverity] = {
     "database-degraded": "warning",
     "database-down": "critical",
     "database-lost": "critical",
+    "database-unrestorable": "warning",
     "database-volume": "warning",
     "deploy-failed": "warning",
     "disk": "warning",

@@ -26,6 +26,10 @@ HOURLY_BACKUP_KIND = "hourly"
 JOB_UID = 65534
 """The user and group that database servers and their clients run as."""
 TASK_REQUEST_PATH = "/run/secrets/task.json"
+DATABASE_TEST_TIMEOUT_S = 300.0
+"""The time that the test restore of one database may take, plus one second for each MiB."""
+DATABASES_FAILED_STATUS = 10
+"""The exit status of a test restore that only some databases failed. It prints each as a JSON object on one line."""
 
 # Records
 
@@ -133,12 +137,14 @@ class Verification(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of the last test restore. `verified_at` is the time of the last one that succeeded.
 
     `start_error` is set while the job of the next one cannot be started. The controller keeps trying.
+    `database_errors` has, by name, the databases whose dump could not be loaded although the backup is usable.
     """
 
     backup_id: str = ""
     request: str = ""
     error: str = ""
     start_error: str = ""
+    database_errors: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     verified_at: float = 0.0
 
 
@@ -374,6 +380,8 @@ class ApplianceConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Set in a drill, where a server must not run scheduled work or connect to other servers."""
     is_spare: bool | msgspec.UnsetType = msgspec.UNSET
     """Set while a dedicated server is being filled or is only a spare copy. It must then run no scheduled work."""
+    has_owner_logins: bool | msgspec.UnsetType = msgspec.UNSET
+    """Set from cluster version 2 on. A PostgreSQL login then owns its database, which 0.3.0 could not rotate."""
     seed: SeedConfig | msgspec.UnsetType = msgspec.UNSET
 
     @property
@@ -654,6 +662,8 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     verified_at: float = 0
     verification_error: str = ""
     verification_start_error: str = ""
+    dump_error: str | msgspec.UnsetType = msgspec.UNSET
+    """Why the test restore could not load this database's dump. In a shared server, it is the verification error."""
     is_backup_pending: bool = False
     is_verification_pending: bool = False
     earlier_windows: tuple[RecoveryWindow, ...] | msgspec.UnsetType = msgspec.UNSET

@@ -116,6 +116,8 @@ class Provider(ServerProvider):
     variable: ClassVar[str]
     """The variable that holds the URL by default."""
     is_shareable: ClassVar[bool] = False
+    has_physical_restore: ClassVar[bool] = False
+    """Whether `serve` restores `ApplianceConfig.seed`, which then replaces `restore` for dedicated servers."""
     task_memory_bytes: ClassVar[int] = 0
     """The memory limit of its one-off jobs, or 0 if they need as much as the server."""
 

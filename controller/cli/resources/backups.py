@@ -92,6 +92,7 @@ def list_backups(session: Session, engine: DatabaseEngine, reference: str | None
             "In progress": ", ".join(name for name, is_pending in pending.items() if is_pending),
             "Backup error": report.error,
             "Test restore error": report.verification_error,
+            "Dump and fork error": "" if report.verification_error else report.dump_error or "",
             "Test restore blocked": report.verification_start_error,
         }
     )
@@ -132,8 +133,13 @@ def verify(session: Session, engine: DatabaseEngine, reference: str | None) -> N
         progress=lambda report: report.verification_start_error and f"cannot start: {report.verification_start_error}",
     )
     if report.verification_error or not report.verified_at or not report.backups:
+        physical_hint = f"fix the schema, or avoid the dump: flynn pg restore -r {name} --at latest --dedicated"
         raise CommandFailed(
             f"the test restore of {name} failed: {report.verification_error or 'there is no usable backup'}",
-            f"take a new backup: flynn {engine.command} backups create -r {name}",
+            physical_hint
+            if report.dump_error
+            else f"take a new backup: flynn {engine.command} backups create -r {name}",
         )
     print(f"The newest backup of {name} was restored and checked")
+    if report.dump_error:
+        output.print_notice(f"A dump of {name} cannot be loaded, so a fork would fail: {report.dump_error}")

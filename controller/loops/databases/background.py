@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from functools import partial
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
@@ -12,6 +13,7 @@ from controller.appliances.providers.registry import server_provider
 from controller.loops.databases.executor import DatabaseTasks, DatabaseWork
 from controller.loops.databases.planning import should_run
 from controller.model.resources import (
+    DATABASE_TEST_TIMEOUT_S,
     Appliance,
     ApplianceStatus,
     BackupHistory,
@@ -42,6 +44,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.stored_task import TaskRunner
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Unavailable
+from hostd import cluster_version
 from hostd.errors import ImageNotFound
 from hostd.types import MIB, Job
 
@@ -167,6 +170,8 @@ class BackgroundWork:
         request = TaskRequest(provider=appliance.provider, operation="verify", appliance=config)
         task_id = f"verify/{backup.id}/{appliance.verification_request}"
         timeout_s = VERIFICATION_TIMEOUT_MIN_S + backup.size_bytes / VERIFICATION_MIN_BYTES_PER_S
+        if appliance.is_shared:  # Each database can use up its own time, and one of them is tested twice.
+            timeout_s = 2 * timeout_s + DATABASE_TEST_TIMEOUT_S * len(inventory.resources_in(appliance))
         return DatabaseWork(task_id, appliance, request, timeout_s, backup.id)
 
     async def _verify(self, name: str) -> float | None:
@@ -177,7 +182,12 @@ class BackgroundWork:
         if error is None:
             return START_RETRY_DELAY_S
         log.info("test restore of backup %s of %s: %s", work.backup_id, name, error or "succeeded")
+        database_errors = {}
+        if error and await cluster_version.current(self._store.raw) >= cluster_version.TOLERANT_RECORDS:
+            database_errors = await self._verify_tasks.database_errors(work)
+        error = "" if database_errors else error
         verification = Verification(
+            database_errors=database_errors or UNSET,
             backup_id=work.backup_id,
             request=appliance.verification_request,
             error=error,

@@ -6,8 +6,10 @@ import dataclasses
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+import msgspec
+
 from controller.model.jobs import NewJob
-from controller.model.resources import Appliance, TaskRequest
+from controller.model.resources import DATABASES_FAILED_STATUS, Appliance, TaskRequest
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import HOSTS_TIMEOUT_S, AppJobs
 from controller.state.jobs.tasks import JobExecutor, first_attempt, raise_if_refused
@@ -18,6 +20,7 @@ from discovery.wire.errors import ServiceError
 from hostd.types import TERMINAL_JOB_STATUSES, Job
 
 _ATTEMPTS_MAX = 3
+_ERROR_CHARS_MAX, _ALL_ERRORS_CHARS_MAX = 600, 60_000
 
 
 @dataclasses.dataclass(frozen=True)
@@ -102,6 +105,19 @@ class DatabaseTasks(JobExecutor):
         if job.exit_status:
             return AttemptEnded(await self._last_line(job) or f"job {job.spec.id} exited with {job.exit_status}")
         return await super().outcome(job)
+
+    async def database_errors(self, work: DatabaseWork) -> dict[str, str]:
+        """Return the errors of a test restore by database, if it is known to have failed only for those."""
+        for job in list(self._hosts.jobs_of(work.appliance.id)):
+            if _is_reusable(job, work.id) and job.exit_status == DATABASES_FAILED_STATUS:
+                with suppress(KeyError, ServiceError, msgspec.DecodeError):
+                    lines = self._hosts.by_id[job.host_id].client.log(job.spec.id)
+                    errors: dict[str, str] = {}
+                    for text in [line.text async for line in lines if line.stream == 1]:
+                        errors |= msgspec.json.decode(text, type=dict[str, str])
+                    length = min(_ERROR_CHARS_MAX, 1 + _ALL_ERRORS_CHARS_MAX // max(1, len(errors)))
+                    return {name: error[:length] for name, error in errors.items()}
+        return {}
 
     async def _last_line(self, job: Job) -> str:
         with suppress(KeyError, ServiceError):

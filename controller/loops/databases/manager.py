@@ -267,6 +267,8 @@ class ResourceManager:
             stored = await tables.APPLIANCE_CONFIGS.get(self._store, config_name)
             config = appliance_config(inventory, replace(appliance, repository=""), None, addresses, leaving)
             config = replace(config, repository=stored.repository if stored else None)
+        if appliance.provider == "postgres" and self._splits_records():
+            config = replace(config, has_owner_logins=True)
         if await is_drill(self._store):
             config = replace(config, is_drill=True)
         if self._splits_records() and records.is_spare(inventory, appliance):

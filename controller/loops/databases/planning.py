@@ -188,15 +188,22 @@ def _suspend_for_trashed_apps(inventory: Inventory, observed: PlanningInput) -> 
 
 def _finish_seeds(inventory: Inventory, observed: PlanningInput) -> None:
     """Let a restored server start. A copy of one database fails with its first error. A whole server keeps trying."""
-    for name, appliance in observed.in_scope(inventory.appliances):
-        report = observed.statuses.get(name, ApplianceStatus()).seed
-        if not appliance.seed or report is None or records.may_hold_unreadable(inventory, appliance):
-            continue
-        if report.is_done:
-            inventory.appliances[name] = replace(appliance, seed=UNSET)
-        for resource in inventory.resources_in(appliance) if appliance.seed.database else ():
+    reports = {
+        name: status.seed
+        for name, status in observed.statuses.items()
+        if status.seed and name in inventory.appliances and inventory.appliances[name].seed
+    }
+    for name, resource in observed.in_scope(inventory.resources):
+        report = reports.get(resource.appliance)
+        if report and (seed := inventory.appliances[resource.appliance].seed) and seed.database:
             source = None if report.is_done else resource.source
-            inventory.resources[resource.name] = replace(resource, source=source, copy_error=report.error)
+            inventory.resources[name] = replace(resource, source=source, copy_error=report.error)
+    for name, report in observed.in_scope(reports):
+        appliance = inventory.appliances[name]
+        # The copy must be marked as finished first, or a job would repeat it from a dump.
+        is_unmarked = not any(item.source is None for item in inventory.resources_in(appliance))
+        if report.is_done and not (appliance.seed and appliance.seed.database and is_unmarked):
+            inventory.appliances[name] = replace(appliance, seed=UNSET)
 
 
 def _assign_repositories(inventory: Inventory, observed: PlanningInput) -> None:

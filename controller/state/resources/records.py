@@ -16,6 +16,7 @@ from controller.model.resources import (
     RETENTION_S,
     Appliance,
     ApplianceSecrets,
+    ApplianceSeed,
     CopySource,
     Database,
     Inventory,
@@ -180,6 +181,14 @@ def add_appliance(
         preferred_host_id=preferred_host_id,
     )
     return inventory.appliances[name]
+
+
+def seed_resource(inventory: Inventory, name: str, seed: ApplianceSeed) -> None:
+    """Make a new dedicated resource a physical restore. Its database keeps the source's name, but not its logins."""
+    resource = inventory.resources[name]
+    database = replace(resource.database, name=seed.database, logins=(new_login(seed.database),))
+    inventory.resources[name] = replace(resource, database=database)
+    inventory.appliances[resource.appliance] = replace(inventory.appliances[resource.appliance], seed=seed)
 
 
 def add_repository(inventory: Inventory, backup_store: str) -> str:

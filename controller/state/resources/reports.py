@@ -352,6 +352,24 @@ def _tenant_outages(members: Sequence[ObservedMember], resources: Sequence[Named
             yield _condition("database-down", text, hint, resources=[resource], subject=resource.name)
 
 
+def dump_error(appliance: Appliance, database: str) -> str:
+    """Return why the last test restore could not load a database's dump, or an empty string."""
+    return (appliance.verification.database_errors or {}).get(database, "")
+
+
+def _unrestorable_tenants(appliance: Appliance, resources: Sequence[NamedResource]) -> Iterator[Condition]:
+    """Yield a problem for each database in use that `restore --at` fails for. A dedicated one needs no dump."""
+    for resource in resources if appliance.is_shared else ():
+        if resource.apps and (error := dump_error(appliance, resource.database)):
+            hint = (
+                f"Fix the schema, and run {resource.command('pg backups verify -r {}')}. Or move it to a server that "
+                f"is restored without a dump: run {resource.command('pg restore -r {} --at latest --dedicated')}, "
+                f"switch to the result, and run {resource.command('resource remove {}')}."
+            )
+            text = f"cannot be forked or restored into the shared server: {error}"
+            yield _condition("database-unrestorable", text, hint, resources=[resource], subject=resource.name)
+
+
 def appliance_problems(
     appliance: Appliance, members: Sequence[ObservedMember], status: ApplianceStatus, resources: Sequence[NamedResource]
 ) -> Iterator[Condition]:
@@ -371,6 +389,7 @@ def appliance_problems(
     if appliance.provider != BACKUP_PROVIDER and (availability := _availability_problem(appliance, members, resource)):
         yield problem(*availability)
     yield from _tenant_outages(members, resources)
+    yield from _unrestorable_tenants(appliance, resources)
     if (used_percent := max((m.volume_used_percent for m in members), default=0)) >= VOLUME_WARNING_PERCENT:
         hint = f"Delete data, or enlarge it with {resource.command('resource resize {} --disk SIZE')}."
         if appliance.provider == BACKUP_PROVIDER:

@@ -9,6 +9,7 @@ import secrets
 from collections.abc import Callable, Collection
 from typing import TypeVar
 
+import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -22,6 +23,7 @@ from controller.model.jobs import ROOT_TRANSFER_PURPOSE, AppJob, NewJob
 from controller.model.resources import (
     Appliance,
     ApplianceResize,
+    ApplianceSeed,
     ApplianceStatus,
     BackupHistory,
     BackupKey,
@@ -197,6 +199,8 @@ class ResourceService:
         if new.name:
             records.check_name(new.name)
         records.check_limits(new.memory_bytes, new.volume_bytes)
+        if seed := await self._seed_for(provider, new):
+            new = replace(new, is_dedicated=True)
         if provider.is_shareable and not new.is_dedicated and (new.memory_bytes or new.volume_bytes):
             raise Invalid("memory and disk limits apply to a whole server", hint="add --dedicated")
         variable = new.variable or ("" if new.source else provider.variable)
@@ -215,10 +219,26 @@ class ResourceService:
         def add_within_share(current: Inventory) -> str:
             before = copy_inventory(current)
             added_name = add_resource(current, app, replace(new, variable=variable), lost_names, attachments_max)
+            if seed and added_name not in before.resources:
+                records.seed_resource(current, added_name, seed)
             check_database_ports(before, current, team_app_ids)
             return added_name
 
         return add_within_share
+
+    async def _seed_for(self, provider: Provider, new: NewResource) -> ApplianceSeed | None:
+        """Return the seed for a restore from or into a dedicated server. Unlike a dump, it works for every schema."""
+        if not (provider.has_physical_restore and new.source and new.source.is_from_backup):
+            return None
+        inventory = await self.inventory.read()
+        source = find_resource(inventory, new.source.resource)
+        server = inventory.appliances[source.appliance]
+        is_supported = await cluster_version.current(self._store.raw) >= cluster_version.TOLERANT_RECORDS
+        if not is_supported or (server.is_shared and not new.is_dedicated):
+            return None
+        history = reports.current_history(server, await self.inventory.status(server.id))
+        repository = reports.repository_for(server, history, new.source.target_at)
+        return ApplianceSeed(repository=repository, target_at=new.source.target_at, database=source.database.name)
 
     async def _check_memory(self, memory_bytes: int) -> None:
         if memory_bytes:
@@ -491,6 +511,8 @@ class ResourceService:
         if location.loss:
             history = BackupHistory(error=f"the backups {location.loss}", request=history.request)
         earlier = (*(appliance.former_windows or ()), *(history.earlier_windows or ()))
+        dump_error = reports.dump_error(appliance, inventory.resources[name].database.name)
+        own_error = dump_error if appliance.is_shared else ""
         return BackupReport(
             destination=location.destination or "not chosen yet",
             shares_disk=reports.shares_disk(await self._members(appliance, status), location.only_host_id),
@@ -500,8 +522,9 @@ class ResourceService:
             oldest_backup_at=history.oldest_backup_at,
             restorable_until_at=history.restorable_until_at,
             error=history.error,
-            verified_at=0 if location.loss else reports.verified_at(appliance, history),
-            verification_error=appliance.verification.error,
+            verified_at=0 if location.loss or own_error else reports.verified_at(appliance, history),
+            verification_error=appliance.verification.error or own_error,
+            dump_error=dump_error or msgspec.UNSET,
             verification_start_error=appliance.verification.start_error,
             is_backup_pending=history.request != appliance.backup_request or not (history.backups or history.error),
             is_verification_pending=reports.is_verification_due(appliance, history),

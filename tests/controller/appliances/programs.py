@@ -50,7 +50,7 @@ class ScriptedProcess:
                 os.write(fd, text.encode())
         self.stderr.feed_data(self._result.error.encode())
         self.stderr.feed_eof()
-        if self._result.status or self.args[0] not in SERVER_PROGRAMS:
+        if self._result.status or self.args[0] not in SERVER_PROGRAMS or "--single" in self.args:
             self.send_signal(-self._result.status)
 
     def send_signal(self, number: int) -> None:

@@ -12,10 +12,12 @@ import re
 import secrets
 import sys
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from controller.appliances.providers.base import pipe_between
 from controller.appliances.providers.commands import (
     COMMAND_TIMEOUT_S,
     TRANSFER_TIMEOUT_S,
@@ -23,6 +25,7 @@ from controller.appliances.providers.commands import (
     running_process,
     summarize,
 )
+from controller.appliances.providers.postgres.post_data import adapt_post_data
 from controller.model.errors import EngineFailed
 from discovery.wire.errors import Conflict, Invalid
 
@@ -30,6 +33,10 @@ BIN_DIR = Path("/usr/lib/postgresql/17/bin")
 ADMIN_OPTIONS = "-c log_min_error_statement=panic -c pg_stat_statements.track=none -c client_min_messages=error"
 """The administrator's statements contain passwords, so they are neither logged nor recorded."""
 _PSQL = (BIN_DIR / "psql", "--no-psqlrc", "--no-password", "--quiet", "--set=ON_ERROR_STOP=1")
+_RESTORE = (f"{BIN_DIR}/pg_restore", "--no-owner", "--no-acl", "--no-tablespaces", "--no-security-labels", "--file=-")
+_SCRIPT_END_BYTES = 4096
+"""More than pg_restore writes from its COMMIT on."""
+_DATABASE_LOCALE = re.compile(r"^CREATE DATABASE .*(?:LOCALE|LC_COLLATE) = '([\w.@-]+)'", re.MULTILINE)
 _CHUNK_BYTES = 256 * 1024
 _TABLE_OF_CONTENTS_MAX_BYTES = 256 * 1024 * 1024
 _URL_PARAMETERS = {"sslmode": "PGSSLMODE", "options": "PGOPTIONS", "channel_binding": "PGCHANNELBINDING"}
@@ -52,6 +59,14 @@ DO $$ DECLARE name text; BEGIN
 END $$;
 CREATE SCHEMA public;
 """  # noqa: S608 — no outside input
+_FINISH_SQL = """
+SET client_min_messages = error;
+SET statement_timeout = 0;
+-- The source found a schema with the name of its owner through `$user`.
+SELECT format('ALTER DATABASE %I SET search_path = %I, %s', current_database(), nspname, current_setting('search_path'))
+FROM pg_namespace WHERE nspname ~ '^db_[0-9a-f]{16}' AND nspname <> ALL (current_schemas(false)) LIMIT 1 \\gexec
+ANALYZE;
+"""
 
 
 def libpq_env(url: str) -> dict[str, str]:
@@ -148,8 +163,42 @@ async def load(env: Mapping[str, str], input_fd: int, *, replaces_data: bool) ->
     with tempfile.NamedTemporaryFile("w") as entries_file:
         entries_file.write(entries)
         entries_file.flush()
-        await _run_restore(env, entries_file.name, head, input_fd, _CLEAR_SQL if replaces_data else "")
-    await query(env, "SET client_min_messages = error; ANALYZE;", timeout_s=TRANSFER_TIMEOUT_S)
+        # Restricted mode keeps psql from running meta-commands in the dump. Versions before 17.6 lack it, and fail.
+        key = secrets.token_hex(32)
+        args = (*_RESTORE, f"--restrict-key={key}", f"--use-list={entries_file.name}")
+        script = await _script_of(head, (*args, "--section=post-data"))
+        last_sql, policy_notices = adapt_post_data(script.partition(f"\\restrict {key}\n")[2], table_of_contents)
+        for notice in (*policy_notices, *await _sort_order_notices(head)):
+            print(notice, file=sys.stderr)
+        await _run_restore(env, args, head, input_fd, first_sql=_CLEAR_SQL if replaces_data else "", last_sql=last_sql)
+    await query(env, _FINISH_SQL, timeout_s=TRANSFER_TIMEOUT_S)
+
+
+async def copy(source_env: Mapping[str, str], target_env: Mapping[str, str], *, replaces_data: bool) -> None:
+    """Dump a database straight into another. Raises the errors of `dump` and `load`."""
+    await pipe_between(
+        lambda fd: dump(source_env, fd, is_for_load=True), lambda fd: load(target_env, fd, replaces_data=replaces_data)
+    )
+
+
+async def _script_of(head: bytes, restore_args: Sequence[str]) -> str:
+    """Return the statements of entries without data, which are complete in a dump's table of contents."""
+    with tempfile.TemporaryFile() as archive, tempfile.TemporaryFile() as script:
+        archive.write(head)
+        archive.seek(0)
+        await run_program(restore_args, stdin=archive.fileno(), stdout=script.fileno())
+        script.seek(0)
+        return script.read().decode(errors="surrogateescape")  # It is in the encoding of its source.
+
+
+async def _sort_order_notices(head: bytes) -> list[str]:
+    script = await _script_of(head, (*_RESTORE, "--create", "--section=pre-data", "--schema=pg_catalog"))
+    return [
+        f"the source sorts text by the locale {locale}, but this database sorts it by code point; "
+        'add COLLATE "und-x-icu" to the columns or queries that need a linguistic order'
+        for locale in _DATABASE_LOCALE.findall(script)
+        if locale.partition(".")[0] not in ("C", "POSIX")
+    ]
 
 
 async def _read_table_of_contents(input_fd: int) -> tuple[bytes, str]:
@@ -183,30 +232,25 @@ async def _read_chunk(fd: int) -> bytes:
     return await asyncio.to_thread(os.read, fd, _CHUNK_BYTES)
 
 
-async def _run_restore(env: Mapping[str, str], entries_path: str, head: bytes, input_fd: int, first_sql: str) -> None:
-    options = ("--single-transaction", "--no-owner", "--no-privileges", "--no-tablespaces", "--no-security-labels")
-    # Restricted mode keeps psql from running meta-commands in the dump. Versions before 17.6 lack it, and fail here.
-    restrict_option = f"--restrict-key={secrets.token_hex(32)}"
-    restore_args = (BIN_DIR / "pg_restore", *options, restrict_option, f"--use-list={entries_path}", "--file=-")
-    read_fd, write_fd = os.pipe()
+async def _run_restore(
+    env: Mapping[str, str], restore_args: Sequence[str], head: bytes, input_fd: int, *, first_sql: str, last_sql: str
+) -> None:
+    """Run a dump's definitions and data between two scripts, in one transaction."""
+    args = (*restore_args, "--single-transaction", "--section=pre-data", "--section=data")
+    pipe, null = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
     with tempfile.TemporaryFile() as restore_errors, tempfile.TemporaryFile() as psql_errors:
         async with contextlib.AsyncExitStack() as stack:
-            with os.fdopen(read_fd, "rb") as script_reader, os.fdopen(write_fd, "wb", buffering=0) as script_writer:
-                script_writer.write(f"SET client_min_messages = error; BEGIN; {first_sql}\n".encode())
-                streams = {"stdin": script_reader, "stdout": asyncio.subprocess.DEVNULL, "stderr": psql_errors}
-                psql = await stack.enter_async_context(running_process(_PSQL, env=env, **streams))  # type: ignore[arg-type]
-                restore = await stack.enter_async_context(
-                    running_process(
-                        restore_args, stdin=asyncio.subprocess.PIPE, stdout=script_writer, stderr=restore_errors
-                    )
-                )
-            assert restore.stdin is not None
-            with contextlib.suppress(ConnectionError), contextlib.closing(restore.stdin):
-                chunk = head
-                while chunk:
-                    restore.stdin.write(chunk)
-                    await restore.stdin.drain()
-                    chunk = await _read_chunk(input_fd)
+            streams: dict[str, Any] = {"stdin": pipe, "stdout": null, "stderr": psql_errors}
+            psql = await stack.enter_async_context(running_process(_PSQL, env=env, **streams))
+            read_fd, write_fd = os.pipe()
+            script = stack.enter_context(os.fdopen(read_fd, "rb"))
+            with os.fdopen(write_fd, "wb") as script_writer:
+                streams = {"stdin": pipe, "stdout": script_writer, "stderr": restore_errors}
+                restore = await stack.enter_async_context(running_process(args, **streams))
+            async with asyncio.TaskGroup() as group:
+                group.create_task(_send_dump(restore, head, input_fd))
+                with script:
+                    await _relay_script(restore, read_fd, psql, first_sql, last_sql)
             await asyncio.gather(restore.wait(), psql.wait())
         restore_errors.seek(0)
         psql_errors.seek(0)
@@ -215,3 +259,31 @@ async def _run_restore(env: Mapping[str, str], entries_path: str, head: bytes, i
             raise Invalid(f"the dump is damaged: {summarize(restore_errors.read())}", hint="nothing was changed")
         if psql.returncode or restore.returncode:
             raise EngineFailed(f"the restore failed: {summarize(psql_errors.read())}", hint="it was rolled back")
+
+
+async def _send_dump(restore: asyncio.subprocess.Process, head: bytes, input_fd: int) -> None:
+    assert restore.stdin is not None
+    with contextlib.suppress(ConnectionError), contextlib.closing(restore.stdin):
+        chunk = head
+        while chunk:
+            restore.stdin.write(chunk)
+            await restore.stdin.drain()
+            chunk = await _read_chunk(input_fd)
+
+
+async def _relay_script(
+    restore: asyncio.subprocess.Process, script_fd: int, psql: asyncio.subprocess.Process, first_sql: str, last_sql: str
+) -> None:
+    """Pass pg_restore's script to psql, with `last_sql` before its COMMIT. An incomplete script is not committed."""
+    assert psql.stdin is not None
+    with contextlib.suppress(ConnectionError), contextlib.closing(psql.stdin):
+        pending = f"SET client_min_messages = error; BEGIN; {first_sql}\n".encode()
+        while chunk := await _read_chunk(script_fd):
+            pending += chunk
+            psql.stdin.write(pending[:-_SCRIPT_END_BYTES])
+            pending = pending[-_SCRIPT_END_BYTES:]
+            await psql.stdin.drain()
+        if await restore.wait() == 0:
+            last_bytes = last_sql.encode(errors="surrogateescape")
+            psql.stdin.write(pending.rsplit(b"\nCOMMIT;\n", 1)[0] + last_bytes + b"\nCOMMIT;\n")
+            await psql.stdin.drain()

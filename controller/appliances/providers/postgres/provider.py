@@ -1,8 +1,4 @@
-"""The PostgreSQL provider.
-
-Each resource is a database and a group role of the same name, which owns everything in it. Logins are members of that
-role and switch to it when they connect, so objects keep their owner when a password is rotated.
-"""
+"""The PostgreSQL provider."""
 
 from __future__ import annotations
 
@@ -16,7 +12,7 @@ from typing import NoReturn
 
 from msgspec import UNSET
 
-from controller.appliances.providers.base import LocalMember, Provider, pipe_between
+from controller.appliances.providers.base import LocalMember, Provider
 from controller.appliances.providers.commands import (
     TRANSFER_TIMEOUT_S,
     engine_env,
@@ -30,10 +26,11 @@ from controller.appliances.providers.postgres.pgbackrest import PgBackRest, usab
 from controller.appliances.providers.postgres.recovery import (
     archive_marker,
     archive_newest,
+    owner_session,
     primary_env,
     recover,
-    scratch_server,
 )
+from controller.appliances.providers.postgres.verification import verify_databases
 from controller.model.errors import EngineFailed
 from controller.model.resources import (
     ApplianceConfig,
@@ -47,28 +44,7 @@ from hostd.types import INTERNAL_ROUTER_HOST, Resources
 
 SHARED_CONNECTIONS_MAX = 50
 _FULL_BACKUP_INTERVAL_S = 6.5 * 86400
-_DUMP_PARAMETERS = {"max_locks_per_transaction": 1024}
-_RESET_SETTINGS_SQL = (
-    "DELETE FROM pg_db_role_setting; UPDATE pg_database SET datallowconn = true WHERE datname ~ '^db_';"
-)
-"""An owner's settings for its database would otherwise apply to the administrator in a restored copy."""
-_RESTORE_LOGIN_SQL = """
-CREATE ROLE restore_{name} LOGIN BYPASSRLS;
--- Current and former logins may own objects too.
-SELECT format('GRANT %I TO restore_{name}', rolname) FROM pg_roles WHERE starts_with(rolname, '{name}') \\gexec
-GRANT CONNECT ON DATABASE {name} TO restore_{name};
-ALTER DATABASE {name} CONNECTION LIMIT -1;
-"""
-_REGRANT_SQL = """
-SET search_path = pg_catalog;
-SELECT format('GRANT USAGE ON SCHEMA %I TO %s', nspname, nspowner::regrole) FROM pg_namespace
-WHERE pg_has_role(nspowner, 'USAGE') AND NOT has_schema_privilege(oid, 'USAGE') \\gexec
-SELECT format('GRANT SELECT ON %s TO %s', oid::regclass, relowner::regrole) FROM pg_class
-WHERE pg_has_role(relowner, 'USAGE') AND relpersistence <> 't' AND NOT has_table_privilege(oid, 'SELECT') \\gexec
-SELECT format('GRANT SELECT ON LARGE OBJECT %s TO %s', oid, lomowner::regrole) FROM pg_largeobject_metadata
-WHERE pg_has_role(lomowner, 'USAGE') AND lomacl IS NOT NULL \\gexec
-"""
-"""An owner can revoke its own privileges, and grant them again. `pg_read_all_data` would also expose `pg_authid`."""
+_PHYSICAL_HINT = "`flynn pg restore --at latest --dedicated`, or with an earlier time, needs no dump"
 _COMMENT_SQL = "SELECT shobj_description(oid, 'pg_database') FROM pg_database WHERE datname = current_database()"
 
 
@@ -81,6 +57,7 @@ class PostgresProvider(Provider):
     port_count = 2
     uses_secrets = True
     is_shareable = True
+    has_physical_restore = True
     task_memory_bytes = Resources().memory_bytes  # The scheduler reserves no memory for the default limit.
 
     def client_env(self, url: str) -> dict[str, str]:
@@ -94,7 +71,8 @@ class PostgresProvider(Provider):
         await PatroniSupervisor(member).run()
 
     async def ensure_database(self, member: LocalMember, database: Database) -> None:
-        await query(socket_env(member.run_dir, member.ports[0]), roles.database_sql(database))
+        may_convert = bool(member.config.has_owner_logins)
+        await roles.ensure_database(socket_env(member.run_dir, member.ports[0]), database, may_convert=may_convert)
 
     async def probe_write(self, member: LocalMember) -> list[WriteFailure]:
         script = Path(__file__).with_name("write_probe.sql").read_text()
@@ -139,20 +117,16 @@ class PostgresProvider(Provider):
         with _scratch_pgbackrest(config) as (pgbackrest, directory):
             marker = await archive_marker(primary_env(config.primary_access, directory), pgbackrest)
             await recover(pgbackrest, 0, marker=marker)
-            async with scratch_server(pgbackrest.data_dir, _DUMP_PARAMETERS) as env:
-                await query(env, _RESET_SETTINGS_SQL)
-                for name in await seed.tenant_databases(env):
-                    await query(env | {"PGDATABASE": name}, "SELECT pg_catalog.count(*) FROM pg_catalog.pg_class")
-        return {}
+            is_dedicated = bool(config.databases)  # Those of a shared server are not listed.
+            return await verify_databases(pgbackrest.data_dir, config.volume_bytes, is_dedicated=is_dedicated)
 
     async def restore(self, config: ApplianceConfig, database: str, target_at: float, url: str) -> None:
         with _scratch_pgbackrest(config) as (pgbackrest, directory):
             primary = None if config.is_repository_retired else config.primary_access
             marker = await archive_newest(primary, pgbackrest, directory)
             await recover(pgbackrest, target_at, marker=marker, database=database)
-            async with scratch_server(pgbackrest.data_dir, _DUMP_PARAMETERS) as env:
-                await query(env, _RESET_SETTINGS_SQL)
-                await _copy(await owner_env(env, database), session_env(url), replaces_data=True)
+            async with owner_session(pgbackrest.data_dir, database) as env:
+                await _copy_managed(env, url, replaces_data=True)
 
     def console(self, url: str, args: Sequence[str]) -> NoReturn:
         os.execve(BIN_DIR / "psql", ["psql", *args], engine_env(session_env(url)))  # noqa: S606
@@ -168,7 +142,11 @@ class PostgresProvider(Provider):
             await client.load(session_env(url), file.fileno(), replaces_data=replaces_data)
 
     async def copy(self, source_url: str, url: str, *, replaces_data: bool) -> None:
-        await _copy(_dump_env(source_url), session_env(url), replaces_data=replaces_data)
+        source_env = _dump_env(source_url)
+        if source_env["PGHOST"] == INTERNAL_ROUTER_HOST:
+            await _copy_managed(source_env, url, replaces_data=replaces_data)
+        else:
+            await client.copy(source_env, session_env(url), replaces_data=replaces_data)
 
     async def is_empty(self, url: str) -> bool:
         return not await client.has_tables(session_env(url))
@@ -187,22 +165,12 @@ class PostgresProvider(Provider):
         await run_program(args, env=env, stdout=sys.stdout.fileno())
 
 
-async def _copy(source_env: Mapping[str, str], target_env: Mapping[str, str], *, replaces_data: bool) -> None:
-    await pipe_between(
-        lambda fd: client.dump(source_env, fd, is_for_load=True),
-        lambda fd: client.load(target_env, fd, replaces_data=replaces_data),
-    )
-
-
-async def owner_env(admin_env: dict[str, str], database: str) -> dict[str, str]:
-    """Create a login in a restored server with only the rights of a database's owner, and return its variables.
-
-    The owner defines the objects that pg_dump reads. `SET ROLE` would not confine their code, which could reset it.
-    """
-    await query(admin_env, _RESTORE_LOGIN_SQL.format(name=database))
-    env = admin_env | {"PGUSER": f"restore_{database}", "PGDATABASE": database, "PGOPTIONS": ""}
-    await query(env, _REGRANT_SQL, timeout_s=TRANSFER_TIMEOUT_S)
-    return env
+async def _copy_managed(source_env: Mapping[str, str], url: str, *, replaces_data: bool) -> None:
+    """Copy a database that has backups, which can still be restored physically if this fails."""
+    try:
+        await client.copy(source_env, session_env(url), replaces_data=replaces_data)
+    except EngineFailed as error:
+        raise EngineFailed(error.message, hint=_PHYSICAL_HINT) from error
 
 
 def _dump_env(url: str) -> dict[str, str]:

@@ -24,6 +24,7 @@ from pathlib import Path
 from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, running_process, summarize
 from controller.appliances.providers.postgres.client import ADMIN_OPTIONS, BIN_DIR, query, session_env, socket_env
 from controller.appliances.providers.postgres.pgbackrest import BackupSet, PgBackRest, WalArchive
+from controller.appliances.providers.postgres.roles import owner_env
 from controller.model.errors import EngineFailed
 from controller.model.resources import PrimaryAccess, format_time
 from discovery import clock
@@ -47,6 +48,7 @@ _SCRATCH_PARAMETERS = {
 }
 HOLD_WAL = {"archive_mode": "on", "archive_command": ""}
 """Parameters that keep new WAL and timeline histories pending, for the server that uses the directory next."""
+DUMP_PARAMETERS = {"max_locks_per_transaction": 1024}
 _INHERITED_FILES = ("patroni.dynamic.json", "postmaster.opts", "standby.signal", "postgresql.conf.backup")
 _MARKER_SQL = """
 CREATE TABLE IF NOT EXISTS marker (token text PRIMARY KEY, written_at timestamptz NOT NULL DEFAULT now());
@@ -56,6 +58,10 @@ SELECT pg_walfile_name(pg_switch_wal() - 1);
 """
 _LAST_COMMIT_SQL = "SELECT coalesce(extract(epoch FROM pg_last_xact_replay_timestamp()), 0)"
 _ENDED_EARLY_SQL = "SELECT pg_last_wal_replay_lsn() - '0/0' <= {number} * pg_size_bytes('16MB')"
+_RESET_SETTINGS_SQL = (
+    "DELETE FROM pg_db_role_setting; UPDATE pg_database SET datallowconn = true WHERE datname ~ '^db_';"
+)
+"""An owner's settings for its database would otherwise apply to the administrator in a restored copy."""
 _TIME_HINT = "choose another time; `flynn pg backups` shows the recovery window and any gap"
 
 
@@ -203,6 +209,14 @@ async def scratch_server(data_dir: Path, parameters: Mapping[str, object]) -> As
                 server.send_signal(signal.SIGINT)
             if await server.wait() not in (0, -signal.SIGINT):
                 raise _server_error(log_path, "did not shut down cleanly")
+
+
+@contextlib.asynccontextmanager
+async def owner_session(data_dir: Path, database: str) -> AsyncIterator[dict[str, str]]:
+    """Start a recovered server, and yield the variables with which to dump one of its databases."""
+    async with scratch_server(data_dir, DUMP_PARAMETERS) as env:
+        await query(env, _RESET_SETTINGS_SQL)
+        yield await owner_env(env, database)
 
 
 def _server_error(log_path: Path, event: str) -> EngineFailed:

@@ -39,6 +39,7 @@ _TENANTS_SQL = "SELECT rolname FROM pg_roles WHERE rolname ~ '^db_[0-9a-f]+$'"
 _RESET_LOGINS_SQL = """
 -- The backup may have passwords that were revoked since. The primary enables the current logins.
 SELECT format('ALTER ROLE %I NOLOGIN PASSWORD NULL', rolname) FROM pg_roles WHERE rolname ~ '^db_' \\gexec
+DROP TABLE IF EXISTS rotation;
 ALTER ROLE postgres PASSWORD '{password}';
 ALTER ROLE replicator PASSWORD '{password}';
 """

@@ -51,7 +51,7 @@ class ImageServer:
 
     @classmethod
     def create(cls, directory: Path, repository: RepositoryAccess) -> ImageServer:
-        member = local_member(directory, repository=repository, port=free_port(), databases=())
+        member = local_member(directory, repository=repository, port=free_port(), databases=(), has_owner_logins=True)
         member.ports, member.memory_bytes = (member.config.port, 0), 256 * MIB
         return cls(member, repository)
 

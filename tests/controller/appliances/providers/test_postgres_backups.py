@@ -101,10 +101,19 @@ async def test_repository_is_reset_only_if_it_has_no_backup(programs: ScriptedPr
 
 
 async def test_restored_server_must_have_the_newest_marker(programs: ScriptedPrograms, member: LocalMember) -> None:
-    programs.reply("SELECT datname", "db_1\ndb_2")
-    await PROVIDER.verify(member.config)
-    assert [process.env["PGDATABASE"] for process in programs.find("pg_catalog.pg_class")] == ["db_1", "db_2"]
+    def initdb(process: ScriptedProcess) -> str:
+        Path(process.args[-1], "postmaster.pid").write_text("1\nready\n")
+        return ""
+
+    programs.reply("^initdb", initdb)
+    programs.reply("\nSELECT datname", "db_1\ndb_2")
+    programs.reply("pg_database_size", "0")
+    programs.reply("SELECT datdba", "owner")
+    programs.reply("flynn.counts", '{"t": 2}', '{"t": 0}', '{"t": 2}')
+    assert list(await PROVIDER.verify(replace(member.config, databases=()))) == ["db_1"]
+    assert [process.env["PGDATABASE"] for process in programs.find("^pg_dump")] == ["db_1", "db_2"]
     assert programs.find("INSERT INTO marker")[0].env["PGSSLMODE"] == "verify-ca"
+    programs.processes.clear()
     programs.reply("FROM marker WHERE token", "0")
     with pytest.raises(EngineFailed, match="archive has a gap"):
         await PROVIDER.verify(member.config)

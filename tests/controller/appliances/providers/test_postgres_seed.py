@@ -17,7 +17,7 @@ from tests.controller.appliances.providers.test_backup_store import DATABASE_TWO
 from tests.controller.appliances.providers.test_backup_store import server as server
 from tests.support.waiting import async_wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.real_time]
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.timeout(900)]
 SUBSCRIBE_SQL = """
 CREATE SUBSCRIPTION s CONNECTION 'host=/missing password=publisher-secret' PUBLICATION p WITH (connect = false);
 ALTER SUBSCRIPTION s ENABLE

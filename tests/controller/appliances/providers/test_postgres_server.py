@@ -10,16 +10,19 @@ import signal
 import subprocess
 import tempfile
 from collections.abc import Iterator
+from dataclasses import replace as replace_fields
 from pathlib import Path
 from typing import Any
 
+import psycopg
 import pytest
 from msgspec.structs import replace
 
 from controller.appliances.providers.base import COPY_STARTED, LocalMember
 from controller.appliances.providers.postgres import client, failover, settings
-from controller.appliances.providers.postgres.provider import PostgresProvider, owner_env
+from controller.appliances.providers.postgres.provider import PostgresProvider
 from controller.appliances.providers.postgres.recovery import SCRATCH_HBA_RULES
+from controller.appliances.providers.postgres.roles import owner_env
 from controller.model.errors import EngineFailed
 from controller.model.resources import Database
 from controller.state.resources import records
@@ -50,7 +53,7 @@ def member() -> Iterator[LocalMember]:
 
     with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
         patch.setattr(asyncio, "create_subprocess_exec", start)
-        member = local_member(Path(name))
+        member = local_member(Path(name), has_owner_logins=True)
         member.ports = (port,)
         hba_file = Path(name, "pg_hba.conf")
         hba_file.write_text("\n".join((*settings.HBA_RULES, *SCRATCH_HBA_RULES)) + "\n")
@@ -161,3 +164,86 @@ async def test_restore_dumps_all_rows_with_only_the_rights_of_the_owner(member: 
         file.seek(0)
         await PROVIDER.load(target, file.fileno(), replaces_data=True)
     assert await sql(target, "ALTER TABLE t DISABLE ROW LEVEL SECURITY; SELECT * FROM t, of_login") == "marker|1"
+
+
+def connect(url: str) -> psycopg.Connection[Any]:
+    return psycopg.connect(url, autocommit=True, client_encoding="UTF8")
+
+
+async def test_app_controls_its_sessions_and_settings_after_an_update_and_a_rotation(member: LocalMember) -> None:
+    database, other_url = records.new_database(7), await ensure(member, records.new_database(7))
+    before_update = replace_fields(member, config=replace(member.config, has_owner_logins=False))
+    url = await ensure(before_update, database)
+    schema_sql = """CREATE SCHEMA AUTHORIZATION CURRENT_USER; CREATE TABLE t AS SELECT 1; SELECT current_user;
+        ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+        CREATE POLICY p ON t TO CURRENT_USER USING (true);
+        ALTER ROLE CURRENT_USER SET lock_timeout = 1; SET ROLE NONE; ALTER ROLE CURRENT_USER SET work_mem = '5MB'"""
+    assert await sql(url, schema_sql) == database.name
+    await ensure(member, database)
+    await sql(url, "ALTER ROLE CURRENT_USER SET statement_timeout = '7min'; ALTER ROLE SESSION_USER SET jit = off")
+    state_sql = "TABLE t; SHOW lock_timeout; SHOW work_mem; SHOW statement_timeout"
+    old_login, new_login = database.logins[0], records.new_login(database.name)
+    with connect(url) as old_session:
+        cancel_sql = "SELECT state, pg_cancel_backend(pid) FROM pg_stat_activity WHERE pid = {}"
+        assert await sql(url, cancel_sql.format(old_session.info.backend_pid)) == "idle|t"
+        with pytest.raises(EngineFailed, match=r"must be a member|permission denied"):
+            await sql(other_url, cancel_sql.format(old_session.info.backend_pid))
+        await ensure(member, replace(database, logins=(old_login, new_login)))
+        new_url = await ensure(member, replace(database, logins=(new_login, old_login)))
+        assert await sql(new_url, cancel_sql.format(old_session.info.backend_pid)) == "idle|t"
+        with connect(new_url) as new_session, connect(url) as late_session:
+            new_session.execute("CREATE TABLE u AS SELECT 2")
+            for session in (old_session, late_session):
+                session.execute(f"SELECT pg_cancel_backend({new_session.info.backend_pid})")
+                session.execute("SET parallel_setup_cost = 0; SET min_parallel_table_scan_size = 0")
+                assert session.execute("SELECT count(*) FROM t, u").fetchall() == [(1,)]
+            assert await sql(url, state_sql) == "1\n0\n5MB\n7min"
+            await ensure(member, replace(database, logins=(new_login,)))
+            new_session.execute("DROP TABLE u")
+            for session in (old_session, late_session):
+                with pytest.raises(psycopg.OperationalError):
+                    session.execute("SELECT 1")
+    assert await sql(new_url, state_sql) == "1\n0\n5MB\n7min"
+    with pytest.raises(EngineFailed, match="authentication failed"):
+        await sql(url, "")
+
+
+async def test_old_login_cannot_keep_access_by_changing_the_new_password(member: LocalMember) -> None:
+    url = await ensure(member, database := records.new_database(7))
+    new_login = records.new_login(database.name)
+    new_url = await ensure(member, replace(database, logins=(new_login, *database.logins)))
+    await sql(url, "ALTER ROLE CURRENT_USER PASSWORD 'chosen'")
+    with connect(chosen_url := new_url.replace(new_login.password, "chosen")) as session:
+        await ensure(member, replace(database, logins=(new_login,)))
+        with pytest.raises(psycopg.OperationalError):
+            session.execute("SELECT 1")
+    with pytest.raises(EngineFailed, match="authentication failed"):
+        await sql(chosen_url, "")
+    with connect(new_url) as session:
+        await ensure(member, replace(database, logins=(new_login,)))
+        session.execute("SELECT 1")
+
+
+async def test_copy_shows_the_app_the_rows_that_the_owner_saw(
+    member: LocalMember, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    source, target = [await ensure(member, records.new_database(7)) for _ in range(2)]
+    admin_env = client.socket_env(member.run_dir, member.ports[0])
+    await client.query(admin_env, 'CREATE ROLE "an, ""admin"')
+    await sql(
+        source,
+        """CREATE SCHEMA AUTHORIZATION CURRENT_USER; CREATE TABLE e AS SELECT generate_series(1, 3) AS id;
+        ALTER TABLE e ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+        CREATE POLICY "p TO q" ON e TO CURRENT_USER, "an, ""admin" USING (id <> 3);
+        CREATE POLICY r ON e AS RESTRICTIVE FOR SELECT TO CURRENT_USER USING (id <> 2);
+        CREATE POLICY everything ON e TO "an, ""admin" USING (true); COMMENT ON POLICY r ON e IS 'COMMIT;';
+        CREATE MATERIALIZED VIEW mv AS TABLE e; SELECT lo_from_bytea(7, 'large')""",
+    )
+    source_env = admin_env | {"PGDATABASE": client.libpq_env(source)["PGDATABASE"]}
+    with (tmp_path / "dump").open("w+b", buffering=0) as file:
+        await client.dump(source_env, file.fileno())
+        await client.query(source_env, 'DROP OWNED BY "an, ""admin"; DROP ROLE "an, ""admin"')
+        file.seek(0)
+        await PROVIDER.load(target, file.fileno(), replaces_data=False)
+    assert re.findall("ALTER POLICY (.*) ON|sorts text", capsys.readouterr().err) == ["everything"]
+    assert await sql(target, "INSERT INTO e VALUES (4); TABLE e; TABLE mv; SELECT length(lo_get(7))") == "1\n4\n1\n5"

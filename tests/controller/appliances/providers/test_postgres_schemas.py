@@ -1,0 +1,119 @@
+"""Test restores, restores and forks of real and of awkward schemas, with the image's PostgreSQL and pgBackRest."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+
+import pytest
+from msgspec.structs import replace
+
+from controller.appliances.providers.commands import run_program
+from controller.appliances.providers.postgres import client, verification
+from controller.model.errors import EngineFailed
+from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
+from tests.controller.appliances.providers.postgres_servers import origin as origin
+from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
+from tests.controller.appliances.providers.test_backup_store import server as server
+from tests.controller.appliances.providers.test_postgres_seed import target as target
+from tests.support.public_schemas import public_schemas
+
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.timeout(1500)]
+FEATURES_SQL = """
+CREATE EXTENSION vector; CREATE EXTENSION citext; CREATE EXTENSION pg_trgm; CREATE EXTENSION pg_stat_statements;
+CREATE TABLE item (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, name citext, embedding vector(2), file oid)
+    PARTITION BY RANGE (id);
+CREATE TABLE item_1 PARTITION OF item FOR VALUES FROM (1) TO (2);
+CREATE TABLE item_2 PARTITION OF item DEFAULT;
+CREATE INDEX ON item USING hnsw (embedding vector_l2_ops);
+CREATE TABLE audit (id int REFERENCES item);
+CREATE FUNCTION audit() RETURNS trigger SECURITY DEFINER LANGUAGE plpgsql
+    AS 'BEGIN INSERT INTO audit VALUES (NEW.id); RETURN NEW; END';
+CREATE TRIGGER audit AFTER INSERT ON item FOR EACH ROW EXECUTE FUNCTION audit();
+CREATE PROCEDURE add(text) BEGIN ATOMIC INSERT INTO item VALUES (DEFAULT, $1, '[1,2]', lo_from_bytea(0, 'large')); END;
+CALL add('shown'); CALL add('hidden');
+ALTER TABLE item ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+CREATE POLICY own ON item TO CURRENT_USER USING (name <> 'HIDDEN');
+CREATE MATERIALIZED VIEW names AS SELECT name FROM item;
+CREATE TABLE by_tenant AS SELECT 'a' AS tenant;
+ALTER TABLE by_tenant ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+CREATE POLICY tenant ON by_tenant USING (tenant = current_setting('app.tenant'));
+CREATE FUNCTION is_unprivileged() RETURNS bool RETURN NOT (SELECT rolsuper FROM pg_roles WHERE rolname = session_user);
+CREATE TABLE guarded (id int CHECK (is_unprivileged())); INSERT INTO guarded VALUES (1);
+CREATE PUBLICATION changes FOR TABLE audit;
+"""
+UNLOADABLE_SQL = """
+CREATE TABLE allowed AS SELECT 1 AS id;
+CREATE FUNCTION is_allowed(int) RETURNS bool LANGUAGE sql AS 'SELECT $1 IN (TABLE allowed)';
+CREATE TABLE t (id int CHECK (is_allowed(id))); INSERT INTO t VALUES (1);
+"""
+"""A load has an empty search path, in which the function does not find its table."""
+BOUND_TO_NAME_SQL = """
+CREATE TABLE t AS SELECT current_database() AS home;
+ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+CREATE POLICY p ON t USING (home = current_database());
+"""
+STALLING_SQL = """
+CREATE FUNCTION f() RETURNS bool RETURN true; CREATE TABLE t (id int CHECK (f())); INSERT INTO t VALUES (1);
+CREATE OR REPLACE FUNCTION f() RETURNS bool RETURN pg_sleep(3600) IS NOT NULL;
+"""
+
+
+async def contents(url: str) -> list[str]:
+    """Return a database's definitions and rows, without the names of its roles."""
+    env = client.session_env(url)
+    args = (client.BIN_DIR / "pg_dump", "--no-owner", "--no-acl", "--restrict-key=k", "-U", env["PGUSER"] + "_dump")
+    lines = re.sub(r"db_[0-9a-f_]{16,}", "ROLE", await run_program(args, env=env)).splitlines()
+    return [line for line in lines if line and not line.startswith(("--", "COMMENT ON SCHEMA public"))]
+
+
+async def test_public_schemas_pass_the_test_restore_and_are_copied_exactly(
+    origin: ImageServer, target: ImageServer
+) -> None:
+    scripts = await asyncio.to_thread(public_schemas) | {"features": FEATURES_SQL}
+    await origin.back_up()
+    apps = {name: await origin.add(script) for name, script in scripts.items()}
+    assert await PROVIDER.verify(origin.member.config) == {}
+    await target.seed(origin.repository)
+    async with target.running():
+        _, copy_url = await target.add()
+        for name, (database, url) in apps.items():
+            expected = await contents(url)
+            assert sum(line.startswith("CREATE TABLE") for line in expected) >= 4, name
+            assert await contents(await target.adopt(database)) == expected, name
+            await PROVIDER.copy(url, copy_url, replaces_data=True)
+            assert await contents(copy_url) == expected, name
+        use_sql = "CALL add('new'); SELECT id, length(lo_get(file)) FROM item ORDER BY id; TABLE names; TABLE audit"
+        assert (await sql(copy_url, use_sql)).split() == ["1|5", "3|5", "shown", "1", "2", "3"]
+
+
+async def test_unloadable_schema_fails_only_its_app_and_is_restored_physically(
+    origin: ImageServer, target: ImageServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(verification, "DATABASE_TEST_TIMEOUT_S", 45)
+    unloadable, url = await origin.add(UNLOADABLE_SQL)
+    (bound, _), (stalling, _) = await origin.add(BOUND_TO_NAME_SQL), await origin.add(STALLING_SQL)
+    _, copy_url = await origin.add("CREATE TABLE t AS SELECT 'kept'")
+    await origin.back_up()
+    errors = await PROVIDER.verify(origin.member.config)
+    reasons = {unloadable.name: "does not exist", bound.name: "same rows of public.t", stalling.name: "did not finish"}
+    assert errors.keys() == reasons.keys()
+    assert all(reason in errors[name] for name, reason in reasons.items()), errors
+    with pytest.raises(EngineFailed, match="does not exist") as failure:
+        await PROVIDER.copy(url, copy_url, replaces_data=True)
+    assert ("--dedicated" in failure.value.hint, await sql(copy_url, "TABLE t")) == (True, "kept")
+    await target.seed(origin.repository, database=unloadable.name)
+    async with target.running():
+        assert await sql(await target.adopt(unloadable), "INSERT INTO t VALUES (1); TABLE t") == "1\n1"
+        await target.back_up()
+        assert list(await PROVIDER.verify(replace(target.member.config, databases=(unloadable,)))) == [unloadable.name]
+
+
+async def test_import_names_a_different_sort_order(origin: ImageServer, capsys: pytest.CaptureFixture[str]) -> None:
+    await origin.admin("CREATE DATABASE other TEMPLATE template0 LOCALE_PROVIDER libc LOCALE 'en_US.UTF-8'")
+    source_env = client.socket_env(origin.member.run_dir, origin.member.ports[0])
+    _, url = await origin.add()
+    for name, locales in (("other", ["en_US.UTF-8"]), ("template1", [])):
+        await client.copy(source_env | {"PGDATABASE": name}, client.session_env(url), replaces_data=True)
+        assert re.findall(r"by the locale (\S+),", capsys.readouterr().err) == locales
+    assert await sql(url, """SELECT 'a' < 'B', 'a' < 'B' COLLATE "und-x-icu" """) == "f|t"

@@ -1,0 +1,75 @@
+"""Physical restores, and the outcome of a test restore for single databases. The tests write the jobs' reports."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+from controller import tables
+from controller.model.apps import NewApp
+from controller.model.endpoints.resources import ADD_RESOURCE, GET_BACKUPS, GET_RESOURCE
+from controller.model.resources import DATABASES_FAILED_STATUS, Appliance, CopySource, NewResource, Resource, SeedReport
+from hostd import cluster_version
+from hostd.types import LogLine
+from tests.controller.loops.databases.test_lost_node import problems, report_backup
+from tests.controller.loops.databases.test_manager import ManagedServers, finish_task, published_config
+from tests.controller.loops.databases.test_manager import servers as servers
+from tests.controller.state.resources.inventories import add_resource
+
+
+async def add_shared_server(servers: ManagedServers) -> tuple[Appliance, Resource]:
+    """Return a server with a backup and the resource `other-db`, and its resource `shop-db` of the app `shop`."""
+    await cluster_version.advance(servers.store.raw, cluster_version.TOLERANT_RECORDS)
+    server, app = await servers.add("other-db"), await servers.client.create_app(NewApp(name="shop"))
+    await servers.change(server, is_shared=True)
+    resource = await servers.inventory.update(
+        lambda i: add_resource(i, server, "shop-db", attachments={app.id: "DB_URL"})
+    )
+    await report_backup(servers, server, 1000)
+    await servers.report(server, 1, role="primary")
+    await asyncio.sleep(1)
+    return server, resource
+
+
+async def test_unloadable_dump_is_a_problem_of_only_its_app(servers: ManagedServers) -> None:
+    server, resource = await add_shared_server(servers)
+    (spec,) = [spec for spec in servers.host.starts if "task" in spec.labels]
+    text = json.dumps({resource.database.name: "bad schema"})
+    servers.host.lines[spec.id] = [LogLine(job_id=spec.id, sequence=1, timestamp=1, stream=1, text=text)]
+    await finish_task(servers, DATABASES_FAILED_STATUS)
+    assert [(item.kind, item.app) for item in await problems(servers, server)] == [("database-unrestorable", "shop")]
+    reports = [await servers.client.send(GET_BACKUPS(name)) for name in ("shop-db", "other-db")]
+    assert [(item.verification_error, item.verified_at > 0) for item in reports] == [("bad schema", False), ("", True)]
+    await servers.change(server, verification_request="again")
+    await finish_task(servers, DATABASES_FAILED_STATUS)  # Without its output, no database counts as verified.
+    assert (await servers.client.send(GET_BACKUPS("other-db"))).verification_error
+
+
+async def test_dedicated_restore_is_seeded_and_loses_the_credentials_or_stops(servers: ManagedServers) -> None:
+    async def restore(report: SeedReport) -> tuple[Appliance, str]:
+        source = CopySource(resource="shop-db", is_from_backup=True)
+        new = NewResource(provider="postgres", is_dedicated=True, source=source)
+        info = await servers.client.send(ADD_RESOURCE("shop", body=new))
+        appliance = (await servers.inventory.read()).appliances[info.appliance]
+        config = await published_config(servers, appliance)
+        assert config.seed
+        assert (config.seed.repository, config.seed.primary) == (origin.repository, origin.primary_access)
+        assert config.repository != origin.repository
+        assert config.seed.database == config.databases[0].name == resource.database.name
+        assert config.databases[0].logins != resource.database.logins
+        await servers.report(appliance, 1)
+        assert (await servers.client.send(GET_RESOURCE(info.name))).state == "copying"
+        await tables.SEED_REPORTS.put(servers.store.raw, f"{appliance.id}/seed", report)
+        await asyncio.sleep(2)
+        return appliance, (await servers.client.send(GET_RESOURCE(info.name))).message
+
+    server, resource = await add_shared_server(servers)
+    origin = await published_config(servers, server)
+    assert origin.has_owner_logins
+    failed, message = await restore(SeedReport(error="no space"))
+    assert (message, servers.jobs(failed)) == ("the copy failed: no space", {})
+    assert (await published_config(servers, failed)).seed
+    restored, message = await restore(SeedReport(is_done=True))
+    assert (message, list(servers.jobs(restored))) == ("starting the server", ["member-1"])
+    assert not (await published_config(servers, restored)).seed
+    assert not (await servers.inventory.read()).resources_in(restored)[0].source
