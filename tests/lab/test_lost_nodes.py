@@ -78,11 +78,10 @@ class Estate:
         return " ".join(self.node.try_run(*guide_command("doctor")).text.split())
 
     def is_redundant(self) -> bool:
-        roles = sorted(member.role for resource in self.shop.resources() for member in resource.members)
-        if roles != ["primary"] * 3 + ["standby"] * 2:
+        if "No problems found" not in self.doctor():
             return False
-        reports = [self.shop.backups(engine) for engine in ENGINES]
-        return all(map(is_settled, reports)) and "No problems found" in self.doctor()
+        roles = sorted(member.role for resource in self.shop.resources() for member in resource.members)
+        return roles == ["primary"] * 3 + ["standby"] * 2 and all(map(is_settled, map(self.shop.backups, ENGINES)))
 
     def wait(self, description: str, condition: Callable[[], object]) -> None:
         try:
@@ -132,7 +131,6 @@ def is_settled(report: BackupReport) -> bool:
 
 def test_backups_survive_the_loss_of_each_node(lab: Lab, node: Machine) -> None:
     estate, shop = Estate(lab, node), DatabaseApp.create(node, "shop")
-    node.run("hostd", "kit", "accept-risk")
     for provider in ("redis", "mysql"):
         node.run(
             "flynn", "-a", "shop", "resource", "add", provider, "--as", provider.upper(), timeout_s=BUILD_TIMEOUT_S

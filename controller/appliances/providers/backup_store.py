@@ -182,6 +182,7 @@ async def _mirror(member: LocalMember, term: str) -> NoReturn:
                 agent_path=None,
                 gss_host=None,
                 x509_trusted_certs=None,
+                x509_trusted_cert_paths=[],  # The default is in root's home, which this user cannot read.
                 username=_standby_username(member.number),
                 client_keys=[key],
                 known_hosts=([key.convert_to_public()], [], []),

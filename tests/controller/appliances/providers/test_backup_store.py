@@ -68,6 +68,8 @@ class RunningBackupStore:
             self.port,
             config=None,
             agent_path=None,
+            x509_trusted_certs=None,
+            x509_trusted_cert_paths=[],
             username=login.username,
             client_keys=[asyncssh.import_private_key(login.password)],
             known_hosts=([asyncssh.import_private_key(HOST_KEY).convert_to_public()], [], []),

@@ -82,6 +82,7 @@ class StoreMembers:
 async def pair(tmp_path: Path, raw_store: Store, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StoreMembers]:
     """Members 1 and 2. The first starts with a volume of release 0.3.0, which has data but no marker or record."""
     monkeypatch.setattr(backup_store, "INTERNAL_ROUTER_HOST", "127.0.0.1")
+    monkeypatch.setenv("HOME", "/" + "x" * 300)  # Any access fails, as it does for the job's user.
     members = StoreMembers(tmp_path, raw_store)
     (tmp_path / "1/one").mkdir(parents=True)
     (tmp_path / "1/one/old").write_bytes(b"old")
