@@ -54,6 +54,7 @@ BENCHMARKS = {
         1,
         ("idle_500_pss", "idle_500_cpu", "idle_job_pss", "stats_500", "job_memory_docker", "job_memory_podman"),
     ),
+    "volume_pause": Benchmark(3, ("volume_pause_xfs", "volume_pause_btrfs")),
     "dns": Benchmark(4, ("dns_rps", "dns_p99")),
     "store": Benchmark(4, (*_STORE_ROWS, "store_watch_1000", "store_restart", "store_memory")),
     "idle": Benchmark(1, ("idle_pss", "idle_cpu")),

@@ -98,6 +98,10 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "dockerfile_disk_all": RowSpec("the same until the app answers, including the layers unpacked to run it"),
         "dockerfile_change": RowSpec("from `git push` to the first answer after a change in the last step", 0.15),
     },
+    "Volume backups": {
+        "volume_pause_xfs": RowSpec("longest write during a snapshot of a fragmented 5 GiB volume, on XFS", 0.2),
+        "volume_pause_btrfs": RowSpec("the same on Btrfs", 0.2),
+    },
     "Client": {
         "client_env_set": RowSpec("time from `flynn env set` to its deployment, with 50 ms of round-trip time", 0.35),
         "client_ps": RowSpec("`flynn ps` on the same link", 0.7),
