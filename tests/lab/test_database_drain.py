@@ -17,13 +17,14 @@ from vagrant.lab.machine import Machine
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
 COUNTER_SCRIPT = """
 engine=$1 statement=$2; shift 2
-until [ -e /root/stop ]; do echo "$statement"; sleep 0.1; done |
-    flynn -a "on-$engine" "$engine" console -- "$@" 2>"/root/$engine.errors" |
-    while read -r line; do echo "$EPOCHREALTIME $line"; done >"/root/$engine.log"
+until [ -e /root/stop ]; do  # MariaDB's client exits when it loses its connection.
+    while [ ! -e /root/stop ] && echo "$statement"; do sleep 0.1; done |
+        flynn -a "on-$engine" "$engine" console -- "$@" 2>>"/root/$engine.errors"
+done | while read -r line; do echo "$EPOCHREALTIME $line"; done >"/root/$engine.log"
 """
 COUNTERS = {
     "redis": ("INCR n",),
-    "mysql": ("INSERT INTO t SELECT count(*) + 1 FROM t RETURNING n;", "-N", "--force", "--reconnect", "--unbuffered"),
+    "mysql": ("INSERT INTO t SELECT count(*) + 1 FROM t RETURNING n;", "-N", "--unbuffered"),
 }
 """Each statement increments a counter and prints it. After a lost write, a number would be repeated."""
 
@@ -59,5 +60,5 @@ def test_drain_moves_both_servers_and_loses_no_write(lab: Lab, node: Machine) ->
         times_at, numbers = zip(*acknowledgements(node, engine), strict=True)
         gap_s, since_at = max((later - earlier, earlier) for earlier, later in pairwise(times_at))
         print(f"{engine}: {len(numbers)} writes, and none for {gap_s:.1f} s after {time.ctime(since_at)}")
-        print(node.try_run("flynn", "-a", resource.appliance, "log", "-n", "60").text)
+        print(node.try_run("flynn", "-a", resource.appliance, "log", "-n", "30").text)
         assert list(numbers) == sorted(set(numbers))

@@ -25,7 +25,7 @@ _FIEMAP_BATCH_COUNT = 4096
 _CLONE_STEP_BYTES = 4 * 2**20
 """Each call locks the file, so a larger range would stall the jobs that use it."""
 
-Extent = tuple[int, int, int]
+DiskExtent = tuple[int, int, int]
 """The offset in the file, the offset on the disk, and the length, in bytes."""
 
 
@@ -34,9 +34,9 @@ def file_system_type(path: Path) -> str:
     return commands.run("stat", "--file-system", "--format=%T", path).stdout.strip()
 
 
-def extents(fd: int) -> set[Extent]:
+def extents(fd: int) -> set[DiskExtent]:
     """Return where a file's data is on disk. Space that is only preallocated counts as a hole."""
-    found: set[Extent] = set()
+    found: set[DiskExtent] = set()
     offset_bytes, size_bytes = 0, os.fstat(fd).st_size
     buffer = bytearray(_FIEMAP.size + _FIEMAP_BATCH_COUNT * _FIEMAP_EXTENT.size)
     while offset_bytes < size_bytes:
@@ -54,7 +54,7 @@ def extents(fd: int) -> set[Extent]:
     return found
 
 
-def unshared_ranges(first: set[Extent], second: set[Extent]) -> list[range]:
+def unshared_ranges(first: set[DiskExtent], second: set[DiskExtent]) -> list[range]:
     """Return the byte ranges in which two files neither use the same disk blocks nor both have a hole."""
     first_edges, second_edges = _edges(first - second), _edges(second - first)
     first_shift = second_shift = None
@@ -67,7 +67,7 @@ def unshared_ranges(first: set[Extent], second: set[Extent]) -> list[range]:
     return ranges
 
 
-def _edges(file_extents: set[Extent]) -> dict[int, int | None]:
+def _edges(file_extents: set[DiskExtent]) -> dict[int, int | None]:
     """Map each offset at which an extent starts to its disk offset minus that offset, and each other end to None."""
     ends: dict[int, int | None] = {start + length: None for start, _, length in file_extents}
     return ends | {start: disk - start for start, disk, _ in file_extents}

@@ -95,7 +95,7 @@ def _clone_on_xfs(source: Path, target: Path, pause: VolumePause) -> None:
         closing(os.open(target, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)) as target_fd,
     ):
         os.ftruncate(target_fd, os.fstat(source_fd).st_size)
-        cloned: set[cloning.Extent] = set()
+        cloned: set[cloning.DiskExtent] = set()
         for _ in range(_CLONE_ROUNDS_MAX):
             pause.flush()
             ranges = cloning.unshared_ranges(cloning.extents(source_fd), cloned)

@@ -439,7 +439,10 @@ class VolumeStore:
         """Create or replace a volume from `data` in the staging directory. Raises `VolumeInUse`."""
         check_volume_name(name)
         with self._operation_lock, self._block_new_jobs(name):
-            snapshots.sync(staging)
+            if (staging / DATA_DIR).is_file():  # A volume that is being moved should not wait for other files' data.
+                snapshots.run_write_command("sync", staging / DATA_DIR)
+            else:
+                snapshots.sync(staging)
             self._replace(name, staging / DATA_DIR)
 
     def _replace(self, name: str, new_path: Path) -> None:

@@ -112,7 +112,7 @@ def test_copy_has_the_bytes_of_the_pause(store: VolumeStore, data: Path) -> None
 def test_unshared_ranges_agree_with_a_comparison_of_each_block() -> None:
     generator = random.Random(0)
 
-    def random_file() -> set[cloning.Extent]:
+    def random_file() -> set[cloning.DiskExtent]:
         edges = sorted(generator.sample(range(20), 8))
         extents = [(start, start + generator.choice((100, 200)), end - start) for start, end in pairwise(edges)]
         return set(generator.sample(extents, 5))
