@@ -189,8 +189,8 @@ class Bucket:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await self._s3_store.delete_async(path)
 
-    async def copy_missing(self, source: str, target: str, *, skipped_dir: str = "") -> int:
-        """Copy the objects of the directory `source` that `target` lacks or has an older copy of. Return their number.
+    async def copy_missing(self, source: str, target: str, *, skipped_dir: str = "") -> None:
+        """Copy the objects of the directory `source` that `target` lacks or has an older copy of.
 
         An object that is deleted meanwhile is skipped, and so is one in any directory named `skipped_dir`.
         """
@@ -198,7 +198,6 @@ class Bucket:
         objects = [item for item in await self.list_objects(source) if skipped_dir not in item.path.split("/")]
         missing = [item for item in objects if copied_at.get(item.path.removeprefix(source), 0) < item.stored_at]
         await self.copy_objects(missing, source, target)
-        return len(missing)
 
     async def copy_objects(self, objects: Sequence[BucketObject], source: str, target: str) -> None:
         """Copy objects of the directory `source` to `target`. An object that is deleted meanwhile is skipped."""

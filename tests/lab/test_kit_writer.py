@@ -63,6 +63,7 @@ def problem_kinds(node: Machine) -> set[str]:
 
 
 def newest_kit(s3: S3Server, key: RecoveryKey) -> RecoveryKit:
+    """obstore's threads stay in the network namespace of their first use, so no other lab file may use it too."""
     return asyncio.run(open_kit(s3.access(prefix=""), key))
 
 

@@ -14,7 +14,6 @@ from controller.model.cluster import BucketAccess
 from controller.model.errors import KitDamaged, KitNotFound, KitPartial, KitTooNew, WrongRecoveryKey
 from controller.model.recovery_kit import KitSettings
 from controller.model.resources import format_time
-from controller.state.missing_blobs import find_missing
 from controller.state.recovery_kit import layout
 from controller.state.recovery_kit.keys import RecoveryKey
 from controller.state.recovery_kit.layout import KitVersion
@@ -23,7 +22,6 @@ from discovery.wire.errors import Conflict
 from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.cluster_version import TOLERANT_RECORDS
 from hostd.tables import CLUSTER_VERSION
-from hostd.types import Condition
 
 _UPGRADE_HINT = "install the version of hostd that wrote it, or a newer one"
 
@@ -49,11 +47,6 @@ class RecoveryKit:
     def successor_settings(self) -> KitSettings:
         """Return the settings with which a restored cluster continues the kit, under the same recovery key."""
         return replace(self.settings, generation=self.version.generation + 1, is_verified=True)
-
-    async def missing_blobs(self) -> list[Condition]:
-        """Return the blobs that this version's apps need, and that are not yet or no longer in the bucket."""
-        digests = {blob.digest for blob in await Bucket(self.access).list_blobs()}
-        return find_missing({item.key: item.value for item in self.items}, digests)
 
 
 async def _list_by_prefix(access: BucketAccess) -> dict[str, list[BucketObject]]:

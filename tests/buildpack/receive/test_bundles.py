@@ -23,6 +23,7 @@ from controller.blobstore.client import BlobClient
 from controller.client.asynchronous import ControllerClient
 from controller.model.apps import Bundle, BundleChain
 from controller.state.store import ControllerStore
+from controller.tables import BLOB_RETENTION
 from discovery.client import Store
 from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Git, GitTestCluster, GitTestServer
 from tests.buildpack.fakes import wait_for_build_output
@@ -372,6 +373,10 @@ async def test_cleanup_keeps_recent_and_referenced_data_and_releases_the_rest(
         for id in (cluster.controller.add_app("remote").id, "deleted"):
             await bundle_store.record(id, StoredChain(), chain)
         cluster.controller.add_app("example")
+        await BLOB_RETENTION.put(store, "", b"")
+        await cleanup._delete_unreferenced_blobs({await blobs.pick_instance(): set(digests.values())})
+        assert digests["abandoned"] in await blobs.all_digests()
+        await BLOB_RETENTION.delete(store)
         await cleanup.run()
         stored = await bundle_store.update("id-example")
         await cleanup.run()

@@ -270,6 +270,4 @@ async def test_cluster_with_data_is_not_protected_until_its_backup_is_in_the_buc
     await kit.run("kit")
 
     await kit.stand_ins.add_repository(SHOP.id, b"a bundle that is not in the bucket")
-    (missing,) = await (await recovery_kit.wait_for_version(kit.store, printed_key(output))).missing_blobs()
-    assert missing.app == "shop"
     assert "git repository of app shop" in await kit.run("kit", "--json", code=1)
