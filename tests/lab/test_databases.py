@@ -271,7 +271,6 @@ def test_corrupt_dump_changes_nothing(shop: DatabaseApp) -> None:
     assert shop.query(ITEMS_SQL) == dumped_rows
 
 
-@pytest.mark.cluster
 def test_point_in_time_restore_has_exactly_the_rows_of_that_time(shop: DatabaseApp) -> None:
     # pgBackRest records the end of a backup in whole seconds.
     is_later_sql = f"SELECT clock_timestamp() > to_timestamp({newest_backup(shop).finished_at + 1})"

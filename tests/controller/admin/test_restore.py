@@ -15,6 +15,7 @@ from controller.admin.backup.dumps import dump_entry
 from controller.admin.backup.inventory import inventory_values
 from controller.admin.backup.records import as_request_body
 from controller.admin.backup.restore import ClusterRestore, restore
+from controller.admin.backup.restore_app import restore_app
 from controller.admin.backup.selection import BackupRecord
 from controller.admin.rootcommand import BLOBSTORE_SERVICE
 from controller.model.apps import App
@@ -113,3 +114,15 @@ async def test_truncated_backup_changes_nothing(run_dir: Path, raw_store: Store,
     with pytest.raises(Invalid):
         await restore(run_dir, backup, may_remove_apps=True)
     assert (await raw_store.range("/")).items == items_before
+
+
+async def test_drill_has_no_schedules_and_refuses_what_would_end_it(
+    run_dir: Path, raw_store: Store, tmp_path: Path
+) -> None:
+    backup = await write_backup(tmp_path / "backup", Inventory())
+    await raw_store.put(tables.ALERT_CHANNELS.key("from-an-earlier-restore"), b"{}")
+    await restore(run_dir, backup, may_remove_apps=False, is_drill=True)
+    assert (await tables.APPS.list(raw_store)).names() == {SHOP.id, BLOG.id}
+    assert not (await tables.SCHEDULES.list(raw_store)).names() | (await tables.ALERT_CHANNELS.list(raw_store)).names()
+    with pytest.raises(Conflict, match="is a drill"):
+        await restore_app(run_dir, backup, "shop", may_overwrite=True)

@@ -16,7 +16,7 @@ from discovery.wire.tls.certificates import create_ca
 from hostd import cluster_version
 from hostd.client import NodeRecords
 from hostd.problems import publish_problems
-from hostd.tables import SILENCES
+from hostd.tables import DRILL, SILENCES
 from hostd.types import Condition, Node
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
@@ -152,3 +152,9 @@ async def test_silence_is_added_shown_and_removed(web: PageClient, store: Contro
     (id,) = (await SILENCES.list(store.raw)).names()
     await web.post(f"/silences/{id}/remove")
     assert "Silenced" not in (await web.get("/alerts")).text
+
+
+async def test_pages_say_that_the_cluster_is_a_drill(web: PageClient, store: ControllerStore) -> None:
+    assert "is a drill" not in (await web.get("/alerts")).text
+    await DRILL.put(store.raw, "", "backup")
+    assert "is a drill" in (await web.get("/alerts")).text
