@@ -119,7 +119,7 @@ class Bucket:
             reason = match[1] if match else text.partition("\n")[0]
             raise Unavailable(
                 f"the S3 bucket {self.url} cannot be used: {reason}",
-                hint="check that it is reachable, or correct its URL, keys or region with `hostd blobstore s3`",
+                hint="check its connection, URL, keys and region; `hostd blobstore s3` changes the stored ones",
             ) from error
 
     async def probe(self) -> None:

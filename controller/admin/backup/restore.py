@@ -314,8 +314,9 @@ async def restore_from_kit(
     """
     async with rootcommand.connect(run_dir) as clients:
         store, cluster = clients.store, ClusterRestore(clients)
-        if not may_remove_apps and (committed := await source.open_committed(store)):
-            await _finish_interrupted(clients, committed)
+        can_resume = not may_remove_apps and is_drill == await is_cluster_a_drill(store)
+        if can_resume and (committed := await source.open_committed(store)):
+            await _finish_interrupted(clients, committed, is_drill=is_drill)
             return
         kit = await source.open()
         print_line(f"Checking version {kit.version.sequence} of the recovery kit {kit.access.url}/{kit.access.prefix}")
@@ -361,8 +362,7 @@ async def restore_from_kit(
         print_line("This cluster now writes its own recovery kit, which the same recovery key opens.")
 
 
-async def _finish_interrupted(clients: RootClients, kit: RecoveryKit) -> None:
-    is_drill = await is_cluster_a_drill(clients.store)
+async def _finish_interrupted(clients: RootClients, kit: RecoveryKit, *, is_drill: bool) -> None:
     records = _select(portable_records(kit.items), with_new_keys=False, is_drill=is_drill)
     await ClusterRestore(clients).start_apps(records, ())
     print_line("The interrupted run had finished restoring data. The apps are starting; check with `hostd doctor`.")

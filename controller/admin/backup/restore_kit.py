@@ -175,7 +175,10 @@ class KitRestore:
             await tables.VOLUME_BACKUPS.put(self._store, app_id, state)
 
     async def wait_for_data(self) -> None:
-        """Wait until each database and volume is restored or has failed, and record that in the plan's items."""
+        """Wait until each database and volume is restored or has failed, and record that in the plan's items.
+
+        Raises `Unavailable` if one has failed and the bucket does not respond, so that the restore can be repeated.
+        """
         deadline_s = clock.monotonic_s() + self._timeout_s
         pending = {name: item for name, item in self.plan.databases.items() if not item.error}
         failures = await RootResourceClient(self._clients).wait_until_ready(pending, self._timeout_s)
@@ -191,6 +194,8 @@ class KitRestore:
             if not item.error:
                 print_line(f"Waiting for {item.label}")
                 item.error = await self._wait_for_volume(key, deadline_s)
+        if failures or any(item.error for item in self.plan.volumes.values()):
+            await self._source.list_directories()
 
     async def _wait_for_volume(self, key: str, deadline_s: float) -> str:
         """Return the error of a volume's restore, or an empty string once it has succeeded."""
