@@ -58,10 +58,7 @@ async def verify_databases(data_dir: Path, volume_bytes: int, *, is_dedicated: b
     A dedicated server is restored physically. An error that would affect such a restore is raised as `EngineFailed`.
     """
     async with scratch_server(data_dir, {}) as env:
-        timeouts_s = {
-            name: DATABASE_TEST_TIMEOUT_S + int(await query(env, f"SELECT pg_database_size('{name}')")) / MIB
-            for name in await seed.tenant_databases(env)
-        }
+        timeouts_s = {name: await _time_limit_s(env, name) for name in await seed.tenant_databases(env)}
     # The number of connections determines the size of the lock table, which limits the tables in one load.
     parameters = settings.server_parameters(_SERVER_MEMORY_BYTES, volume_bytes)
     parameters["max_connections"] = settings.CONNECTIONS_MAX
@@ -83,6 +80,10 @@ async def verify_databases(data_dir: Path, volume_bytes: int, *, is_dedicated: b
                 raise EngineFailed(error)
             errors.setdefault(name, error)
     return errors
+
+
+async def _time_limit_s(admin_env: Mapping[str, str], name: str) -> float:
+    return DATABASE_TEST_TIMEOUT_S + int(await query(admin_env, f"SELECT pg_database_size('{name}')")) / MIB
 
 
 async def _error_of(step: Awaitable[None], timeout_s: float) -> str:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from controller.appliances.providers.commands import run_program
 from controller.appliances.providers.postgres import client, verification
 from controller.model.errors import EngineFailed
+from controller.model.resources import Database
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
@@ -59,38 +60,49 @@ CREATE OR REPLACE FUNCTION f() RETURNS bool RETURN pg_sleep(3600) IS NOT NULL;
 """
 
 
-async def contents(url: str) -> list[str]:
-    """Return a database's definitions and rows, without the names of its roles."""
+async def contents(url: str) -> list[tuple[int, str]]:
+    """Return the numbered lines of a database's definitions and rows, without the names of its roles."""
     env = client.session_env(url)
     args = (client.BIN_DIR / "pg_dump", "--no-owner", "--no-acl", "--restrict-key=k", "-U", env["PGUSER"] + "_dump")
     lines = re.sub(r"db_[0-9a-f_]{16,}", "ROLE", await run_program(args, env=env)).splitlines()
-    return [line for line in lines if line and not line.startswith(("--", "COMMENT ON SCHEMA public"))]
+    return list(enumerate(line for line in lines if line and not line.startswith(("--", "COMMENT ON SCHEMA public"))))
 
 
-async def test_public_schemas_pass_the_test_restore_and_are_copied_exactly(
-    origin: ImageServer, target: ImageServer
-) -> None:
+async def add_apps(origin: ImageServer) -> dict[str, tuple[Database, str]]:
     scripts = await asyncio.to_thread(public_schemas) | {"features": FEATURES_SQL}
     await origin.back_up()
-    apps = {name: await origin.add(script) for name, script in scripts.items()}
+    return {name: await origin.add(script) for name, script in scripts.items()}
+
+
+async def test_public_schemas_pass_the_test_restore(origin: ImageServer) -> None:
+    await add_apps(origin)
     assert await PROVIDER.verify(origin.member.config) == {}
-    await target.seed(origin.repository)
+
+
+async def test_public_schemas_are_restored_and_forked_exactly(origin: ImageServer, target: ImageServer) -> None:
+    apps, differences = await add_apps(origin), []
+    await target.seed(origin.repository, primary=origin.member.config.primary_access)
     async with target.running():
         _, copy_url = await target.add()
         for name, (database, url) in apps.items():
-            expected = await contents(url)
-            assert sum(line.startswith("CREATE TABLE") for line in expected) >= 4, name
-            assert await contents(await target.adopt(database)) == expected, name
+            expected, restored = set(await contents(url)), set(await contents(await target.adopt(database)))
+            assert sum(line.startswith("CREATE TABLE") for _, line in expected) >= 4, name
+            # The WAL has a sequence's value in advance.
+            differences += [(name, "restore", line) for _, line in expected ^ restored if ".setval(" not in line]
             await PROVIDER.copy(url, copy_url, replaces_data=True)
-            assert await contents(copy_url) == expected, name
+            differences += [(name, "fork", line) for _, line in expected ^ set(await contents(copy_url))]
         use_sql = "CALL add('new'); SELECT id, length(lo_get(file)) FROM item ORDER BY id; TABLE names; TABLE audit"
         assert (await sql(copy_url, use_sql)).split() == ["1|5", "3|5", "shown", "1", "2", "3"]
+    assert not differences, "\n".join(map(str, differences))
 
 
 async def test_unloadable_schema_fails_only_its_app_and_is_restored_physically(
     origin: ImageServer, target: ImageServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(verification, "DATABASE_TEST_TIMEOUT_S", 45)
+    async def time_limit_s(env: object, name: str) -> float:
+        return 20 if name == stalling.name else 600
+
+    monkeypatch.setattr(verification, "_time_limit_s", time_limit_s)
     unloadable, url = await origin.add(UNLOADABLE_SQL)
     (bound, _), (stalling, _) = await origin.add(BOUND_TO_NAME_SQL), await origin.add(STALLING_SQL)
     _, copy_url = await origin.add("CREATE TABLE t AS SELECT 'kept'")
