@@ -137,7 +137,8 @@ async def _downloaded_dump(config: ApplianceConfig, target_at: float) -> AsyncIt
 @contextlib.contextmanager
 def scratch_directory() -> Iterator[Path]:
     """Create a private directory in /tmp, and delete it on exit."""
-    with tempfile.TemporaryDirectory() as name:
+    # The forked child of a killed Valkey may still create a file. What remains is deleted with the job.
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name:
         yield Path(name)
 
 
