@@ -139,8 +139,12 @@ class PatroniSupervisor:
     async def _configure_archiving(self) -> None:
         """Apply the repository's settings. A primary changes to another repository when it next checks its backups."""
         member, repository = self._member, self._member.config.repository
-        if repository and (member.role != "primary" or member.archive_repository in ("", repository.name)):
-            member_pgbackrest(member).configure(repository, settings.wal_limit_bytes(member.config.volume_bytes))
+        queue_max_bytes = settings.wal_limit_bytes(member.config.volume_bytes)
+        if repository is None:  # The last destination may now belong to another generation of the cluster.
+            member_pgbackrest(member).suspend_archiving(queue_max_bytes)
+            member.archive_repository = ""
+        elif member.role != "primary" or member.archive_repository in ("", repository.name):
+            member_pgbackrest(member).configure(repository, queue_max_bytes)
             member.archive_repository = repository.name
 
     async def _manage_cluster(self) -> float | None:

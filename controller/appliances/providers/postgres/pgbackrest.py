@@ -136,6 +136,10 @@ class PgBackRest:
         self._repository = repository
         self._write_config(self._config_file, [repository], queue_max_bytes)
 
+    def suspend_archiving(self, queue_max_bytes: int) -> None:
+        """Write a configuration without a destination. Up to `queue_max_bytes` of WAL then wait for the next one."""
+        self._write_config(self._config_file, [], queue_max_bytes)
+
     def _write_config(self, path: Path, generations: Sequence[RepositoryAccess], queue_max_bytes: int = 0) -> None:
         destinations = {
             name.replace("repo1", f"repo{number}"): value

@@ -8,6 +8,7 @@ import signal
 import pytest
 from msgspec.structs import replace
 
+from controller.appliances.providers.postgres.patroni import PatroniSupervisor, member_pgbackrest
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, repository_in, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
@@ -57,3 +58,16 @@ async def test_former_repository_restores_the_moment_before_the_change(
     _, url = await origin.add()
     await PROVIDER.restore(replace(origin.member.config, is_repository_retired=True), database.name, changed_at, url)
     assert await sql(url, "TABLE t") == "1"
+
+
+async def test_wal_waits_while_the_repository_is_withdrawn(origin: ImageServer, server: RunningBackupStore) -> None:
+    async def has_failed() -> bool:
+        return await origin.admin("SELECT last_failed_wal FROM pg_stat_archiver") == segment
+
+    origin.member.config = replace(origin.member.config, repository=None)
+    await PatroniSupervisor(origin.member)._configure_archiving()
+    segment = await origin.admin("CREATE TABLE t (); SELECT pg_walfile_name(pg_switch_wal() - 1)")
+    await async_wait_until("the archiver has tried the segment", has_failed)
+    assert not list(server.directory.rglob(f"{segment}-*"))
+    await origin.archive()
+    assert segment in await member_pgbackrest(origin.member).segments()
