@@ -24,11 +24,12 @@ def omission_reason(resource: Resource) -> str:
     """Return the reason to omit an app's resource from a backup, or an empty string to include it.
 
     An unfinished copy is included if it is an app's main database. Its dump is then reported as missing, so that the
-    app is not restored as if it had no database.
+    app is not restored as if it had no database. The same applies to any database that is being recovered in place.
     """
     if resource.database.state != "active":
         return "it was removed"
-    if resource.source and find_provider(resource.provider).variable not in resource.attachments.values():
+    is_copy = resource.source and not resource.withheld_logins
+    if is_copy and find_provider(resource.provider).variable not in resource.attachments.values():
         return "it is an unfinished copy"
     return ""
 

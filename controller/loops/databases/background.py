@@ -270,7 +270,7 @@ class BackgroundWork:
                 )
                 if not error and not (server := current.appliances[resource.appliance]).is_shared:
                     # Its first backup was taken before the copy.
-                    current.appliances[server.name] = replace(server, backup_request=resource.database.name)
+                    current.appliances[server.name] = replace(server, backup_request=_copy_id(target))
 
         await self._inventory.update(record)
         return None

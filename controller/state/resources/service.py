@@ -323,7 +323,7 @@ class ResourceService:
 
         def attach(inventory: Inventory) -> None:
             resource, holder = find_resource(inventory, name), records.attached_as(inventory, app.id, variable)
-            if resource.source:
+            if resource.source and not resource.withheld_logins:
                 raise Conflict(f"the copy to {name} has not succeeded", hint=f"see `flynn resource info {name}`")
             if holder and holder.name != name:
                 if not new.may_displace:

@@ -8,14 +8,22 @@ import pytest
 from msgspec.structs import replace
 
 from controller import tables
+from controller.admin.backup.inventory import omission_reason
 from controller.model.apps import NewApp
-from controller.model.endpoints.resources import ADD_RESOURCE, GET_BACKUPS, RECOVER_RESOURCE
+from controller.model.endpoints.resources import (
+    ADD_RESOURCE,
+    ATTACH_RESOURCE,
+    DETACH_RESOURCE,
+    GET_BACKUPS,
+    RECOVER_RESOURCE,
+)
 from controller.model.resources import (
     Appliance,
     BackupHistory,
     CopySet,
     CopySource,
     Inventory,
+    NewAttachment,
     NewRecovery,
     NewResource,
     StoredBackup,
@@ -183,4 +191,19 @@ async def test_lost_server_is_refilled_before_its_app_can_log_in_or_it_is_backed
         servers.host.end(job.spec.id, exit_status=exit_status)
     assert not await problems(servers, server)
     assert (await servers.inventory.read()).resources["shop-db"] == original
-    assert (await published_config(servers, server)).repository
+    recovered = await published_config(servers, server)
+    assert recovered.repository
+    assert recovered.backup_request not in ("", original.database.name)  # It may have been created as a copy.
+
+
+async def test_database_in_recovery_is_not_a_disposable_copy(cluster: FakeCluster, servers: ManagedServers) -> None:
+    server, _ = await add_servers(servers, data_host="two", store_host="one")
+    await stop_node(servers, cluster, server)
+    await cluster.nodes.remove("two")
+    assert await problems(servers, server)
+    await servers.client.send(RECOVER_RESOURCE("shop-db", body=NewRecovery()))
+    await servers.client.send(DETACH_RESOURCE("shop", "shop-db"))
+    await servers.client.send(ATTACH_RESOURCE("shop", "shop-db", body=NewAttachment(variable="QUEUE_URL")))
+    resource = (await servers.inventory.read()).resources["shop-db"]
+    assert resource.withheld_logins
+    assert not omission_reason(resource)
