@@ -271,8 +271,8 @@ class ResourceManager:
             config = replace(config, has_owner_logins=True)
         if await is_drill(self._store):
             config = replace(config, is_drill=True)
-        if self._splits_records() and records.is_spare(inventory, appliance):
-            config = replace(config, is_spare=True)
+        if appliance.provider == "mysql" and self._splits_records():
+            config = replace(config, is_spare=records.is_spare(inventory, appliance))
         databases = {
             prefix + database.name: database for database in (*config.databases, *unrecorded.values()) if database
         }
