@@ -345,9 +345,9 @@ def _availability_problem(
 
 
 def _tenant_outages(members: Sequence[ObservedMember], resources: Sequence[NamedResource]) -> Iterator[Condition]:
-    """Yield a problem for each database that refuses writes on a server that accepts them."""
+    """Yield a problem for each database in use that refuses writes on a server that accepts them."""
     for resource in () if _write_failure(members) else resources:
-        if failure := _write_failure(members, resource.database):
+        if resource.apps and (failure := _write_failure(members, resource.database)):
             text, hint = f"accepts no writes: {_describe_failure(failure)}", _failure_advice(failure, members, resource)
             yield _condition("database-down", text, hint, resources=[resource], subject=resource.name)
 

@@ -17,6 +17,7 @@ from controller.model.resources import (
     Inventory,
     StoredBackup,
     Verification,
+    WriteFailure,
     format_time,
 )
 from controller.model.volumes import NodeState
@@ -271,3 +272,11 @@ def test_descriptions_distinguish_a_down_node_from_a_lagging_member() -> None:
     assert reports.describe_waiting_restart([], [down]) == reports.describe_waiting_restart([1], []) == ""
     assert reports.describe_waiting_restart([1], [REPLICA]).endswith("is lagging.")
     assert "hostd remove" in reports.describe_waiting_restart([1], [REPLICA, down])
+
+
+@pytest.mark.parametrize(("apps", "kinds"), [(("shop",), ["database-down"]), ((), [])])
+def test_read_only_database_is_no_outage_once_it_is_removed(apps: tuple[str, ...], kinds: list[str]) -> None:
+    primary = member(1, "primary", write_failures=(WriteFailure("read-only", "db_1"),))
+    resources = [reports.NamedResource("shop-db", apps, "db_1")]
+    problems = reports.appliance_problems(add_appliance(Inventory()), [primary], ApplianceStatus(), resources)
+    assert [problem.kind for problem in problems] == kinds
