@@ -14,6 +14,9 @@ from controller.model.resources import DATABASES_FAILED_STATUS, TASK_REQUEST_PAT
 from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.fields import decode_strict
 
+_ERROR_CHARS_MAX = 600
+"""An error can quote a tenant's text. A line that the log splits would fail the test restore of all tenants."""
+
 
 async def execute(provider: Provider, request: TaskRequest) -> None:
     """Execute any operation except `console`."""
@@ -37,7 +40,7 @@ async def execute(provider: Provider, request: TaskRequest) -> None:
 def _report_database_errors(errors: dict[str, str]) -> None:
     """Exit with a failure if there are any, so that a controller that cannot read them reports no success."""
     for name, error in errors.items():
-        print(json.dumps({name: error}), flush=True)
+        print(json.dumps({name: error[:_ERROR_CHARS_MAX]}), flush=True)
     if errors:
         print(f"the dumps of {len(errors)} of its databases cannot be loaded", file=sys.stderr)
         sys.exit(DATABASES_FAILED_STATUS)

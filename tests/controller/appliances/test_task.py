@@ -14,6 +14,7 @@ from msgspec.json import encode
 from controller.appliances import task
 from controller.appliances.providers.base import COPY_FINISHED
 from controller.model.resources import TaskRequest
+from hostd.logs.lines import LINE_MAX_BYTES
 from hostd.types import INTERNAL_ROUTER_HOST
 from tests.controller.appliances.programs import ScriptedPrograms
 from tests.controller.appliances.programs import programs as programs
@@ -74,3 +75,9 @@ def test_diagnosis_uses_the_login_with_reserved_connections(
     programs.reply("diagnose.sql", lambda process: process.env["PGUSER"])
     assert run_task("postgres", INTERNAL_ROUTER_HOST, operation="diagnose") == 0
     assert capfd.readouterr().out == "app_dump"
+
+
+def test_error_of_a_database_fits_in_one_log_line(capfd: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        task._report_database_errors({"db_1": "x" * LINE_MAX_BYTES})
+    assert len(capfd.readouterr().out) < LINE_MAX_BYTES
