@@ -10,10 +10,17 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.admin.backup.inventory import portable_inventory, readable_inventory
-from controller.admin.backup.repositories import has_wal_gap, last_archived_at, listed_backups
+from controller.admin.backup.repositories import (
+    has_wal_gap,
+    last_archived_at,
+    listed_backups,
+    newest_data_at,
+    split_by_passphrase,
+)
 from controller.admin.backup.selection import portable_records, volumes_by_entry
 from controller.blobstore.types import BucketObject
 from controller.model.resources import (
+    HOURLY_BACKUP_KIND,
     Appliance,
     ApplianceSeed,
     BackupHistory,
@@ -68,9 +75,13 @@ class KitPlan:
         target_at: float,
         is_drill: bool,
     ) -> None:
-        self._objects, self._target_at, self._is_drill = objects, target_at, is_drill
-        self._listed = {name: listed_backups(repository_objects) for name, repository_objects in objects.items()}
+        self._target_at, self._is_drill = target_at, is_drill
         self._saved = readable_inventory(items)
+        self._objects: dict[str, list[BucketObject]] = {}
+        self._undecryptable: dict[str, list[BucketObject]] = {}
+        for name, listing in objects.items():
+            self._objects[name], self._undecryptable[name] = split_by_passphrase(self._saved.resources[name], listing)
+        self._listed = {name: listed_backups(listing) for name, listing in self._objects.items()}
         for name, resource in self._saved.resources.items():
             if resource.withheld_logins and resource.provider != "postgres":  # It was being recovered.
                 self._saved.resources[name] = replace(with_app_logins(resource), source=None, copy_error="")
@@ -112,6 +123,8 @@ class KitPlan:
         usable = [backup for backup in recorded if backup.id in listed and not listed[backup.id].missing_path]
         if recorded and repository in self._listed and recorded[-1] not in usable:
             newest = recorded[-1]
+            if self._target_at and newest.kind == HOURLY_BACKUP_KIND and newest.id not in listed:
+                return usable  # Hourly backups expire long before the versions that list them.
             reason = f"lacks {listed[newest.id].missing_path}" if newest.id in listed else "is missing or has expired"
             self.defects.append(f"{label}: the backup of {format_time(newest.finished_at)} in {repository} {reason}")
         return usable
@@ -122,6 +135,8 @@ class KitPlan:
         usable = self._usable(label, history.repository, history.backups)
         current, former = self._adopt(saved.repository), self._adopt(saved.former_repository)
         source = current or former
+        if source:
+            self._check_is_current(label, source, saved)
         # The kit lags behind the bucket, which may have a newer backup.
         newer_times_at = [
             backup.stored_at
@@ -149,6 +164,14 @@ class KitPlan:
         self.inventory.appliances[appliance.name] = appliance
         for resource in resources:
             self._plan_database(resource, backup_at, is_seeded=bool(appliance.seed))
+
+    def _check_is_current(self, label: str, source: str, saved: Appliance) -> None:
+        """It is a defect if the server's data went on in a place that cannot be restored."""
+        if source != saved.repository:
+            self.defects.append(f"{label}: its only backups are those from before its last restore or move")
+        rotated_at = newest_data_at(self._undecryptable[source], self._target_at)
+        if rotated_at and rotated_at >= newest_data_at(self._objects[source], self._target_at):
+            self.defects.append(f"{label}: its newest data needs a key from a `hostd rotate` after this version")
 
     def _check_archive(self, label: str, repository: str) -> bool:
         """Return whether the WAL archive reaches the target. It is a defect if it does not."""

@@ -18,6 +18,7 @@ from controller.appliances.providers.postgres.pgbackrest import segment_number
 from controller.blobstore.s3 import Bucket
 from controller.blobstore.types import BucketObject
 from controller.model.cluster import BucketAccess
+from controller.model.resources import RepositoryAccess, Resource
 
 _KEY_DIRECTORY = r"(?P<directory>(?:gen-\w+/)?)"
 _SNAPSHOT = re.compile(_KEY_DIRECTORY + r"snapshots/(?P<id>[0-9a-f]{8})[0-9a-f]+")
@@ -34,6 +35,27 @@ class ListedBackup:
 
     stored_at: float
     missing_path: str
+
+
+def split_by_passphrase(
+    repository: Resource, objects: Sequence[BucketObject]
+) -> tuple[list[BucketObject], list[BucketObject]]:
+    """Return the objects that a repository's record can decrypt, and those of a rotation that it does not have."""
+    access = RepositoryAccess(
+        name=repository.name, passphrase=repository.passphrase, former_passphrases=repository.former_passphrases
+    )
+    directories = {generation.key_directory for generation in access.generations()}
+
+    def is_readable(item: BucketObject) -> bool:
+        return not item.path.startswith("gen-") or item.path.partition("/")[0] in directories
+
+    return [item for item in objects if is_readable(item)], [item for item in objects if not is_readable(item)]
+
+
+def newest_data_at(objects: Sequence[BucketObject], until_at: float) -> float:
+    """Return when the last backup or WAL segment was stored, or 0. If `until_at` is set, later ones do not count."""
+    earlier = [item for item in objects if not until_at or item.stored_at <= until_at]
+    return max([last_archived_at(earlier), *(backup.stored_at for backup in listed_backups(earlier).values())])
 
 
 def listed_backups(objects: Sequence[BucketObject]) -> dict[str, ListedBackup]:

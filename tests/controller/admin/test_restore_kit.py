@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from controller import tables
 from controller.admin.backup import restore
 from controller.admin.backup.drill import drill_records
-from controller.admin.backup.inventory import inventory_values
+from controller.admin.backup.inventory import inventory_values, readable_inventory
 from controller.admin.backup.kit_plan import KitPlan
 from controller.admin.backup.restore_kit import KitRestore, KitSource
 from controller.admin.backup.restore_resources import add_in_batches
@@ -28,7 +28,7 @@ from controller.model.resources import BackupHistory, Inventory, NewResource, St
 from controller.model.volume_backups import VolumeBackupState
 from controller.state.recovery_kit.keys import RecoveryKey
 from controller.state.resources import records
-from controller.state.resources.configs import appliance_config
+from controller.state.resources.configs import appliance_config, repository_access
 from controller.state.resources.inventory import InventoryStore
 from controller.state.resources.service import add_resource
 from discovery import clock
@@ -89,6 +89,13 @@ class StoredKit:
         steps = KitRestore(self.cluster.clients, await source.open(), is_drill=is_drill)
         await steps.check(source)
         return steps
+
+    async def inventory(self) -> Inventory:
+        return readable_inventory((await self.source().open()).items)
+
+    async def write_version(self, changes: dict[str, bytes]) -> None:
+        values = {item.key: item.value for item in (await self.source().open()).items} | changes
+        await write_kit(self.s3.access(), KEY, [BackupRecord(*item) for item in values.items()], sequence=2)
 
     async def assert_refused(self, error: type[Exception], message: str, **options: Any) -> None:
         before = (await self.cluster.store.range("/")).revision, self.s3.objects()
@@ -164,6 +171,46 @@ async def test_each_missing_part_is_found_before_anything_changes(kit: StoredKit
         await kit.assert_refused(KitPartial, message)
     kit.s3.put(BLOB_PATH, b"bungle")
     await kit.assert_refused(KitPartial, "git repository of app blog")
+
+
+async def test_data_from_after_a_rotation_needs_a_version_with_its_keys(kit: StoredKit) -> None:
+    inventory = await kit.inventory()
+    new_paths = {
+        "redis": (*RESTIC_PATHS[:-1], "snapshots/fedcba9876"),
+        "postgres": (f"archive/main/17-1/0/{5:024X}-{'a' * 40}.zst",),
+    }
+    for appliance in inventory.appliances.values():
+        records.replace_repository_keys(inventory, appliance.repository)
+        access = repository_access(inventory, appliance.repository, kit.s3.access())
+        assert access
+        for path in new_paths[appliance.provider]:
+            kit.s3.put(f"{access.key_path}/{path}", b"data")
+    for name in ("shop-redis", "blog-postgres"):
+        await kit.assert_refused(KitPartial, f"{name}: its newest data needs a key")
+    assert (await kit.checked(allows_partial=True)).plan.databases["shop-redis"].restored_to_at == SNAPSHOT.finished_at
+    await kit.write_version(inventory_values(inventory))
+    plan = (await kit.checked()).plan
+    assert plan.databases["shop-redis"].restored_to_at > SNAPSHOT.finished_at
+    assert all(repository == inventory.resources[repository.name] for repository in plan.repositories)
+
+
+async def test_second_disaster_does_not_silently_undo_a_restore_to_an_earlier_time(kit: StoredKit) -> None:
+    plan = (await kit.checked(target_at=clock.now_s(), allows_partial=True)).plan
+    await kit.write_version(inventory_values(plan.inventory))
+    await kit.assert_refused(KitPartial, "blog-postgres: its only backups are those from before its last restore")
+
+
+async def test_earlier_time_uses_the_nightly_snapshot_once_the_hourly_one_has_expired(kit: StoredKit) -> None:
+    inventory = await kit.inventory()
+    server = inventory.appliances[inventory.resources["shop-redis"].appliance]
+    expired = StoredBackup(id="fedcba98", kind="hourly", finished_at=5000)
+    history = BackupHistory(backups=(SNAPSHOT, expired), repository=server.repository)
+    changed = record(tables.BACKUP_HISTORIES, f"{server.id}/backups", history)
+    await kit.write_version({changed.key: changed.value})
+    await kit.assert_refused(KitPartial, "shop-redis: the backup of .* is missing")
+    plan = (await kit.checked(target_at=clock.now_s(), allows_partial=True)).plan
+    assert "shop-redis" not in str(plan.defects)
+    assert plan.databases["shop-redis"].restored_to_at == SNAPSHOT.finished_at
 
 
 def written_repositories(plan: KitPlan) -> set[str]:
