@@ -92,6 +92,13 @@ def _choose_prefix(url: str, listings: Mapping[str, Sequence[BucketObject]], key
             for name, version in newest.items()
         )
         raise Conflict(f"several clusters have used this recovery key: {choices}", hint="choose one with --prefix")
+    for name, (*_, other) in kits.items():
+        if other.generation > last.generation and other.stored_at > last.stored_at:
+            raise Conflict(
+                f"this recovery key opens {chosen}, which was last written {format_time(last.stored_at)}, but {name} "
+                "is newer and may have been restored from it",
+                hint=f"use the key with the ID {other.key_id}, or pass --prefix {chosen}",
+            )
     return chosen
 
 

@@ -109,6 +109,16 @@ async def test_last_generation_is_chosen_unless_it_has_a_rival(s3: S3Server) -> 
         await open_kit(s3.access(prefix=""), KEY)
 
 
+async def test_key_that_a_successor_replaced_does_not_silently_open_the_predecessor(s3: S3Server) -> None:
+    await write_kit(s3.access(), KEY, RECORDS)
+    await asyncio.sleep(1)  # Some servers list whole seconds.
+    successor = await write_kit(s3.access(prefix="hostd-b"), RecoveryKey.generate(), [], generation=2)
+    with pytest.raises(Conflict, match="hostd-b is newer") as error:
+        await open_kit(s3.access(prefix=""), KEY)
+    assert successor.key_id in error.value.hint
+    assert (await open_kit(s3.access(), KEY)).items
+
+
 async def test_unresponsive_bucket_is_not_a_missing_kit(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.blobstore.s3.RESPONSE_TIMEOUT_S", 0.3)
     s3.pause()
