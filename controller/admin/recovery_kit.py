@@ -7,11 +7,8 @@ After a crash, the kit therefore never has a key that was not shown. Until then,
 from __future__ import annotations
 
 import asyncio
-import getpass
-import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -21,76 +18,33 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.admin import rootcommand
+from controller.admin.backup.kit_access import read_recovery_key, require_bucket, wait_for_version
+from controller.admin.backup.kit_plan import KitPlan
+from controller.admin.backup.repositories import list_repositories
 from controller.admin.blobstore import BlobLocation, ca_option, read_bucket_access, region_option
 from controller.admin.rootcommand import RootClients, print_line
 from controller.cli.output import format_age
-from controller.model.cluster import BucketAccess
 from controller.model.errors import WrongRecoveryKey
 from controller.model.recovery_kit import KitSettings, KitStatus
 from controller.model.resources import format_time
-from controller.state.bucket import read_bucket
 from controller.state.drill import refuse_in_drill
 from controller.state.recovery_kit.coverage import KitPart, kit_parts, read_items
 from controller.state.recovery_kit.keys import RecoveryKey
-from controller.state.recovery_kit.reader import RecoveryKit, list_kits, open_kit
+from controller.state.recovery_kit.reader import list_kits
 from discovery import clock
 from discovery.client import Store
 from discovery.kit.cli import CliGroup
-from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
+from discovery.wire.errors import Conflict, NotFound, Unavailable
 from hostd import cluster_version
 
 T = TypeVar("T")
-VERSION_TIMEOUT_S = 120.0
-_VERSION_POLL_S, _COVERAGE_POLL_S = 0.2, 3.0
-KEY_VARIABLE = "HOSTD_RECOVERY_KEY"
-_KEY_FILE_BYTES_MAX = 65536
-
-
-def read_recovery_key(key_file: Path | None) -> RecoveryKey:
-    """Read the key from a file, the environment, a prompt or standard input. Raises `Invalid`.
-
-    The file may hold other text too, such as the whole output of `hostd kit setup`.
-    """
-    try:
-        if key_file:
-            with key_file.open(errors="replace") as file:
-                text = file.read(_KEY_FILE_BYTES_MAX)
-        elif not (text := os.environ.get(KEY_VARIABLE, "")):
-            text = getpass.getpass("Recovery key: ") if sys.stdin.isatty() else input()
-    except EOFError:
-        raise Invalid("no recovery key", hint=f"type it, pass --key-file FILE, or set {KEY_VARIABLE}") from None
-    except OSError as error:  # The message omits the path, in case the key was passed in its place.
-        raise Invalid(f"cannot read the recovery key's file: {error.strerror}") from None
-    return RecoveryKey(next((word for word in text.split() if word.upper().startswith("AGE-SECRET-KEY-")), ""))
-
-
-async def _require_bucket(store: Store) -> BucketAccess:
-    access = await read_bucket(store)
-    if access is None or access.is_draining:
-        raise Invalid("the cluster has no S3 bucket", hint="run `hostd kit setup URL`")
-    return access
+_COVERAGE_POLL_S = 3.0
 
 
 async def _require_kit(store: Store) -> KitSettings:
     if (settings := await tables.RECOVERY_KIT.get(store)) is None:
         raise NotFound("the cluster has no recovery kit", hint="run `hostd kit setup URL`")
     return settings
-
-
-async def wait_for_version(store: Store, key: RecoveryKey) -> RecoveryKit:
-    """Have the leader write the current state, and read it as a restore would. Raises `Unavailable` on timeout."""
-    revision = await store.put(tables.KIT_REQUEST.key(), b"")
-    deadline_s = clock.monotonic_s() + VERSION_TIMEOUT_S
-    while True:
-        status = await tables.KIT_STATUS.get(store) or KitStatus()
-        if status.revision >= revision:
-            with suppress(WrongRecoveryKey):  # The leader began this version before the key was replaced.
-                return await open_kit(await _require_bucket(store), key)
-        if clock.monotonic_s() >= deadline_s:
-            reason = status.error or f"the controller wrote no version for this key within {VERSION_TIMEOUT_S:g} s"
-            hint = "run `hostd doctor`, and then `hostd kit check`"
-            raise Unavailable(f"the recovery kit is not current: {reason}", hint=hint)
-        await asyncio.sleep(_VERSION_POLL_S)
 
 
 def _gaps(parts: Sequence[KitPart]) -> list[KitPart]:
@@ -121,7 +75,7 @@ async def _confirm_protection(store: Store, key: RecoveryKey, wait_s: float) -> 
     """Wait for the first backups, and compare the kit's own records with the bucket. Raises `Unavailable`."""
     deadline_s, announced = clock.monotonic_s() + wait_s, ""
     while clock.monotonic_s() < deadline_s:
-        gaps = _gaps(await kit_parts(await read_items(store), await _require_bucket(store)))
+        gaps = _gaps(await kit_parts(await read_items(store), await require_bucket(store)))
         if not gaps:
             break
         if announced != gaps[0].name:
@@ -134,6 +88,9 @@ async def _confirm_protection(store: Store, key: RecoveryKey, wait_s: float) -> 
     if gaps := _gaps(parts):
         hint = "keep the key. The backups continue, and `hostd kit` shows their progress"
         raise Unavailable(f"the recovery kit has no current copy of the {gaps[0].name}", hint=hint)
+    if defects := KitPlan(kit.items, await list_repositories(kit), target_at=0, is_drill=False).defects:
+        hint = "keep the key. Take new backups of these parts, see `hostd doctor`, and run `hostd kit check` again"
+        raise Unavailable("\n  ".join(["a restore would find the recovery kit incomplete:", *defects]), hint=hint)
     exception = ", except for what is excluded above" if any(part.state == "excluded" for part in parts) else ""
     options = f"--region {kit.access.region}" + (" --ca FILE" if kit.access.ca_pem else "")
     print_line(f"The cluster is protected{exception}. To restore it on a fresh machine, run:")
@@ -166,7 +123,7 @@ async def _show(store: Store, *, as_json: bool) -> int:
     settings, accepted_at = await tables.RECOVERY_KIT.get(store), await tables.KIT_RISK_ACCEPTED.get(store)
     summary, parts = "The cluster has no recovery kit. Create one with `hostd kit setup URL`.", []
     if settings:
-        access, status = await _require_bucket(store), await tables.KIT_STATUS.get(store) or KitStatus()
+        access, status = await require_bucket(store), await tables.KIT_STATUS.get(store) or KitStatus()
         versions = (await list_kits(access)).get(access.prefix, [])
         summary = f"The recovery kit is in {access.url}, prefix {access.prefix}, with the key ID {settings.key_id}."
         state = KitPart("state and keys", "saved", status.written_at, f"Versions kept: {len(versions)}.")
@@ -251,7 +208,7 @@ def set_up(run_dir: Path, url: str | None, region: str, ca_file: Path | None, wa
                 f"the cluster already has a recovery kit, with the key ID {previous.key_id}",
                 hint="`hostd kit` shows its state, and `hostd kit replace-key` replaces a lost key",
             )
-        await BlobLocation(clients).use_bucket(access or await _require_bucket(store))
+        await BlobLocation(clients).use_bucket(access or await require_bucket(store))
         await _confirm_protection(store, await _install_new_key(store, previous), wait_s)
 
     _run(run_dir, run)
@@ -295,7 +252,7 @@ def replace_key(run_dir: Path) -> None:
 
     async def run(clients: RootClients) -> None:
         previous = await _require_kit(clients.store)
-        await list_kits(await _require_bucket(clients.store))  # An unreachable bucket must change nothing.
+        await list_kits(await require_bucket(clients.store))  # An unreachable bucket must change nothing.
         key = await _install_new_key(clients.store, previous)
         await wait_for_version(clients.store, key)
         print_line("The key is replaced. If the old one was exposed, also run `hostd rotate`.")

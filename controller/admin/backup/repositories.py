@@ -14,11 +14,14 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from controller.admin.backup.inventory import readable_inventory
 from controller.appliances.providers.postgres.pgbackrest import segment_number
 from controller.blobstore.s3 import Bucket
 from controller.blobstore.types import BucketObject
 from controller.model.cluster import BucketAccess
-from controller.model.resources import RepositoryAccess, Resource
+from controller.model.resources import BACKUP_PROVIDER, RepositoryAccess, Resource
+from controller.state.recovery_kit.reader import RecoveryKit
+from controller.state.resources.configs import repository_bucket
 
 _KEY_DIRECTORY = r"(?P<directory>(?:gen-\w+/)?)"
 _SNAPSHOT = re.compile(_KEY_DIRECTORY + r"snapshots/(?P<id>[0-9a-f]{8})[0-9a-f]+")
@@ -35,6 +38,15 @@ class ListedBackup:
 
     stored_at: float
     missing_path: str
+
+
+async def list_repositories(kit: RecoveryKit) -> dict[str, list[BucketObject]]:
+    """Return the objects of each of a kit's repositories in the bucket, by name. Raises `Unavailable`."""
+    return {
+        name: await Bucket(repository_bucket(resource, kit.access)).list_objects()
+        for name, resource in readable_inventory(kit.items).resources.items()
+        if resource.provider == BACKUP_PROVIDER and not resource.appliance
+    }
 
 
 def split_by_passphrase(

@@ -25,6 +25,7 @@ import msgspec
 from controller import tables
 from controller.admin import rootcommand
 from controller.admin.backup import archive, drill
+from controller.admin.backup.kit_access import read_recovery_key, wait_for_version
 from controller.admin.backup.records import (
     IMAGE_PREFIX,
     ArchiveEntries,
@@ -44,7 +45,6 @@ from controller.admin.bootstrap.actions import Bootstrapper
 from controller.admin.bootstrap.command import MANIFEST_PATH, StepPrinter, bootstrap, load_manifest
 from controller.admin.bootstrap.dashboard import release_names
 from controller.admin.bootstrap.steps import BootstrapManifest, DeployDashboard, GenRandom, SecretStep
-from controller.admin.recovery_kit import read_recovery_key, wait_for_version
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.admin.rotate import configure_clis
 from controller.cli.resources.engines import parse_restore_time

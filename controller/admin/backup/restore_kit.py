@@ -18,9 +18,8 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.admin.backup.dumps import READY_TIMEOUT_S, RootResourceClient
-from controller.admin.backup.inventory import readable_inventory
 from controller.admin.backup.kit_plan import KitPlan
-from controller.admin.backup.repositories import copy_directory
+from controller.admin.backup.repositories import copy_directory, list_repositories
 from controller.admin.backup.restore_resources import add_in_batches
 from controller.admin.blobstore import BlobLocation
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
@@ -29,13 +28,12 @@ from controller.blobstore.errors import BlobCorrupt, BlobKeyMissing, BlobNotFoun
 from controller.blobstore.s3 import Bucket
 from controller.model.cluster import BucketAccess
 from controller.model.errors import KitPartial
-from controller.model.resources import BACKUP_PROVIDER, Inventory, format_time
+from controller.model.resources import Inventory, format_time
 from controller.model.volume_backups import VolumeBackupState
 from controller.state.bucket import new_prefix, read_bucket
 from controller.state.missing_blobs import find_missing
 from controller.state.recovery_kit.keys import RecoveryKey
 from controller.state.recovery_kit.reader import RecoveryKit, list_kits, open_kit
-from controller.state.resources.configs import repository_bucket
 from controller.state.resources.inventory import InventoryStore
 from discovery import clock
 from discovery.client import Store
@@ -103,11 +101,7 @@ class KitRestore:
 
     async def check(self, source: KitSource) -> None:
         """Read all blobs, list all repositories and make the plan. Raises `KitPartial` or `Unavailable`."""
-        objects = {
-            name: await Bucket(repository_bucket(resource, self._kit.access)).list_objects()
-            for name, resource in readable_inventory(self._kit.items).resources.items()
-            if resource.provider == BACKUP_PROVIDER and not resource.appliance
-        }
+        objects = await list_repositories(self._kit)
         size_bytes = sum(item.size_bytes for listing in objects.values() for item in listing)
         self._timeout_s += size_bytes / _RESTORE_MIN_BYTES_PER_S
         self.plan = KitPlan(self._kit.items, objects, target_at=source.target_at, is_drill=self._is_drill)

@@ -9,9 +9,11 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 
 import pytest
+from msgspec.structs import replace
 
 from controller import tables
 from controller.admin import blobstore, recovery_kit
+from controller.admin.backup import kit_access
 from controller.admin.bootstrap.actions import Bootstrapper
 from controller.blobstore.s3 import Bucket
 from controller.loops.recovery_kit import problems, upload, writer
@@ -160,7 +162,7 @@ async def test_version_is_one_instant_although_its_base_is_read_in_pages(
 
     monkeypatch.setattr("discovery.client.PAGE_KEYS_MAX", 2)
     monkeypatch.setattr(Store, "pages", pages_under_writes)
-    saved = {item.key: item.value for item in (await recovery_kit.wait_for_version(kit.store, key)).items}
+    saved = {item.key: item.value for item in (await kit_access.wait_for_version(kit.store, key)).items}
     assert saved["/a"] == saved["/z"] != b"0"
 
 
@@ -220,14 +222,14 @@ async def test_old_key_works_until_an_interrupted_replacement_is_finished(
     sequence = (await open_kit(await kit.access(), old_key)).version.sequence
     await tables.CLUSTER_RESTORE.put(kit.store, "", "pause")
     with monkeypatch.context() as patch:
-        patch.setattr(recovery_kit, "VERSION_TIMEOUT_S", 0)
+        patch.setattr(kit_access, "VERSION_TIMEOUT_S", 0)
         key = printed_key(await kit.run("kit", "replace-key", code=69))
     await tables.CLUSTER_RESTORE.delete(kit.store)
-    await recovery_kit.wait_for_version(kit.store, key)
+    await kit_access.wait_for_version(kit.store, key)
     assert await kit.saved(old_key, sequence)
     (problem,) = await kit.problems("kit-unverified")
     for text, code in ((old_key.text, 64), (key.text, 0)):
-        monkeypatch.setenv(recovery_kit.KEY_VARIABLE, text)
+        monkeypatch.setenv(kit_access.KEY_VARIABLE, text)
         await kit.run(*hint_command(problem.hint, "check")[1:], code=code)
     await kit.problems()
     with pytest.raises(WrongRecoveryKey):
@@ -271,3 +273,20 @@ async def test_cluster_with_data_is_not_protected_until_its_backup_is_in_the_buc
 
     await kit.stand_ins.add_repository(SHOP.id, b"a bundle that is not in the bucket")
     assert "git repository of app shop" in await kit.run("kit", "--json", code=1)
+
+
+async def test_check_fails_if_a_restore_would_refuse_the_kit(kit: KitHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOSTD_RECOVERY_KEY", (await kit.set_up()).text)
+    inventory = InventoryStore(kit.store)
+    await inventory.update(lambda current: add_resource(current, "orders", {SHOP.id: "REDIS_URL"}))
+    repository = await inventory.update(lambda current: records.add_repository(current, ""))
+    (appliance,) = (await inventory.read()).appliances.values()
+    await tables.APPLIANCES.put(kit.store, appliance.name, replace(appliance, repository=repository))
+    history = BackupHistory(backups=(StoredBackup(id="0123abcd", kind="full", finished_at=1),), repository=repository)
+    await tables.BACKUP_HISTORIES.put(kit.store, f"{appliance.id}/backups", history)
+    directory = f"{(await kit.access()).prefix}/backups/{repository}"
+    for path in ("config", "keys/1", "index/1", "data/00/1", "snapshots/0123abcdef"):
+        kit.s3.put(f"{directory}/{path}", b"x")
+    assert "The cluster is protected." in await kit.run("kit", "check")
+    kit.s3.delete(f"{directory}/keys/")  # as a lifecycle rule does with the oldest objects
+    assert "lacks keys/" in await kit.run("kit", "check", code=69)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from controller import tables
-from controller.admin.recovery_kit import wait_for_version
+from controller.admin.backup.kit_access import wait_for_version
 from controller.loops import bucket_prefix
 from controller.model.apps import NewApp
 from controller.state.bucket import claim_prefix
