@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from controller.appliances.providers.postgres.patroni import member_pgbackrest
 from controller.model.errors import EngineFailed
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, repository_in, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
@@ -131,3 +132,27 @@ async def test_restored_tenant_has_no_trace_of_the_other_tenants(origin: ImageSe
         assert await sql(await target.adopt(database), "TABLE t; SHOW transaction_read_only") == "own-row\non"
         await target.back_up()
         assert await PROVIDER.verify(target.member.config) == {}
+
+
+async def test_commits_survive_paused_archiving_a_rotation_and_two_disasters(
+    origin: ImageServer, target: ImageServer, server: RunningBackupStore, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    database, url = await origin.add("CREATE TABLE t AS SELECT 1")
+    await origin.back_up()
+    member_pgbackrest(origin.member).suspend_archiving(2**30)
+    await sql(url, "INSERT INTO t VALUES (2)")
+    segment = await origin.admin("SELECT pg_walfile_name(pg_switch_wal() - 1)")
+    refused_sql = f"SELECT 1 FROM pg_stat_archiver WHERE last_failed_wal = '{segment}'"
+    await async_wait_until("the segment is held back", lambda: origin.admin(refused_sql), 120)
+    for item in (origin, target):
+        item.repository = replace(item.repository, passphrase="rotated", former_passphrases=("phrase",))
+    await origin.archive()
+    shutil.copytree(server.directory / "one", server.directory / "two", dirs_exist_ok=True)
+    assert not (await target.seed(target.repository, is_isolated=False)).warning
+    async with target.running():
+        await sql(await target.ensure(database), "INSERT INTO t VALUES (3)")
+        await target.archive()
+    last = ImageServer.create(tmp_path_factory.mktemp("pg"), target.repository)
+    assert not (await last.seed(target.repository, is_isolated=False)).warning
+    async with last.running():
+        assert await sql(await last.ensure(database), "TABLE t") == "1\n2\n3"
