@@ -338,10 +338,11 @@ def test_volume_backup_settings_and_warnings_are_shown(flynn: FlynnRunner, contr
         {"interval_s": 900, "has_failover": True, "failover_grace_s": 120},
         {},
     ]
-    _, other, data = lines(flynn, "volume backups")
+    _, other, data, consistency = lines(flynn, "volume backups")
+    assert consistency == report.consistency
     assert other == "other|disabled|no|none yet|none|never"
     assert re.fullmatch(r"data\|15m\|after 2m\|a\|.* ago\|never", data)
-    assert [line[:13] for line in lines(flynn, "volume backups data")[4:]] == ["b2|1970-01-03", "b1|1970-01-02"]
+    assert [line[:13] for line in lines(flynn, "volume backups data")[4:6]] == ["b2|1970-01-03", "b1|1970-01-02"]
     failure(flynn, "volume backups none", 66)
     for changed, note in (
         (replace(report, shares_disk=True), "would be lost together"),
