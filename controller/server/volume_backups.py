@@ -116,6 +116,7 @@ class VolumeBackupService:
             return state.with_status(name, is_backup_requested=True) if has_failed else state
 
         await self._inventory.update(change)
+        await tables.VOLUME_BACKUP_OPT_OUTS.delete(self._store.raw, key)  # The recovery kit must check it again.
         if new.pause_max_s is not UNSET:
             await self._change(app, name, retry_snapshot)
 

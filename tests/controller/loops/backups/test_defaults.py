@@ -43,6 +43,7 @@ async def test_compose_volume_is_backed_up_until_its_owner_opts_out(
         assert await intervals_s(store) == []
         await service.enable(shop, "data", NewVolumeBackupPolicy(interval_s=120))
         assert await intervals_s(store) == [120]
+        assert await store.raw.get(tables.VOLUME_BACKUP_OPT_OUTS.key(f"{shop.id}.data")) is None
 
 
 async def test_recovery_kit_covers_every_app_once_all_nodes_are_updated(
