@@ -6,7 +6,8 @@ and a flapping problem causes one pair.
 
 A problem is *muted* while a silence covers it, or one of its causes has an episode. Its start delay begins again when
 that ends, so muting postpones an alert and never drops it. A database outage is not muted by its cause. It makes that
-cause start at once, so that one message reports both.
+cause start at once, so that one message reports both. A node can stay down for days, so a cause does not mute an urgent
+problem that appears much later.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ DISRUPTED_RUN_DELAY_S = 150.0
 """The start delay of a cron run or backup that failed while a node was down or drained. The next one may succeed."""
 MOVE_DELAY_S = 600.0
 MUTED_RECHECK_S = 5.0
+CONSEQUENCE_WINDOW_S = 600.0
+"""An urgent problem that appears this long after its possible cause is a new incident."""
 _REPEATED_RUN_KINDS = ("backup-failed", "cron-failed", "volume-backup-failed")
 _SLOW_KINDS = (*PROCESS_KINDS, "cron-failed")
 
@@ -37,7 +40,9 @@ _SLOW_KINDS = (*PROCESS_KINDS, "cron-failed")
 @dataclass
 class _Episode:
     problem: Problem
+    appeared_s: float
     began_s: float
+    """When its start delay last began."""
     is_disrupted: bool = False
     end_delay_s: float = END_DELAY_S
     ends_s: float = math.inf
@@ -56,6 +61,11 @@ class _Episode:
         if kind == "cron-failed":  # A run can fail before the outage of its database is known.
             return START_DELAY_S if causes else 0.0
         return MOVE_DELAY_S if MOVE_CAUSE in causes else START_DELAY_S
+
+    def is_muted_by(self, cause: _Episode) -> bool:
+        is_urgent = self.problem.severity == "critical" or self.problem.kind == "app-waiting"
+        is_new_incident = is_urgent and self.appeared_s > cause.appeared_s + CONSEQUENCE_WINDOW_S
+        return self.problem.kind not in OUTAGE_KINDS and not is_new_incident
 
 
 class ProblemDebouncer:
@@ -90,7 +100,7 @@ class ProblemDebouncer:
         return None if due_s == math.inf else due_s - now_s
 
     def _present(self, problem: Problem, now_s: float) -> float:
-        episode = self._episodes.setdefault(problem.id, _Episode(problem, now_s))
+        episode = self._episodes.setdefault(problem.id, _Episode(problem, appeared_s=now_s, began_s=now_s))
         episode.problem, episode.ends_s = problem, math.inf
         episode.end_delay_s = SLOW_END_DELAY_S if problem.kind in _SLOW_KINDS else END_DELAY_S
         if cause_name(problem):
@@ -98,8 +108,8 @@ class ProblemDebouncer:
         if problem.id in self.started:
             self._start(problem)
             return math.inf
-        causes, is_outage = self._causes_of(problem), problem.kind in OUTAGE_KINDS
-        if self._is_silenced(problem) or (causes and not is_outage):
+        causes = self._causes_of(problem)
+        if self._is_silenced(problem) or any(map(episode.is_muted_by, causes)):
             # The end of a silence can be seen just before the end of the problem that it covered.
             episode.began_s, episode.is_disrupted = now_s + MUTED_RECHECK_S + 1, True
             return now_s + MUTED_RECHECK_S

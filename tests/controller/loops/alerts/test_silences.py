@@ -9,6 +9,7 @@ from contextlib import suppress
 import pytest
 
 from controller.client.asynchronous import ControllerClient
+from controller.loops.alerts.debounce import START_DELAY_S, ProblemDebouncer
 from controller.model.apps import NewApp
 from controller.model.endpoints.apps import CREATE_APP
 from controller.state.alerts.problems import from_condition
@@ -59,6 +60,20 @@ def test_silence_covers_only_related_problems_until_it_expires(fields: dict[str,
         assert [
             key for key, item in CONDITIONS.items() if silenced_until([silence], from_condition(item), now_s)
         ] == names
+
+
+@pytest.mark.parametrize(
+    ("kind", "appears_s", "is_reported"),
+    [("app-waiting", 60, False), ("app-waiting", 3600, True), ("blob", 3600, True), ("backup-failed", 3600, False)],
+)
+def test_node_that_stays_down_does_not_hide_a_later_outage(kind: str, appears_s: float, is_reported: bool) -> None:
+    node, later = from_condition(CONDITIONS["a-down"]), from_condition(Condition(kind, "", causes=("node/a",)))
+    debouncer = ProblemDebouncer()
+    for now_s in (0, START_DELAY_S):
+        debouncer.observe({node.id: node}, now_s)
+    for now_s in (appears_s, appears_s + 86400):
+        debouncer.observe({later.id: later}, now_s, "shop")
+    assert (later.id in debouncer.started) == is_reported
 
 
 async def test_silence_is_listed_and_audited_and_postpones_only_its_problems(
