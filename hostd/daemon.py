@@ -144,6 +144,7 @@ class HostDaemon:
         supervisor.every("log rotation", dirs.LOG_CHECK_INTERVAL_S, partial(dirs.rotate_logs, config))
         supervisor.every("limit check", LIMIT_POLL_INTERVAL_S, jobs.poll_limits)
         supervisor.every("job sweep", SWEEP_INTERVAL_S, partial(jobs.sweep, self._recovery.leftovers))
+        supervisor.every("key file check", SWEEP_INTERVAL_S, host.encryption.check_key_file)
         check_volumes = partial(failed_volumes.check, config.host_id, context.storage.volumes, jobs, conditions)
         supervisor.every("volume check", failed_volumes.CHECK_INTERVAL_S, check_volumes)
         if isinstance(context.launcher.grants, StoreGrants):

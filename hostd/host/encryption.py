@@ -8,8 +8,10 @@ which completes a rotation that a crash interrupted.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 
+from discovery.errors import KeyUnavailable
 from discovery.keyring import KEY_FILE
 from discovery.wire.errors import Conflict, Unavailable
 from discovery.wire.http.client import HttpClient
@@ -50,6 +52,17 @@ class NodeEncryption:
         async with self._lock:
             await asyncio.to_thread(self._add_key)
             await self._rewrite()
+
+    async def check_key_file(self) -> None:
+        """Raise `KeyUnavailable` if the current key is only in memory, from where it can still be saved."""
+        key, path = self._keyring.current, self._config.state_dir / KEY_FILE
+        with contextlib.suppress(FileNotFoundError):
+            if key is None or key.secret.hex().encode() in (await asyncio.to_thread(path.read_bytes)).split():
+                return
+        raise KeyUnavailable(
+            f"this node's key is no longer in {path}, so a restart would lose its state. "
+            "Put the file back, or run `hostd rotate`"
+        )
 
     def _is_permitted(self) -> bool:
         return (state_format.check(self._config.state_dir) or 0) >= cluster_version.TOLERANT_RECORDS

@@ -114,3 +114,19 @@ async def test_missing_key_stops_the_database_but_a_damaged_record_does_not(tmp_
     await store.open()
     assert await store.records() == [secret_record(0)]
     await store.close()
+
+
+async def test_deleted_key_file_is_reported_and_a_rotation_recovers_it(
+    stand_in: StandInNode, database: JobStore
+) -> None:
+    key_file, encryption = stand_in.config.state_dir / KEY_FILE, NodeEncryption(stand_in.config, database)
+    await encryption.check_key_file()
+    state_format.advance(stand_in.config.state_dir, cluster_version.TOLERANT_RECORDS)
+    await encryption.reconcile()
+    old_keys = key_file.read_bytes()
+    key_file.unlink()
+    with pytest.raises(KeyUnavailable, match="hostd rotate"):
+        await encryption.check_key_file()
+    await encryption.rotate()
+    await encryption.check_key_file()
+    assert old_keys in key_file.read_bytes()
