@@ -32,6 +32,8 @@ from hostd.types import BindMount, JobSpec, LayerRef, SecretFile, VolumeMount
 from tests.hostd import faulty_daemon
 from tests.hostd.faulty_daemon import GRANT_POINTS
 from tests.hostd.stand_in import StandInNode
+from tests.support.keyring import decrypted_jobs, decrypted_store
+from tests.support.secret_scan import find_secrets
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, kernel_state, sh
 from vagrant.lab.node import node as new_node
@@ -289,9 +291,12 @@ def test_private_key_is_neither_shown_nor_stored(node: LabNode) -> None:
     bundle = steal_bundle(node, "shown").read_bytes()
     secret = bundle.split(b"PRIVATE KEY-----\n")[1].splitlines()[1]
     assert secret not in node.hostd("inspect", "shown").stdout.encode()
-    for path in (node.state_dir / "hostd.db", node.state_dir / "hostd.log", node.state_dir / "discovery.log"):
+    for path in (node.state_dir / "hostd.log", node.state_dir / "discovery.log"):
         assert secret not in path.read_bytes()
-    assert secret not in b"".join(path.read_bytes() for path in (node.state_dir / "discovery").glob("*.log"))
+    jobs, store = decrypted_jobs(node.state_dir), decrypted_store(node.state_dir)
+    assert b"/app/" in jobs["shown"], "the scan can read the job's record"
+    assert b"shown" in b"".join(store.values()), "the scan can read the job's grant"
+    assert find_secrets(jobs | store, [secret]) == []
     node.stop("shown")
 
 
