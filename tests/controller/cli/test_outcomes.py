@@ -354,7 +354,7 @@ def test_volume_backup_settings_and_warnings_are_shown(flynn: FlynnRunner, contr
         (replace(report, notes=("restored",)), "restored"),
     ):
         controller.script(f"GET {APP}/volume-backups", [changed])
-        _, _, line = lines(flynn, "volume backups")
+        _, _, line = (text for text in lines(flynn, "volume backups") if text != report.consistency)
         assert note in line
 
 
