@@ -104,7 +104,7 @@ class Estate:
         print(f"losing {lost.name} with {lost_kinds}; {len(ids)} backups on {self.shop.backups().destination}")
         self.lab.remove(lost)
         self.node = self.lab.machines()[0]
-        self.wait("the loss is noticed", lambda: f"Node {lost.name} is down" in self.doctor())
+        self.wait("the loss is noticed", lambda: re.search(rf"Node {lost.name} \S+ is down", self.doctor()))
         self.node.run(*guide_command("remove", lost.name))
         for command in map(guide_command, lost_kinds):
             self.wait(f"doctor names {command}", partial(self.is_advised, command))
