@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.loops.backups import planning
-from controller.loops.backups.executor import HOST_TIMEOUT_S, VolumeRuns
+from controller.loops.backups.executor import HOST_TIMEOUT_S, IMAGE, VolumeRuns
 from controller.loops.backups.planning import VolumePlanningInput
 from controller.model.errors import ResourceNotReady
 from controller.model.volume_backups import VolumeBackupState, VolumeBackupStatus, VolumeJobResult, VolumeRun
@@ -32,6 +32,7 @@ from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
 from controller.state.leader import publish_tenant_problems
+from controller.state.resources.images import ApplianceImages
 from controller.state.store import ControllerStore, event_put
 from controller.state.volume_backups import has_elapsed
 from discovery import clock
@@ -42,6 +43,7 @@ from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, NotFound, ServiceError
 from hostd import cluster_version
+from hostd.errors import ImageNotFound
 from hostd.problems import publish_problems
 from hostd.tables import PROBLEMS, VOLUMES
 from hostd.types import MIB, VolumeRecord, parse_volume_name
@@ -81,6 +83,8 @@ class VolumeBackupManager:
         self._images = informers.of(tables.APPLIANCE_IMAGES)
         self._app_ids: set[str] = set()
         """The apps that have volume backups."""
+        self._retried_app_ids: set[str] = set()
+        """The apps whose last run lacked the image. If that recurs after a rebuild, the run fails."""
         self._lost_since_s: dict[str, float] = {}
         self._waiting_since_s: dict[str, float] = {}
 
@@ -205,7 +209,12 @@ class VolumeBackupManager:
         if reason or planning.should_preempt(observed, state) or task.state == "cancelled":
             await self._cancel(name, run)
             await self._commit(app_id, state, planning.with_abort(state, reason or "it was cancelled", observed.now_s))
+        elif task.has_ended and await self._rebuild_missing_image(run) and app_id not in self._retried_app_ids:
+            await self._commit(app_id, state, planning.with_retry(state, observed.now_s))
+            self._retried_app_ids.add(app_id)
+            await self._tasks.remove(name)
         elif task.has_ended:
+            self._retried_app_ids.discard(app_id)
             result = task.result_as(VolumeJobResult)
             if task.state != "succeeded":
                 overdue = f"job {run.job_id} did not finish within {timeout_s / 3600:.0f} hours and was stopped"
@@ -215,6 +224,14 @@ class VolumeBackupManager:
             outcome = planning.with_result(state, result, observed.volumes, observed.now_s, keeps_former=is_updated)
             await self._commit(app_id, state, *outcome)
             await self._tasks.remove(name)
+
+    async def _rebuild_missing_image(self, run: VolumeRun) -> bool:
+        """Return whether a run failed because the image was only on a lost node, and if so request a new build."""
+        job = self._hosts.job(run.job_id)
+        if job is None or job.error is None or job.error.code != ImageNotFound.code:
+            return False
+        await ApplianceImages(self._store).forget_build_of(job, IMAGE)
+        return True
 
     async def _cancel(self, name: str, run: VolumeRun) -> None:
         """Cancel a run's task, and wait briefly. A job that keeps running only delays the removal of its volumes."""

@@ -18,6 +18,7 @@ from controller.model.releases import ProcessType
 from controller.model.resources import RETENTION_S, StoredBackup, VolumeBackupPolicy
 from controller.model.volume_backups import (
     CompletedRestore,
+    PendingRestore,
     VolumeBackupState,
     VolumeBackupStatus,
     VolumeJobResult,
@@ -250,6 +251,16 @@ def with_abort(state: VolumeBackupState, reason: str, now_s: float) -> VolumeBac
             name, **{"is_backup_requested" if kind == "backup" else "is_verification_requested": True}
         )
     return _without_run(state)
+
+
+def with_retry(state: VolumeBackupState, now_s: float) -> VolumeBackupState:
+    """End a run whose job did not start, and request it again."""
+    assert state.run is not None
+    item = state.run.items[0]
+    if state.run.kind != "restore" or item.backup is None:
+        return with_abort(state, "", now_s)
+    request = PendingRestore(backup=item.backup, volume_id=item.volume_id)
+    return _without_run(state.with_status(item.name, pending_restore=request))
 
 
 def _with_new_backup(

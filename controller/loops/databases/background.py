@@ -17,7 +17,6 @@ from controller.model.resources import (
     Appliance,
     ApplianceStatus,
     BackupHistory,
-    ImageStatus,
     Inventory,
     Resource,
     TaskRequest,
@@ -46,7 +45,7 @@ from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Unavailable
 from hostd import cluster_version
 from hostd.errors import ImageNotFound
-from hostd.types import MIB, Job
+from hostd.types import MIB
 
 log = logging.getLogger(__name__)
 CONCURRENT_COPIES_MAX = 256
@@ -125,14 +124,9 @@ class BackgroundWork:
             if job.error and job.error.code == ImageNotFound.code:
                 # An older failure may be fixed. If it is not, the scheduler starts the member again and it recurs.
                 is_new = self._hosts.times(job).changed_s >= self._jobs_checked_s.get(appliance.id, self._started_s)
-                if is_new and await self._uses_current_build(job, image):
-                    await self._inventory.set_image(image, ImageStatus())
+                if is_new:
+                    await self._images.forget_build_of(job, image)
         self._jobs_checked_s[appliance.id] = checked_s
-
-    async def _uses_current_build(self, job: Job, image: str) -> bool:
-        artifact_id = (await self._inventory.image(image)).artifact_id
-        layers = (await self._store.artifact(artifact_id)).layers if artifact_id else ()
-        return bool(layers) and {layer.digest for layer in layers} <= {layer.digest for layer in job.spec.layers}
 
     async def _build(self, image: str) -> float | None:
         """Build an image that is in use, if it is not built yet or needs an update."""

@@ -16,7 +16,7 @@ from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.wire.errors import ServiceError
-from hostd.types import ImageDefaults, LayerRef
+from hostd.types import ImageDefaults, Job, LayerRef
 
 log = logging.getLogger(__name__)
 _CODE_LAYER_COUNT = 2
@@ -62,6 +62,13 @@ class ApplianceImages:
             image, ImageStatus(artifact_id=await self._register(built.layers, built.config))
         )
         return True
+
+    async def forget_build_of(self, job: Job, image: str) -> None:
+        """Have an image built again, if a job found its current build on no node."""
+        artifact_id = (await self._inventory.image(image)).artifact_id
+        layers = (await self._store.artifact(artifact_id)).layers if artifact_id else ()
+        if layers and {layer.digest for layer in layers} <= {layer.digest for layer in job.spec.layers}:
+            await self._inventory.set_image(image, ImageStatus())
 
     async def _register(self, layers: tuple[LayerRef, ...], config: ImageDefaults) -> str:
         """Return the ID of the artifact with this content, creating it if necessary."""

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -29,6 +30,7 @@ from controller.model.volume_backups import (
 from controller.server.volume_backups import VolumeBackupService, check_policy, select_backup
 from controller.state.fleet.hosts import HostTracker
 from controller.state.resources import records
+from controller.state.resources.images import ApplianceImages
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery import clock
@@ -36,7 +38,7 @@ from discovery.client import Services
 from discovery.kit.cli import run_cli
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd import cluster_version
-from hostd.errors import LaunchFailed
+from hostd.errors import ImageNotFound, LaunchFailed
 from hostd.tables import PROBLEMS, VOLUMES
 from hostd.types import JobSpec
 from tests.controller.cli.conftest import home as home
@@ -484,3 +486,21 @@ async def test_test_restore_runs_the_job_of_a_real_restore(shop: BackedUpShop) -
     tested = await shop.finish("verify")
     await shop.service.restore(shop.app, "data", NewVolumeRestore())
     assert essentials(await shop.finish("restore")) == essentials(tested)
+
+
+async def test_restore_waits_once_for_the_rebuild_of_an_image_that_was_lost_with_a_node(shop: BackedUpShop) -> None:
+    inventory = InventoryStore(shop.store.raw)
+    image = await inventory.image("restic")
+    await shop.service.restore(shop.app, "data", NewVolumeRestore())
+    for pending, failed in ((("restore",), []), ((), ["restore"])):
+        host, spec = await shop.job("restore")
+        with patch.object(ApplianceImages, "build", return_value=True):
+            host.emit("ended", replace(host.jobs[spec.id], status="failed", error=ImageNotFound("no layer").to_body()))
+            await asyncio.sleep(3)
+        report = await shop.report()
+        assert (report.pending, list(report.errors), await inventory.image("restic")) == (
+            pending,
+            failed,
+            ImageStatus(),
+        )
+        await inventory.set_image("restic", image)
