@@ -123,8 +123,8 @@ class PostgresProvider(Provider):
     async def restore(self, config: ApplianceConfig, database: str, target_at: float, url: str) -> None:
         with _scratch_pgbackrest(config) as (pgbackrest, directory):
             primary = None if config.is_repository_retired else config.primary_access
-            marker = await archive_newest(primary, pgbackrest, directory)
-            await recover(pgbackrest, target_at, marker=marker, database=database)
+            marker, archive_error = await archive_newest(primary, pgbackrest, directory)
+            await recover(pgbackrest, target_at, marker=marker, archive_error=archive_error, database=database)
             async with owner_session(pgbackrest.data_dir, database) as env:
                 await _copy_managed(env, url, replaces_data=True)
 

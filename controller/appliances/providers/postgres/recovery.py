@@ -36,6 +36,7 @@ ARCHIVE_TIMEOUT_S = 60.0
 """How long a marker may take to reach the repository."""
 SCRATCH_HBA_RULES = ("local all postgres trust", "local samerole all trust")
 _POLL_INTERVAL_S = 0.05
+_ARCHIVE_ERROR_CHARS_MAX = 160
 _SCRATCH_PARAMETERS = {
     "listen_addresses": "",
     "hot_standby": "off",
@@ -71,6 +72,8 @@ class RecoveryPoint:
 
     reached_at: float
     is_at_gap: bool
+    archive_error: str = ""
+    """Why the running source has not archived its newest changes."""
 
     @property
     def end_at(self) -> int:
@@ -79,8 +82,11 @@ class RecoveryPoint:
 
     def gap_error(self) -> EngineFailed:
         end = format_time(self.end_at)
+        reason = "the WAL archive has a gap"
+        if self.archive_error:
+            reason = f"the running server has not archived its newest WAL ({self.archive_error})"
         return EngineFailed(
-            f"the WAL archive has a gap, so the changes after {end} cannot be restored",
+            f"{reason}, so the changes after {end} cannot be restored",
             hint=f"to accept their loss, restore with --at {end}",
         )
 
@@ -113,24 +119,36 @@ async def archive_marker(env: Mapping[str, str], pgbackrest: PgBackRest) -> str:
         delay_s = min(2 * delay_s, 4.0)
 
 
-async def archive_newest(primary: PrimaryAccess | None, pgbackrest: PgBackRest, directory: Path) -> str:
-    """Like `archive_marker`, but return no token without a working primary. The archive is then used as it is."""
+async def archive_newest(primary: PrimaryAccess | None, pgbackrest: PgBackRest, directory: Path) -> tuple[str, str]:
+    """Return the token and the error of `archive_marker`. Without a reachable primary, both are empty."""
+    if primary is None:
+        return "", ""
+    env = primary_env(primary, directory)
     try:
-        return await archive_marker(primary_env(primary, directory), pgbackrest) if primary else ""
+        return await archive_marker(env, pgbackrest), ""
     except EngineFailed as error:
         log.warning("the newest changes may not be archived: %s", error.message)
-        return ""
+        with contextlib.suppress(EngineFailed):
+            await query(env, "SELECT 'reachable'")
+            return "", error.message[:_ARCHIVE_ERROR_CHARS_MAX]
+        return "", ""
 
 
 async def recover(
-    pgbackrest: PgBackRest, target_at: float, *, marker: str = "", database: str = "", accepts_gap: bool = False
+    pgbackrest: PgBackRest,
+    target_at: float,
+    *,
+    marker: str = "",
+    archive_error: str = "",
+    database: str = "",
+    accepts_gap: bool = False,
 ) -> RecoveryPoint:
     """Fill `pgbackrest.data_dir` with the state at `target_at`, or the newest for 0. The files are not synced.
 
     The newest state must contain `marker`. If `database` is set, the other tenants' databases may be unusable.
 
     Recovery to a time needs a later commit, so it cannot reach the last commit before a gap. For the time that the
-    error names, all WAL up to the gap is replayed instead.
+    error names, all WAL up to the gap is replayed instead. With `archive_error`, the archive's end is a gap too.
 
     Raises:
         EngineFailed: The backups do not cover the target, or cannot be read.
@@ -144,10 +162,11 @@ async def recover(
         oldest = format_time(backups[0].timestamp.stop + 1)
         raise EngineFailed("the backups do not cover that time", hint=f"choose {oldest} or later")
     backup = earlier[-1]
-    if not target_at or (backup is backups[-1] and not archive.is_contiguous_from(backup)):
+    is_incomplete = bool(archive_error) or not archive.is_contiguous_from(backup)
+    if not target_at or (backup is backups[-1] and is_incomplete):
         async with _recovered_server(pgbackrest, backup, 0, database) as env:
-            is_at_gap = not archive.is_contiguous_from(backup) or await _has_ended_early(env, archive, marker)
-            point = RecoveryPoint(await _reached_at(env, backup), is_at_gap)
+            is_at_gap = is_incomplete or await _has_ended_early(env, archive, marker)
+            point = RecoveryPoint(await _reached_at(env, backup), is_at_gap, archive_error)
         if point.is_at_gap and not accepts_gap and not 0 < target_at <= point.end_at:
             raise point.gap_error()
         if not target_at or target_at >= point.reached_at:

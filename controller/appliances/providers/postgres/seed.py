@@ -104,9 +104,14 @@ async def _restore(member: LocalMember, seed: SeedConfig, data_dir: Path) -> See
     with scratch_directory() as directory:
         pgbackrest = PgBackRest(directory, data_dir)
         pgbackrest.configure(seed.repository)
-        marker = await archive_newest(seed.primary, pgbackrest, directory)
+        marker, archive_error = await archive_newest(seed.primary, pgbackrest, directory)
         point = await recover(
-            pgbackrest, seed.target_at, marker=marker, database=seed.database, accepts_gap=not seed.database
+            pgbackrest,
+            seed.target_at,
+            marker=marker,
+            archive_error=archive_error,
+            database=seed.database,
+            accepts_gap=not seed.database,
         )
     password = member.config.secrets.admin_password
     names = await prepare_server(data_dir, password, is_isolated=seed.is_isolated, database=seed.database)

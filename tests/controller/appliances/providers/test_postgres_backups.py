@@ -121,7 +121,7 @@ async def test_restored_server_must_have_the_newest_marker(programs: ScriptedPro
         await PROVIDER.restore(member.config, "db_1", 0, URL)
     assert not programs.take("^pg_dump")
     await PROVIDER.restore(replace(member.config, is_repository_retired=True), "db_1", 0, URL)
-    programs.reply("pg_switch_wal", ProgramExit("the primary is down"))
+    programs.reply("pg_switch_wal|reachable", ProgramExit("the primary is down"))
     await PROVIDER.restore(member.config, "db_1", 0, URL)
     steps = ["DELETE FROM pg_db_role_setting", "pg_dump"]
     assert programs.take("INSERT|DELETE FROM pg_db_role_setting|^pg_dump") == [*steps, "INSERT", *steps]

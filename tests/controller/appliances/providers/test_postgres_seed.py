@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from datetime import datetime
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from controller.appliances.providers.postgres import recovery
 from controller.appliances.providers.postgres.patroni import member_pgbackrest
 from controller.model.errors import EngineFailed
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, repository_in, sql
@@ -156,3 +158,20 @@ async def test_commits_survive_paused_archiving_a_rotation_and_two_disasters(
     assert not (await last.seed(target.repository, is_isolated=False)).warning
     async with last.running():
         assert await sql(await last.ensure(database), "TABLE t") == "1\n2\n3"
+
+
+async def test_latest_names_the_last_archived_time_if_the_running_source_cannot_archive(
+    origin: ImageServer, target: ImageServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (database, url), (_, copy_url) = await origin.add("CREATE TABLE t AS SELECT 1"), await origin.add()
+    await origin.back_up()
+    await origin.admin("ALTER SYSTEM SET archive_command = 'false'; SELECT pg_reload_conf()")
+    await sql(url, "INSERT INTO t VALUES (2)")
+    monkeypatch.setattr(recovery, "ARCHIVE_TIMEOUT_S", 1)
+    with pytest.raises(EngineFailed, match="has not archived"):
+        await target.seed(origin.repository, database=database.name, primary=origin.member.config.primary_access)
+    with pytest.raises(EngineFailed, match="has not archived") as failure:
+        await PROVIDER.restore(origin.member.config, database.name, 0, copy_url)
+    hinted_at = datetime.fromisoformat(failure.value.hint.split()[-1]).timestamp()
+    await PROVIDER.restore(origin.member.config, database.name, hinted_at, copy_url)
+    assert await sql(copy_url, "TABLE t") == "1"
