@@ -161,7 +161,7 @@ class ApplianceSeed(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         repository: The name of the repository to read. If it is the appliance's own, its history continues on a new
-            timeline, and no other server may write to it.
+            timeline, and no other server may write to it. With `target_at`, that would hide all later commits.
         target_at: The time to restore to. 0 selects the last archived commit.
         is_isolated: Whether subscriptions are disabled, because the original server may still exist.
         database: The only database to keep. If it is empty, all are kept, and a gap in the WAL is only a warning.

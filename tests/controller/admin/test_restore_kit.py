@@ -27,7 +27,7 @@ from controller.model.releases import ProcessType, Release
 from controller.model.resources import BackupHistory, Inventory, NewResource, StoredBackup, VolumeBackupPolicy
 from controller.model.volume_backups import VolumeBackupState
 from controller.state.recovery_kit.keys import RecoveryKey
-from controller.state.resources import records
+from controller.state.resources import records, reports
 from controller.state.resources.configs import appliance_config, repository_access
 from controller.state.resources.inventory import InventoryStore
 from controller.state.resources.service import add_resource
@@ -216,6 +216,18 @@ async def test_earlier_time_uses_the_nightly_snapshot_once_the_hourly_one_has_ex
 def written_repositories(plan: KitPlan) -> set[str]:
     names = {appliance.repository for appliance in plan.inventory.appliances.values()}
     return (names | {policy.repository for policy in plan.inventory.volume_policies.values()}) - {""}
+
+
+async def test_restore_to_an_earlier_time_starts_no_timeline_in_the_old_archive(kit: StoredKit) -> None:
+    target_at = clock.now_s()
+    await asyncio.sleep(1.1)  # A bucket's times can be rounded down.
+    kit.s3.put(kit.paths["postgres"] + POSTGRES_PATHS[-1], b"later")
+    plan = (await kit.checked(target_at=target_at)).plan
+    server = plan.inventory.appliances[plan.inventory.resources["blog-postgres"].appliance]
+    assert server.seed
+    assert server.seed.repository not in written_repositories(plan)
+    history = BackupHistory(backups=(replace(SNAPSHOT, finished_at=target_at + 60),))
+    assert reports.repository_for(replace(server, repository="new"), history, target_at + 1) == server.seed.repository
 
 
 async def test_history_is_continued_in_a_copy_that_is_not_a_kit_yet(kit: StoredKit) -> None:

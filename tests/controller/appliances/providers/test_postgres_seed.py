@@ -175,3 +175,22 @@ async def test_latest_names_the_last_archived_time_if_the_running_source_cannot_
     hinted_at = datetime.fromisoformat(failure.value.hint.split()[-1]).timestamp()
     await PROVIDER.restore(origin.member.config, database.name, hinted_at, copy_url)
     assert await sql(copy_url, "TABLE t") == "1"
+
+
+async def test_commits_after_a_seed_time_stay_restorable_from_the_former_repository(
+    origin: ImageServer, target: ImageServer
+) -> None:
+    database, url = await origin.add("CREATE TABLE t AS SELECT 1")
+    await origin.back_up()
+    times_s = []
+    for number in (2, 3):
+        times_s.append(await origin.now_s())
+        await sql(url, f"INSERT INTO t VALUES ({number})")
+    await origin.archive()
+    await target.seed(origin.repository, is_isolated=False, target_at=times_s[0])
+    async with target.running():
+        _, copy_url = await target.add()
+        await target.archive()
+        config = replace(target.member.config, repository=origin.repository, is_repository_retired=True)
+        await PROVIDER.restore(config, database.name, times_s[1], copy_url)
+        assert await sql(copy_url, "TABLE t") == "1\n2"
