@@ -398,8 +398,8 @@ MemberRole = Literal["starting", "primary", "standby"]
 class WriteFailure(msgspec.Struct, frozen=True, omit_defaults=True):
     """Why a primary accepts no writes, to one `database` or to any.
 
-    `cause` is `connections`, `memory-full`, `no-standby`, `read-only`, `timeout`, `volume-full`, or `error` with the
-    engine's message in `detail`.
+    `cause` is `closed`, `connections`, `memory-full`, `no-standby`, `read-only`, `timeout`, `volume-full`, or `error`
+    with the engine's message in `detail`.
     """
 
     cause: str

@@ -32,6 +32,7 @@ VOLUME_WARNING_PERCENT = 80
 _VOLUME_FULL_PERCENT = 95
 """The smallest volume has no room for another WAL segment at little more than this."""
 _WRITE_FAILURE_REASONS = {
+    "closed": "its connection limit is 0",
     "connections": "all connections are in use",
     "memory-full": "its memory is full",
     "no-standby": "no standby confirms commits",
@@ -298,8 +299,13 @@ def _failure_advice(failure: WriteFailure, members: Sequence[ObservedMember], re
         case "connections":
             command = resource.command("restart" if failure.database else "resource restart {}")
             return f"Use smaller connection pools. To close the connections now, run {command}."
+        case "closed":
+            return f"To lift the limit, run {resource.command('resource rotate {}')}. It also replaces the password."
         case "read-only" if failure.database:
-            sql = f"BEGIN READ WRITE; ALTER DATABASE {resource.database} RESET default_transaction_read_only; COMMIT"
+            database = f"DATABASE {resource.database}"
+            scopes = (database, "ROLE SESSION_USER", f"ROLE SESSION_USER IN {database}")
+            resets = "".join(f"ALTER {scope} RESET default_transaction_read_only; " for scope in scopes)
+            sql = f"BEGIN READ WRITE; SET ROLE NONE; {resets}COMMIT"
             return "To allow writes in new sessions, run " + resource.command(f"pg psql -r {{}} -- -c '{sql}'") + "."
     return _member_advice(members, resource)
 

@@ -74,6 +74,9 @@ _CREATE_SQL = """
 SELECT 'CREATE ROLE {name}' WHERE to_regrole('{name}') IS NULL \\gexec
 SELECT 'CREATE DATABASE {name} OWNER {name}' WHERE '{name}' NOT IN (SELECT datname FROM pg_database) \\gexec
 SELECT 'REVOKE ALL ON DATABASE {name} FROM PUBLIC' FROM pg_database WHERE datname = '{name}' AND datacl IS NULL \\gexec
+-- An owner that has set this limit cannot connect to lift it.
+SELECT 'ALTER DATABASE {name} CONNECTION LIMIT -1' FROM pg_database
+WHERE datname = '{name}' AND datconnlimit = 0 \\gexec
 SELECT datdba::regrole FROM pg_database WHERE datname = '{name}';
 """
 _LOGIN_SQL = """

@@ -33,5 +33,17 @@ UNION ALL
 SELECT 'connections', datname FROM sessions JOIN pg_authid r ON r.oid = usesysid JOIN pg_database d ON d.oid = datid
 WHERE rolconnlimit > 0 AND NOT rolbypassrls GROUP BY datname, rolname, rolconnlimit HAVING count(*) >= rolconnlimit
 UNION ALL
-SELECT 'read-only', datname FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting
-WHERE setrole = 0 AND setting ~* '^default_transaction_read_only=(on|t|y|1)';
+SELECT CASE datconnlimit WHEN 0 THEN 'closed' ELSE 'connections' END, datname FROM pg_database d
+WHERE datconnlimit >= 0 AND datconnlimit <= (SELECT count(*) FROM sessions WHERE datid = d.oid)
+UNION ALL
+-- A login's setting for one database overrides its general one, which overrides that of the database. The app logs in
+-- as the owner, except in release 0.3.0.
+SELECT DISTINCT 'read-only', datname FROM (
+    SELECT DISTINCT ON (d.oid, r.oid) datname, setting
+    FROM pg_database d JOIN pg_authid o ON o.oid = datdba
+    JOIN pg_authid r ON substring(r.rolname FROM '^db_[0-9a-f]+') = datname::text
+    JOIN pg_db_role_setting ON setdatabase IN (0, d.oid) AND setrole IN (0, r.oid), unnest(setconfig) setting
+    WHERE r.rolcanlogin AND NOT r.rolbypassrls AND (r.oid = o.oid OR NOT o.rolcanlogin)
+        AND starts_with(setting, 'default_transaction_read_only=')
+    ORDER BY d.oid, r.oid, setrole DESC, setdatabase DESC
+) effective WHERE setting ~* '=(on|t|y|1)';

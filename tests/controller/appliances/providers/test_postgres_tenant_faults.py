@@ -1,0 +1,46 @@
+"""Faults of one database in a shared server and their hints, with the image's PostgreSQL."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from controller.model.errors import EngineFailed
+from controller.model.resources import WriteFailure
+from controller.state.resources import records, reports
+from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
+from tests.controller.appliances.providers.postgres_servers import origin as origin
+from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
+from tests.controller.appliances.providers.test_backup_store import server as server
+from tests.support.hints import hint_command
+
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.timeout(900)]
+READ_ONLY = "SET default_transaction_read_only"
+
+
+@pytest.mark.parametrize("has_owner_logins", [True, False])
+async def test_probe_finds_a_tenants_own_settings_and_each_hint_ends_them(
+    origin: ImageServer, has_owner_logins: bool
+) -> None:
+    async def hint_after(statement: str, cause: str) -> str:
+        await sql(url, f"SET ROLE NONE; {statement}")
+        with pytest.raises(EngineFailed):
+            await sql(url, "DELETE FROM t")
+        (failure,) = await PROVIDER.probe_write(origin.member)
+        assert failure == WriteFailure(cause, database.name)
+        return reports._failure_advice(failure, [], reports.NamedResource("shop-db", (), database.name))
+
+    origin.member.config = replace(origin.member.config, has_owner_logins=has_owner_logins)
+    await origin.add()
+    database, url = await origin.add("CREATE TABLE t ()")
+    whole, role = f"DATABASE {database.name}", "ROLE SESSION_USER"
+    for scope in (whole, role, f"{role} IN {whole}"):
+        await sql(url, hint_command(await hint_after(f"ALTER {scope} {READ_ONLY} = on", "read-only"), "psql")[-1])
+        await sql(url, "DELETE FROM t")
+    hint = await hint_after(f"ALTER {whole} CONNECTION LIMIT 0", "closed")
+    assert hint_command(hint, "rotate") == ["flynn", "resource", "rotate", "shop-db"]
+    await origin.ensure(replace(database, logins=(*database.logins, records.new_login(database.name))))
+    await origin.ensure(database)
+    await sql(url, f"SET ROLE NONE; ALTER {whole} {READ_ONLY} = on; ALTER {role} {READ_ONLY} = off")
+    await sql(url, "DELETE FROM t")
+    assert await PROVIDER.probe_write(origin.member) == []
