@@ -30,6 +30,8 @@ DATABASE_TEST_TIMEOUT_S = 300.0
 """The time that the test restore of one database may take, plus one second for each MiB."""
 DATABASES_FAILED_STATUS = 10
 """The exit status of a test restore that only some databases failed. It prints each as a JSON object on one line."""
+UNREADABLE_DATA_TAG = "unreadable data: "
+"""Starts such a database's error if its backup cannot even be dumped. No error starts with a tenant's text."""
 
 # Records
 

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from controller.model.resources import (
     BACKUP_PROVIDER,
     HOURLY_BACKUP_KIND,
+    UNREADABLE_DATA_TAG,
     Appliance,
     ApplianceStatus,
     BackupHistory,
@@ -373,6 +374,14 @@ def _unrestorable_tenants(appliance: Appliance, resources: Sequence[NamedResourc
                 f"switch to the result, and run {resource.command('resource remove {}')}."
             )
             text = f"cannot be forked or restored into the shared server: {error}"
+            if error.startswith(UNREADABLE_DATA_TAG):
+                text = f"may be damaged, because its newest backup has {error}"
+                hint = (
+                    f"If {resource.command('pg dump -r {} -f FILE')} works, only the backup is damaged: run "
+                    f"{resource.command('pg backups create -r {}')}. Otherwise, have the node's disk checked, run "
+                    f"{resource.command('pg restore -r {} --at TIME')} with a time before the first damaged backup, "
+                    f"switch to the result, and run {resource.command('resource remove {}')}."
+                )
             yield _condition("database-unrestorable", text, hint, resources=[resource], subject=resource.name)
 
 

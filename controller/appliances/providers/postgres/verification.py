@@ -7,6 +7,7 @@ shared server. The last step of a physical restore removes all other tenants, so
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import secrets
 import shutil
@@ -21,7 +22,7 @@ from controller.appliances.providers.postgres.client import BIN_DIR, query
 from controller.appliances.providers.postgres.recovery import DUMP_PARAMETERS, owner_session, scratch_server
 from controller.appliances.providers.snapshots import scratch_directory
 from controller.model.errors import EngineFailed
-from controller.model.resources import DATABASE_TEST_TIMEOUT_S, Database, Login
+from controller.model.resources import DATABASE_TEST_TIMEOUT_S, UNREADABLE_DATA_TAG, Database, Login
 from discovery.wire.errors import ServiceError
 from hostd.types import MIB
 
@@ -69,10 +70,13 @@ async def verify_databases(data_dir: Path, volume_bytes: int, *, is_dedicated: b
         for name, timeout_s in timeouts_s.items():
             if error := await _error_of(_restore_logically(data_dir, name, empty_dir, parameters), timeout_s):
                 errors[name] = error
-    for name in errors if is_dedicated else ():  # Tell damaged data from a schema that cannot be loaded.
-        async with owner_session(data_dir, name) as env:
-            with Path(os.devnull).open("wb") as null:
-                await client.dump(env, null.fileno(), is_for_load=True)
+    for name in errors:  # Tell damaged data from a schema that cannot be loaded.
+        try:
+            await _read_all_data(data_dir, name, None if is_dedicated else timeouts_s[name])
+        except EngineFailed as failure:
+            if is_dedicated:
+                raise
+            errors[name] = UNREADABLE_DATA_TAG + failure.message
     for name in [*errors, *timeouts_s][:1]:
         await seed.prepare_server(data_dir, secrets.token_hex(24), is_isolated=True, database=name)
         if error := await _error_of(_read_as_app(data_dir, name, parameters), timeouts_s[name]):
@@ -80,6 +84,13 @@ async def verify_databases(data_dir: Path, volume_bytes: int, *, is_dedicated: b
                 raise EngineFailed(error)
             errors.setdefault(name, error)
     return errors
+
+
+async def _read_all_data(data_dir: Path, name: str, timeout_s: float | None) -> None:
+    """Dump a database and discard the result. Raises `EngineFailed`. A timeout is no evidence of damage."""
+    with contextlib.suppress(TimeoutError), Path(os.devnull).open("wb") as null:
+        async with asyncio.timeout(timeout_s), owner_session(data_dir, name) as env:
+            await client.dump(env, null.fileno(), is_for_load=True)
 
 
 async def _time_limit_s(admin_env: Mapping[str, str], name: str) -> float:

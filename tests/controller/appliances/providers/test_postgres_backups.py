@@ -111,7 +111,7 @@ async def test_restored_server_must_have_the_newest_marker(programs: ScriptedPro
     programs.reply("SELECT datdba", "owner")
     programs.reply("flynn.counts", '{"t": 2}', '{"t": 0}', '{"t": 2}')
     assert list(await PROVIDER.verify(replace(member.config, databases=()))) == ["db_1"]
-    assert [process.env["PGDATABASE"] for process in programs.find("^pg_dump")] == ["db_1", "db_2"]
+    assert [process.env["PGDATABASE"] for process in programs.find("^pg_dump")] == ["db_1", "db_2", "db_1"]
     assert programs.find("INSERT INTO marker")[0].env["PGSSLMODE"] == "verify-ca"
     programs.processes.clear()
     programs.reply("FROM marker WHERE token", "0")

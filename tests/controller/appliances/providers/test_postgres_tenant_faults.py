@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from controller.model.errors import EngineFailed
-from controller.model.resources import WriteFailure
+from controller.model.resources import Inventory, Verification, WriteFailure
 from controller.state.resources import records, reports
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
@@ -44,3 +44,19 @@ async def test_probe_finds_a_tenants_own_settings_and_each_hint_ends_them(
     await sql(url, f"SET ROLE NONE; ALTER {whole} {READ_ONLY} = on; ALTER {role} {READ_ONLY} = off")
     await sql(url, "DELETE FROM t")
     assert await PROVIDER.probe_write(origin.member) == []
+
+
+async def test_damaged_page_is_reported_as_damage_of_only_its_database(origin: ImageServer) -> None:
+    await origin.add("CREATE TABLE t AS SELECT 1")
+    database, url = await origin.add("CREATE TABLE t AS SELECT 'original'")
+    path = origin.data_dir / await sql(url, "VACUUM FREEZE t; SELECT pg_relation_filepath('t')")
+    await origin.admin("CHECKPOINT")
+    path.write_bytes(path.read_bytes().replace(b"original", b"modified"))
+    await origin.back_up()
+    errors = await PROVIDER.verify(origin.member.config)
+    assert list(errors) == [database.name]
+    appliance = records.add_appliance(Inventory(), "postgres", is_shared=True)
+    appliance = replace(appliance, verification=Verification(database_errors=errors))
+    (problem,) = reports._unrestorable_tenants(appliance, [reports.NamedResource("shop-db", ("shop",), database.name)])
+    assert "may be damaged" in problem.message
+    assert "schema" not in problem.hint
