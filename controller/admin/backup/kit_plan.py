@@ -29,6 +29,7 @@ from controller.model.resources import (
     format_time,
 )
 from controller.model.volume_backups import PendingRestore, VolumeBackupState, VolumeBackupStatus
+from controller.state.recovery_kit.coverage import excluded_volumes
 from controller.state.resources import records
 from controller.state.resources.inventory import with_app_logins
 from controller.state.store import new_id
@@ -65,6 +66,7 @@ class KitPlan:
         volume_states: By app ID. They request the restores.
         databases, volumes: By resource name and by `APP_ID.NAME`.
         defects: What the kit should hold, and does not.
+        exclusions: A line for each volume that the kit is not meant to hold. These are not in `volumes`.
     """
 
     def __init__(
@@ -102,6 +104,8 @@ class KitPlan:
         for appliance in list(self.inventory.appliances.values()):
             self._plan_appliance(appliance, histories.get(f"{appliance.id}/backups", BackupHistory()))
         states = tables.VOLUME_BACKUPS.decode_all(items).readable
+        self.exclusions: list[str] = []
+        self._exclusion_reasons = excluded_volumes(items)
         for volume in volumes_by_entry(self.records).values():
             self._plan_volume(volume, states.get(volume.app_id, VolumeBackupState()).status(volume.name))
 
@@ -204,9 +208,16 @@ class KitPlan:
 
     def _plan_volume(self, volume: VolumeRecord, saved: VolumeBackupStatus) -> None:
         key = f"{volume.app_id}.{volume.name}"
-        item = self.volumes[key] = DataItem(f"volume {volume.name} of app {volume.app_name}")
-        if (policy := self.inventory.volume_policies.get(key)) is None:
-            item.error = "it was excluded from backups"
+        label, policy = f"volume {volume.name} of app {volume.app_name}", self.inventory.volume_policies.get(key)
+        if key in self._exclusion_reasons and not (policy and saved.backups):
+            self.exclusions.append(
+                f"{label}: EXCLUDED. {self._exclusion_reasons[key]} A process that mounts it waits until you run "
+                f"`flynn -a {volume.app_name} volume reset {volume.name}` for an empty one."
+            )
+            return
+        item = self.volumes[key] = DataItem(label)
+        if policy is None:
+            item.error = "it had no backup policy yet"
             return
         if not (usable := self._usable(item.label, saved.repository, saved.backups)):
             item.error = _NO_BACKUP

@@ -224,7 +224,7 @@ class KitRestore:
         """Describe the time to which each part was restored."""
         state = f"apps, users and settings: {format_time(self._kit.version.stored_at)}"
         items = (*self.plan.databases.values(), *self.plan.volumes.values())
-        return "\n  ".join(["Restored to these times:", state, *map(str, items)])
+        return "\n  ".join(["Restored to these times:", state, *map(str, items), *self.plan.exclusions])
 
     async def _forget_bucket(self) -> None:
         """Delete the only records that hold the bucket's credentials, and the references to them."""

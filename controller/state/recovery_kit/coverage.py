@@ -75,7 +75,12 @@ async def kit_parts(items: Sequence[StoredItem], access: BucketAccess) -> list[K
     digests = {blob.digest for blob in await Bucket(access).list_blobs()}
     directories = set(await Bucket(replace(access, prefix=f"{access.prefix}/backups")).list_directories())
     finder = _PartFinder(items, directories)
-    return [*finder.code(digests), *finder.databases(), *finder.volumes(), *finder.unreadable.values()]
+    return [*finder.code(digests), *finder.databases(), *dict(finder.volumes()).values(), *finder.unreadable.values()]
+
+
+def excluded_volumes(items: Sequence[StoredItem]) -> dict[str, str]:
+    """Return, by `APP_ID.NAME`, a sentence on why each volume gets no backups by default."""
+    return {key: part.advice for key, part in _PartFinder(items, ()).volumes() if part.state == "excluded"}
 
 
 class _PartFinder:
@@ -136,7 +141,7 @@ class _PartFinder:
             error = history.error or (appliance.verification.error if appliance else "")
             yield _backup_part(f"database {resource.name} of app {app.name}", saved_at, error, advice)
 
-    def volumes(self) -> Iterator[KitPart]:
+    def volumes(self) -> Iterator[tuple[str, KitPart]]:
         states = self._records(tables.VOLUME_BACKUPS)
         for key, volume in app_volumes(self._records(VOLUMES), self._apps).items():
             app, status = self._apps[volume.app_id], states.get(volume.app_id, VolumeBackupState()).status(volume.name)
@@ -145,14 +150,14 @@ class _PartFinder:
             is_saved = status.backups and status.repository in self._repositories
             saved_at = status.backups[-1].finished_at if is_saved else 0
             if tables.VOLUME_BACKUP_OPT_OUTS.key(key) in self._values:
-                yield KitPart(name, "excluded", advice="Its backups were disabled.")
+                yield key, KitPart(name, "excluded", advice="Its backups were disabled.")
             elif not saved_at and not any(mount.name == key for process in processes for mount in process.volumes):
-                yield KitPart(name, "excluded", advice="No process type mounts it.")
+                yield key, KitPart(name, "excluded", advice="No process type mounts it.")
             elif reason := unsupported_reason(app.id, volume.name, processes):
-                yield KitPart(name, "excluded", advice=f"It cannot be backed up: {reason}.")
+                yield key, KitPart(name, "excluded", advice=f"It cannot be backed up: {reason}.")
             else:
                 advice = f"Run `flynn -a {app.name} volume backups create {volume.name}`."
-                yield _backup_part(name, saved_at, status.backup_error or status.verification_error, advice)
+                yield key, _backup_part(name, saved_at, status.backup_error or status.verification_error, advice)
 
 
 def _backup_part(name: str, saved_at: float, error: str, advice: str) -> KitPart:

@@ -36,7 +36,7 @@ from discovery.kit.table import Table
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd import cluster_version
 from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS, DRILL, PROBLEMS, SUSPENSIONS, VOLUMES
-from hostd.types import Port, VolumeRecord
+from hostd.types import Port, VolumeMount, VolumeRecord
 from router.tables import ACME_SETTINGS
 from tests.controller.admin.stand_ins import ResourceApi, StandInCluster, digest_of
 from tests.support.hints import ends_problem, hint_command
@@ -264,6 +264,23 @@ async def test_partial_drill_holds_back_only_the_app_without_data(kit: StoredKit
     assert config.databases[0].logins[0].password not in str(await tables.RESOURCE_ENV.get(store, SHOP.id))
     assert not [item.key for item in (await store.range("/")).items if kit.s3.secret.encode() in item.value]
     assert (await DRILL.get(store), await tables.RECOVERY_KIT.get(store), kit.s3.objects()) == ("hostd", None, before)
+
+
+@pytest.mark.parametrize("is_opted_out", [True, False])
+async def test_volume_without_backups_fails_a_restore_unless_it_was_excluded(
+    kit: StoredKit, is_opted_out: bool
+) -> None:
+    key = f"{SHOP.id}.cache"
+    volume = VolumeRecord(app_id=SHOP.id, app_name="shop", name="cache", id="1" * 16, host_id="lost", state="ready")
+    web = ProcessType(volumes=(VolumeMount(name=key, path="/cache"),))
+    changes = [record(VOLUMES, key, volume), *app_records(SHOP, web=web)]
+    changes += [record(tables.VOLUME_BACKUP_OPT_OUTS, key, b"")] if is_opted_out else []
+    await kit.write_version({item.key: item.value for item in changes})
+    steps = await kit.checked()
+    assert await steps.finish_data() == (
+        [] if is_opted_out else ["volume cache of app shop: it had no backup policy yet"]
+    )
+    assert ("`flynn -a shop volume reset cache`" in steps.report()) == is_opted_out
 
 
 @ends_problem("restore-unfinished")
