@@ -82,6 +82,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         appliance: The name of its appliance. Empty for a repository in the S3 bucket.
         attachments: By app ID, the variable that holds its URL.
+        is_spare_for: By app ID, whether it is a spare copy, where its name and variable suggest the opposite.
         last_app_id: The app that it was last removed from.
         review_app_id: The review app that it was created for. It is deleted with that app, without a retention time.
         next_login: The user name of a new login that apps are not given yet.
@@ -99,6 +100,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     appliance: str
     database: Database
     attachments: dict[str, str] = {}
+    is_spare_for: dict[str, bool] | msgspec.UnsetType = msgspec.UNSET
     last_app_id: str = ""
     review_app_id: str = ""
     next_login: str = ""

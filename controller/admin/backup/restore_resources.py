@@ -25,11 +25,12 @@ from controller.model.quotas import DEFAULT_JOB_MAXIMUM
 from controller.model.resources import Inventory, NewResource, Resource
 from controller.state.admission import usage
 from controller.state.resources.inventory import InventoryStore, copy_inventory
-from controller.state.resources.records import attached_as, is_visible
+from controller.state.resources.records import attached_as, is_visible, mark_spare
 from controller.state.resources.service import add_resource
 from controller.state.store import ControllerStore
 from discovery.types import Delete
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
+from hostd import cluster_version
 from hostd.types import Resources
 from router.tables import INTERNAL_PREFIX
 
@@ -251,6 +252,7 @@ class AppResourceRestore:
         Raises `Conflict` if one of the resources was removed in the meantime.
         """
         app = self._app
+        is_updated = await cluster_version.current(self._store) >= cluster_version.TOLERANT_RECORDS
 
         def switch(inventory: Inventory) -> dict[str, str]:
             for name in variables:
@@ -259,7 +261,10 @@ class AppResourceRestore:
             for key, policy in self._saved.volume_policies.items():
                 if policy.app_id == app.id:
                     inventory.volume_policies.setdefault(key, policy)
-            return switch_variables(inventory, app.id, variables)
+            moved = switch_variables(inventory, app.id, variables)
+            for name in moved if is_updated else ():
+                mark_spare(inventory, name, app.id, is_spare=True)
+            return moved
 
         displaced = await self._inventory.update(switch)
         for name, variable in variables.items():

@@ -7,6 +7,7 @@ import re
 import secrets
 from collections.abc import Sequence
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.appliances.providers.registry import server_provider
@@ -84,14 +85,30 @@ def own_variable(resource_name: str) -> str:
     return resource_name.upper().replace("-", "_") + "_URL"
 
 
+def _looks_spare(resource: Resource, app_id: str) -> bool:
+    """Return whether both the name and the variable look generated. Release 0.3.0 records nothing else."""
+    has_generated_name = re.fullmatch(rf".+-{resource.provider}(-[0-9]+)?", resource.name) is not None
+    return has_generated_name and resource.attachments[app_id] == own_variable(resource.name)
+
+
+def mark_spare(inventory: Inventory, name: str, app_id: str, *, is_spare: bool) -> None:
+    """Record whether the platform, and not the user, chose an attachment's variable. It needs cluster version 2."""
+    resource = inventory.resources[name]
+    marks = (resource.is_spare_for or {}) | {app_id: is_spare}
+    needed = {
+        id: mark for id, mark in marks.items() if id in resource.attachments and mark != _looks_spare(resource, id)
+    }
+    inventory.resources[name] = replace(resource, is_spare_for=needed or UNSET)
+
+
 def used_by(inventory: Inventory, app_id: str) -> list[Resource]:
     """Return an app's resources by name, without its spare copies.
 
-    A fork, a restore and the resource that it has replaced are attached under their `own_variable`. Such a resource is
-    a spare copy if the app has one of the same provider under another variable.
+    A fork, a restore and the resource that it has replaced are attached under a variable that the user did not choose.
+    Such a resource is a spare copy if the app has one of the same provider under a chosen variable.
     """
     attached = [item for _, item in sorted(inventory.resources.items()) if app_id in item.attachments]
-    chosen = [item for item in attached if item.attachments[app_id] != own_variable(item.name)]
+    chosen = [item for item in attached if not (item.is_spare_for or {}).get(app_id, _looks_spare(item, app_id))]
     providers = {item.provider for item in chosen}
     return [item for item in attached if item in chosen or item.provider not in providers]
 

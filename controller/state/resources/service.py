@@ -215,16 +215,22 @@ class ResourceService:
         new = _with_room_for_source(inventory, provider, new)
         await self._check_memory(new.memory_bytes)
         team_app_ids = await self._jobs.admission.team_app_ids(app, forecast)
+        is_updated = await self._is_updated()
 
         def add_within_share(current: Inventory) -> str:
             before = copy_inventory(current)
             added_name = add_resource(current, app, replace(new, variable=variable), lost_names, attachments_max)
             if seed and added_name not in before.resources:
                 records.seed_resource(current, added_name, seed)
+            if is_updated:
+                records.mark_spare(current, added_name, app.id, is_spare=not variable)
             check_database_ports(before, current, team_app_ids)
             return added_name
 
         return add_within_share
+
+    async def _is_updated(self) -> bool:
+        return await cluster_version.current(self._store.raw) >= cluster_version.TOLERANT_RECORDS
 
     async def _seed_for(self, provider: Provider, new: NewResource) -> ApplianceSeed | None:
         """Return the seed for a restore from or into a dedicated server. Unlike a dump, it works for every schema."""
@@ -233,8 +239,7 @@ class ResourceService:
         inventory = await self.inventory.read()
         source = find_resource(inventory, new.source.resource)
         server = inventory.appliances[source.appliance]
-        is_supported = await cluster_version.current(self._store.raw) >= cluster_version.TOLERANT_RECORDS
-        if not is_supported or (server.is_shared and not new.is_dedicated):
+        if not await self._is_updated() or (server.is_shared and not new.is_dedicated):
             return None
         history = reports.current_history(server, await self.inventory.status(server.id))
         repository = reports.repository_for(server, history, new.source.target_at)
@@ -320,6 +325,7 @@ class ResourceService:
         provider = find_provider(find_resource(current, name).provider)
         variable = new.variable or provider.variable
         await self._check_variable(app, variable)
+        is_updated = await self._is_updated()
 
         def attach(inventory: Inventory) -> None:
             resource, holder = find_resource(inventory, name), records.attached_as(inventory, app.id, variable)
@@ -337,6 +343,9 @@ class ResourceService:
             database = replace(resource.database, state="active")
             attachments = resource.attachments | {app.id: variable}
             inventory.resources[name] = replace(resource, attachments=attachments, database=database, expires_in_s=0)
+            if is_updated:
+                for changed in (resource, holder) if holder else (resource,):
+                    records.mark_spare(inventory, changed.name, app.id, is_spare=changed.name != name)
 
         return attach
 

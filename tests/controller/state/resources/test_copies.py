@@ -24,11 +24,12 @@ def test_copy_has_the_limits_of_a_larger_source_by_default(requested_bytes: int,
 
 
 @pytest.mark.parametrize(
-    ("variable", "source", "is_spare"), [("SHOP_COPY_URL", None, True), ("B_URL", SOURCE, True), ("B_URL", None, False)]
+    ("variable", "source", "is_spare"),
+    [("SHOP_MYSQL_2_URL", None, True), ("B_URL", SOURCE, True), ("B_URL", None, False)],
 )
 def test_copy_is_spare_until_it_is_filled_and_chosen(variable: str, source: CopySource | None, is_spare: bool) -> None:
     inventory = Inventory()
     original, copy = (records.add_appliance(inventory, "mysql") for _ in range(2))
     add_resource(inventory, original, "shop-db", attachments={"shop": "DATABASE_URL"})
-    add_resource(inventory, copy, "shop-copy", attachments={"shop": variable}, source=source)
+    add_resource(inventory, copy, "shop-mysql-2", attachments={"shop": variable}, source=source)
     assert [records.is_spare(inventory, item) for item in (original, copy)] == [False, is_spare]

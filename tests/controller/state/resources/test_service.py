@@ -37,7 +37,8 @@ from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Invalid
-from hostd.tables import VOLUMES
+from hostd import cluster_version
+from hostd.tables import CLUSTER_VERSION, VOLUMES
 from hostd.types import VolumeRecord
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
@@ -251,3 +252,21 @@ async def test_malformed_report_of_a_job_does_not_hide_the_others(raw_store: Sto
     for name, value in (("backups", b"{"), ("members/1", encode(report)), ("members/x", encode(report))):
         await raw_store.put(store_keys.appliance_prefix("id") + name, value)
     assert (await InventoryStore(raw_store).status("id")).members == {1: report}
+
+
+async def test_only_copies_and_replaced_resources_are_spare(shop: ShopDatabase) -> None:
+    async def used_names() -> list[str]:
+        return [item.name for item in records.used_by(await service.inventory.read(), app.id)]
+
+    service, app = shop.service, shop.app
+    await shop.store.raw.delete(CLUSTER_VERSION.key())
+    await service.add(app, replace(POSTGRES, name="analytics-db", variable="ANALYTICS_DB_URL"))
+    await service.add(app, replace(POSTGRES, source=CopySource(resource="shop-db")))
+    assert await used_names() == ["analytics-db", "shop-db"]
+    assert b"is_spare_for" not in encode((await service.inventory.read()).resources)
+    await cluster_version.advance(shop.store.raw, cluster_version.TOLERANT_RECORDS)
+    await service.add(app, replace(POSTGRES, name="logs-postgres", variable="LOGS_POSTGRES_URL"))
+    await service.attach(app, "analytics-db", NewAttachment(may_displace=True))
+    assert await used_names() == ["analytics-db", "logs-postgres"]
+    await service.attach(app, "shop-db", NewAttachment(variable="SHOP_DB_URL"))
+    assert await used_names() == ["analytics-db", "logs-postgres", "shop-db"]
