@@ -303,6 +303,12 @@ class ResourceService:
         if window is None or (target_at and not resource.created_at <= target_at <= now_s):
             raise Invalid(f"{resource.name} cannot be restored to that time", hint=hint)
         locations[window.repository].check_readable(f"the backups of {resource.name} for that time", hint)
+        is_outdated = status.has_primary and window.repository != appliance.repository
+        if is_outdated and not target_at and resource.provider == "postgres":
+            message = (
+                f"{resource.name} has no backup in its new repository yet, and the former one lacks its newest changes"
+            )
+            raise Conflict(message, hint=f"wait until `flynn pg backups` lists one, or {hint}")
 
     async def _require_ready(self, name: str) -> None:
         info = await self.get(name)

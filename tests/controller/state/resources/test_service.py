@@ -222,7 +222,11 @@ async def test_former_repository_permits_restores_back_to_the_creation_of_the_re
     report = await shop.service.backups("shop-db")
     assert (report.verification_error, report.verification_start_error, report.verified_at) == ("gap", "no node", 5)
     source = CopySource(resource="shop-db", is_from_backup=True)
+    with pytest.raises(Conflict, match="lacks its newest changes"):
+        await shop.service.add(shop.app, replace(POSTGRES, source=source))
+    await shop.report("members/1", MemberReport(job_id="x"))
     await shop.service.add(shop.app, replace(POSTGRES, source=source))
+    await shop.report("members/1", MemberReport(job_id="x", role="primary"))
     backups = (StoredBackup(id="1", kind="full", finished_at=clock.now_s()),)
     await shop.report("backups", BackupHistory(repository=server.repository, backups=backups))
     await shop.service.add(shop.app, replace(POSTGRES, source=replace(source, target_at=created_at)))
