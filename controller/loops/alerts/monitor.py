@@ -35,7 +35,13 @@ SILENCES_WAIT_S = 3.0
 """How long a new leader waits for the silences. Without them, it reports everything."""
 _CLUSTER = ""
 _DATABASE_DEPENDENT_KINDS = ("app-degraded", "app-failing", "cron-failed")
-_VOLUME_DEPENDENT_KINDS = ("app-degraded", "app-waiting", "volume-backup-failed", "volume-backup-waiting")
+_VOLUME_DEPENDENT_KINDS = (
+    "app-degraded",
+    "app-waiting",
+    "cron-failed",
+    "volume-backup-failed",
+    "volume-backup-waiting",
+)
 _NODE_DEPENDENT_KINDS = ("app-waiting", "blob")
 _SOURCES: tuple[Table[Any], ...] = (
     PROBLEMS,
