@@ -205,4 +205,6 @@ def test_update_from_the_release_fails_no_request_and_loses_no_data(lab: Lab, wo
     get_page = ("curl", "-s", "-H", "Host: hello.flynn.test", "http://127.0.0.1")
     wait_until("the push is served", lambda: all(machine.run(*get_page) == "Updated\n" for machine in lab.machines()))
     wait_until("the new controller runs the schedule", lambda: has_cron_run_since(node, updated_at), 150)
+    wait_until("doctor asks for a recovery kit", lambda: "accept-risk" in node.try_run("hostd", "doctor").text)
+    node.run("hostd", "kit", "accept-risk")
     expect_healthy(lab)
