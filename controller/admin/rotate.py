@@ -142,13 +142,12 @@ class KeyRotation:
         old_key = self._outputs["controller-key"]["value"]
         await self.replace_ca()
         await self.replace_keys()
+        await configure_clis(self._clients)  # Root needs `flynn` to repair a database that fails the next step.
+        print_line("      Updated root's flynn configuration")
         await replace_database_credentials(InventoryStore(self._store))
         await self._on_nodes(lambda host: host.rotate_encryption_key())
         print_line("      Encrypted each node's store and job database with a new key")
-        await self._begin_phase(
-            "[7/7] Updating root's flynn configuration, and verifying the keys through every router"
-        )
-        await configure_clis(self._clients)
+        await self._begin_phase("[7/7] Verifying the keys through every router")
         for node in self._nodes:
             await self._verify_router(node, old_key)
         await self._store.delete(ROTATION_UNFINISHED_KEY)

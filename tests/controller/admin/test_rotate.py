@@ -204,8 +204,8 @@ async def test_rotation_sends_the_ca_key_only_to_sign_and_waits_until_the_old_ke
         ("switch", NewCa(certificate="ca", key="key")),
         ("drop", NewCa(certificate="ca")),
         ("verify", NewCa(certificate="ca", probe_certificate="probe")),
-        ("encrypt", None),
         ("configure", None),
+        ("encrypt", None),
     ]
     assert host.router_requests == [(await host.output("controller-key"))["value"], old_key] * 2
     for key in (
@@ -268,7 +268,8 @@ async def test_rotation_waits_until_a_database_has_restarted_and_has_a_primary(h
     await report_primary("first")
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(rotate.rotate(host.run_dir))
-        for step, action in (("issue", restart_member), ("issue", report_primary), *[("verify", report_primary)] * 3):
+        credential_steps = [("configure", report_primary)] * 3  # Root's CLI works while these wait.
+        for step, action in (("issue", restart_member), ("issue", report_primary), *credential_steps):
             await asyncio.sleep(10 * rotate.RELOAD_DELAY_S)  # on virtual time
             assert host.steps[-1][0] == step
             await action("second")
