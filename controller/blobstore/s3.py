@@ -117,10 +117,10 @@ class Bucket:
             text = str(error) or f"no response within {RESPONSE_TIMEOUT_S:g} s"
             match = next(filter(None, (re.search(reason, text, re.DOTALL) for reason in _REASON_PATTERNS)), None)
             reason = match[1] if match else text.partition("\n")[0]
-            raise Unavailable(
-                f"the S3 bucket {self.url} cannot be used: {reason}",
-                hint="check its connection, URL, keys and region; `hostd blobstore s3` changes the stored ones",
-            ) from error
+            hint = "check its connection, URL, keys and region; `hostd blobstore s3` changes the stored ones"
+            if reason == "InvalidCertificate":
+                hint = "check the name and dates of its certificate; a private CA needs the option --ca FILE"
+            raise Unavailable(f"the S3 bucket {self.url} cannot be used: {reason}", hint=hint) from error
 
     async def probe(self) -> None:
         """Check that objects can be written, listed, read and deleted."""

@@ -53,6 +53,12 @@ async def test_kit_is_found_by_its_key_and_age_can_read_it(s3: S3Server, tmp_pat
     assert b'"/example"' in zstandard.ZstdDecompressor().decompressobj().decompress(compressed)
 
 
+async def test_untrusted_certificate_names_the_option_for_a_private_ca(s3: S3Server) -> None:
+    with pytest.raises(Unavailable, match="InvalidCertificate") as error:
+        await open_kit(s3.access(ca_pem=""), KEY)
+    assert "--ca FILE" in error.value.hint
+
+
 def test_mistyped_key_is_refused_without_being_quoted() -> None:
     with pytest.raises(Invalid, match="mistyped") as error:
         RecoveryKey(KEY.text[:-1])
