@@ -28,7 +28,7 @@ OPERATION_TIMEOUT_S = 24 * 3600.0
 """The timeout of operations whose duration depends on the amount of data."""
 UNAVAILABLE_TIMEOUT_S = 120.0
 """How long to wait for a resource whose server is down."""
-BACKUP_KEYS_ADVICE = "Keep the output of `flynn resource backup-keys` outside the cluster."
+BACKUP_KEYS_ADVICE = "Without a recovery kit, keep the output of `flynn resource backup-keys` outside the cluster."
 _SIZE_MIN_BYTES = 1024 * 1024
 
 
