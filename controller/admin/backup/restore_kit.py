@@ -269,5 +269,7 @@ class KitRestore:
             if not self._is_drill:
                 settings = replace(self._kit.successor_settings(), generation=self._last_generation + 1)
                 await transaction.put(tables.RECOVERY_KIT, "", settings)
+                if not tables.KIT_RISK_ACCEPTED.decode_all(self._kit.items).readable:
+                    transaction.delete(tables.KIT_RISK_ACCEPTED, "")  # It was accepted for the replaced cluster.
 
         await transact(self._store, commit)

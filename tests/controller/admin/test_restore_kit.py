@@ -250,6 +250,12 @@ async def test_restore_of_an_older_generation_supersedes_all_others(kit: StoredK
     assert (await tables.RECOVERY_KIT.list(kit.cluster.store)).readable[""].generation == 6
 
 
+async def test_risk_accepted_before_a_restore_does_not_hide_the_problems_of_the_restored_kit(kit: StoredKit) -> None:
+    await tables.KIT_RISK_ACCEPTED.put(kit.cluster.store, "", 1.0)
+    await (await kit.checked()).commit()
+    assert await tables.KIT_RISK_ACCEPTED.get(kit.cluster.store) is None
+
+
 async def test_partial_drill_holds_back_only_the_app_without_data(kit: StoredKit) -> None:
     kit.s3.delete(kit.paths["redis"])
     kit.s3.delete(kit.paths["volume"])
