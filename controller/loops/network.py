@@ -210,7 +210,8 @@ class NetworkPolicyPublisher:
         if (appliance := self._informers.of(tables.APPLIANCES).get(app.name)) is None:
             return record
         if appliance.provider == BACKUP_PROVIDER:
-            return AppNetwork(admitted_clients=(BACKUP_CLIENT,), ports=((appliance.port, appliance.port),))
+            port = appliance.port  # Its standby reaches the primary through this route, as clients do.
+            return replace(record, admitted_clients=(BACKUP_CLIENT,), ports=((port, port),), server_ports=(port,))
         return replace(record, server_ports=tuple(sorted(_routes_used_by(inventory, appliance))))
 
     async def _is_private(self, app_id: str, number: int) -> bool:

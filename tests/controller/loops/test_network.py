@@ -66,7 +66,7 @@ async def test_database_is_open_only_to_its_teams_and_reaches_only_its_peers_bac
     backups, database = (await add_two_teams(servers)).appliances.values()
     policy = await enforced_policy(servers.store)
     assert reachable_ports(policy, "shop") == reachable_ports(policy, "cart") == {database.port}
-    assert (reachable_ports(policy, "x"), reachable_ports(policy, backups.id)) == ({60000}, set())
+    assert (reachable_ports(policy, "x"), reachable_ports(policy, backups.id)) == ({60000}, {backups.port})
     assert policy.open_ports[BACKUP_CLIENT] == ((backups.port, backups.port),)
     ((first, last),) = servers.jobs(database)["member-1"].spec.ports[0].ranges
     assert reachable_ports(policy, database.id) == {database.port, backups.port, *range(first, last + 1)}
