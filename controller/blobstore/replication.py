@@ -44,6 +44,7 @@ class Replicator:
         self._never_copied_digests: set[str] = set()
         """Blobs stored while there was no other disk. No offline node has a copy, so `REPAIR_DELAY_S` is skipped."""
         self._first_seen_s: dict[str, float] = {}
+        self._peer_urls: list[str] | None = None
         self._sole_instance_url = ""
         self._next_scan_s = 0.0
 
@@ -124,13 +125,17 @@ class Replicator:
         if instance_urls == [self._sole_instance_url] and clock.monotonic_s() < self._next_scan_s:
             return FAST_SCAN_INTERVAL_S  # A scan needs a TLS handshake and lists the whole disk.
         urls, failures = await self._find_peers(instance_urls)
-        peer_digests = {blob.digest for url in urls for blob in await self._client.list_blobs(url)}
+        listings = {url: await self._client.list_blobs(url) for url in urls}
+        peer_digests = {blob.digest for blobs in listings.values() for blob in blobs}
         unreplicated_digests = {blob.digest for blob in await asyncio.to_thread(self._disk.list)} - peer_digests
         now_s = clock.monotonic_s()
         self._sole_instance_url = instance_urls[0] if len(instance_urls) == 1 and not urls and not failures else ""
         self._next_scan_s = now_s + SCAN_INTERVAL_S
         self._first_seen_s = {digest: self._first_seen_s.get(digest, now_s) for digest in unreplicated_digests}
         due_digests = {digest for digest, seen_s in self._first_seen_s.items() if now_s - seen_s >= REPAIR_DELAY_S}
+        if self._peer_urls is not None and any(url not in self._peer_urls and not listings[url] for url in urls):
+            due_digests = unreplicated_digests  # An empty disk has joined, so the operator now expects two copies.
+        self._peer_urls = urls
         self._never_copied_digests -= never_copied_before - unreplicated_digests
         for digest in sorted(due_digests | (unreplicated_digests & self._never_copied_digests)) if urls else ():
             with contextlib.suppress(BlobNotFound, BlobCorrupt):  # deleted or quarantined since the listing

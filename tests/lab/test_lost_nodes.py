@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -17,7 +18,7 @@ import pytest
 
 from controller.model.resources import BackupReport
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
-from tests.lab.snapshots import is_serving
+from tests.lab.snapshots import blobs_on, is_serving
 from tests.lab.test_volume_backups import backup_report
 from tests.lab.test_volumes import run_in_app
 from tests.support.waiting import wait_until
@@ -80,6 +81,8 @@ class Estate:
     def is_redundant(self) -> bool:
         if "No problems found" not in self.doctor():
             return False
+        if 1 in Counter(blob for machine in self.lab.machines() for blob in blobs_on(machine)).values():
+            return False  # Doctor does not report a blob that awaits its second copy.
         roles = sorted(member.role for resource in self.shop.resources() for member in resource.members)
         return roles == ["primary"] * 3 + ["standby"] * 2 and all(map(is_settled, map(self.shop.backups, ENGINES)))
 

@@ -73,6 +73,18 @@ async def test_second_node_receives_replicas_without_the_repair_delay(stores: Bl
     )
 
 
+async def test_restarted_instance_also_copies_to_a_new_node_without_the_delay(stores: BlobStoreCluster) -> None:
+    await stores.start("one")
+    await store_blob(stores.url("one"), SMALL_CONTENT)
+    await stores.stop("one")
+    await stores.start("one")
+    await asyncio.sleep(2 * replication.FAST_SCAN_INTERVAL_S)
+    await stores.start("two")
+    await async_wait_until(
+        "both instances have the blob", lambda: stores.instances_with(SMALL_DIGEST) == {"one", "two"}, 20
+    )
+
+
 async def test_single_instance_does_not_rescan_until_another_one_registers() -> None:
     disk, client = create_autospec(BlobDisk, instance=True), create_autospec(BlobClient, instance=True)
     disk.list.return_value = []
