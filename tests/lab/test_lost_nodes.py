@@ -18,7 +18,7 @@ import pytest
 
 from controller.model.resources import BackupReport
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
-from tests.lab.snapshots import blobs_on, is_serving
+from tests.lab.snapshots import blobs_on, is_serving, up_jobs
 from tests.lab.test_volume_backups import backup_report
 from tests.lab.test_volumes import run_in_app
 from tests.support.waiting import wait_until
@@ -80,6 +80,8 @@ class Estate:
 
     def is_redundant(self) -> bool:
         if "No problems found" not in self.doctor():
+            return False
+        if not all(up_jobs(machine, "blobstore") for machine in self.lab.machines()):
             return False
         if 1 in Counter(blob for machine in self.lab.machines() for blob in blobs_on(machine)).values():
             return False  # Doctor does not report a blob that awaits its second copy.
