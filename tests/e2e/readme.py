@@ -33,6 +33,9 @@ def shell_script(page: str) -> str:
     # tests/lab/test_databases.py runs the database block, whose servers would outlive this script.
     commands = [command for block in command_blocks(page) if block[0] != DATABASE_COMMAND for command in block]
     commands.remove("make test")  # it would run this script recursively
+    # The app gets a volume, so `flynn problems` and `hostd doctor` would ask for a recovery kit, as the README says.
+    if "make up" in commands:
+        commands.insert(commands.index("make up") + 1, "hostd kit accept-risk")
     return "\n".join(f"echo {shlex.quote('$ ' + command)}\n{{ {command}\n}} || exit 1" for command in commands)
 
 
