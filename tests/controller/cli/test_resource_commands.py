@@ -107,7 +107,7 @@ async def test_database_is_added_shared_rotated_removed_and_recovered(run: Resou
     await running_app(run.servers.client, run.servers.host, count=1, name="web")
     added = await run("resource add postgres")
     assert added.startswith("shop-postgres is ready, and its URL is in DATABASE_URL\n")
-    assert "Backups: S3 bucket https://s3.test/b\n Keep the output" in added
+    assert "Backups: S3 bucket https://s3.test/b\n Without a recovery kit, keep the output" in added
     assert await run("resource add postgres") == added
     await run("resource add postgres --as OTHER")
     env = await run.env()
