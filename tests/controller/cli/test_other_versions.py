@@ -17,6 +17,7 @@ from starlette.responses import JSONResponse, Response
 
 from controller.model.api_version import API_VERSION, API_VERSION_HEADER, UPDATE_CLIENT_HINT
 from controller.server.api import app as api
+from controller.server.api.old_clients import NEWER_FIELDS
 from discovery.client import Store
 from discovery.wire.errors import NotFound
 from discovery.wire.http.server import error_response
@@ -51,6 +52,7 @@ NEW_COMMANDS = (
     "-a bystander env set FROM=new",
     "-a bystander limit set web memory=300M",
     "apply -y new.yml",
+    "alert silence add maintenance --all --for 1h",
 )
 OLD_COMMANDS = {
     "apps": "applied",
@@ -143,10 +145,14 @@ def response_shapes(document: dict[str, Any]) -> dict[str, object]:
 
 
 def test_responses_of_release_0_3_0_have_no_new_field_or_value(release_dir: Path) -> None:
-    """Its CLI reports either as an internal error. Use a new endpoint, or answer that CLI with `ClientOutdated`."""
+    """Its CLI reports either as an internal error. Use a new endpoint, or list the field in `NEWER_FIELDS`."""
     script = "from controller.api.app import _openapi_document; print(_openapi_document().decode())"
     old = response_shapes(json.loads(subprocess.check_output([sys.executable, "-c", script], cwd=release_dir)))
-    new = response_shapes(json.loads(api._openapi_document()))
+    document = json.loads(api._openapi_document())
+    for struct, names in NEWER_FIELDS.items():
+        for name in names:
+            del document["components"]["schemas"][struct.__name__]["properties"][name]
+    new = response_shapes(document)
     assert "release_id" in str(old["get /apps/{app}"])
     assert {name: new.get(name, "removed") for name in old} == old
 

@@ -1,0 +1,32 @@
+"""Keep responses readable for clients of API version 1, which refuse a field that they do not know."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from controller.model.alerts import Problem
+from controller.model.auth import CallerInfo
+from controller.model.resources import BackupReport, ResourceInfo, StoredBackup
+from controller.model.volume_backups import VolumeBackupReport
+
+NEWER_FIELDS: dict[type, tuple[str, ...]] = {
+    BackupReport: ("dump_error", "earlier_windows"),
+    CallerInfo: ("is_drill",),
+    Problem: ("causes", "silenced_until_at"),
+    ResourceInfo: ("write_error",),
+    StoredBackup: ("pause_s", "snapshot_error"),
+    VolumeBackupReport: ("pause_max_s",),
+}
+"""The fields that version 1 lacks. A type that only contains such a type must be listed too."""
+
+
+def without_newer_fields(value: Any) -> Any:
+    """Return the result of a handler with the `NEWER_FIELDS` unset, so that they are not encoded."""
+    if isinstance(value, list | tuple):
+        return [without_newer_fields(item) for item in value]
+    if type(value) not in NEWER_FIELDS:
+        return value
+    fields = {name: without_newer_fields(item) for name, item in msgspec.structs.asdict(value).items()}
+    return type(value)(**fields | dict.fromkeys(NEWER_FIELDS[type(value)], msgspec.UNSET))
