@@ -75,6 +75,7 @@ class AsgiExchange(asyncio.Transport):
         super().__init__({"peername": scope["client"]})
         assert server.application
         self.status = 0
+        self.headers: dict[bytes, bytes] = {}
         self.is_complete = False
         self._request: asyncio.Queue[Message] = asyncio.Queue()
         self._request.put_nowait({"type": "http.request", "body": body})
@@ -90,6 +91,7 @@ class AsgiExchange(asyncio.Transport):
     async def _send(self, message: Message) -> None:
         if message["type"] == "http.response.start":
             self.status = message["status"]
+            self.headers = {name.lower(): value for name, value in message.get("headers", ())}
         else:
             self._parts.append(message.get("body", b""))
             self.is_complete = not message.get("more_body")
