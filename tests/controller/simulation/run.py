@@ -21,6 +21,7 @@ from dataclasses import dataclass
 import pytest
 
 from controller import tables
+from controller.appliances.providers.registry import PROVIDER_NAMES, server_provider
 from controller.model.resources import ImageStatus
 from discovery import clock
 from discovery.client import Store
@@ -178,6 +179,8 @@ def main() -> int:
     parser.add_argument("-v", "--verbose", action="count", default=0, help="show the log; twice, also every write")
     options = parser.parse_args()
     _configure_log(options.verbose)
+    for name in PROVIDER_NAMES:
+        server_provider(name)  # An import can draw random numbers, which must not come from a seed.
     gc.freeze()
     gc.disable()  # Finalizers would run at times that depend on earlier seeds.
     failure_count, counts = 0, Counter[str]()
