@@ -40,7 +40,8 @@ class ConnectionLimit:
         # A request that arrives with the end of the TLS handshake can reach `set_busy` before this call.
         if transport not in self._connections:
             self._set_state(transport, is_busy=False).awaits_first_request = True
-        asyncio.get_running_loop().call_later(self._first_request_timeout_s, self._close_if_unused, transport)
+        connection = self._connections[transport]  # The timer must not keep a closed transport's buffers.
+        asyncio.get_running_loop().call_later(self._first_request_timeout_s, self._close_if_unused, connection)
         is_full = self.count_connections() > self._connections_max
         if is_full:
             source = self._evict_one()
@@ -95,9 +96,8 @@ class ConnectionLimit:
         next(connection for connection in candidates if connection.source == top_source).shut_down()
         return top_source
 
-    def _close_if_unused(self, transport: Any) -> None:
+    def _close_if_unused(self, connection: _ConnectionState) -> None:
         # `transport.abort` raises `AttributeError` on a TLS transport that has been closed twice.
-        connection = self._connections[transport]
         if connection.awaits_first_request and connection.is_open():
             connection.shut_down()
 

@@ -142,6 +142,10 @@ class HttpResponse:
         """Return whether the connection can carry another request."""
         return self._is_complete and not self.closes_connection
 
+    def close(self) -> None:
+        """Stop parsing. The parser refers to this response, and that cycle would keep the connection's buffers."""
+        self._parser = httptools.HttpResponseParser(None)
+
     async def _read(self) -> None:
         if data := await self._reader.read(_READ_BYTES):
             self._parser.feed_data(data)
@@ -410,6 +414,7 @@ class HttpClient:
                 yield response
                 return
             finally:
+                response.close()
                 if response.is_connection_reusable():
                     connection.last_used_s = clock.monotonic_s()
                     self._idle_connections.append(connection)

@@ -101,6 +101,10 @@ class _HttpProtocol(HttpToolsProtocol):
         # A handler that has sent its whole response is only cleaning up, and must be allowed to finish.
         if self._request_task is not None and not self.cycle.response_complete:
             self._request_task.cancel()
+        # Both would keep the TLS buffers of this connection. uvicorn cancels the timer only after a clean close.
+        del self.app
+        if self.timeout_keep_alive_task is not None:
+            self.timeout_keep_alive_task.cancel()
 
     async def _run_app(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Run the application, and count the connection as busy until the write buffer has drained."""
