@@ -14,6 +14,9 @@ GROWTH_MAX = 0.05
 WAL_RECEIVER = "postgres walreceiver"
 WAL_RECEIVER_BYTES = 19 * 2**20
 """A standby's receiver keeps the memory of its largest burst. Here, that is at most one WAL segment of 16 MiB."""
+WAL_REPLAY = "postgres startup"
+WAL_REPLAY_DESCRIPTORS = 23
+"""A standby keeps the files that it has replayed open, and closes them in batches. It held 6 to 23 in a first hour."""
 
 
 @dataclass(frozen=True, order=True)
@@ -34,7 +37,8 @@ class ProcessFootprint:
         factor = 1 + GROWTH_MAX
         expected_bytes = max(earlier.memory_bytes, WAL_RECEIVER_BYTES if process.name == WAL_RECEIVER else 0)
         has_more_memory = self.memory_bytes > expected_bytes * factor
-        return has_more_memory or self.descriptor_count > earlier.descriptor_count * factor
+        expected_count = max(earlier.descriptor_count, WAL_REPLAY_DESCRIPTORS if process.name == WAL_REPLAY else 0)
+        return has_more_memory or self.descriptor_count > expected_count * factor
 
 
 Footprints = Mapping[LabProcess, ProcessFootprint]
@@ -44,6 +48,8 @@ def _program_name(name: str, args: Sequence[str]) -> str:
     """Return the module of a Python daemon, or else the name of the executable."""
     if name == "postgres" and "walreceiver" in " ".join(args):
         return WAL_RECEIVER
+    if name == "postgres" and "startup" in " ".join(args):
+        return WAL_REPLAY
     if not name.startswith("python"):
         return name
     if "-m" in args:
