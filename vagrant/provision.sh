@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Install and manage a node on Debian 12 or 13.
+# Install and manage a node. docs/systems.md lists the supported systems.
 #
+#   provision.sh preflight          name everything that this machine lacks, and change nothing
 #   provision.sh packages [test|vm] install missing Debian packages (test and vm add test dependencies)
 #   provision.sh venv DIR [EXTRA]   create or refresh a virtual environment with the pinned libraries
 #   provision.sh up                 install or upgrade this node (a new node starts a one-node cluster)
@@ -70,15 +71,101 @@ show_progress() {
     [ -z "$title" ] || printf '%s%-30s %4d s  FAILED\n' "$clear_line" "$title" $((SECONDS - started_s))
 }
 
-# The images are built from the machine's own Debian release, so check it before any other work.
-require_debian() {
-    local ID= VERSION_ID= PRETTY_NAME
-    PRETTY_NAME=$(uname -s)
-    [ ! -r /etc/os-release ] || . /etc/os-release
-    case "$ID-$VERSION_ID-$(uname -m)" in
-    debian-1[23]-x86_64 | debian-1[23]-aarch64) ;;
-    *) die "not supported: this machine runs $PRETTY_NAME ($(uname -m)). hostd needs Debian 12 or 13 on x86_64 or aarch64. A virtual machine is sufficient." ;;
+# The `missing_*` functions print one line for each requirement in docs/systems.md that this machine does not meet.
+# They skip a test whose program is not installed yet, so `install_all` repeats them after it has installed the packages.
+has_command() { command -v "$1" >/dev/null; }
+is_at_least() { printf '%s\n' "$1" "$2" | sort -V -c 2>/dev/null; }
+
+# Run the command after $1. If it fails, print the requirement $1 and the first line of the error.
+probe() {
+    local output
+    output=$(timeout 60 "${@:2}" 2>&1 </dev/null) || echo "$1 (${output%%$'\n'*})"
+}
+
+missing_software() {
+    local version
+    case "$(uname -sm)" in
+    "Linux x86_64" | "Linux aarch64") ;;
+    *) echo "Linux on x86_64 or aarch64 (found $(uname -sm))" ;;
     esac
+    has_command apt-get && has_command dpkg-query || echo "apt and dpkg, to install packages"
+    if version=$($python --version 2>/dev/null); then
+        is_at_least 3.11 "${version#Python }" || echo "Python 3.11 or later as $python (found $version)"
+    fi
+    ! has_systemd || probe "a systemd that responds" systemctl show --property=Version
+}
+
+# Each probe runs in namespaces of its own, which end with it.
+missing_kernel_features() {
+    is_at_least 5.19 "$(uname -r)" || echo "Linux 5.19 or later, for overlays of idmapped mounts (found $(uname -r))"
+    grep -qE '^\S+ \S+ cgroup2? rw' /proc/mounts || echo "a writable cgroup file system"
+    grep -q '^Seccomp_filters:' /proc/self/status || echo "seccomp filters"
+    probe "namespaces, which most containers may not create" unshare --mount --uts --ipc --net --cgroup --pid --fork true
+    # Like the spawner, create the namespace with CAP_SYS_ADMIN, which exempts it from AppArmor's restriction. That
+    # restriction denies the capabilities inside the namespace, so use one.
+    probe "user namespaces for root: check the sysctl user.max_user_namespaces, and that AppArmor does not confine this shell" \
+        unshare --user --map-root-user unshare --net true
+    probe "the kernel module overlay" unshare --mount sh -ec \
+        'mount -t tmpfs tmpfs /tmp; cd /tmp; mkdir a b c; mount -t overlay -o lowerdir=a:b overlay c'
+    if has_command ip; then
+        probe "the kernel module bridge" unshare --net ip link add probe type bridge
+        probe "the kernel module veth" unshare --net ip link add probe type veth
+    fi
+    if [[ $(iptables --version 2>/dev/null) = *legacy* ]]; then
+        probe "a firewall with NAT in iptables" unshare --net iptables --wait -t nat -A POSTROUTING -j MASQUERADE
+    elif has_command nft; then
+        probe "a firewall with NAT, conntrack and fib in nftables" unshare --net nft \
+            'table ip probe { chain out { type nat hook postrouting priority 0; ct state new fib saddr type local masquerade; }; }'
+    fi
+}
+
+# Exit if the list of missing requirements in $1 is not empty.
+refuse_if_missing() {
+    [ -z "$1" ] || die "this machine lacks what hostd needs:
+$(sed 's/^/  - /' <<<"$1")
+A server or virtual machine with Debian 12, Ubuntu 24.04 or a later release should have all of it. See docs/systems.md."
+}
+
+require_capabilities() {
+    refuse_if_missing "$(missing_software; [ "$(uname -s) $(id -u)" != "Linux 0" ] || missing_kernel_features)"
+}
+
+# Print what does not prevent an installation, but needs the operator's attention.
+print_limitations() {
+    local name port rules closed_ports=
+    [[ -d /run/systemd/system || -n ${HOSTD_NO_SYSTEMD:-} ]] || echo "Note: systemd is not running. Run \`hostd up\` after each boot."
+    [ -e /dev/loop-control ] || echo "Note: there are no loop devices, which limit the disk space of jobs and volumes. Try: modprobe loop"
+    for name in cpu memory pids; do
+        [ -d /sys/fs/cgroup/$name ] || grep -qsw $name /sys/fs/cgroup/cgroup.controllers ||
+            echo "Note: the cgroup controller $name is missing, so its limits are not enforced."
+    done
+    rules=$(LC_ALL=C ufw status verbose 2>/dev/null) && [[ $rules =~ (deny|reject)\ \(incoming ]] || return 0
+    for port in 80 443 2222; do
+        grep -qE "^(\S+,)?$port\b.* (ALLOW|LIMIT) IN" <<<"$rules" || closed_ports+=,$port
+    done
+    [ -z "$closed_ports" ] || echo "Note: ufw is active. To admit visitors and git push, run: ufw allow ${closed_ports#,}/tcp"
+}
+
+# Name everything that this machine lacks, before anything is changed.
+preflight() {
+    [ -z "${PROVISION_HAS_LOCK:-}" ] || return 0 # it ran before `acquire_lock` restarted the script
+    require_capabilities
+    print_limitations >&2
+}
+
+# Run apt-get, and wait for its locks: a new server upgrades itself during its first minutes. DPkg::Lock::Timeout would
+# cover neither the package lists nor the download directory. needrestart must not ask questions or restart services.
+apt_get() {
+    local errors deadline_s=$((SECONDS + 900))
+    until { errors=$(LC_ALL=C NEEDRESTART_SUSPEND=1 apt-get -y -qq --no-install-recommends "$@" 2>&1 >&3 </dev/null); } 3>"$apt_output"; do
+        if [[ $errors != *"Could not get lock"* ]] || ((SECONDS > deadline_s)); then
+            echo "$errors" >&2
+            return 1
+        fi
+        echo "Waiting for another package manager: ${errors%%$'\n'*}"
+        sleep 3
+    done
+    [ -z "$errors" ] || echo "$errors" >&2
 }
 
 install_packages() {
@@ -100,8 +187,9 @@ install_packages() {
         printf '#!/bin/sh\nexit 101\n' >$policy_rc_file && chmod 755 $policy_rc_file
         trap 'rm -f /usr/sbin/policy-rc.d' EXIT
     fi
-    apt-get update -qq
-    apt-get install -y -qq --no-install-recommends "${missing[@]}" >"$apt_output"
+    apt_get update || true # the source that failed may be an unrelated one
+    apt_get install "${missing[@]}" ||
+        die "cannot install ${missing[*]}. Check apt's sources. On Ubuntu, they must include the component universe."
 }
 
 pip_install() { "$1/bin/python" -m pip install -q "${@:2}" 2> >(grep -v -e DEPRECATION -e WARNING >&2); }
@@ -147,7 +235,7 @@ install_legacy_backend() {
     *legacy*)
         "$libraries_dir/bin/python" -c 'import iptc' 2>/dev/null && return
         log_step "Installing python-iptables"
-        apt-get install -y -qq --no-install-recommends gcc libc6-dev python3-dev >"$apt_output"
+        apt_get install gcc libc6-dev python3-dev
         pip_install "$libraries_dir" --no-build-isolation -r "$source_dir/vagrant/legacy.lock"
         ;;
     esac
@@ -225,6 +313,7 @@ remove_unused_versions() {
 
 install_all() {
     install_packages
+    require_capabilities
     identify_version
     [ -z "${JOIN_URL:-}" ] || [ -x "$libraries_dir/bin/python" ] || download_libraries
     ensure_venv "$libraries_dir"
@@ -393,7 +482,7 @@ EOF
 }
 
 up() {
-    require_debian
+    preflight
     require_root up
     acquire_lock up
     local is_upgrade= status display=(show_progress "$up_log")
@@ -433,7 +522,7 @@ download_libraries() {
 }
 
 join() {
-    require_debian
+    preflight
     require_root join
     [ -n "${JOIN_URL:-}" ] || die "JOIN_URL is not set. Run \`hostd token\` on a node of the cluster, then run the command that it prints here."
     acquire_lock join
@@ -448,7 +537,6 @@ join() {
 
 # The new version installs itself, because its requirements may differ from those of the running version.
 install_for_update() {
-    require_debian
     require_root install
     acquire_lock install
     skips_image_build=yes install_all
@@ -491,12 +579,13 @@ purge() {
 }
 
 case "${1:-}" in
-packages) require_debian; install_packages "${2:-}" ;;
+preflight) require_root; preflight; echo "Nothing that hostd needs is missing." ;;
+packages) refuse_if_missing "$(missing_software)"; install_packages "${2:-}" ;;
 venv) ensure_venv "${2:?directory}" "${3:-}" ;;
 install) install_for_update ;;
 up | join | activate | platform | down | purge) "$1" ;;
 *)
-    sed -n '2,16s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"
+    sed -n '2,/^set /s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"
     exit 64
     ;;
 esac

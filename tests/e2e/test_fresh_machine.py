@@ -24,25 +24,6 @@ export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-ne
 """Give the user an SSH key and a git identity, and accept the server's host key."""
 
 
-@pytest.mark.parametrize("target", ["up", "test"])
-def test_unsupported_system_is_named_in_the_first_line(tmp_path: Path, target: str) -> None:
-    os_release_file = tmp_path / "os-release"
-    os_release_file.write_text('PRETTY_NAME="Ubuntu 24.04.3 LTS"\nID=ubuntu\nVERSION_ID="24.04"\n')
-    make_on_fake_os = 'mount --bind "$1" /etc/os-release && exec make -C "$2" --no-print-directory "$3"'
-    result = subprocess.run(
-        ["unshare", "--mount", "sh", "-c", make_on_fake_os, "sh", os_release_file, ROOT, target],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert result.returncode != 0
-    first_line = result.stdout.splitlines()[0]
-    assert "Ubuntu 24.04.3 LTS" in first_line
-    assert "Debian 12 or 13" in first_line
-
-
 def test_concurrent_runs_are_serialized(tmp_path: Path) -> None:
     """Concurrent runs would overwrite each other's files."""
     environment = {"PATH": os.environ["PATH"], "HOSTD_NO_SYSTEMD": "1", "HOSTD_PREFIX": str(tmp_path / "none")}

@@ -1,0 +1,82 @@
+"""The checks and the package installation of `provision.sh`, in namespaces that lack one thing or another."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from vagrant.lab.sandbox import ROOT
+
+pytestmark = pytest.mark.needs_root
+PREFLIGHT = "vagrant/provision.sh preflight"
+
+
+def run_isolated(script: str, *namespaces: str) -> subprocess.CompletedProcess[str]:
+    command = ["unshare", "--mount", "--net", *namespaces, "sh", "-ec", script]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
+
+
+def missing_requirements(result: subprocess.CompletedProcess[str]) -> list[str]:
+    assert (result.returncode, result.stdout) == (1, ""), result.stderr
+    return [line.removeprefix("  - ") for line in result.stderr.splitlines() if line.startswith("  - ")]
+
+
+def test_name_of_the_distribution_does_not_matter_and_nothing_is_left_behind(tmp_path: Path) -> None:
+    (tmp_path / "os-release").write_text('ID=ubuntu\nVERSION_ID="24.04"\n')
+    result = run_isolated(f"mount --bind {tmp_path}/os-release /etc/os-release; {PREFLIGHT}; ip link; nft list ruleset")
+    assert result.returncode == 0, result.stderr
+    assert "probe" not in result.stdout
+
+
+@pytest.mark.parametrize("command", ["preflight", "join"])
+def test_everything_that_is_missing_is_named_at_once(tmp_path: Path, command: str) -> None:
+    old_python = tmp_path / "python"
+    old_python.write_text("#!/bin/sh\necho Python 3.9.2\n")
+    old_python.chmod(0o755)
+    result = run_isolated(f"""
+        mount --bind {old_python} /usr/bin/python3
+        umount --lazy /sys/fs/cgroup
+        mount -t tmpfs tmpfs /run
+        mkdir -p /run/systemd/system
+        HOSTD_NO_SYSTEMD= setarch linux32 --uname-2.6 vagrant/provision.sh {command}
+    """)
+    expected = ["Linux on x86_64", "Python 3.11", "a systemd", "Linux 5.19", "a writable cgroup"]
+    for line, start in zip(missing_requirements(result), expected, strict=True):
+        assert line.startswith(start)
+
+
+def test_disabled_user_namespaces_are_named() -> None:
+    # The limit belongs to the user namespace, so the host's does not change.
+    result = run_isolated(f"echo 0 >/proc/sys/user/max_user_namespaces; {PREFLIGHT}", "--map-root-user")
+    assert any("user.max_user_namespaces" in line for line in missing_requirements(result))
+
+
+def test_unusable_network_devices_and_firewall_are_named() -> None:
+    result = run_isolated(f"setpriv --bounding-set=-net_admin --inh-caps=-net_admin {PREFLIGHT}")
+    for line, name in zip(missing_requirements(result), ["bridge", "veth", "firewall"], strict=True):
+        assert name in line
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("command", "lock_name"), [("update", "lists/lock"), ("install", "lock-frontend")])
+def test_apt_waits_for_another_package_manager(tmp_path: Path, command: str, lock_name: str) -> None:
+    (tmp_path / "lists").mkdir()
+    (tmp_path / "status").touch()
+    directories = {"Etc": "", "Cache": "", "State": "", "State::status": "status"}
+    (tmp_path / "config").write_text("".join(f'Dir::{key} "{tmp_path / name}";\n' for key, name in directories.items()))
+    load_function = "eval \"$(sed -n '/^apt_get()/,/^}/p' vagrant/provision.sh)\""
+    arguments = ["bash", "-euc", f"apt_output=/dev/stdout; {load_function}; apt_get {command}"]
+    environment = os.environ | {"APT_CONFIG": str(tmp_path / "config")}
+    with (tmp_path / lock_name).open("w") as lock:
+        fcntl.lockf(lock, fcntl.LOCK_EX)
+        with subprocess.Popen(arguments, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True) as apt:
+            assert apt.stdout is not None
+            first_line = apt.stdout.readline()
+            lock.close()
+            apt.communicate(timeout=60)
+    assert first_line.startswith("Waiting for another package manager")
+    assert apt.returncode == 0
