@@ -55,6 +55,7 @@ from controller.loops.missing_blobs import MissingBlobs
 from controller.loops.network import NetworkPolicyPublisher
 from controller.loops.recovery_kit.problems import KitProblems
 from controller.loops.recovery_kit.writer import KitWriter
+from controller.loops.release_feed.loop import FeedChecker
 from controller.loops.rollouts.deployer import Deployer
 from controller.loops.scheduler.gc import GarbageCollector
 from controller.loops.scheduler.loop import Scheduler
@@ -366,6 +367,7 @@ class ControllerDaemon:
         monitor.start(supervisor)
         AlertDispatcher(self.backend.alert_channels, monitor.debouncer, monitor.tenant_of).start(supervisor, informers)
         report_failures(supervisor, informers, self.store, self.hosts)
+        FeedChecker(self.store.raw, informers).start(supervisor)
         self._deliveries.start(supervisor, informers, self.desired)
         if self._missing_blobs:
             self._missing_blobs.start(supervisor)

@@ -23,6 +23,7 @@ from controller.model.formations import AutoscaleRule, Formation
 from controller.model.quotas import JobMaximum, Quota
 from controller.model.recovery_kit import KitSettings, KitStatus
 from controller.model.rehearsals import RehearsalReport, RehearsalRule
+from controller.model.release_feed import FeedSettings, FeedStatus
 from controller.model.releases import Artifact, Release
 from controller.model.resources import (
     Appliance,
@@ -397,6 +398,13 @@ PREVIOUS_SECRETS = CATALOG.add(
     Table("/discoverd/rotation/previous-keys", dict[str, list[str]], owner=Owner.CLUSTER, backup=OMIT)
 )
 """For each `gen-random` step, the replaced keys that some job may still be sending."""
+
+# The release feed
+FEED_SETTINGS = CATALOG.add(Table("/controller/feed/settings", FeedSettings, owner=Owner.CLUSTER, backup=INCLUDE))
+"""Without this record, nothing contacts a feed."""
+FEED_STATUS = CATALOG.add(
+    Table("/controller/feed/status", FeedStatus, owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
 
 # The recovery kit
 RECOVERY_KIT = CATALOG.add(Table("/controller/kit/settings", KitSettings, owner=Owner.CLUSTER, backup=OMIT))

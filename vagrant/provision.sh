@@ -39,7 +39,7 @@ test_packages=(etcd-server postgresql haproxy nginx-light docker-registry git-lf
 vm_packages=(qemu-system-x86 qemu-system-arm qemu-utils kmod)
 python_packages=(hostd netns discovery controller router buildpack rootfs)
 sources=("${python_packages[@]}" vagrant/provision.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
-commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rotate hostd-blobstore hostd-kit hostd-domain hostd-router hostd-acme hostd-signin flynn)
+commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rotate hostd-blobstore hostd-kit hostd-feed hostd-domain hostd-router hostd-acme hostd-signin flynn)
 
 log_step() { printf '%s\n' "----- $*"; }
 die() { printf 'provision: %s\n' "$*" >&2; exit 1; }
@@ -271,6 +271,7 @@ install_version() {
     install_command hostd-restore controller.admin.backup.restore
     install_command hostd-rotate controller.admin.rotate
     install_command hostd-blobstore controller.admin.blobstore
+    install_command hostd-feed controller.admin.feed
     install_command hostd-domain controller.admin.domain
     install_command hostd-router controller.admin.router_settings
     install_command hostd-acme controller.admin.acme

@@ -27,6 +27,7 @@ ADMIN_COMMANDS = {
     "kit": "Show or set up the recovery kit, which keeps the whole cluster in an S3 bucket.",
     "rotate": "Replace the cluster's keys and certificates.",
     "blobstore": "Show or change where slugs and git repositories are stored.",
+    "feed": "Show or set the release feed, which announces new versions.",
     "domain": "Show or change the cluster's domain.",
     "router": "Show or change the trusted proxies and HTTP/3.",
     "acme": "Get certificates for all routes from Let's Encrypt or another ACME CA.",

@@ -27,6 +27,7 @@ CORRUPTIONS = ("wrong type", "truncated")
 _CHECKED_SAMPLES: dict[Table[Any], Any] = {
     tables.AUDIT_BATCHES: zlib.compress(b"[]"),
     tables.AUDIT_SEGMENTS: zlib.compress(b"[]"),
+    tables.FEED_SETTINGS: {"url": "http://127.0.0.1:1/releases.json"},
     tables.FENCE_VOTES: "cancel",
     tables.BLOB_KEYS: {"secret": bytes(32)},
     tables.BUCKET: {"access": ""},

@@ -15,6 +15,7 @@ from controller.admin.backup.save import backup_command
 from controller.admin.blobstore import blobstore_command
 from controller.admin.bootstrap.command import bootstrap_command
 from controller.admin.domain import domain_command
+from controller.admin.feed import feed_command
 from controller.admin.records import records_command
 from controller.admin.recovery_kit import kit_command
 from controller.admin.rotate import rotate_command
@@ -47,6 +48,7 @@ def command_tree() -> click.Group:
         rotate_command,
         blobstore_command,
         domain_command,
+        feed_command,
         router_command,
         acme_command,
         signin_command,
