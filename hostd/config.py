@@ -56,6 +56,10 @@ _parse_nat_name = _pattern_parser(
 )
 _parse_host_id = _pattern_parser(r"[a-z0-9]{0,32}", "must be 1 to 32 characters of a-z 0-9, without dashes")
 _parse_suite = _pattern_parser("[a-z]{1,32}", "must be the code name of a Debian release, such as trixie")
+_MIRROR_URL = r"https?://[A-Za-z0-9.:/_~-]{1,200}"
+_parse_mirror = _pattern_parser(
+    f"(default|{_MIRROR_URL}(,{_MIRROR_URL})?)?", "must be default, URL or URL,SECURITY_URL, without a password"
+)
 _parse_backend = _pattern_parser("auto|nft|legacy", "must be auto, nft or legacy")
 # Interface names have at most 15 characters, and those derived from the bridge's name are up to 5 longer.
 _parse_bridge = _pattern_parser(r"[a-z][a-z0-9]{0,9}", "must be 1 to 10 characters of a-z 0-9, starting with a letter")
@@ -127,6 +131,12 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("run_dir", str(DEFAULT_RUN_DIR), str, "directory for sockets and PID files"),
     Setting("cache_dir", "/var/cache/hostd/images", str, "cache directory for image builds"),
     Setting("image_suite", DEBIAN_SUITE, _parse_suite, "Debian release that the platform's images are based on"),
+    Setting(
+        "image_mirror",
+        "",
+        _parse_mirror,
+        "Debian mirror for building images: URL, URL,SECURITY_URL or default; if empty, the host's mirror is preferred",
+    ),
     Setting(
         "host_id", "", _parse_host_id, "name of this node in the cluster; defaults to the hostname at the first start"
     ),
@@ -261,6 +271,7 @@ class HostdConfig(msgspec.Struct, frozen=True, kw_only=True):
     run_dir: Path
     cache_dir: Path
     image_suite: str
+    image_mirror: str
     host_id: str
     host_ip: str
     bridge: str

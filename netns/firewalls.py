@@ -2,6 +2,7 @@
 
 A packet must pass every firewall. All users of iptables (Docker, ufw, libvirt) share the INPUT and FORWARD chains, so
 this module inserts rules there that accept the bridge's traffic. The node's own rules still filter that traffic.
+Further rules accept the other nodes' addresses at the cluster's ports. No port is opened to anyone else.
 
 An nftables table belongs to the software that created it and is never changed. `Firewalls.find_problems` reports the
 command that the operator can run instead.
@@ -10,10 +11,12 @@ command that the operator can run instead.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from errno import EIO, ETIMEDOUT
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Literal
 
@@ -47,20 +50,26 @@ class Firewalls:
         self._bridge = bridge
         self._nft = Nftables(text_output=True)
         self._errors: dict[Variant, str] = {}
+        self._lock = asyncio.Lock()
 
-    async def ensure(self) -> None:
-        """Make iptables' built-in chains accept jobs' traffic, if they drop by default.
+    async def ensure(self, peers: Iterable[IPv4Address] = (), peer_ports: Iterable[tuple[Transport, int]] = ()) -> None:
+        """Make iptables' built-in chains accept jobs' traffic, and `peers` at `peer_ports`, if they drop by default.
 
         If any other rule mentions the bridge, the operator manages access, so the tagged rules are removed. Errors from
         iptables are not raised. `find_problems` reports them.
         """
-        await self._sync_tagged_rules(lambda saved_table: _accept_rules(saved_table, self._name, self._bridge))
+        peer_matches = [
+            f"-s {peer}/32 -p {protocol} -m {protocol} --dport {port}"
+            for peer, (protocol, port) in itertools.product(peers, peer_ports)
+        ]
+        async with self._lock:
+            await self._sync_tagged_rules(lambda saved: _accept_rules(saved, self._name, self._bridge, peer_matches))
 
     async def remove(self) -> None:
         """Remove the tagged rules, if there are any."""
         await self._sync_tagged_rules(lambda _saved: [])
 
-    def find_problems(self, ports: Iterable[tuple[Transport, int]]) -> tuple[str, ...]:
+    def find_problems(self, ports: Iterable[tuple[Transport, int]], *, checks_ipv6: bool = True) -> tuple[str, ...]:
         """Describe the firewalls that drop jobs' traffic, or incoming traffic to these ports of the host.
 
         Each description ends with the command that fixes the problem. Jobs use only IPv4, so an `ip6` table is
@@ -76,7 +85,7 @@ class Firewalls:
         for table in dict.fromkeys(chain.table for chain in chains):
             dropping_chains = [chain for chain in chains if chain.table == table]
             is_ipv6 = table.startswith("ip6 ")
-            if is_ipv6 and not _has_global_ipv6_address():
+            if is_ipv6 and not (checks_ipv6 and _has_global_ipv6_address()):
                 continue
             if not is_ipv6 and not _mentions_bridge(dropping_chains[0].table_text, self._bridge):
                 problems.append(_describe_blocked_jobs(dropping_chains, self._bridge))
@@ -135,15 +144,17 @@ def _is_tagged(rule: str, name: str) -> bool:
     return rule.startswith(("FORWARD ", "INPUT ")) and rule.endswith(f" -m comment --comment {name} -j ACCEPT")
 
 
-def _accept_rules(saved_table: str, name: str, bridge: str) -> list[str]:
-    """Return the rules that must be added to a saved filter table for jobs' traffic to pass."""
+def _accept_rules(saved_table: str, name: str, bridge: str, peer_matches: list[str]) -> list[str]:
+    """Return the rules that must be added to a saved filter table for jobs' and peers' traffic to pass."""
     rules = _rules(saved_table)
     if any(_mentions_bridge(rule, bridge) for rule in rules if not _is_tagged(rule, name)):
         return []
+    matches = {"FORWARD": [f"-i {bridge}", f"-o {bridge}"], "INPUT": [f"-i {bridge}", *peer_matches]}
     return [
-        f"{chain} {direction} {bridge} -m comment --comment {name} -j ACCEPT"
-        for chain, direction in (("FORWARD", "-i"), ("FORWARD", "-o"), ("INPUT", "-i"))
+        f"{chain} {match} -m comment --comment {name} -j ACCEPT"
+        for chain in matches
         if re.search(rf"^:{chain} DROP |^-A {chain} -j (DROP|REJECT)", saved_table, re.MULTILINE)
+        for match in matches[chain]
     ]
 
 

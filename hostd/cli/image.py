@@ -77,6 +77,7 @@ def build_images(target: DaemonTarget, /, names: Sequence[str], fresh: bool, **s
             names=list(names) or None,
             progress=lambda text: print(text, flush=True),
             suite=config.image_suite,
+            mirror=config.image_mirror,
             ignore_cache=fresh,
         )
     except RootfsError as error:

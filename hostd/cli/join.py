@@ -26,7 +26,7 @@ from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.cli.options import json_option
 from hostd.cli.output import print_json
 from hostd.cli.target import DaemonTarget
-from hostd.config import HostdConfig, settings_file, with_host_ip
+from hostd.config import HostdConfig, settings_file, stored_mesh_address, with_host_ip
 from hostd.types import JoinRequest, JoinResponse, JoinToken, JoinTokenRequest, NodeStatus
 
 _MESH_TIMEOUT_S = 60.0
@@ -62,7 +62,7 @@ def _parse_duration(text: str) -> int:
 def print_token(target: DaemonTarget, ttl_s: int, mesh: bool, cloud_init: bool, as_json: bool) -> None:
     """Print a command that joins another machine to the cluster.
 
-    The command is valid for one machine, which needs only Debian and curl.
+    The command is valid for one machine, which needs only Debian or Ubuntu, and curl.
     """
     config, client = target.local_config(), target.client()
     if mesh:
@@ -70,6 +70,7 @@ def print_token(target: DaemonTarget, ttl_s: int, mesh: bool, cloud_init: bool, 
     token = client.request("POST", "/tokens", into=JoinToken, body=JoinTokenRequest(ttl_s=ttl_s))
     if not token.command:
         raise Conflict("the daemon is older than this command", hint="run `hostd update` first")
+    _warn_of_blocked_ports(config)
     if as_json:
         print_json({"command": token.command, "url": token.url, "secret": token.secret, "expires_at": token.expires_at})
     elif cloud_init:
@@ -78,9 +79,26 @@ def print_token(target: DaemonTarget, ttl_s: int, mesh: bool, cloud_init: bool, 
         time_format = "%H:%M" if token.expires_at - clock.now_s() < _SECONDS_PER_UNIT["d"] else "%F %H:%M"
         expiry = time.strftime(time_format, time.localtime(token.expires_at))
         print(
-            f"Paste this as root on a Debian 12 or 13 machine. It is valid for one machine, until {expiry}:\n\n"
+            f"Paste this as root on a Debian or Ubuntu machine. It is valid for one machine, until {expiry}:\n\n"
             f"{token.command}"
         )
+
+
+def _warn_of_blocked_ports(config: HostdConfig) -> None:
+    """Name the firewall command without which the new machine would wait in vain for a connection."""
+    from netns.errors import KernelError
+    from netns.firewalls import Firewalls
+    from netns.nat import Transport
+
+    ports: list[tuple[Transport, int]] = [("tcp", config.join_port)]
+    if stored_mesh_address(config.state_dir):
+        ports.append(("udp", config.mesh_port))
+    with (
+        contextlib.suppress(KernelError),  # The token is valid even if the rules are unreadable.
+        contextlib.closing(Firewalls(config.nat_name, config.bridge)) as firewalls,
+    ):
+        for problem in firewalls.find_problems(ports, checks_ipv6=False):
+            click.echo(f"warning: {problem}", err=True)
 
 
 def _enable_mesh(hostd: SyncHttpClient, store: SyncHttpClient) -> None:
@@ -140,7 +158,8 @@ def join(target: DaemonTarget, url: str, ca_file: Path) -> None:
     # The new identity is staged in its own directory, so that a refused join keeps the current one.
     staging_config = msgspec.structs.replace(config, state_dir=config.state_dir / "joining" / token_hash)
     client = SyncHttpClient(f"https://{join_url.netloc}", key=token, tls=tls)
-    query = {"cluster_version": str(MAX_CLUSTER_VERSION)}  # 0.3.0 would refuse it in the body
+    # 0.3.0 would refuse these in the body.
+    query = {"cluster_version": str(MAX_CLUSTER_VERSION), "architecture": os.uname().machine}
     response = client.request(
         "POST", join_url.path, into=JoinResponse, body=_join_request(config, staging_config), query=query
     )

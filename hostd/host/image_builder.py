@@ -34,7 +34,14 @@ async def run_build(config: HostdConfig, name: str, *, is_fresh: bool) -> AsyncG
         ImageBuildError: The build failed, was killed or timed out.
         HostFull: There is not enough disk space.
     """
-    arguments = (str(config.images_dir), str(config.cache_dir), config.image_suite, name, "fresh" if is_fresh else "")
+    arguments = (
+        str(config.images_dir),
+        str(config.cache_dir),
+        config.image_suite,
+        config.image_mirror,
+        name,
+        "fresh" if is_fresh else "",
+    )
     process = await asyncio.create_subprocess_exec(
         *("setpriv", "--pdeathsig", "KILL", sys.executable, "-P", "-m", __name__, *arguments),
         stdin=asyncio.subprocess.DEVNULL,
@@ -58,7 +65,7 @@ async def run_build(config: HostdConfig, name: str, *, is_fresh: bool) -> AsyncG
             yield event
     except TimeoutError:
         message = f"cannot build image {name}: timed out after {_BUILD_TIMEOUT_S:g} s"
-        raise ImageBuildError(message, hint="check that `apt-get update` works on this host") from None
+        raise ImageBuildError(message, hint="check that this host reaches Debian's archive") from None
     finally:
         if process.returncode is None:
             with suppress(ProcessLookupError):
@@ -75,15 +82,21 @@ def _emit(event: str | ErrorBody) -> None:
 
 
 def main() -> None:
-    """Build one image. The arguments are the store, the cache, the suite, the image's name, and `fresh` or nothing."""
+    """Build one image. The arguments are the store, cache, suite, mirror, image name, and `fresh` or nothing."""
     from rootfs.build.images import build_images
 
-    store_dir, cache_dir, suite, name, fresh = sys.argv[1:]
+    store_dir, cache_dir, suite, mirror, name, fresh = sys.argv[1:]
     os.umask(0o022)  # With hostd's umask, only root could read the image's files.
     os.nice(_NICE_INCREMENT)
     try:
         build_images(
-            Path(store_dir), Path(cache_dir), names=[name], progress=_emit, suite=suite, ignore_cache=bool(fresh)
+            Path(store_dir),
+            Path(cache_dir),
+            names=[name],
+            progress=_emit,
+            suite=suite,
+            mirror=mirror,
+            ignore_cache=bool(fresh),
         )
     except RootfsError as error:
         error_class = HostFull if isinstance(error, OutOfSpace) else ImageBuildError

@@ -12,10 +12,11 @@ import collections
 import os
 import shutil
 import subprocess
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from functools import cached_property
 from pathlib import Path
 
-from rootfs.build.sources import codename
+from rootfs.build.sources import KEYRING_DIR, apt_options, codename, suite_sources
 from rootfs.errors import ImageBuildFailed, OutOfSpace
 from rootfs.types import ReportProgress
 
@@ -27,6 +28,8 @@ _BOOTSTRAP_COMMAND = (
     "--variant=minbase",
     "--mode=root",
     "--format=directory",
+    f"--keyring={KEYRING_DIR}",  # Later trees use the keyring that the bottom tree installs.
+    "--skip=check/signed-by",
     "--skip=cleanup/apt/lists",  # The next trees need the package lists.
     # `--dpkgopt` would run a slow filter before every package. Files that dpkg still installs are excluded later.
     """--setup-hook=mkdir -p "$1/etc/dpkg/dpkg.cfg.d"; printf %s "$DPKG_SETTINGS" >"$1/etc/dpkg/dpkg.cfg.d/hostd" """,
@@ -65,12 +68,19 @@ rm "$root/usr/sbin/policy-rc.d"
 
 
 class DebianInstaller:
-    """Installs packages of one Debian release from the given sources.list lines."""
+    """Installs packages of one Debian release. It looks for an archive only when it first builds a tree."""
 
-    def __init__(self, suite: str, source_lines: Iterable[str], apt_options: Iterable[str]) -> None:
+    def __init__(self, suite: str, mirror: str = "") -> None:
         self.suite = suite
-        self._source_lines = tuple(source_lines)
-        self._apt_options = (*_APT_OPTIONS, *apt_options)
+        self._mirror = mirror
+
+    @cached_property
+    def _source_lines(self) -> list[str]:
+        return [source.line() for source in suite_sources(self.suite, self._mirror)]
+
+    @cached_property
+    def _apt_options(self) -> list[str]:
+        return [*_APT_OPTIONS, *apt_options()]
 
     def build_tree(
         self,
@@ -119,7 +129,7 @@ class DebianInstaller:
             text = "\n  ".join(["failed to install Debian packages:", *output_tail])
             if any("No space left" in line for line in output_tail):
                 raise OutOfSpace(text, hint="free some disk space, then try again")
-            raise ImageBuildFailed(text, hint="check that `apt-get update` works on this host")
+            raise ImageBuildFailed(text, hint="check that this host reaches Debian's archive, or set image_mirror")
         return tree
 
     def _check_suite(self, base_tree: Path) -> None:

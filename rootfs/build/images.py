@@ -1,4 +1,4 @@
-"""Build the platform's images with mmdebstrap and this host's Debian sources. Requires root on Debian.
+"""Build the platform's images with mmdebstrap from Debian's archive. Requires root.
 
 Each layer is cached by its inputs in a directory that nodes and tests share, so only the first build takes minutes.
 The same inputs give the same digest. A layer enters the cache atomically. Builds may run concurrently. If two need
@@ -20,7 +20,7 @@ from time import monotonic
 
 import msgspec
 
-from rootfs.build import client, layer_tar, npm, python_layers, recipes, sources
+from rootfs.build import client, layer_tar, npm, python_layers, recipes
 from rootfs.build.debian import DebianInstaller
 from rootfs.build.recipes import Recipe
 from rootfs.errors import ImageBuildFailed, ImageMissing, OutOfSpace
@@ -45,6 +45,7 @@ def build_images(
     progress: ReportProgress = print,
     *,
     suite: str = DEBIAN_SUITE,
+    mirror: str = "",
     ignore_cache: bool = False,
 ) -> tuple[StoredImage, ...]:
     """Build the named images and their parents into the store at `store_dir` and return them.
@@ -66,7 +67,9 @@ def build_images(
     code_root = repo_or_site_packages or Path(__file__).resolve().parents[2]
     store = ImageStore(store_dir)
     with _BuildCache.open(cache_dir, progress) as cache, store.prevent_gc():
-        return _ImageBuild(cache, code_root, progress, suite=suite, ignore_cache=ignore_cache).run(store, names)
+        return _ImageBuild(cache, code_root, progress, suite=suite, mirror=mirror, ignore_cache=ignore_cache).run(
+            store, names
+        )
 
 
 class _BuildCache:
@@ -185,16 +188,21 @@ class _ImageBuild:
     """One run of `build_images`. Builds independent layers in parallel."""
 
     def __init__(
-        self, cache: _BuildCache, code_root: Path, progress: ReportProgress, *, suite: str, ignore_cache: bool
+        self,
+        cache: _BuildCache,
+        code_root: Path,
+        progress: ReportProgress,
+        *,
+        suite: str,
+        mirror: str,
+        ignore_cache: bool,
     ) -> None:
         self._cache = cache
         self._code_root = code_root
         self._progress = progress
         self._ignore_cache = ignore_cache
         self._recipes = recipes.load()
-        self._debian = DebianInstaller(
-            suite, [source.line() for source in sources.suite_sources(suite)], sources.apt_options()
-        )
+        self._debian = DebianInstaller(suite, mirror)
         self._files_by_digest: dict[str, Path] = {}
         self._finished_labels: list[str] = []
         self._layer_count = 0

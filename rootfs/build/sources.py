@@ -1,22 +1,28 @@
-"""Read this host's apt configuration, so that images are built from the same Debian archive.
+"""Choose the Debian archive that images are built from: a configured mirror, this host's, or mmdebstrap's default.
 
 Only `main` of Debian's own suites is used: the release, its updates and its security updates. An image may use a
 different release than the host, from the same archives. Third-party sources are recognized by their suite, their
 signing key and, if apt has downloaded it, the archive's origin. apt's proxy and CA settings are passed on.
 
-Source: sources.list(5), apt.conf(5), os-release(5).
+Source: sources.list(5), apt.conf(5), os-release(5), apt-transport-mirror(1), mmdebstrap(1).
 """
 
 from __future__ import annotations
 
 import re
 import subprocess
+import tempfile
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from rootfs.errors import ImageBuildFailed
 
+KEYRING_DIR = Path(__file__).resolve().parents[1] / "keyring"
+"""The archive's keys for Debian 12 and 13, copied unchanged from the package debian-archive-keyring 2025.1."""
+DEFAULT_MIRROR = "default"
+"""Selects Debian's own archive, even if the host uses a mirror."""
+_URL_PATTERN = re.compile(r"^https?://\S+", re.MULTILINE)
 _ONE_LINE_PATTERN = re.compile(
     r"deb\s+(?:\[(?P<options>[^\]]*)\]\s+)?(?P<uri>\S+)\s+(?P<suite>\S+)\s+(?P<components>.+)"
 )
@@ -39,10 +45,10 @@ class AptSource:
 
 
 def codename(os_release: Path = Path("/etc/os-release")) -> str:
-    """Return the host's Debian release, such as `bookworm`. Raises `ImageBuildFailed`."""
+    """Return a system's Debian release, such as `bookworm`. Raises `ImageBuildFailed`."""
     fields = dict(line.split("=", 1) for line in os_release.read_text().splitlines() if "=" in line)
     if fields.get("ID", "").strip('"') != "debian" or "VERSION_CODENAME" not in fields:
-        raise ImageBuildFailed("building images requires Debian", hint="run this on Debian 12 or newer")
+        raise ImageBuildFailed(f"{os_release} names no Debian release", hint="use a released version of Debian")
     return fields["VERSION_CODENAME"].strip('"')
 
 
@@ -64,14 +70,57 @@ def debian_sources(
     return official_sources
 
 
-def suite_sources(suite: str) -> list[AptSource]:
-    """Return this host's Debian sources, rewritten for the release `suite`.
+def suite_sources(suite: str, mirror: str = "") -> list[AptSource]:
+    """Return the sources of the release `suite`, always with its security updates. Raises `ImageBuildFailed`.
 
-    Raises:
-        ImageBuildFailed: The host does not run Debian, or apt has no source for the host's release.
+    `mirror` is the setting `image_mirror`. The sources also work inside an image, so they name no file of the host.
     """
-    host_suite = codename()
-    return [replace(source, suite=source.suite.replace(host_suite, suite)) for source in debian_sources(host_suite)]
+    security_suite = f"{suite}-security"
+    if mirror == DEFAULT_MIRROR:
+        return _default_sources(suite)
+    if mirror:
+        url, _, security_url = mirror.partition(",")
+        urls = {suite: url, f"{suite}-updates": url, security_suite: security_url or f"{url.rstrip('/')}-security"}
+        return [AptSource(uri, name, ("main",)) for name, uri in urls.items()]
+    sources = list(_host_sources(suite))
+    if missing_suites := {suite, security_suite} - {source.suite for source in sources}:
+        defaults = _default_sources(suite)
+        if suite in missing_suites:
+            return defaults
+        sources += [source for source in defaults if source.suite == security_suite]
+    return sources
+
+
+def _host_sources(suite: str) -> Iterator[AptSource]:
+    """Yield this host's Debian mirrors, if it has any, rewritten for the release `suite`."""
+    try:
+        host_suite = codename()
+        sources = debian_sources(host_suite)
+    except (ImageBuildFailed, FileNotFoundError):
+        return
+    for source in sources:
+        scheme, _, path = source.uri.partition(":")
+        is_mirror_list = scheme == "mirror+file" and Path(path).is_file()  # as in Debian's cloud images
+        if url := _URL_PATTERN.search(Path(path).read_text() if is_mirror_list else source.uri):
+            yield AptSource(url[0], source.suite.replace(host_suite, suite), source.components)
+
+
+def _default_sources(suite: str) -> list[AptSource]:
+    """Return the sources that mmdebstrap writes into a tree without packages. This needs no network."""
+    skipped_steps = ("--skip=update", "--skip=check/signed-by", "--skip=check/chrootless")
+    with tempfile.TemporaryDirectory() as tree:
+        command = ["mmdebstrap", "--variant=extract", "--mode=chrootless", *skipped_steps, suite, tree]
+        try:
+            subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=300, check=True)
+        except (OSError, subprocess.SubprocessError) as error:
+            raise ImageBuildFailed(
+                f"cannot get the address of Debian's archive from mmdebstrap: {error}",
+                hint="run `apt-get install mmdebstrap`, or set image_mirror",
+            ) from error
+        sources = list(_read_all_sources(Path(tree, "etc/apt")))
+    if not any(source.suite == f"{suite}-security" for source in sources):
+        raise ImageBuildFailed(f"mmdebstrap knows no security updates for Debian {suite}", hint="set image_mirror")
+    return sources
 
 
 def _is_from_debian(source: AptSource, lists: Path) -> bool:

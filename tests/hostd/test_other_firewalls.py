@@ -6,6 +6,7 @@ import socket
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any, cast
 
@@ -184,3 +185,23 @@ async def test_ipv6_firewall_is_reported_once_the_host_has_a_global_address(
         assert fix == "ip6tables -I INPUT -p tcp -m multiport --dports 80,443 -j ACCEPT"
         run_shell(fix.replace("ip6tables", "ip6tables-nft"))
         assert await node.step.find_problems() == ()
+
+
+@pytest.mark.parametrize("variant", ["nft", "legacy"])
+async def test_only_current_members_pass_ufw_and_only_to_the_clusters_ports(
+    variant: firewalls.Variant, external_network: topology.ExternalNetwork, tmp_path: Path
+) -> None:
+    def connect(port: int, source: str) -> None:
+        external_network.connect(topology.NODE_IP, port, source, timeout_s=_CONNECT_TIMEOUT_S).close()
+
+    firewalls.set_rules(firewalls.UFW_REJECT_RULES, variant)
+    async with running_node("nft", external_network, tmp_path) as node:
+        with topology.serve(1115), topology.serve(8080):
+            await node.step.set_members([IPv4Address(topology.MEMBER_IP)])
+            connect(1115, topology.MEMBER_IP)
+            for port, source in ((8080, topology.MEMBER_IP), (1115, topology.NON_MEMBER_IP)):
+                with pytest.raises(ConnectionRefusedError):
+                    connect(port, source)
+            await node.step.set_members([])
+            with pytest.raises(ConnectionRefusedError):
+                connect(1115, topology.MEMBER_IP)

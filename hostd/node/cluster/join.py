@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import hashlib
 import logging
+import platform
 import secrets
 import ssl
 from collections.abc import Awaitable, Callable
@@ -162,7 +163,10 @@ class JoinServer:
                 "Join the cluster",
                 JoinResponse,
                 request=JoinRequest,
-                query={"cluster_version": "the highest cluster version that the caller supports"},
+                query={
+                    "cluster_version": "the highest cluster version that the caller supports",
+                    "architecture": "the caller's `uname -m`",
+                },
             ),
         ]
         return application("hostd join", VERSION, endpoints, self._authorize)
@@ -191,7 +195,7 @@ class JoinServer:
     async def _send_installer(self, request: RequestContext) -> Response:
         url = f"https://{self._config.external_ip}:{self._config.join_port}/join"
         text = _INSTALLER_SCRIPT.read_text().replace("@URL@", url).replace("@HOST@", self._config.host_id)
-        text = text.replace("@TOKEN@", _token_of(request.raw))
+        text = text.replace("@TOKEN@", _token_of(request.raw)).replace("@ARCHITECTURE@", platform.machine())
         ca_pem = (self._config.tls_dir / "ca.pem").read_text().strip()
         return PlainTextResponse(text.replace("@CA_PEM@", ca_pem))
 
@@ -209,9 +213,14 @@ class JoinServer:
 
         Raises:
             Unauthorized: the token has expired.
-            Conflict: the caller is too old, or another machine has used the token or has the same address.
+            Conflict: the caller is too old or of another architecture, or its token or address is already in use.
         """
         compatibility.check_joining_node(request.query.get("cluster_version", ""))
+        if request.query.get("architecture", platform.machine()) != platform.machine():
+            raise Conflict(
+                f"this machine cannot run the cluster's images and apps, which are built for {platform.machine()}",
+                hint=f"use the same token on an {platform.machine()} machine",
+            )
         node = await self._use_token(request)
 
         def add_node(roster: Roster) -> Roster:

@@ -1,8 +1,8 @@
 """Connect the nodes through a WireGuard mesh, for clusters without a shared private network.
 
 A node's `host_ip` is then its mesh address, so all traffic between nodes uses the mesh. Private keys never leave their
-nodes. Each node's record holds its public key and its external endpoint. wg-quick(8) creates the device, with the
-kernel module or else with wireguard-go, and wg(8) configures the peers.
+nodes. Each node's record holds its public key and its external endpoint. The kernel module provides the device, or else
+wireguard-go, and wg(8) configures the peers.
 """
 
 from __future__ import annotations
@@ -65,10 +65,19 @@ async def set_route_mtu(device: str, address: str, mtu_bytes: int) -> None:
 
 
 async def _ensure_device(config: HostdConfig, address: IPv4Interface) -> None:
-    if not link_index(config.mesh_device):
-        file = config.run_dir / f"{config.mesh_device}.conf"
-        file.write_text(f"[Interface]\nAddress = {address}\n")
-        await _run("wg-quick", "up", str(file))
+    """Create the device without wg-quick(8), which Ubuntu's AppArmor profile confines to files in /etc/wireguard."""
+    device = config.mesh_device
+    if link_index(device):
+        return
+    try:
+        await _run("ip", "link", "add", device, "type", "wireguard")
+    except Unavailable:
+        await _run("wireguard-go", device)
+    try:
+        await _run("ip", "-batch", "-", stdin=f"address add {address} dev {device}\nlink set dev {device} up\n")
+    except BaseException:  # also a cancellation: the next call would take the device for complete
+        await _run("ip", "link", "delete", device)
+        raise
 
 
 async def create(config: HostdConfig, nodes: Mapping[str, Node]) -> bool:

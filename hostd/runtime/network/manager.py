@@ -187,8 +187,16 @@ class NetworkStep:
         await self._ensure_rules(nat, await self._uplinks(links))
         await links.ensure_bridge(self._config.bridge, self._gateway, self._mtu_bytes)
         sysctls.ensure(_desired_sysctls(self._config), _sysctl_backup_file(self._config))
+        await self._ensure_firewalls()
+
+    async def _ensure_firewalls(self) -> None:
+        """Let jobs and the other nodes pass the host's iptables rules, such as ufw's."""
+        config = self._config
+        ports: set[tuple[Transport, int]] = {("tcp", port) for port in (*config.member_ports, config.peer_port)}
+        if config.api_listen:
+            ports.add(("udp", int(config.api_listen.rpartition(":")[2])))  # the nodes' probes
         assert self._firewalls is not None
-        await self._firewalls.ensure()
+        await self._firewalls.ensure(self._members - {self._host_ip}, ports)
 
     async def _ensure_rules(self, nat: Nat, uplinks: frozenset[str]) -> None:
         """Rewrite the rules, unless nothing has changed since the last time. Only nftables can report that."""
@@ -519,6 +527,7 @@ class NetworkStep:
         self._members = frozenset(addresses) | {self._host_ip}
         await self._with_repair(self.install_isolation)
         await self._with_repair(lambda: nat.set_members(self._members))
+        await self._ensure_firewalls()
 
     async def set_route_ports(self, numbers: Iterable[int], protocol: Transport = "tcp") -> None:
         """Publish the ports of routes, so that jobs can reach them. The router's job spec does not list them."""
@@ -567,7 +576,7 @@ class NetworkStep:
         """Describe subnet conflicts and firewalls that block jobs, with their fixes. New problems are also logged."""
         links, _ = self._connections
         assert self._firewalls is not None
-        await self._firewalls.ensure()
+        await self._ensure_firewalls()
         in_use = await subnet.networks_in_use(links, self._config.bridge, self._members)
         subnet_problem = subnet.describe_problem(self._subnet, self._config.subnet_file, in_use)
         ports = {(m.protocol, m.port) for m in self._desired_mappings() if m.address is None and m.is_public}

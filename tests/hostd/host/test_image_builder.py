@@ -187,11 +187,17 @@ def builder(monkeypatch: pytest.MonkeyPatch, capsysbinary: pytest.CaptureFixture
 
 @pytest.mark.parametrize("is_fresh", [False, True])
 async def test_only_a_fresh_build_ignores_the_cache(builder: Mock, tmp_path: Path, is_fresh: bool) -> None:
-    config = load({"image_suite": "forky"}, file=tmp_path / "none.toml")
+    config = load({"image_suite": "forky", "image_mirror": "default"}, file=tmp_path / "none.toml")
     builder.build_images.side_effect = lambda *_, progress, **__: progress("two\nlines")
     assert await collect(run_build(config, "restic", is_fresh=is_fresh)) == ["two\nlines"]
     builder.build_images.assert_called_once_with(
-        config.images_dir, config.cache_dir, names=["restic"], progress=ANY, suite="forky", ignore_cache=is_fresh
+        config.images_dir,
+        config.cache_dir,
+        names=["restic"],
+        progress=ANY,
+        suite="forky",
+        mirror="default",
+        ignore_cache=is_fresh,
     )
     builder.umask.assert_called_once_with(0o022)
 

@@ -225,3 +225,11 @@ def test_client_libraries_that_cannot_be_fetched_are_left_to_the_next_build(
     assert has_wheel()
     assert has_wheel()
     assert tools.take_commands() == []
+
+
+def test_cached_layers_need_no_archive(build: BuildImages, tools: FakeBuildTools) -> None:
+    images = build("stack", mirror="http://a.invalid")
+    assert f"deb http://a.invalid {DEBIAN_SUITE} main" in tools.take_commands()[0]
+    for program in ("mmdebstrap", "apt-config"):
+        tools.add(program, "exit 1")
+    assert build("stack", mirror="default") == images

@@ -1,5 +1,6 @@
 """Tests for selecting Debian's official sources from apt's configuration."""
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -103,13 +104,40 @@ def test_codename_is_read_from_os_release_and_other_distributions_are_rejected(t
         sources.codename(path)
 
 
-def test_another_release_uses_the_same_archives() -> None:
-    host_suite = sources.codename()
-    forky_sources = {(source.uri, source.suite) for source in sources.suite_sources("forky")}
-    assert forky_sources == {
-        (source.uri, source.suite.replace(host_suite, "forky")) for source in sources.debian_sources(host_suite)
-    }
-    assert any(suite == "forky" for _, suite in forky_sources)
+@pytest.fixture
+def host(apt_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return a directory that holds the host's `os-release` and its apt configuration."""
+    (apt_dir / "os-release").write_text("ID=debian\nVERSION_CODENAME=bookworm\n")
+    monkeypatch.setattr(sources, "codename", partial(sources.codename, apt_dir / "os-release"))
+    monkeypatch.setattr(sources, "debian_sources", partial(sources.debian_sources, apt=apt_dir))
+    return apt_dir
+
+
+def test_hosts_mirror_is_used_without_its_files_and_gains_security_updates(host: Path) -> None:
+    (host / "mirrors").write_text("# comment\nhttps://a.invalid/debian\tpriority:1\nhttps://b.invalid\n")
+    (host / "sources.list").write_text(
+        f"deb [signed-by=/debian-archive-keyring.gpg] mirror+file://{host}/mirrors bookworm main\n"
+        "deb file:/media/dvd bookworm main\n"
+    )
+    release, security = sources.suite_sources("trixie")
+    assert (release.line(), security.suite) == ("deb https://a.invalid/debian trixie main", "trixie-security")
+
+
+@pytest.mark.parametrize(
+    ("system", "suite", "mirror"), [("ubuntu", "noble", ""), ("debian", "bookworm", sources.DEFAULT_MIRROR)]
+)
+def test_default_archive_replaces_the_hosts(host: Path, system: str, suite: str, mirror: str) -> None:
+    (host / "os-release").write_text(f"ID={system}\nVERSION_CODENAME={suite}\n")
+    (host / "sources.list").write_text(f"deb http://a.invalid {suite} main\n")
+    selected = sources.suite_sources("trixie", mirror)
+    assert [source.suite for source in selected] == ["trixie", "trixie-updates", "trixie-security"]
+    assert not any(source.signed_by or "invalid" in source.uri for source in selected)
+
+
+def test_configured_mirror_has_a_security_archive() -> None:
+    url = "http://a.invalid/debian"
+    assert [source.uri for source in sources.suite_sources("trixie", url)] == [url, url, f"{url}-security"]
+    assert sources.suite_sources("trixie", f"{url},http://b.invalid")[-1].uri == "http://b.invalid"
 
 
 def test_duplicate_and_source_only_entries_are_skipped(apt_dir: Path) -> None:
@@ -123,7 +151,7 @@ def test_duplicate_and_source_only_entries_are_skipped(apt_dir: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["ID=ubuntu\nVERSION_CODENAME=noble", "ID=debian\n\n"])
-def test_host_must_run_a_named_debian_release(tmp_path: Path, text: str) -> None:
+def test_codename_needs_a_named_debian_release(tmp_path: Path, text: str) -> None:
     (tmp_path / "os-release").write_text(text)
-    with pytest.raises(ImageBuildFailed, match="requires Debian"):
+    with pytest.raises(ImageBuildFailed, match="names no Debian release"):
         sources.codename(tmp_path / "os-release")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import platform
 import ssl
 import subprocess
 from dataclasses import dataclass
@@ -46,10 +47,16 @@ class JoinRig:
     server: JoinServer
     token: JoinToken
 
-    async def join(self, token: str = "", supported: str = str(MAX_CLUSTER_VERSION), **changes: Any) -> JoinResponse:
+    async def join(
+        self,
+        token: str = "",
+        supported: str = str(MAX_CLUSTER_VERSION),
+        architecture: str = platform.machine(),
+        **changes: Any,
+    ) -> JoinResponse:
         tls = ssl.create_default_context(cafile=self.node.config.tls_dir / "ca.pem")
         client = SyncHttpClient(self.token.url.removesuffix("/join"), key=token or self.token.secret, tls=tls)
-        body, query = replace(REQUEST, **changes), {"cluster_version": supported}
+        body, query = replace(REQUEST, **changes), {"cluster_version": supported, "architecture": architecture}
         return await asyncio.to_thread(
             lambda: client.request("POST", "/join", into=JoinResponse, body=body, query=query)
         )
@@ -119,6 +126,17 @@ async def test_refused_request_does_not_use_up_the_token(rig: JoinRig) -> None:
     with pytest.raises(Invalid, match="cannot parse"):
         await rig.join(certificate="-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
     assert (await rig.join(host_id="a", previous_uuid=removed_node.uuid)).host_id == "a2"
+
+
+@pytest.mark.needs_root
+async def test_other_architecture_is_refused_before_anything_is_installed(rig: JoinRig, tmp_path: Path) -> None:
+    command = f"{rig.token.command.removesuffix('sh')} HOSTD_PREFIX={tmp_path}/new setarch linux32 sh"
+    status, output = await asyncio.to_thread(subprocess.getstatusoutput, f"export no_proxy='*'; {command}")
+    assert (status, (tmp_path / "new").exists()) == (1, False)
+    assert f"built for {platform.machine()}" in output
+    with pytest.raises(Conflict, match=f"built for {platform.machine()}"):
+        await rig.join(architecture="riscv64", secret="1" * 32)
+    assert (await rig.join()).host_id == "b"
 
 
 async def test_no_token_is_issued_during_a_rotation(rig: JoinRig) -> None:

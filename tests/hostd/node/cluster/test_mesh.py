@@ -58,8 +58,7 @@ async def test_peers_are_configured_and_a_learned_endpoint_is_kept(stand_in: Sta
     stand_in.add_program(
         "wg", f"case $1 in show) printf 'B\\t9.9.9.9:1\\nC\\t(none)';; syncconf) cat >>{calls_file};; esac"
     )
-    for program in ("wg-quick", "ip"):
-        stand_in.add_program(program, f'echo "{program} $*" >>{calls_file}')
+    stand_in.add_program("ip", f'(echo "ip $*"; [ $1 != -batch ] || cat) >>{calls_file}')
     settings.tls_dir.mkdir()
     settings.mesh_key.write_text("secret")
     nodes = {
@@ -70,9 +69,9 @@ async def test_peers_are_configured_and_a_learned_endpoint_is_kept(stand_in: Sta
     mesh.save_address(settings, network[1], network)
     assert (mesh.is_up(settings), await mesh.create(settings, nodes)) == (False, False)
     await mesh.ensure(settings, nodes)
-    assert (settings.run_dir / "absentwg.conf").read_text() == "[Interface]\nAddress = 10.9.0.1/24\n"
     assert calls_file.read_text().splitlines() == [
-        f"wg-quick up {settings.run_dir}/absentwg.conf", "ip link set absentwg mtu 1300",
+        "ip link add absentwg type wireguard", "ip -batch -", "address add 10.9.0.1/24 dev absentwg",
+        "link set dev absentwg up", "ip link set absentwg mtu 1300",
         "[Interface]", "PrivateKey = secret", "ListenPort = 51820",
         "[Peer]", "PublicKey = B", "AllowedIPs = 10.9.0.2", "PersistentKeepalive = 25",
         "[Peer]", "PublicKey = C", "AllowedIPs = 10.9.0.3", "PersistentKeepalive = 25", "Endpoint = 192.0.2.3:1",
@@ -84,12 +83,13 @@ async def test_mesh_address_is_saved_only_with_a_device_and_the_key_is_private(s
     settings, nodes = stand_in.config, {"a": NODES_BY_ID["a"]}
     settings.tls_dir.mkdir()
     stand_in.add_program("wg", 'case $1 in genkey) echo $$;; pubkey) echo "public $(cat)";; esac')
-    stand_in.add_program("wg-quick", "echo no module >&2; exit 1")
-    with pytest.raises(Unavailable, match="wg-quick up: no module"):
+    stand_in.add_program("ip", f"[ $1 = -batch ] && cat >{stand_in.directory}/batch")
+    stand_in.add_program("wireguard-go", "echo no module >&2; exit 1")
+    with pytest.raises(Unavailable, match="wireguard-go absentwg: no module"):
         await mesh.create(settings, nodes)
     key = settings.mesh_key.read_text()
     assert (await mesh.public_key_if_enabled(settings), settings.mesh_key.stat().st_mode & 0o777) == ("", 0o600)
-    stand_in.add_program("wg-quick", "")
+    stand_in.add_program("wireguard-go", "")
     assert await mesh.create(settings, nodes)
-    assert (settings.run_dir / "absentwg.conf").read_text().endswith(f"Address = {settings.mesh_file.read_text()}")
+    assert f"address add {settings.mesh_file.read_text().strip()} " in (stand_in.directory / "batch").read_text()
     assert await mesh.public_key_if_enabled(settings) == f"public {key}"
