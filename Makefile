@@ -5,7 +5,7 @@ VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
 TIER := $(VENV)/bin/python -m tests.tiers
 
-.PHONY: help images up down purge deps check test test-cluster test-all test-fast test-vm lab fault-injection-test database-failover-test hostile-deployer-test wake-test soak-test partition-test fuzz properties simulation growth scale crash-recovery-test crash-test corruption-test hostile-clients bench failover apps
+.PHONY: help images up down purge release deps check test test-cluster test-all test-fast test-vm lab fault-injection-test database-failover-test hostile-deployer-test wake-test soak-test partition-test fuzz properties simulation growth scale crash-recovery-test crash-test corruption-test hostile-clients bench failover apps
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-22s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -19,6 +19,11 @@ down: ## Stop all jobs and remove their kernel state, but keep the data
 purge: ## Run make down, then delete the data, images and installed code
 	@$(PROVISION) purge
 
+release: ## Build a signed release file in dist/ (root; KEY=ssh-private-key AUDIT=warn IMAGE_CACHE=/var/cache/hostd/images)
+	@$(PROVISION) packages compiler
+	@$(PROVISION) venv build/release-venv
+	@build/release-venv/bin/python -m vagrant.release $(if $(KEY),--key $(KEY)) $(if $(AUDIT),--audit $(AUDIT)) $(if $(IMAGE_CACHE),--image-cache $(IMAGE_CACHE))
+
 deps: ## Install the test dependencies
 	@$(PROVISION) packages test
 	@$(PROVISION) venv $(VENV) test,legacy
@@ -31,7 +36,7 @@ test-fast: deps ## Run the tests that do not need root
 	@$(PYTEST) -q -m "not needs_root and not cluster and not slow"
 
 APPLIANCE_IMAGES := mariadb postgres restic valkey
-test test-cluster: APPLIANCE_IMAGES := postgres
+test: APPLIANCE_IMAGES := postgres
 images: deps # fills the shared image cache, so that no test waits for mmdebstrap
 ifeq ($(shell id -u),0)
 	@HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build

@@ -9,9 +9,12 @@
 #   provision.sh install            install this version next to the running one
 #   provision.sh activate           select this version as the node's boot version
 #   provision.sh platform           build this version's images and deploy the platform's apps
+#   provision.sh version-id         print this version's ID
+#   provision.sh release-sources    print the paths that belong in a release file
 #   provision.sh down               stop all jobs and daemons, and remove their kernel state
 #   provision.sh purge              run down, then delete the data and the installed code
 #
+# In a release file, the directory `prebuilt` replaces the compiler, PyPI and npm (see vagrant/release/contents.py).
 # Every step is idempotent, so it is safe to interrupt the script and run it again.
 # Environment: CLUSTER_DOMAIN (default flynn.test), HOSTD_PREFIX (default /opt/hostd), HOSTD_* settings,
 # HOSTD_UP_LOG (default /var/log/hostd-up.log), VERBOSE=1 (`up` prints its log instead of the progress display).
@@ -29,7 +32,7 @@ domain=${CLUSTER_DOMAIN:-flynn.test}
 python=/usr/bin/python3
 export DEBIAN_FRONTEND=noninteractive PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
 
-packages=(python3 python3-venv mmdebstrap nftables iptables iproute2 e2fsprogs zstd libseccomp2
+packages=(python3 mmdebstrap nftables iptables iproute2 e2fsprogs zstd libseccomp2
     golang-github-containers-common ca-certificates git openssh-client openssl procps util-linux curl
     wireguard-tools wireguard-go age skopeo)
 compiler_packages=(gcc libc6-dev musl-tools)
@@ -38,8 +41,20 @@ test_packages=(etcd-server postgresql haproxy nginx-light docker-registry git-lf
     apache2-utils busybox-static rsyslog rsyslog-gnutls xfsprogs btrfs-progs)
 vm_packages=(qemu-system-x86 qemu-system-arm qemu-utils kmod)
 python_packages=(hostd netns discovery controller router buildpack rootfs)
-sources=("${python_packages[@]}" vagrant/provision.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
+sources=("${python_packages[@]}" vagrant/{provision,install}.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
 commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rotate hostd-blobstore hostd-kit hostd-feed hostd-domain hostd-router hostd-acme hostd-signin flynn)
+release_only_sources=(examples LICENSE)
+prebuilt_dir=$source_dir/prebuilt
+
+is_release() { [ -d "$prebuilt_dir" ]; }
+
+if is_release; then
+    sources+=(prebuilt "${release_only_sources[@]}")
+    installer="the installer" stop_command="hostd down" examples_dir=$boot_venv/source/examples
+else
+    packages+=(python3-venv)
+    installer="make up" stop_command="make down" examples_dir=$source_dir/examples
+fi
 
 log_step() { printf '%s\n' "----- $*"; }
 die() { printf 'provision: %s\n' "$*" >&2; exit 1; }
@@ -207,18 +222,33 @@ ensure_venv() {
     if [ "$(cat "$dir/.stamp" 2>/dev/null)" != "$inputs_hash" ]; then
         log_step "Installing Python libraries"
         $python -m venv --without-pip "$dir" # also repairs an environment from an older Debian release and Python
-        # Unpacking Debian's pip wheel is equivalent to ensurepip and takes a tenth of the time.
-        [ -d "$(site_packages "$dir")/pip" ] || $python -m zipfile -e /usr/share/python-wheels/pip-*.whl "$(site_packages "$dir")"
-        # Since Python 3.12 a new environment has no setuptools. Install the pinned version first, for all builds.
-        pip_install "$dir" --no-compile -r "$source_dir/vagrant/build.lock" -r <(pinned_requirements 'click|msgspec|zstandard')
-        if [ -z "$extra$skips_image_build" ]; then start_image_build; fi
-        pip_install "$dir" --no-deps --no-build-isolation -r "$source_dir/requirements.lock"
-        if [ -n "$extra" ]; then
-            pip_install "$dir" -e "$source_dir[$extra]"
-        fi
+        if is_release; then unpack_wheels "$dir"; else install_from_index "$dir" "$extra"; fi
         sync -f "$dir"  # the stamp file must not reach the disk before the installed files
         printf '%s' "$inputs_hash" >"$dir/.stamp"
     fi
+}
+
+install_from_index() {
+    local dir=$1 extra=$2
+    # Unpacking Debian's pip wheel is equivalent to ensurepip and takes a tenth of the time.
+    [ -d "$(site_packages "$dir")/pip" ] || $python -m zipfile -e /usr/share/python-wheels/pip-*.whl "$(site_packages "$dir")"
+    # Since Python 3.12 a new environment has no setuptools. Install the pinned version first, for all builds.
+    pip_install "$dir" --no-compile -r "$source_dir/vagrant/build.lock" -r <(pinned_requirements 'click|msgspec|zstandard')
+    if [ -z "$extra$skips_image_build" ]; then start_image_build; fi
+    pip_install "$dir" --no-deps --no-build-isolation -r "$source_dir/requirements.lock"
+    [ -z "$extra" ] || pip_install "$dir" -e "$source_dir[$extra]"
+}
+
+# None of the wheels has a script or data file that a node needs, so unpacking installs them (PEP 427).
+unpack_wheels() {
+    local python_version
+    python_version=$($python -c 'import sys; print("%d.%d" % sys.version_info[:2])')
+    [ -e "$prebuilt_dir/wheels/$python_version.txt" ] ||
+        die "this release has no libraries for Python $python_version. Use a newer release, or run \`make up\` in a clone."
+    (cd "$prebuilt_dir/wheels" && xargs -a "$python_version.txt" -n 12 -P "$(nproc)" $python -I -c '
+import sys, zipfile
+for wheel in sys.argv[2:]:
+    zipfile.ZipFile(wheel).extractall(sys.argv[1])' "$(site_packages "$1")")
 }
 
 # The stack image takes longest to build and needs only three libraries. Build it at a high priority while pip
@@ -264,6 +294,8 @@ install_version() {
     (cd "$source_dir" && tar -ch --exclude=__pycache__ "${sources[@]}" README.md) | tar -x --no-same-owner -C "$version_dir/source"
     (cd "$version_dir/source" && cp -a "${python_packages[@]}" "$site_packages_dir/")
     "$version_dir/bin/python" -m compileall -q -j 0 "$site_packages_dir"
+    # Most modules of the libraries run only in jobs. Compile those of the daemons here, so that it costs them no memory.
+    ! is_release || "$version_dir/bin/python" -I -c 'import hostd.daemon, discovery.daemon, controller.cli.main'
     install_c_programs
     install_command hostd hostd.cli.main
     install_command hostd-bootstrap controller.admin.bootstrap.command
@@ -285,13 +317,28 @@ install_version() {
 
 # The executables are kept with the libraries, so a joining node receives them and needs no compiler.
 install_c_programs() {
-    local compile=("$version_dir/bin/python" -I -m hostd.runtime.spawner.native)
+    local program compile=("$version_dir/bin/python" -I -m hostd.runtime.spawner.native)
     mkdir -p "$libraries_dir/libexec"
     ln -s libraries/libexec "$version_dir/libexec"
+    if is_release; then
+        for program in "$prebuilt_dir"/libexec/*; do
+            [ -e "$libraries_dir/libexec/${program##*/}" ] || copy_durably "$program" "$libraries_dir/libexec"
+        done
+        return
+    fi
     "${compile[@]}" 2>/dev/null && return
     install_packages compiler
     log_step "Compiling the C programs"
     "${compile[@]}"
+}
+
+# Copy the file $1 into the directory $2. After a power failure, the copy is complete or absent.
+copy_durably() {
+    local target=$2/${1##*/}
+    cp "$1" "$target.new"
+    sync "$target.new"
+    mv "$target.new" "$target"
+    sync "$2"
 }
 
 install_command() {
@@ -316,7 +363,7 @@ install_all() {
     install_packages
     require_capabilities
     identify_version
-    [ -z "${JOIN_URL:-}" ] || [ -x "$libraries_dir/bin/python" ] || download_libraries
+    [ -z "${JOIN_URL:-}" ] || is_release || [ -x "$libraries_dir/bin/python" ] || download_libraries
     ensure_venv "$libraries_dir"
     install_legacy_backend
     install_version
@@ -324,6 +371,11 @@ install_all() {
     # Refuse unsupported state before anything is stopped, activated or removed.
     "$version_dir/bin/python" -I -m hostd.node.state_format
     remove_unused_versions
+    # A node that got the source from another node copies the layers once hostd runs.
+    if is_release && [ -d "$source_dir/../layers" ]; then
+        log_step "Storing the images"
+        "$version_dir/bin/hostd" image preload "$source_dir/.."
+    fi
 }
 
 # The rename of the symlink is the only step that changes the boot version.
@@ -337,6 +389,7 @@ activate() {
         mv -T "$boot_venv.new" "$boot_venv"
         sync "$install_prefix"
     fi
+    ! is_release || copy_durably "$prebuilt_dir/release-key.pub" "$install_prefix"
     mkdir -p "$bin_dir"
     for name in "${commands[@]}"; do
         [ "$(readlink "$bin_dir/$name")" = "$boot_venv/bin/$name" ] || ln -sfn "$boot_venv/bin/$name" "$bin_dir/$name"
@@ -415,7 +468,7 @@ install_new_node() {
         log_step "Building the other images"
         "$boot_venv/bin/hostd" image build
     else
-        log_step "Building images"
+        is_release || log_step "Building images"
         "$boot_venv/bin/hostd" image build
         log_step "Starting hostd"
         start_daemon
@@ -438,7 +491,7 @@ upgrade_node() {
 # $1 is "yes" if the node is already installed.
 run_up_steps() {
     apt_output=/dev/stdout
-    [ -n "$1" ] || install_packages compiler # with the other packages, which saves a run of apt
+    [ -n "$1" ] || is_release || install_packages compiler # with the other packages, which saves a run of apt
     skips_image_build=$1 install_all
     "$version_dir/bin/hostd-bootstrap" --check --domain "$domain"
     if [ -n "$1" ]; then upgrade_node; else install_new_node; fi
@@ -449,13 +502,13 @@ run_up_steps() {
 report_failure() {
     local title
     if [ "$1" = 130 ]; then # SIGINT
-        printf '\nInterrupted. Run make up again to resume. The log is in %s.\n' "$up_log"
+        printf '\nInterrupted. Run %s again to resume. The log is in %s.\n' "$installer" "$up_log"
         return
     fi
     title=$(sed -n 's/^----- //p' "$up_log" | tail -n 1)
-    printf '\n%s failed with exit status %s. The last lines of the log:\n\n' "${title:-make up}" "$1"
+    printf '\n%s failed with exit status %s. The last lines of the log:\n\n' "${title:-$installer}" "$1"
     tac "$up_log" | sed '/^----- /,$d' | tac | tail -n 40 | sed 's/^/    /'
-    printf '\nThe full log is in %s. Fix the cause and run make up again.\n' "$up_log"
+    printf '\nThe full log is in %s. Fix the cause and run %s again.\n' "$up_log" "$installer"
 }
 
 print_next_steps() {
@@ -463,7 +516,7 @@ print_next_steps() {
 
 The cluster is up after $SECONDS s. The full log is in $up_log.
 
-To deploy an app, run these commands in its directory (or in a copy of $source_dir/examples/nodejs):
+To deploy an app, run these commands in its directory (or in a copy of $examples_dir/nodejs):
 
     flynn key-add      # registers your SSH public key; ssh-keygen creates one
     git init -b main && git add . && git commit -m Hello
@@ -478,7 +531,7 @@ Other commands:
     hostd token        # prints the command that adds a node
     hostd update       # rolls this version out to the other nodes, if there are any
     hostd status
-    make down
+    $stop_command
 EOF
 }
 
@@ -582,7 +635,9 @@ purge() {
 case "${1:-}" in
 preflight) require_root; preflight; echo "Nothing that hostd needs is missing." ;;
 packages) refuse_if_missing "$(missing_software)"; install_packages "${2:-}" ;;
-venv) ensure_venv "${2:?directory}" "${3:-}" ;;
+version-id) identify_version; echo "$version_id" ;;
+release-sources) echo "${sources[@]}" "${release_only_sources[@]}" README.md ;;
+venv) skips_image_build=yes ensure_venv "${2:?directory}" "${3:-}" ;;
 install) install_for_update ;;
 up | join | activate | platform | down | purge) "$1" ;;
 *)

@@ -86,6 +86,22 @@ def build_images(target: DaemonTarget, /, names: Sequence[str], fresh: bool, **s
         print(f"{image.name} {image.digest}")
 
 
+@image_group.command("preload", example="hostd image preload /var/tmp/release", epilog=SETTINGS_EPILOG)
+@click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@hidden_setting_options
+@click.pass_obj
+def preload_layers(target: DaemonTarget, /, directory: Path, **settings: str | None) -> None:
+    """Store the layers of an unpacked release file.
+
+    The installer runs this for you.
+    """
+    from rootfs.oci.store import ImageStore
+    from rootfs.prebuilt import store_layers
+
+    with _translate_errors():
+        store_layers(directory, ImageStore(target.local_config(settings).images_dir))
+
+
 @image_group.command("import", example="hostd image import app.tar --name app", epilog=SETTINGS_EPILOG)
 @click.argument(
     "path",

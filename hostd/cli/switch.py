@@ -159,7 +159,7 @@ class VersionSwitch:
     async def _install(self) -> None:
         if not self_update.is_installed(self._target_version):
             self._report(f"installing version {self._target_version}")
-            with tempfile.TemporaryDirectory(dir=self._config.run_dir) as directory:
+            with tempfile.TemporaryDirectory(prefix="hostd-update-", dir="/var/tmp") as directory:
                 await self._download(Path(directory, "source.tar.zst"))
                 unpack_command = ("tar", "--zstd", "-xf", f"{directory}/source.tar.zst", "-C", directory)
                 await _run_command("cannot unpack the source", *unpack_command, timeout_s=60)

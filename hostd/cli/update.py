@@ -20,7 +20,7 @@ from discovery.wire.errors import Internal, Invalid, NotFound, ServiceError, Una
 from discovery.wire.http.client import HttpClient
 from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd import cluster_version
-from hostd.cli import background, switch
+from hostd.cli import background, release_file, switch
 from hostd.cli.target import DaemonTarget
 from hostd.client import NodeRecords
 from hostd.config import HostdConfig
@@ -57,15 +57,16 @@ class ClusterUpdate:
         self._is_platform_changed = False
         self._is_committed = False
 
-    async def update_cluster(self, node_ids: Sequence[str]) -> None:
-        """Update the named nodes (default: all) to this node's version. Raises `ServiceError`."""
+    async def update_cluster(self, node_ids: Sequence[str], version_id: str = "") -> None:
+        """Update the named nodes (default: all) to a version on this node (default: the running one).
+
+        Raises `ServiceError`.
+        """
         if unknown_ids := set(node_ids) - {self._local_id, *self._peer_ids}:
             raise NotFound(f"node {sorted(unknown_ids)[0][:80]!r} not found", hint="`hostd nodes` lists the nodes")
         await self._wait_for_store()
-        target_version, old_version = (
-            (await self._get_status(self._local_id)).running_version,
-            await self._rolled_out_version(),
-        )
+        local_status = await self._get_status(self._local_id)
+        target_version, old_version = version_id or local_status.running_version, await self._rolled_out_version()
         try:
             for node_id in (self._local_id, *(peer for peer in self._peer_ids if peer in (node_ids or self._peer_ids))):
                 await self._update_node(node_id, target_version)
@@ -289,19 +290,25 @@ class ClusterUpdate:
         return Internal(f"{error.message}\n{result}", hint=error.hint)
 
 
-@click.command("update", cls=CliCommand, example="hostd update")
+@click.command("update", cls=CliCommand, example="hostd update --to hostd-1.0.1-x86_64.run")
 @click.argument("node_ids", nargs=-1, metavar="[NODE]...")
+@click.option(
+    "--to", "location", metavar="FILE|URL", help="Verify this release file with the pinned key, and roll it out."
+)
+@click.option("--allow-downgrade", is_flag=True, help="Accept an older release, if it can read the cluster's data.")
 @click.option(
     "--local",
     "version_id",
     metavar="ID",
-    help="Switch this node to the installed version with this ID. `make up` does this.",
+    help="Switch this node to the installed version with this ID. The installer does this.",
 )
 @click.pass_obj
-def update(target: DaemonTarget, node_ids: Sequence[str], version_id: str | None) -> None:
-    """Roll this node's version out to the cluster.
+def update(
+    target: DaemonTarget, node_ids: Sequence[str], location: str | None, allow_downgrade: bool, version_id: str | None
+) -> None:
+    """Roll a release, or this node's version, out to the cluster.
 
-    Run it after `make up` with a new checkout. It updates the named nodes (by default, all), one at a time. Jobs keep
+    The command updates this node and then the named nodes (by default, all), one at a time. Jobs keep
     running. If a node fails its checks, every node returns to the previous version. A node that is down is skipped, and
     updates itself when it returns.
     """
@@ -311,6 +318,11 @@ def update(target: DaemonTarget, node_ids: Sequence[str], version_id: str | None
     self_update.require_installed()
     if version_id and node_ids:
         raise Invalid("--local updates only this node", hint="leave out the node names")
+    if version_id and location is not None:
+        raise Invalid("--local and --to both name a version", hint="leave out --local")
+    release_id = ""
+    if location is not None:
+        release_id = release_file.install(location, config.state_dir, allows_downgrade=allow_downgrade)
 
     async def run() -> None:
         async with updates.open_store(config) as store, planned_work(store, "update"):
@@ -318,7 +330,7 @@ def update(target: DaemonTarget, node_ids: Sequence[str], version_id: str | None
             if version_id:
                 await rollout.update_local_node(version_id)
             else:
-                await rollout.update_cluster(node_ids)
+                await rollout.update_cluster(node_ids, release_id)
                 await rollout.print_cluster_version()
 
     asyncio.run(run())

@@ -28,6 +28,7 @@ from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import Supervisor
 from hostd.config import HostdConfig
 from hostd.jobs.jobs import JobManager, expired_job_ids, needs_restart
+from hostd.node import self_update
 from hostd.runtime.storage.manager import StorageStep
 from hostd.types import TERMINAL_JOB_STATUSES, DiskUsageEntry, RemovedObject
 from rootfs.errors import StoreBusy
@@ -143,13 +144,14 @@ class DiskCollector:
         return removed_objects
 
     def _needed_layers(self) -> set[str]:
-        """Return the layer digests of all jobs that are active or due for a restart."""
+        """Return the layer digests of all jobs that are active or due for a restart, and of installed releases."""
         records = [
             record
             for record in self._jobs.records
             if record.job.status not in TERMINAL_JOB_STATUSES or needs_restart(record)
         ]
-        return {layer.digest for record in records for layer in record.job.spec.layers} | self._storage.layers_in_use()
+        job_digests = {layer.digest for record in records for layer in record.job.spec.layers}
+        return job_digests | self._storage.layers_in_use() | self_update.prebuilt_digests()
 
     async def _gc_layers(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[RemovedObject]:
         layers, images = self._storage.layers, await asyncio.to_thread(self._storage.images.images)

@@ -15,9 +15,11 @@ from hostd.client import HostClient
 from hostd.config import HostdConfig
 from hostd.errors import ImageNotFound
 from hostd.jobs.records import JobRecords
+from hostd.node import self_update
 from hostd.runtime.storage.manager import StorageStep
 from hostd.types import HostImage, ImageUser, LayerRef, PruneResult
 from rootfs.errors import RootfsError, StoreBusy
+from rootfs.prebuilt import prebuilt_layers
 from rootfs.types import ON_DEMAND_IMAGES, PLATFORM_IMAGES, StoredImageConfig, StoredLayer
 
 log = logging.getLogger(__name__)
@@ -52,7 +54,7 @@ class ImageService:
 
         Raises:
             ImageNotFound: `name` is not an on-demand image.
-            Unavailable: This host has no `base` image yet.
+            Unavailable: This host has no `base` image yet, or cannot copy the release's layers.
             ImageBuildError: The build failed.
             HostFull: There is not enough disk space.
         """
@@ -66,6 +68,7 @@ class ImageService:
                 f"cannot build image {name}: node {self._config.host_id} has no base image yet",
                 hint="wait until it has copied the platform's images from another node",
             )
+        await self._copy_prebuilt_layers()
         if self._build_locks[name].locked():
             yield f"{name}: waiting for another build of this image"
         async with self._build_locks[name], aclosing(run_build(self._config, name, is_fresh=is_fresh)) as lines:
@@ -98,10 +101,20 @@ class ImageService:
                 failure = error
         if not missing_names:
             await self._storage.unpack_images()
+            await self._copy_prebuilt_layers()
             return None
         if failure is not None:
             raise Unavailable(f"cannot copy images from another host: {failure}") from failure
         return _COPY_INTERVAL_S
+
+    async def _copy_prebuilt_layers(self) -> None:
+        """Copy this release's layers, so that they outlive the node that has unpacked the release file."""
+        for layer in prebuilt_layers():
+            try:
+                await self._storage.fetch(msgspec.convert(layer, LayerRef, from_attributes=True), self._storage.images)
+            except RootfsError as error:
+                hint = "start the other nodes, or run the release file on this node"
+                raise Unavailable(f"cannot copy the layers of this release: {error}", hint=hint) from error
 
     async def _copy(self, image: HostImage) -> None:
         store = self._storage.images
@@ -134,6 +147,7 @@ class ImageService:
     async def prune(self) -> PruneResult:
         """Remove the blobs and layers that no image or job needs. Raises `Conflict` if the image store is busy."""
         digests = {layer.digest for record in self._records for layer in record.job.spec.layers}
+        digests |= self_update.prebuilt_digests()
         try:
             freed_bytes = await asyncio.to_thread(self._storage.images.remove_unused_blobs, digests)
         except StoreBusy as error:

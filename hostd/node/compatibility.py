@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
+from pathlib import Path
 
 from discovery import clock
 from discovery.client import Store
@@ -49,19 +50,25 @@ def max_cluster_version(version_source: bytes) -> int:
     return cluster_version.BASELINE if b'VERSION = "0.3.' in version_source else 0
 
 
+def check_source(source_dir: Path, version: str, state_dir: Path) -> None:
+    """Raise `Conflict` unless the code in `source_dir`, which the message calls `version`, can read a node's data."""
+    required = state_format.check(state_dir) or cluster_version.BASELINE
+    if max_cluster_version((source_dir / VERSION_FILE).read_bytes()) < required:
+        raise Conflict(
+            f"the downgrade is not safe: version {version} cannot read the data of cluster version {required}, "
+            "and could stop or expose apps. Keep the current version, or install the older one on a new cluster and "
+            "restore a backup that it made"
+        )
+
+
 async def check_switch(config: HostdConfig, store: Store, version_id: str) -> None:
     """Raise `Conflict` unless this node can safely switch to an installed version."""
-    supported = max_cluster_version((self_update.version_dir(version_id) / "source" / VERSION_FILE).read_bytes())
-    required = state_format.check(config.state_dir) or cluster_version.BASELINE
-    if supported >= required:
-        return
-    if required == cluster_version.BASELINE and await UPDATE_VERSION.get(store) == version_id:
-        return  # This rolls back an update from 0.2.0.
-    raise Conflict(
-        f"the downgrade is not safe: version {version_id} cannot read the data of cluster version {required}, "
-        "and could stop or expose apps. Keep the current version, or install the older one on a new cluster and "
-        "restore a backup that it made"
-    )
+    try:
+        check_source(self_update.version_dir(version_id) / "source", version_id, config.state_dir)
+    except Conflict:
+        is_baseline = (state_format.check(config.state_dir) or cluster_version.BASELINE) == cluster_version.BASELINE
+        if not is_baseline or await UPDATE_VERSION.get(store) != version_id:  # An update from 0.2.0 may roll back.
+            raise
 
 
 def check_joining_node(supported: str) -> None:

@@ -6,6 +6,7 @@ number (`VERSION`). `vagrant/provision.sh` installs it:
     INSTALL_PREFIX/programs/ID          a virtual environment with the platform's packages, and `source` for other nodes
     INSTALL_PREFIX/libraries/HASH       the pinned libraries and compiled C programs of all versions with one lock file
     INSTALL_PREFIX/venv                 a symlink to the boot version, which the node starts after a reboot
+    INSTALL_PREFIX/release-key.pub      the pinned key, which must have signed a release file
 
 An installed version is never modified, so the old one still works while the new one is being checked.
 """
@@ -25,6 +26,7 @@ from discovery.wire.http.server import RequestContext
 from discovery.wire.version import VERSION
 from hostd.config import HostdConfig
 from hostd.node import tarstream
+from rootfs.prebuilt import prebuilt_layers
 
 _VERSION_DIR = Path(sys.prefix).resolve()
 INSTALL_PREFIX = _VERSION_DIR.parent.parent
@@ -62,6 +64,12 @@ def is_installed(version_id: str) -> bool:
 def boot_version() -> str:
     """Return the ID of the version that starts after a reboot, or an empty string if hostd runs from a checkout."""
     return (INSTALL_PREFIX / "venv").readlink().name if current_version() else ""
+
+
+def prebuilt_digests() -> set[str]:
+    """Return the digests of the prebuilt layers of all installed versions. An update or its rollback needs them."""
+    markers = INSTALL_PREFIX.glob("programs/*/.program") if current_version() else ()
+    return {layer.digest for marker in markers for layer in prebuilt_layers(marker.parent)}
 
 
 def version_of_process(pid: int) -> str:

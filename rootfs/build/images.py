@@ -3,6 +3,10 @@
 Each layer is cached by its inputs in a directory that nodes and tests share, so only the first build takes minutes.
 The same inputs give the same digest. A layer enters the cache atomically. Builds may run concurrently. If two need
 the same layer, the second waits for the first to build it.
+
+A version from a release file builds nothing by default, because its layers are prebuilt (`rootfs.prebuilt`). Its Debian
+layers can be rebuilt, and the results take precedence until the next release. The other layers depend only on the minor
+version of the image's Python, which is fixed within a Debian release.
 """
 
 from __future__ import annotations
@@ -27,12 +31,14 @@ from rootfs.errors import ImageBuildFailed, ImageMissing, OutOfSpace
 from rootfs.files import sync_dir, try_lock
 from rootfs.layers.unpack import unpack
 from rootfs.oci.store import ImageStore, digest_file
+from rootfs.prebuilt import read_manifest
 from rootfs.types import DEBIAN_SUITE, ReportProgress, StoredImage, StoredLayer, digest_hex
 
 CACHE_DIR = Path("/var/cache/hostd/images")
 _FREE_MIN_BYTES = 4 * 1024**3
 _CACHED_LAYERS_PER_KIND = 8
 _BASE_IMAGE, _STACK_IMAGE = "base", "stack"
+_BASE_LAYER = "base/packages"
 _BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 _BUILD_THREAD_COUNT = 4  # Debian packages, Python code, tools and the client's libraries
 
@@ -47,6 +53,7 @@ def build_images(
     suite: str = DEBIAN_SUITE,
     mirror: str = "",
     ignore_cache: bool = False,
+    is_strict: bool = False,
 ) -> tuple[StoredImage, ...]:
     """Build the named images and their parents into the store at `store_dir` and return them.
 
@@ -55,7 +62,8 @@ def build_images(
 
     `repo_or_site_packages` is the directory that holds the platform's Python packages, by default the running ones.
     `suite` is the Debian release to build on, which may differ from this host's. `ignore_cache` rebuilds cached
-    layers to pick up the newest Debian packages.
+    layers to pick up the newest Debian packages. `is_strict` makes it an error if the client's libraries are
+    unavailable.
 
     Raises:
         ImageMissing: A name has no recipe.
@@ -67,9 +75,17 @@ def build_images(
     code_root = repo_or_site_packages or Path(__file__).resolve().parents[2]
     store = ImageStore(store_dir)
     with _BuildCache.open(cache_dir, progress) as cache, store.prevent_gc():
-        return _ImageBuild(cache, code_root, progress, suite=suite, mirror=mirror, ignore_cache=ignore_cache).run(
-            store, names
+        build = _ImageBuild(
+            store,
+            cache,
+            code_root,
+            progress,
+            suite=suite,
+            mirror=mirror,
+            ignore_cache=ignore_cache,
+            is_strict=is_strict,
         )
+        return build.run(names)
 
 
 class _BuildCache:
@@ -189,6 +205,7 @@ class _ImageBuild:
 
     def __init__(
         self,
+        store: ImageStore,
         cache: _BuildCache,
         code_root: Path,
         progress: ReportProgress,
@@ -196,7 +213,12 @@ class _ImageBuild:
         suite: str,
         mirror: str,
         ignore_cache: bool,
+        is_strict: bool,
     ) -> None:
+        self._store = store
+        self._is_strict = is_strict
+        manifest = read_manifest()
+        self._prebuilt = manifest.layers if manifest and manifest.suite == suite else {}
         self._cache = cache
         self._code_root = code_root
         self._progress = progress
@@ -207,35 +229,46 @@ class _ImageBuild:
         self._finished_labels: list[str] = []
         self._layer_count = 0
 
-    def run(self, store: ImageStore, names: Collection[str] | None) -> tuple[StoredImage, ...]:
+    def run(self, names: Collection[str] | None) -> tuple[StoredImage, ...]:
         selected_recipes = recipes.select(self._recipes, names)
-        layers: dict[tuple[str, str], Future[StoredLayer]] = {}
-        if names and all(self._recipes[name].is_on_demand for name in names) and (base := self._stored_base(store)):
-            layers[_BASE_IMAGE, "packages"] = Future()
-            layers[_BASE_IMAGE, "packages"].set_result(base)
+        layers: dict[str, Future[StoredLayer]] = {}
+        if names and all(self._recipes[name].is_on_demand for name in names) and (base := self._stored_base()):
+            layers[_BASE_LAYER] = Future()
+            layers[_BASE_LAYER].set_result(base)
             selected_recipes.remove(self._recipes[_BASE_IMAGE])
         self._layer_count = sum(len(recipe.layers) + bool(recipe.packages) for recipe in selected_recipes)
         # Parents are submitted first, so a task only ever waits for tasks that have already started.
         with ThreadPoolExecutor(_BUILD_THREAD_COUNT, thread_name_prefix="image") as threads:
             for recipe in selected_recipes:
-                ancestor_names = [ancestor.name for ancestor in recipes.lineage(self._recipes, recipe.name)[:-1]]
-                lower_layers = [layers[name, "packages"] for name in ancestor_names if (name, "packages") in layers]
+                ancestors = recipes.lineage(self._recipes, recipe.name)[:-1]
+                lower_layers = [layers[f"{ancestor.name}/packages"] for ancestor in ancestors if ancestor.packages]
                 if recipe.packages:
-                    layers[recipe.name, "packages"] = threads.submit(self._package_layer, recipe, lower_layers)
+                    layers[f"{recipe.name}/packages"] = threads.submit(self._package_layer, recipe, lower_layers)
                 for kind in recipe.layers:
-                    layers[recipe.name, kind] = threads.submit(self._extra_layer, recipe, kind, lower_layers)
-            return tuple(self._store_image(store, recipe.name, layers) for recipe in selected_recipes)
+                    layers[f"{recipe.name}/{kind}"] = threads.submit(self._extra_layer, recipe, kind, lower_layers)
+            return tuple(self._store_image(recipe.name, layers) for recipe in selected_recipes)
 
-    def _stored_base(self, store: ImageStore) -> StoredLayer | None:
+    def _stored_base(self) -> StoredLayer | None:
         """Return the layer of the store's `base` image, if it has one, and make it available to build on.
 
         A node that joined a cluster copied that image from another node, so its build cache does not have the layer.
         """
         try:
-            layer = store.image(_BASE_IMAGE).layers[0]
+            return self._stored_layer(self._store.image(_BASE_IMAGE).layers[0])
         except ImageMissing:
             return None
-        self._files_by_digest[layer.digest] = store.blob(layer.digest)
+
+    def _prebuilt_layer(self, name: str) -> StoredLayer:
+        if not self._store.has_blob(self._prebuilt[name].digest):
+            raise ImageBuildFailed(
+                f"this node does not have the release's layer {name}",
+                hint="wait until hostd has copied it from another node, or run the release file on this node",
+            )
+        self._finished_labels.append(name)
+        return self._stored_layer(self._prebuilt[name])
+
+    def _stored_layer(self, layer: StoredLayer) -> StoredLayer:
+        self._files_by_digest[layer.digest] = self._store.blob(layer.digest)
         self._cache.used_digests.add(layer.digest)
         return layer
 
@@ -246,15 +279,9 @@ class _ImageBuild:
         """Report progress, prefixed with the number of finished layers."""
         self._progress(f"{len(self._finished_labels)}/{self._layer_count} {text}")
 
-    def _store_image(
-        self, store: ImageStore, name: str, futures: dict[tuple[str, str], Future[StoredLayer]]
-    ) -> StoredImage:
-        parts = [
-            (ancestor, kind)
-            for ancestor in recipes.lineage(self._recipes, name)
-            for kind in ("packages", *ancestor.layers)
-        ]
-        layers = [futures[ancestor.name, kind].result() for ancestor, kind in parts if (ancestor.name, kind) in futures]
+    def _store_image(self, name: str, futures: dict[str, Future[StoredLayer]]) -> StoredImage:
+        store = self._store
+        layers = [futures[layer_name].result() for layer_name in recipes.layer_names(self._recipes, name)]
         for layer in layers:
             source = self._files_by_digest[layer.digest]
             if not store.has_blob(layer.digest):
@@ -292,6 +319,12 @@ class _ImageBuild:
         packages_key = recipes.packages_key(self._recipes, recipe.name, self._debian.suite, os.uname().machine)
         # A layer is only valid on the exact layer that it was built on, so that digest is part of the key.
         key = "-".join([recipe.name, packages_key, *(digest_hex(layer.digest)[:12] for layer in layers[-1:])])
+        if self._prebuilt:
+            name = f"{recipe.name}/packages"
+            key += f"-{digest_hex(self._prebuilt[name].digest)[:12]}"  # A build from before this release is outdated.
+            has_prebuilt_parents = set(layers) <= set(self._prebuilt.values())
+            if has_prebuilt_parents and not self._ignore_cache and not self._cache.get(key):
+                return self._prebuilt_layer(name)
 
         def build(target: Path) -> StoredLayer:
             free_bytes = shutil.disk_usage(self._cache.scratch).free
@@ -320,6 +353,8 @@ class _ImageBuild:
     def _extra_layer(
         self, recipe: Recipe, kind: recipes.ExtraLayer, lower_layers: list[Future[StoredLayer]]
     ) -> StoredLayer:
+        if self._prebuilt:
+            return self._prebuilt_layer(f"{recipe.name}/{kind}")
         if kind == "assets":
             return self._assets_layer()
         if kind == "client":
@@ -374,6 +409,8 @@ class _ImageBuild:
         try:
             return self._layer("wheelhouse", f"wheelhouse-{client.wheelhouse_key()}", build, can_be_outdated=False)
         except ImageBuildFailed as error:
+            if self._is_strict:
+                raise
             self._report(f"wheelhouse: warning: users will need a package index to install the client: {error}")
             return self._layer("wheelhouse", "wheelhouse-empty", lambda target: layer_tar.pack_files([], target))
 

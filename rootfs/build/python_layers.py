@@ -57,6 +57,8 @@ update would replace all of these jobs.
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 _CODE_ROOT, _DEPS_ROOT = "opt/hostd/code", "opt/hostd/deps"
 _EXCLUDED_SUFFIXES = frozenset({".c", ".h", ".pxd", ".pyc", ".pyi", ".pyx"})
+_INSTALLATION_RECORDS = tuple(f".dist-info/{name}" for name in ("INSTALLER", "RECORD", "REQUESTED"))
+"""They depend on where and how a distribution was installed."""
 LOCK_FILE = Path(__file__).parents[1] / "requirements.lock"  # A symlink to the repository's lock file.
 
 LayerFile = tuple[str, bytes | str, int]
@@ -134,15 +136,20 @@ def compatible_distributions(
     ]
     directory = Path(tempfile.mkdtemp(dir=scratch))
     (directory / "requirements.txt").write_text("\n".join(pins[name] for name in binary_names))
-    # pip matches platform tags literally, so list every glibc version from 2.17 to Debian 12's.
-    platforms = [f"--platform=manylinux_2_{minor}_{os.uname().machine}" for minor in range(17, 37)]
     run_pip(
-        ["install", "--no-compile", f"--python-version={version}", *platforms, f"--target={directory}"],
+        ["install", "--no-compile", *target_options(version), f"--target={directory}"],
         directory / "requirements.txt",
         f"libraries for Python {version}",
     )
     downloads = {_canonical_name(dist.name): dist for dist in metadata.distributions(path=[str(directory)])}
     return [downloads.get(_canonical_name(dist.name), dist) for dist in distributions]
+
+
+def target_options(python_version: str) -> list[str]:
+    """Return pip's options that select wheels for a Python version, such as `3.13`, on this architecture."""
+    # pip matches platform tags literally, so list every glibc version from 2.17 to Debian 12's.
+    platforms = [f"--platform=manylinux_2_{minor}_{os.uname().machine}" for minor in range(17, 37)]
+    return [f"--python-version={python_version}", *platforms]
 
 
 def deps_files(distributions: Iterable[metadata.Distribution]) -> list[LayerFile]:
@@ -152,7 +159,9 @@ def deps_files(distributions: Iterable[metadata.Distribution]) -> list[LayerFile
         package_files = [file for file in distribution.files or [] if ".." not in file.parts and not file.is_absolute()]
         # Paths like `../../bin/x` are venv scripts. A distribution built from source may list files that are missing.
         paths = {str(file): Path(str(file.locate())) for file in package_files if file.suffix not in _EXCLUDED_SUFFIXES}
-        existing_paths = {name: path for name, path in paths.items() if path.is_file()}
+        existing_paths = {
+            name: path for name, path in paths.items() if path.is_file() and not name.endswith(_INSTALLATION_RECORDS)
+        }
         if not any(name.endswith((".py", ".so")) for name in existing_paths):
             raise ImageBuildFailed(f"{distribution.name} is installed without its files", hint="reinstall it with pip")
         files += [(f"{_DEPS_ROOT}/{name}", *_content_and_mode(path)) for name, path in existing_paths.items()]

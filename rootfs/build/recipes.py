@@ -112,6 +112,15 @@ def lineage(recipes: Mapping[str, Recipe], name: str) -> list[Recipe]:
     return [*(lineage(recipes, recipe.extends) if recipe.extends else []), recipe]
 
 
+def layer_names(recipes: Mapping[str, Recipe], name: str) -> list[str]:
+    """Return the names of an image's layers, bottom first, such as `base/packages` and `stack/tools`."""
+    return [
+        f"{recipe.name}/{kind}"
+        for recipe in lineage(recipes, name)
+        for kind in (("packages", *recipe.layers) if recipe.packages else recipe.layers)
+    ]
+
+
 def image_config(recipes: Mapping[str, Recipe], name: str) -> StoredImageConfig:
     """Return the image's config. A recipe's environment overrides that of its ancestors."""
     env: dict[str, str] = {}

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from rootfs.build import debian
-from tests.e2e.debian13 import debian13_command, make_debian13
 from tests.e2e.readme import README_PATH, shell_script
+from vagrant.lab.fresh_debian import debian_command, fresh_debian
 from vagrant.lab.sandbox import ROOT, cgroups, network_state
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root]
@@ -60,10 +60,10 @@ def test_progress_has_one_line_per_step_and_a_bar_on_a_terminal(tmp_path: Path) 
 @pytest.mark.timeout(2400)  # the first run builds the Debian 13 images
 @pytest.mark.slow
 def test_readme_commands_work_on_debian_13() -> None:
-    with make_debian13() as sandbox:
+    with fresh_debian() as sandbox:
         before = network_state(sandbox.name)
         result = sandbox.run(
-            *debian13_command(sandbox, "bash", "-c", USER_SETUP + shell_script(README_PATH.read_text())), timeout_s=2300
+            *debian_command(sandbox, "bash", "-c", USER_SETUP + shell_script(README_PATH.read_text())), timeout_s=2300
         )
         assert "Hello from Flynn on port" in result.out
         assert network_state(sandbox.name) == before
@@ -75,8 +75,8 @@ def test_image_build_mounts_several_lower_trees_on_debian_13() -> None:
     """The README test shares the host's image cache, so it does not get here. These paths are as long as real ones."""
     lower_dirs, root, upper, work = [f"/{letter * 130}" for letter in "ab"], "/merged", "/upper", "/workdir"
     script = f"mkdir {' '.join(lower_dirs)} {root} {upper} {work}\n{debian._OVERLAY_SCRIPT}"
-    with make_debian13() as sandbox:
-        sandbox.run(*debian13_command(sandbox, "sh", "-c", script, "sh", root, ":".join(lower_dirs), upper, work))
+    with fresh_debian() as sandbox:
+        sandbox.run(*debian_command(sandbox, "sh", "-c", script, "sh", root, ":".join(lower_dirs), upper, work))
 
 
 def test_purge_empties_a_state_directory_that_is_a_mount_point(tmp_path: Path) -> None:

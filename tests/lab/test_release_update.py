@@ -5,8 +5,10 @@ from __future__ import annotations
 import base64
 import json
 import re
+import shutil
 import socket
 from collections.abc import Iterator
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
@@ -30,16 +32,20 @@ from tests.lab.test_update import (
     copy_checkout,
     versions,
 )
+from tests.support.releases import KEY_FILE, download_site, flip_bit, release_file, sign_tree
 from tests.support.secret_scan import find_secrets
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import member_jobs
 from vagrant.lab.machine import Machine
+from vagrant.lab.releases import export_release
 from vagrant.lab.sandbox import ROOT
+from vagrant.release.archive import create_key
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 INSTALL_TIMEOUT_S = 1800
+NEXT_RELEASE = "1.99.0"
 FAIL_AFTER_DEPLOY_SCRIPT = """
 [ "$1" = platform ] || exit 0
 timeout 180 sh -c 'until hostd discovery get --prefix /problems/log_drains/ | grep -q .; do sleep 2; done'
@@ -77,6 +83,12 @@ def workload(lab: Lab) -> Iterator[InsertWorkload]:
 
 def make_up(node: Machine, checkout_dir: str) -> None:
     print(node.run("make", "up", cwd=checkout_dir, timeout_s=INSTALL_TIMEOUT_S))
+
+
+def upload(node: Machine, path: Path) -> str:
+    """Copy a file into root's home directory, and return its name."""
+    shutil.copy(path, node.root / "root")
+    return path.name
 
 
 def create_apps(node: Machine) -> None:
@@ -178,8 +190,9 @@ def test_update_from_the_release_fails_no_request_and_loses_no_data(lab: Lab, wo
     node, old_releases = lab["a"], member_releases(workload)
     old_version = versions(node)[0]
     assert_cluster_runs(lab.machines(), old_version)
+    installer = upload(node, release_file())
     with assert_app_unaffected(lab.machines()):
-        make_up(node, str(ROOT))
+        print(node.run("sh", installer, timeout_s=INSTALL_TIMEOUT_S))
         new_version = versions(node)[0]
         assert new_version != old_version
         assert_teams_are_isolated(lab, workload)
@@ -211,4 +224,41 @@ def test_update_from_the_release_fails_no_request_and_loses_no_data(lab: Lab, wo
     wait_until("the new controller runs the schedule", lambda: has_cron_run_since(node, updated_at), 150)
     wait_until("doctor asks for a recovery kit", lambda: "accept-risk" in node.try_run("hostd", "doctor").text)
     node.run("hostd", "kit", "accept-risk")
+    expect_healthy(lab)
+
+
+def assert_file_is_refused(lab: Lab, reason: str, *arguments: str) -> None:
+    def snapshot() -> list[str]:
+        script = "ls /opt/hostd/programs; cat /opt/hostd/release-key.pub; pgrep -f 'hostd.*[d]aemon$'; hostd image list"
+        return [machine.run("sh", "-c", script) + str(versions(machine)) for machine in lab.machines()]
+
+    before = snapshot()
+    result = lab["b"].try_run("hostd", "update", "--to", *arguments)
+    print(result.text)
+    assert result.status != 0
+    assert reason in result.err
+    assert snapshot() == before
+
+
+def test_bad_release_files_are_refused(lab: Lab, workload: InsertWorkload, tmp_path: Path) -> None:
+    node, name = lab["b"], upload(lab["b"], release_file())
+    flip_bit(node.root / "root" / name, release_file().stat().st_size // 2)
+    assert_file_is_refused(lab, "damaged", name)
+    tree = export_release("0.3.0", tmp_path / "old/source", "discovery", "vagrant").parent
+    create_key(tmp_path / "foreign")
+    assert_file_is_refused(lab, "foreign key", upload(node, sign_tree(tree, tmp_path / "foreign", NEXT_RELEASE)))
+    assert_file_is_refused(lab, "is for riscv64", upload(node, sign_tree(tree, KEY_FILE, NEXT_RELEASE, "riscv64")))
+    assert_file_is_refused(lab, "not safe", upload(node, sign_tree(tree, KEY_FILE, "0.3.0")), "--allow-downgrade")
+
+
+def test_signed_update_works_from_a_node_that_never_had_a_release_file(lab: Lab, workload: InsertWorkload) -> None:
+    node, path, old_releases = lab["b"], release_file(NEXT_RELEASE), member_releases(workload)
+    with download_site(path.parent, lab.gateway) as url, assert_app_unaffected(lab.machines()):
+        print(node.run("hostd", "update", "--to", f"{url}/{path.name}", timeout_s=INSTALL_TIMEOUT_S))
+        wait_until("the databases run the new code", lambda: not member_releases(workload) & old_releases, 600)
+        failover.wait_until_rejoined(workload)
+    assert_cluster_runs(lab.machines(), versions(node)[0])
+    assert all(NEXT_RELEASE in machine.run("hostd", "--version") for machine in lab.machines())
+    failover.check_history(workload)
+    assert_file_is_refused(lab, "is older", upload(node, release_file()))
     expect_healthy(lab)

@@ -19,11 +19,11 @@ import msgspec
 
 from controller.model.cluster import BucketAccess
 from hostd.node.ca import CertificateAuthority
-from tests.e2e.debian13 import CACHE_DIR
 from tests.support import machine
 from tests.support.downloads import cached
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
+from vagrant.lab.fresh_debian import CACHE_DIR
 
 BUCKET, REGION = "blobs", "us-east-1"
 START_TIMEOUT_S = 120.0

@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
 
-from tests.e2e.debian13 import CACHE_DIR, rootfs_archive
 from tests.support.downloads import cached
 from tests.support.waiting import wait_until
+from vagrant.lab.fresh_debian import CACHE_DIR, rootfs_archive
 from vagrant.lab.sandbox import sh
 
 WINE_DIR = CACHE_DIR / "wine"

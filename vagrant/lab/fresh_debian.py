@@ -1,4 +1,4 @@
-"""Run a command in a fresh Debian 13 on the host's kernel: `python -m tests.e2e.debian13 make test`. Needs root.
+"""Run a command in a fresh Debian 13 on the host's kernel: `python -m vagrant.lab.fresh_debian make test` (root).
 
 The root file system comes from the host's Debian archive. It is cached, as are the images built inside it. The checkout
 is mounted at the same path, without its virtual environment, and writes to it are discarded. All processes are killed
@@ -39,7 +39,7 @@ mount --rbind /sys sys
 mount --rbind /dev dev
 mount -t proc proc proc
 mount -t tmpfs -o mode=755 run run
-mount --bind "$cache" "./$cache"
+[ -z "$cache" ] || mount --bind "$cache" "./$cache"
 mount -t overlay -o "lowerdir=$checkout,upperdir=$directory/upper,workdir=$directory/work" checkout "./$checkout"
 mount --bind "$directory/venv" "./$checkout/.venv"
 pivot_root . mnt
@@ -49,17 +49,18 @@ exec "$@"
 """
 
 
-def rootfs_archive(packages: tuple[str, ...] = PACKAGES) -> Path:
+def rootfs_archive(packages: tuple[str, ...] = PACKAGES, suite: str = SUITE) -> Path:
     """Return the path of the root file system's tar archive, and build it if it is missing."""
-    archive = CACHE_DIR / f"{'+'.join((SUITE, *packages))}.tar"
+    archive = CACHE_DIR / f"{'+'.join((suite, *packages))}.tar"
     if not archive.exists():
         CACHE_DIR.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=CACHE_DIR) as directory:
             new_archive = Path(directory) / "files.tar"
             sh(
-                "mmdebstrap", "--quiet", "--variant=minbase", "--mode=root", f"--include={','.join(packages)}",
+                "mmdebstrap", "--quiet", "--variant=minbase", "--mode=root",
+                *(f"--include={name}" for name in packages),
                 *(f"--aptopt={line}" for line in sources.apt_options()),
-                SUITE, str(new_archive), *(source.line() for source in sources.suite_sources(SUITE)),
+                suite, str(new_archive), *(source.line() for source in sources.suite_sources(suite)),
                 timeout_s=1200,
             )  # fmt: skip
             new_archive.rename(archive)
@@ -67,9 +68,9 @@ def rootfs_archive(packages: tuple[str, ...] = PACKAGES) -> Path:
 
 
 @contextlib.contextmanager
-def make_debian13() -> Iterator[Sandbox]:
-    """Create a sandbox with a Debian 13 root, and remove it on exit. Run commands in it with `debian13_command`."""
-    with open_sandbox("-13") as sandbox:
+def fresh_debian(suite: str = SUITE, packages: tuple[str, ...] = PACKAGES) -> Iterator[Sandbox]:
+    """Create a sandbox with a minimal Debian root, and remove it on exit. Run commands in it with `debian_command`."""
+    with open_sandbox("-fresh") as sandbox:
         rootfs_dir = sandbox.directory / "files"
         for directory in (
             rootfs_dir,
@@ -78,7 +79,7 @@ def make_debian13() -> Iterator[Sandbox]:
             sandbox.directory / "venv",
         ):
             directory.mkdir()
-        sh("tar", "-C", str(rootfs_dir), "-xpf", str(rootfs_archive()), timeout_s=300)
+        sh("tar", "-C", str(rootfs_dir), "-xpf", str(rootfs_archive(packages, suite)), timeout_s=300)
         for name in HOST_CONFIG_FILES:
             if Path(name).exists():
                 (rootfs_dir / name[1:]).parent.mkdir(parents=True, exist_ok=True)
@@ -103,12 +104,13 @@ def make_debian13() -> Iterator[Sandbox]:
                     path.rmdir()
 
 
-def debian13_command(sandbox: Sandbox, *command: str) -> tuple[str, ...]:
-    """Return the command line that runs `command` in Debian 13, as root in the checkout."""
+def debian_command(sandbox: Sandbox, *command: str, has_cache: bool = True) -> tuple[str, ...]:
+    """Return the command line that runs `command` as root in the checkout, by default with the host's image cache."""
+    cache_dir = str(CACHE_DIR) if has_cache else ""
     namespaces = ("unshare", "--mount", "--pid", "--fork", "--kill-child")
-    return (*namespaces, "sh", "-c", ENTER_SCRIPT, "sh", str(sandbox.directory), str(CACHE_DIR), str(ROOT), *command)
+    return (*namespaces, "sh", "-c", ENTER_SCRIPT, "sh", str(sandbox.directory), cache_dir, str(ROOT), *command)
 
 
 if __name__ == "__main__":
-    with make_debian13() as debian_sandbox:
-        sys.exit(debian_sandbox.start(*debian13_command(debian_sandbox, *(sys.argv[1:] or ["bash"]))).wait())
+    with fresh_debian() as debian_sandbox:
+        sys.exit(debian_sandbox.start(*debian_command(debian_sandbox, *(sys.argv[1:] or ["bash"]))).wait())

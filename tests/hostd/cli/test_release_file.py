@@ -1,0 +1,138 @@
+"""The installer and `hostd update --to` run a release's code only after they have verified it."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from discovery.wire.errors import Conflict, Invalid
+from discovery.wire.version import MAX_CLUSTER_VERSION, VERSION
+from hostd.cli import release_file
+from hostd.node import self_update
+from hostd.node.compatibility import VERSION_FILE
+from tests.support.releases import download_site, flip_bit, sign_tree
+from vagrant.lab.sandbox import ROOT
+from vagrant.release import archive
+
+
+class ReleaseSite:
+    """A node with a pinned key, and a publisher of releases whose only code records that it has run."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.marker, self.pin = directory / "ran", directory / "release-key.pub"
+        for name in ("key", "foreign"):
+            archive.create_key(directory / name)
+        self.pin.write_text((directory / "key.pub").read_text())
+        (directory / "format").write_text(str(MAX_CLUSTER_VERSION))
+
+    def publish(
+        self, version: str = VERSION, key: str = "key", supports: int = MAX_CLUSTER_VERSION, **options: str
+    ) -> Path:
+        for name, text in (
+            (VERSION_FILE, f"MAX_CLUSTER_VERSION = {supports}\n"),
+            ("vagrant/provision.sh", f'echo "$1" | tee -a {self.marker}'),
+        ):
+            path = self.directory / "my release/source" / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text)
+        return sign_tree(self.directory / "my release", self.directory / key, version, **options)
+
+    def update(self, location: Path | str, *, allows_downgrade: bool = False) -> None:
+        release_file.install(str(location), self.directory, allows_downgrade=allows_downgrade)
+        assert self.marker.read_text() == "install\nversion-id\n"
+
+    def refusal(self, location: Path | str, *, allows_downgrade: bool = False) -> str:
+        with pytest.raises((Invalid, Conflict)) as raised:
+            self.update(location, allows_downgrade=allows_downgrade)
+        assert not self.marker.exists()
+        return str(raised.value)
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ReleaseSite]:
+    (tmp_path / "tmp").mkdir()
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "tmp"))
+    monkeypatch.setenv("HOSTD_PREFIX", str(tmp_path))
+    monkeypatch.setattr(self_update, "INSTALL_PREFIX", tmp_path)
+    monkeypatch.setattr(self_update, "SOURCE_DIR", ROOT)
+    yield ReleaseSite(tmp_path)
+    assert not list((tmp_path / "tmp").glob("hostd-*"))
+
+
+def test_signed_release_is_installed_from_a_url(site: ReleaseSite) -> None:
+    site.publish()
+    with download_site(site.directory) as url:
+        message = site.refusal(f"{url}/missing.run?token=secret")
+        assert "404" in message
+        assert "secret" not in message
+        site.update(f"{url}/my%20release.run")
+
+
+@pytest.mark.parametrize("offset_bytes", [100, archive.HEADER_BYTES + 600, 250 - archive.SIGNATURE_BYTES])
+def test_one_changed_bit_in_any_part_is_refused(site: ReleaseSite, offset_bytes: int) -> None:
+    path = site.publish()
+    flip_bit(path, offset_bytes % path.stat().st_size)
+    assert "damaged" in site.refusal(path)
+
+
+@pytest.mark.parametrize("change_bytes", [1, -1, -archive.SIGNATURE_BYTES, -(10**9)])
+def test_file_of_another_length_is_refused(site: ReleaseSite, change_bytes: int) -> None:
+    path = site.publish()
+    os.truncate(path, max(0, path.stat().st_size + change_bytes))
+    assert "damaged" in site.refusal(path)
+
+
+def test_foreign_key_is_refused(site: ReleaseSite) -> None:
+    assert "foreign key SHA256:" in site.refusal(site.publish(key="foreign"))
+
+
+def test_update_never_trusts_the_key_in_the_file(site: ReleaseSite) -> None:
+    site.pin.write_text("")
+    assert "not an SSH public key" in site.refusal(site.publish())
+    site.pin.unlink()
+    assert "no release key is pinned" in site.refusal(site.publish())
+
+
+def test_other_architecture_is_refused(site: ReleaseSite) -> None:
+    assert "the release is for riscv64" in site.refusal(site.publish(architecture="riscv64"))
+
+
+@pytest.mark.parametrize("location", ["", "--help", "/dev/zero", "/nonexistent"])
+def test_location_must_be_a_file(site: ReleaseSite, location: str) -> None:
+    assert "is not a file" in site.refusal(location)
+
+
+def test_downgrade_needs_permission_and_must_be_safe(site: ReleaseSite) -> None:
+    assert "not safe" in site.refusal(site.publish("0.9.0", supports=MAX_CLUSTER_VERSION - 1), allows_downgrade=True)
+    assert "is older" in site.refusal(site.publish("0.9.0"))
+    site.update(site.publish("0.9.0"), allows_downgrade=True)
+
+
+@pytest.mark.needs_root
+def test_release_file_prefers_the_given_key_and_then_the_pinned_key_to_its_own(site: ReleaseSite) -> None:
+    path = site.publish(key="foreign")
+
+    def is_installed(*options: str | Path) -> bool:
+        site.marker.unlink(missing_ok=True)
+        status = subprocess.run(["sh", path, *options]).returncode
+        assert site.marker.exists() == (status == 0)
+        return status == 0
+
+    assert not is_installed()
+    assert is_installed("--key", site.directory / "foreign.pub")
+    site.pin.unlink()
+    assert not is_installed("--key", site.directory / "key.pub")
+    assert is_installed()
+
+
+def test_guide_verifies_a_file_without_running_it(site: ReleaseSite) -> None:
+    blocks = (ROOT / "docs/releases.md").read_text().split("```")
+    script = next(block for block in blocks if "-Y verify" in block).removeprefix("sh")
+    for key in ("key", "foreign"):
+        site.publish(key=key).rename(site.directory / "hostd-1.0.0-x86_64.run")
+        assert (subprocess.run(["sh", "-ec", script], cwd=site.directory).returncode == 0) == (key == "key")

@@ -1,0 +1,121 @@
+#!/bin/sh
+# Verify a release of hostd, and install or upgrade this node from it. Run it as root.
+#
+#   sh hostd-VERSION-ARCH.run [OPTION]...
+#   sh install.sh [OPTION]... FILE|URL
+#
+#   --key FILE       require this public key, and pin it (default: the pinned key, or else the release's own)
+#   --no-start       only install, so that starting a cluster or joining one takes less time later
+#   --unpack-to DIR  only verify the release and unpack it into an existing directory
+#
+# A release file consists of this script, a tar archive, and an SSH signature of both (ssh-keygen(1), -Y sign).
+# The first and last parts have fixed sizes, so nothing is parsed before it is verified.
+set -eu
+umask 022
+
+publisher_key='' # set by `make release`
+header_bytes=8192
+signature_bytes=4096
+file_max_bytes=4294967296
+namespace=hostd-release
+pinned_key_file=${HOSTD_PREFIX:-/opt/hostd}/release-key.pub
+
+die() { printf '%s\n' "$*" >&2; exit 1; }
+
+# Install the packages $2... unless the command $1 exists.
+require_command() {
+    ! command -v "$1" >/dev/null || return 0
+    command -v apt-get >/dev/null || die "$1 and apt-get are missing. hostd needs a system that uses apt."
+    shift
+    echo "Installing $*"
+    apt-get update -qq || true # the lists may be recent enough, and the next command reports it if they are not
+    DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=600 install -qq --no-install-recommends "$@" \
+        >"$work_dir/apt.log" 2>&1 || die "cannot install $*: $(tail -n 10 "$work_dir/apt.log")"
+}
+
+select_key() {
+    [ -n "$key_file" ] || [ ! -e "$pinned_key_file" ] || key_file=$pinned_key_file
+    if [ -z "$key_file" ]; then
+        [ -n "$publisher_key" ] ||
+            die "no release key is pinned in $pinned_key_file. Run the release file itself once: sh FILE --key PUBLIC_KEY_FILE"
+        key_file=$work_dir/publisher.pub
+        echo "$publisher_key" >"$key_file"
+    fi
+    public_key=$(head -n 1 -- "$key_file") || die "cannot read the key $key_file"
+    fingerprint=$(echo "$public_key" | ssh-keygen -lf - 2>/dev/null | cut -d ' ' -f 2)
+    [ -n "$fingerprint" ] || die "$key_file is not an SSH public key. Use the file release-key.pub of the release's publisher."
+    echo "hostd $public_key" >"$work_dir/signers"
+}
+
+# Work on a private copy, which cannot change after it is verified. Messages omit a URL, which may contain a secret.
+fetch() {
+    case $location in
+    http://* | https://*)
+        require_command curl curl ca-certificates
+        echo "Downloading the release"
+        (ulimit -f $((file_max_bytes / 512)) && curl -fsSL --globoff --proto-redir =http,https --retry 3 \
+            --connect-timeout 30 --speed-time 60 --speed-limit 1024 -o "$copy" "$location") ||
+            die "cannot download the release. Check the URL, and the free space in ${work_dir%/*}."
+        ;;
+    *://*) die "the release's URL must start with https:// or http://" ;;
+    *)
+        [ -f "$location" ] || die "$location is not a file. Name a release file or its URL."
+        head -c $file_max_bytes <"$location" >"$copy" || die "cannot copy $location. Check the free space in ${work_dir%/*}."
+        ;;
+    esac
+}
+
+verify() {
+    tail -c $signature_bytes "$copy" >"$work_dir/signature"
+    truncate -s -$signature_bytes "$copy"
+    if ssh-keygen -Y verify -f "$work_dir/signers" -I hostd -n $namespace -s "$work_dir/signature" <"$copy" >/dev/null 2>&1; then
+        echo "The release is signed by the key $fingerprint."
+    elif signer=$(ssh-keygen -Y check-novalidate -n $namespace -s "$work_dir/signature" <"$copy" 2>/dev/null); then
+        die "the release is signed by the foreign key ${signer##* }, not by $fingerprint. Get it from the publisher that you trust."
+    else
+        die "the file is damaged, incomplete or not a release of hostd: it has no valid signature. Download it again."
+    fi
+}
+
+unpack() {
+    tail -c +$((header_bytes + 1)) "$copy" | tar -x -C "$1" || die "cannot unpack the release. Check the free space in ${1%/*}."
+    rm "$copy"
+    architecture=$(cat "$1/source/prebuilt/architecture")
+    [ "$architecture" = "$(uname -m)" ] ||
+        die "the release is for $architecture, but this machine is $(uname -m). Use the release file for $(uname -m)."
+}
+
+main() {
+    location='' key_file='' unpack_dir='' action=up
+    while [ $# -gt 0 ]; do
+        case $1 in
+        --key) key_file=${2:?--key needs a file} && shift ;;
+        --unpack-to) unpack_dir=${2:?--unpack-to needs a directory} && shift ;;
+        --no-start) action=install ;;
+        -h | --help) head -n 9 "$0" | sed -n '2,$s/^# \{0,1\}//p' && return ;;
+        -*) die "unknown option $1. --help lists the options." ;;
+        *) location=$1 ;;
+        esac
+        shift
+    done
+    if [ -z "$location" ]; then
+        [ -f "$0" ] && [ "$(wc -c <"$0")" -gt $header_bytes ] ||
+            die "no release was named. Save the release file and run \`sh FILE\`, or pass its path or URL to install.sh."
+        location=$0
+    fi
+    [ -n "$unpack_dir" ] || [ "$(id -u)" = 0 ] || die "installing hostd requires root. Run the command again with sudo."
+    work_dir=$(mktemp -d "${TMPDIR:-/var/tmp}/hostd-release-XXXXXX") # /tmp may be in memory
+    copy=$work_dir/release
+    trap 'rm -rf "$work_dir"' EXIT
+    trap 'exit 130' HUP INT TERM
+    require_command ssh-keygen openssh-client
+    select_key
+    fetch
+    verify
+    unpack "${unpack_dir:-$work_dir}"
+    [ -n "$unpack_dir" ] || bash "$work_dir/source/vagrant/provision.sh" $action
+}
+
+# A truncated download runs nothing, and no step reads the rest of a piped script.
+main "$@" </dev/null
+exit

@@ -1,0 +1,81 @@
+"""`make release`: build, audit and sign a release for this machine's architecture. See docs/releases.md."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+import click
+
+from discovery.wire.errors import ServiceError
+from discovery.wire.version import VERSION
+from rootfs.build.client import build_wheel
+from rootfs.errors import RootfsError
+from vagrant.release import archive, contents
+from vagrant.release.audit import audit
+
+DEFAULT_KEY_FILE = Path.home() / ".config/hostd/release-key"
+_DIRECTORY = click.Path(file_okay=False, resolve_path=True, path_type=Path)
+
+
+def _default_key() -> Path:
+    if not DEFAULT_KEY_FILE.exists():
+        archive.create_key(DEFAULT_KEY_FILE)
+        click.echo(f"Created the signing key {DEFAULT_KEY_FILE}. Back it up: nodes accept updates only from this key.")
+    return DEFAULT_KEY_FILE
+
+
+def _audit(work_dir: Path, policy: str) -> str:
+    """Return the audit's report. Raises `ClickException` if it has advisories that the policy does not allow."""
+    if policy == "skip":
+        return "Not audited: the audit was skipped.\n"
+    report = audit(work_dir)
+    if report.has_advisories and policy == "fail":
+        raise click.ClickException(f"{report.text}\nUpdate these libraries, or accept the advisories with AUDIT=warn.")
+    return report.text
+
+
+def _build(work_dir: Path, key_file: Path, output_dir: Path, image_cache_dir: Path, audit_policy: str) -> None:
+    publisher_key = archive.public_key(key_file)  # A wrong key must fail before the long steps.
+    audit_text = _audit(work_dir, audit_policy)
+    tree, release_file = work_dir / "tree", output_dir / f"hostd-{VERSION}-{os.uname().machine}.run"
+    contents.assemble(tree, image_cache_dir, click.echo)
+    output_dir.mkdir(parents=True, exist_ok=True)
+    archive.write_release(tree, key_file, release_file)
+    shutil.copyfile(tree / contents.SBOM_PATH, release_file.with_suffix(".cdx.json"))
+    release_file.with_suffix(".audit.txt").write_text(audit_text)
+    build_wheel(tree / "source", output_dir)
+    (output_dir / "install.sh").write_text(archive.installer(publisher_key))
+    (output_dir / "release-key.pub").write_text(publisher_key + "\n")
+    files = [path for path in output_dir.iterdir() if path.is_file() and path.name != "SHA256SUMS"]
+    (output_dir / "SHA256SUMS").write_text(archive.checksums(output_dir, files))
+    click.echo(f"\n{audit_text.rstrip()}\n\nWrote {release_file} ({release_file.stat().st_size >> 20} MiB).")
+    click.echo(f"To install it, run this as root on a server: sh {release_file.name}")
+
+
+@click.command()
+@click.option("--key", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="The SSH key that signs.")
+@click.option("--output", type=_DIRECTORY, default=contents.ROOT / "dist", help="The directory for the results.")
+@click.option("--image-cache", type=_DIRECTORY, help="Reuse this cache's layers, whose packages may be outdated.")
+@click.option("--audit", "audit_policy", type=click.Choice(["fail", "warn", "skip"]), default="fail")
+def main(key: Path | None, output: Path, image_cache: Path | None, audit_policy: str) -> None:
+    """Build a signed release from this checkout."""
+    if os.geteuid() != 0:
+        raise click.ClickException("building the images requires root. Try: sudo make release")
+    os.umask(0o022)
+    with tempfile.TemporaryDirectory(prefix="hostd-release-", dir="/var/tmp") as directory:
+        try:
+            _build(
+                Path(directory), key or _default_key(), output, image_cache or Path(directory, "cache"), audit_policy
+            )
+        except (RootfsError, ServiceError) as error:
+            raise click.ClickException(f"{error}\n{error.hint}") from error
+        except (OSError, subprocess.CalledProcessError) as error:
+            raise click.ClickException(str(error)) from error
+
+
+if __name__ == "__main__":
+    main()
