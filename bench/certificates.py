@@ -25,8 +25,8 @@ from discovery.wire.errors import ServiceError
 from discovery.wire.tls import certificates
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
-from router.routes import encode_route, route_key
-from router.tables import CERTIFICATES
+from router.routes import route_key
+from router.tables import CERTIFICATES, ROUTES
 from router.types import CertificateRecord, Route
 
 CERTIFICATE_COUNT = 5000
@@ -75,7 +75,7 @@ class CertificateBench:
         routes = (Route(id=str(n), kind="http", service="web", domain=f"app{n}.test") for n in range(name_count))
         records = (self._next_record() for _ in range(CERTIFICATE_COUNT))
         puts = itertools.chain(
-            (Put(route_key(route), encode_route(route)) for route in routes),
+            (Put(route_key(route), ROUTES.encode(route)) for route in routes),
             (Put(CERTIFICATES.key(record.name), msgspec.json.encode(record)) for record in records),
         )
         while batch := list(itertools.islice(puts, PUTS_PER_TRANSACTION)):

@@ -16,7 +16,7 @@ from hostd.types import ClusterVersion
 BASELINE = 1
 """Release 0.3.0, which stores no cluster version and refuses unknown fields."""
 TOLERANT_RECORDS = 2
-"""The release after 0.3.0. Every reader tolerates unknown fields, and knows the tables that this release added."""
+"""Release 1.0. Every reader tolerates unknown fields, and knows the tables that this release added."""
 
 
 def number_of(record: ClusterVersion | None) -> int:

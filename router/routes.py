@@ -277,11 +277,6 @@ class Routes:
         )
 
 
-def encode_route(route: Route) -> bytes:
-    """Encode a route for the store."""
-    return tables.ROUTES.encode(route)
-
-
 def decode_route(value: bytes) -> Route:
     """Decode a stored route."""
     return msgspec.json.decode(value, type=Route)

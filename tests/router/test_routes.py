@@ -17,13 +17,12 @@ from router.routes import (
     Routes,
     backend_ports,
     decode_route,
-    encode_route,
     find_conflict,
     request_backend_ports,
     route_key,
 )
 from router.settings import read_load, read_problems, update_policy, update_settings
-from router.tables import LOAD_REPORTS, POLICIES, PORTS_REPLIES, ROUTE_PROBLEMS
+from router.tables import LOAD_REPORTS, POLICIES, PORTS_REPLIES, ROUTE_PROBLEMS, ROUTES
 from router.types import AppPolicy, BasicAuthUser, EdgeSettings, LoadReport, Route
 from router.validation import HSTS_MAX_AGE_MAX_S, validate_route
 from tests.router.helpers import (
@@ -211,8 +210,8 @@ def test_version_0_2_0_reads_a_route_unless_it_has_a_newer_option() -> None:
         port_route("tcp", 3000, proxy_token="ab"),
     )
     for route in routes:
-        assert json.loads(encode_route(route)).keys() <= old_fields
-        assert json.loads(encode_route(replace(route, allowed_networks=("::1/128",)))).keys() - old_fields
+        assert json.loads(ROUTES.encode(route)).keys() <= old_fields
+        assert json.loads(ROUTES.encode(replace(route, allowed_networks=("::1/128",)))).keys() - old_fields
         assert decode_route(json.dumps({name: getattr(route, name) for name in old_fields}).encode()) == route
 
 

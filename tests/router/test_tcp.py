@@ -26,10 +26,10 @@ from router.certificates import certificate_record
 from router.haproxy.ports import SPARE_PORTS
 from router.haproxy.process import Haproxy
 from router.haproxy.spares import TCP_SPARE_COUNT
-from router.routes import Routes, encode_route, route_key
+from router.routes import Routes, route_key
 from router.settings import update_settings
 from router.table import build_table
-from router.tables import CERTIFICATES
+from router.tables import CERTIFICATES, ROUTES
 from router.types import EdgeSettings, Route
 from tests.router.helpers import EC_KEY_OPTIONS, RouterHarness, create_certificate_and_key, port_route, router_harness
 from tests.support.ports import free_port
@@ -265,7 +265,7 @@ async def test_routes_change_without_a_reload_while_sessions_stay_open(harness: 
             return await exchange(port, sni="a.test", ca_file=ca) == answer
 
         await harness.register(route, server_port)
-        await harness.store.put(route_key(route), encode_route(route))
+        await harness.store.put(route_key(route), ROUTES.encode(route))
         await async_wait_until(f"the route answers {answer!r}", has_answer)
         if answer:
             await sessions.enter_async_context(open_session(port, answer, ca, "a.test" if ca else ""))

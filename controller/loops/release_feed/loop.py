@@ -111,7 +111,7 @@ def feed_conditions(status: FeedStatus, version: str, architecture: str) -> list
         hint = f"Read its changelog. Then, as root on a node, run `hostd update --to {url}`."
     else:
         hint = f"The feed lists no file for {architecture}. Ask its publisher for one."
-    hint += " `hostd feed off` stops these notices."
+    hint += " To stop these notices, run `hostd feed off`."
     if fix and version_key(fix.version) > version_key(version):
         message = f"Security update: version {fix.version} fixes a vulnerability. {message}"
         return [*conditions, Condition("release-security", message, hint)]

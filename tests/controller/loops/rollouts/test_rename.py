@@ -29,9 +29,9 @@ from discovery.types import Put
 from discovery.wire.errors import Conflict, Invalid, ServiceError
 from hostd.types import Port, VolumeMount
 from router.errors import RouteExists
-from router.routes import Routes, encode_route, route_key
+from router.routes import Routes, route_key
 from router.settings import update_settings
-from router.tables import LAST_ADDED
+from router.tables import LAST_ADDED, ROUTES
 from router.types import EdgeSettings, Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, new_release, running_controller
@@ -209,8 +209,8 @@ async def test_commit_respects_concurrent_changes(
     foreign = replace(route, id="2", owner="other", domain="new.c.test")
     writes = {
         "app": [Put(tables.APPS.key(APP.id), encode(replace(APP, meta={"a": "b"})))],
-        "route": [Put(route_key(route), encode_route(replace(route, is_sticky=True)))],
-        "claim": [Put(route_key(foreign), encode_route(foreign)), Put(LAST_ADDED.key(), b"2")],
+        "route": [Put(route_key(route), ROUTES.encode(replace(route, is_sticky=True)))],
+        "claim": [Put(route_key(foreign), ROUTES.encode(foreign)), Put(LAST_ADDED.key(), b"2")],
     }
     async with racing(discovery, *writes[change]) as slow, deploying(slow, host):
         await asyncio.sleep(3)
@@ -229,7 +229,7 @@ async def test_rename_is_refused_after_a_concurrent_push_and_above_the_route_lim
     routes = [
         replace(DEFAULT_ROUTE, id=str(index), domain=f"a{index}.shop.c.test") for index in range(MOVED_ROUTES_MAX + 1)
     ]
-    await store.raw.txn([], [Put(route_key(route), encode_route(route)) for route in routes])
+    await store.raw.txn([], [Put(route_key(route), ROUTES.encode(route)) for route in routes])
     with pytest.raises(ServiceError, match="more than 60 routes"):
         await begin_rename(store, APP, "new")
     await store.raw.delete(route_key(routes[0]))
