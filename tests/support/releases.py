@@ -37,6 +37,7 @@ def checkout_copy(version: str = VERSION) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="hostd-checkout-") as directory:
         script = 'git ls-files -z "$@" | xargs -0 cp -P --parents -t "$0" && cd "$0" && git init -q && git add -f .'
         subprocess.run(["sh", "-c", script, directory, *INPUT_PATHS, "Makefile"], cwd=ROOT, check=True)
+        Path(directory, "CHANGELOG.md").write_text(f"# Changelog\n## {version} - 2030-01-01\n### Security\n")
         version_file = Path(directory, VERSION_FILE)
         version_file.write_text(version_file.read_text().replace(f'"{VERSION}"', f'"{version}"'))
         yield Path(directory)

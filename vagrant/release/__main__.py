@@ -16,6 +16,7 @@ from rootfs.build.client import build_wheel
 from rootfs.errors import RootfsError
 from vagrant.release import archive, contents
 from vagrant.release.audit import audit
+from vagrant.release.feed import write_feed
 
 DEFAULT_KEY_FILE = Path.home() / ".config/hostd/release-key"
 _DIRECTORY = click.Path(file_okay=False, resolve_path=True, path_type=Path)
@@ -50,6 +51,7 @@ def _build(work_dir: Path, key_file: Path, output_dir: Path, image_cache_dir: Pa
     build_wheel(tree / "source", output_dir)
     (output_dir / "install.sh").write_text(archive.installer(publisher_key))
     (output_dir / "release-key.pub").write_text(publisher_key + "\n")
+    write_feed(output_dir)
     files = [path for path in output_dir.iterdir() if path.is_file() and path.name != "SHA256SUMS"]
     (output_dir / "SHA256SUMS").write_text(archive.checksums(output_dir, files))
     click.echo(f"\n{audit_text.rstrip()}\n\nWrote {release_file} ({release_file.stat().st_size >> 20} MiB).")

@@ -1,4 +1,4 @@
-"""Write the release feed for a directory of release files: `python -m vagrant.release.feed DIRECTORY`.
+"""Write the release feed for a directory of release files.
 
 The versions come from the changelog. A version fixes a vulnerability if its entry has a section "Security".
 """
@@ -6,7 +6,6 @@ The versions come from the changelog. A version fixes a vulnerability if its ent
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 
 import msgspec
@@ -29,9 +28,3 @@ def write_feed(directory: Path, changelog: Path = _CHANGELOG) -> Path:
     path = directory / "releases.json"
     path.write_bytes(msgspec.json.format(msgspec.json.encode(feed), indent=1) + b"\n")
     return path
-
-
-if __name__ == "__main__":
-    if len(sys.argv) != 2:
-        sys.exit("usage: python -m vagrant.release.feed DIRECTORY")
-    sys.stdout.write(f"{write_feed(Path(sys.argv[1]))}\n")
