@@ -9,6 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from hostd.runtime.security.idmap import FIRST_CONTAINER_UID
+from hostd.runtime.spawner import children
+from netns import syscalls
 from vagrant.lab.sandbox import ROOT
 
 pytestmark = pytest.mark.needs_root
@@ -53,6 +56,20 @@ def test_disabled_user_namespaces_are_named() -> None:
     # The limit belongs to the user namespace, so the host's does not change.
     result = run_isolated(f"echo 0 >/proc/sys/user/max_user_namespaces; {PREFLIGHT}", "--map-root-user")
     assert any("user.max_user_namespaces" in line for line in missing_requirements(result))
+
+
+def test_spawner_is_as_privileged_as_the_probe_when_it_creates_a_user_namespace(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Simulate Ubuntu's restriction, which exempts only a caller with CAP_SYS_ADMIN."""
+    unshare = syscalls.unshare
+
+    def restricted_unshare(flags: int) -> None:
+        unshare(syscalls.CLONE_NEWNS)  # fails without CAP_SYS_ADMIN
+        unshare(flags)
+
+    monkeypatch.setattr(syscalls, "unshare", restricted_unshare)
+    os.close(children.create_userns(FIRST_CONTAINER_UID))
 
 
 def test_unusable_network_devices_and_firewall_are_named() -> None:

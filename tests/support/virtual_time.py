@@ -147,6 +147,10 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         job.add_done_callback(self._thread_jobs.discard)
         return job
 
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
+        """Ignore the timeout of Python 3.12 and later, which virtual time would reach before the threads are joined."""
+        await super().shutdown_default_executor()
+
     async def subprocess_exec(self, *args: Any, **options: Any) -> Any:
         transport, protocol = await super().subprocess_exec(*args, **options)
         self._children.append(transport)
