@@ -8,6 +8,7 @@ import msgspec
 
 from controller import tables
 from controller.admin.backup.selection import BackupRecord
+from discovery.client import Store
 from discovery.wire.errors import NotFound
 from hostd.client import HostClient
 from hostd.types import VolumeRecord
@@ -37,6 +38,12 @@ def platform_image_keys(records: Sequence[BackupRecord]) -> set[str]:
     outputs = tables.BOOTSTRAP_OUTPUTS.decode_all(record for record in records if record.key.startswith(IMAGE_PREFIX))
     artifacts = tables.ARTIFACTS.decode_all(records).readable
     return {tables.ARTIFACTS.key(output["id"]) for output in outputs.readable.values() if output["id"] in artifacts}
+
+
+async def mark_platform_image(store: Store, key: str) -> None:
+    """Record a restored artifact as one of the platform's images, so that the next restore adapts it again."""
+    id = key.removeprefix(tables.ARTIFACTS.prefix)
+    await store.put(IMAGE_PREFIX + id, tables.BOOTSTRAP_OUTPUTS.encode({"id": id}))
 
 
 async def with_local_image(host: HostClient, value: bytes) -> bytes:

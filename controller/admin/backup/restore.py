@@ -31,6 +31,7 @@ from controller.admin.backup.records import (
     ArchiveEntries,
     as_missing_volume,
     as_request_body,
+    mark_platform_image,
     platform_image_keys,
     read_records,
     saved_settings,
@@ -183,6 +184,7 @@ class ClusterRestore:
         # The controller deletes a sleep state that precedes its app's policy, and the app would then start.
         for record in sorted(records, key=lambda record: record.key.startswith(SLEEP_STATES.prefix)):
             if record.key in image_keys:
+                await mark_platform_image(self._store, record.key)
                 await self._store.put(record.key, await with_local_image(self._clients.host, record.value))
             elif _is_copied_before_data(record):
                 await self._store.put(record.key, record.value)

@@ -31,6 +31,7 @@ from controller.admin.backup.records import (
     ArchiveEntries,
     as_missing_volume,
     as_request_body,
+    mark_platform_image,
     platform_image_keys,
     read_records,
     saved_settings,
@@ -458,7 +459,9 @@ class AppRestore:
             raise Invalid("the backup file changed while it was being read", hint=_RETRY_HINT)
         for key in saved_app.artifact_keys:  # other apps may use an existing artifact, so it is not overwritten
             value = saved_app.values[key]
-            value = await with_local_image(self._clients.host, value) if key in saved_app.image_keys else value
+            if key in saved_app.image_keys:
+                await mark_platform_image(self._store, key)
+                value = await with_local_image(self._clients.host, value)
             await self._store.txn([compare_missing(key)], [Put(key, value)])
         for key, value in saved_app.history().items():
             await self._store.txn([compare_missing(key)], [Put(key, value)])

@@ -20,6 +20,7 @@ from controller.admin.backup import archive
 from controller.admin.backup.encryption import decrypting, encrypting
 from controller.admin.backup.inventory import inventory_values
 from controller.admin.backup.kit_plan import KitPlan
+from controller.admin.backup.records import platform_image_keys
 from controller.admin.backup.restore import ClusterRestore
 from controller.admin.backup.selection import BackupRecord, portable_records, volumes_by_entry
 from controller.admin.rootcommand import RootClients
@@ -166,6 +167,8 @@ async def test_platform_image_artifacts_get_the_layers_of_the_local_images(
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
         await ClusterRestore(RootClients(discovery.directory, hostd, store.raw, services)).write_records(records)
     assert [layer.digest for layer in (await store.artifact(stack.id)).layers] == [DIGEST]
+    next_backup = [BackupRecord(item.key, item.value) for item in (await store.raw.range("/")).items]
+    assert platform_image_keys(next_backup) == {tables.ARTIFACTS.key(stack.id)}
     assert await store.artifact(user_artifact.id) == user_artifact
 
 
