@@ -49,6 +49,7 @@ from hostd.types import (
     ExecStarted,
     HostImage,
     HostStatus,
+    ImageSet,
     ImageUser,
     Job,
     JobEvent,
@@ -240,6 +241,9 @@ class HostApi:
     async def build_image(self, request: RequestContext) -> Response:
         lines = self._host.images.build(request.path["name"], is_fresh=request.query_flag("fresh"))
         return await server.send_events(request, lines)
+
+    async def patch_images(self, request: RequestContext) -> Response:
+        return await server.send_events(request, self._host.images.patch(request.query.get("names", "").split(",")))
 
     async def blob(self, request: RequestContext) -> Response:
         return FileResponse(self._host.images.blob(request.path["digest"]), media_type="application/octet-stream")
@@ -492,7 +496,23 @@ class HostApi:
     def _image_endpoints(self) -> list[Endpoint]:
         images = self._host.images
         return [
-            Endpoint("GET", "/images", lambda _: images.list(), "List images", list[HostImage]),
+            Endpoint(
+                "GET", "/images", lambda request: images.list(only_replaced=request.query_flag("replaced")),
+                "List images", list[HostImage], query={"replaced": "only earlier versions of the platform's images"},
+            ),
+            Endpoint(
+                "PUT", "/images", lambda request: images.adopt(request.body.images),
+                "Replace the platform's images with those of another host", request=ImageSet,
+            ),
+            Endpoint(
+                "POST", "/images/patch", self.patch_images,
+                "Rebuild the images that have newer Debian packages, and stream the progress", str, kind="sse",
+                query={"names": "the images to check and their parents, separated by commas"},
+            ),
+            Endpoint(
+                "POST", "/layers/runtime", lambda request: images.runtime(request.body.layers),
+                "Name the Debian release and the Node.js version in a stack", str, request=LayerList,
+            ),
             Endpoint(
                 "GET", "/images/{name}", lambda request: images.get(request.path["name"]), "Get an image", HostImage,
             ),

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import secrets
 import ssl
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING
 from urllib.parse import quote, urlencode
@@ -32,6 +32,8 @@ from hostd.types import (
     ExecSpec,
     HostImage,
     HostStatus,
+    ImageContent,
+    ImageSet,
     Job,
     JobEvent,
     JobSpec,
@@ -303,6 +305,27 @@ class HostClient:
         """
         path = f"/images/{quote(name, safe='')}/build"
         return self._http.events(path, str, {"fresh": "1"} if is_fresh else None, method="POST")
+
+    async def adopt_images(self, images: dict[str, ImageContent]) -> None:
+        """Replace the host's images of these names, fetching their layers from other hosts."""
+        await self._http.request("PUT", "/images", body=ImageSet(images=images), timeout_s=3600.0)
+
+    def patch_images(self, names: Iterable[str]) -> AsyncIterator[str]:
+        """Rebuild those of the images for which Debian has newer packages. Otherwise like `build_image`."""
+        return self._http.events("/images/patch", str, {"names": ",".join(names)}, method="POST")
+
+    async def replaced_images(self) -> list[HostImage]:
+        """Return the earlier versions of platform and on-demand images that the host has preserved."""
+        return await self._http.request("GET", "/images", query={"replaced": "1"}, into=list[HostImage])
+
+    async def remove_image(self, name: str) -> None:
+        """Delete an image. Raises `ImageNotFound`, or `Conflict` if a job uses it."""
+        await self._http.request("DELETE", "/images/" + quote(name, safe=""))
+
+    async def stack_runtime(self, layers: tuple[LayerRef, ...]) -> str:
+        """Name the Debian release and the Node.js version in a stack. Raises `ImageNotFound`."""
+        body = LayerList(layers=layers)
+        return await self._http.request("POST", "/layers/runtime", body=body, into=str, timeout_s=600.0)
 
     async def unpack_layers(self, layers: tuple[LayerRef, ...]) -> None:
         """Fetch and unpack layers, so that a job that needs them starts at once."""

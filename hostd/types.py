@@ -456,6 +456,19 @@ class HostImage(msgspec.Struct, frozen=True, kw_only=True):
     reference: str = ""
 
 
+class ImageContent(msgspec.Struct, frozen=True, kw_only=True):
+    """An image whose layers some host of the cluster has."""
+
+    layers: Annotated[tuple[LayerRef, ...], max_items(512)]
+    config: ImageDefaults = ImageDefaults()
+
+
+class ImageSet(msgspec.Struct, frozen=True, kw_only=True):
+    """Platform and on-demand images, by name."""
+
+    images: Annotated[dict[str, ImageContent], max_entries(64)]
+
+
 class ImageUser(msgspec.Struct, frozen=True, kw_only=True):
     """A user as resolved from an image's /etc/passwd and /etc/group.
 

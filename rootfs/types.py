@@ -62,6 +62,12 @@ class StoredImage(msgspec.Struct, frozen=True, kw_only=True):
     config: StoredImageConfig = StoredImageConfig()
     reference: str = ""
 
+    @property
+    def is_replaced(self) -> bool:
+        """Whether it is an earlier version of a reserved image, which `ImageStore.preserve` has named."""
+        name, _, suffix = self.name.rpartition("-")
+        return name in RESERVED_IMAGES and suffix == digest_hex(self.digest)[:12]
+
 
 def digest_hex(digest: str) -> str:
     """Return the 64 hex digits of a digest. Raises `NameInvalid`."""

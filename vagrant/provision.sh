@@ -42,7 +42,7 @@ test_packages=(etcd-server postgresql haproxy nginx-light docker-registry git-lf
 vm_packages=(qemu-system-x86 qemu-system-arm qemu-utils kmod)
 python_packages=(hostd netns discovery controller router buildpack rootfs)
 sources=("${python_packages[@]}" vagrant/{provision,install}.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
-commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rotate hostd-blobstore hostd-kit hostd-feed hostd-domain hostd-router hostd-acme hostd-signin flynn)
+commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rebase hostd-rotate hostd-blobstore hostd-kit hostd-feed hostd-domain hostd-router hostd-acme hostd-signin flynn)
 release_only_sources=(examples LICENSE)
 prebuilt_dir=$source_dir/prebuilt
 
@@ -301,6 +301,7 @@ install_version() {
     install_command hostd-bootstrap controller.admin.bootstrap.command
     install_command hostd-backup controller.admin.backup.save
     install_command hostd-restore controller.admin.backup.restore
+    install_command hostd-rebase controller.admin.rebase.command
     install_command hostd-rotate controller.admin.rotate
     install_command hostd-blobstore controller.admin.blobstore
     install_command hostd-feed controller.admin.feed

@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from secrets import token_hex
 from typing import TypeVar
@@ -43,6 +43,7 @@ from controller.admin.bootstrap.steps import (
     references,
     substitute,
 )
+from controller.admin.lock import hold_lock
 from controller.admin.rootcommand import RootClients, print_line
 from controller.admin.rotate_databases import print_remaining_steps, replace_database_credentials
 from controller.client.blocking import SyncControllerClient
@@ -52,8 +53,7 @@ from controller.state.dashboard import dashboard_app
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery import clock
-from discovery.client import Store, compare_value
-from discovery.errors import TransactionFailed
+from discovery.client import compare_value
 from discovery.kit.cli import CliCommand
 from discovery.types import Put
 from discovery.wire.errors import Conflict, ServiceError, Unauthorized, Unavailable
@@ -67,7 +67,6 @@ from hostd.types import Condition, JobSpec, NewCa, NodeStatus
 T = TypeVar("T")
 
 ROTATION_UNFINISHED_KEY = PROBLEMS.key("rotation")
-LOCK_TTL_S = 20
 RELOAD_DELAY_S = 3.0
 """The time within which every daemon reloads a changed `ca.pem`. The slowest, the router, reloads HAProxy."""
 PROPAGATION_TIMEOUT_S = 120.0
@@ -360,38 +359,13 @@ async def configure_clis(clients: RootClients) -> None:
     await _on_nodes(clients, await clients.host.nodes(), lambda host: host.configure_cli())
 
 
-@contextlib.asynccontextmanager
-async def _rotation_lock(store: Store) -> AsyncIterator[bytes]:
-    """Hold the cluster-wide lock and yield its value. Raises `Conflict` if another rotation holds it."""
-    owner, deadline_s = token_hex(16).encode(), clock.monotonic_s() + 1.5 * LOCK_TTL_S
-    if await store.get(tables.ROTATION_LOCK.key()):
-        print_line("Waiting for the lock of an earlier rotation to expire")
-    while await store.get(tables.ROTATION_LOCK.key()) and clock.monotonic_s() < deadline_s:
-        await asyncio.sleep(_POLL_INTERVAL_S)
-    lease = await store.lease_grant(LOCK_TTL_S)
-    try:
-        await store.create(tables.ROTATION_LOCK.key(), owner, lease=lease)
-    except TransactionFailed:
-        raise Conflict("another `hostd rotate` is running", hint="wait until it has finished") from None
-
-    async def renew() -> None:
-        while True:
-            await asyncio.sleep(LOCK_TTL_S / 5)
-            with contextlib.suppress(ServiceError):  # the next phase detects a lost lock
-                await store.lease_keep_alive(lease)
-
-    renew_task = asyncio.ensure_future(renew())  # a TaskGroup would wrap the caller's error in an ExceptionGroup
-    try:
-        yield owner
-    finally:
-        renew_task.cancel()
-        with contextlib.suppress(ServiceError):
-            await store.lease_revoke(lease)
-
-
 async def rotate(run_dir: Path) -> None:
     """Rotate the keys of the cluster of the host whose sockets are in `run_dir`. Raises `ServiceError`."""
-    async with rootcommand.connect(run_dir, store_timeout_s=30.0) as clients, _rotation_lock(clients.store) as owner:
+    owner = token_hex(16).encode()
+    async with (
+        rootcommand.connect(run_dir, store_timeout_s=30.0) as clients,
+        hold_lock(clients.store, tables.ROTATION_LOCK.key(), owner, "`hostd rotate` or `hostd rebase` is running"),
+    ):
         manifest, dashboard = load_manifest(MANIFEST_PATH), await dashboard_app(ControllerStore(clients.store))
         if dashboard is None or not dashboard.release_id:
             manifest = manifest.without_dashboard()

@@ -26,6 +26,8 @@ from hostd.types import Port
 
 PROMOTED_FROM_META_KEY = "promoted_from"
 """Metadata key of a release whose code came from another app: that app's name and version."""
+REBASE_ID_PREFIX = "rebase-"
+"""Starts the ID of a release that `hostd rebase` made. Unlike metadata, later releases do not inherit it."""
 
 
 def processes_for_code(

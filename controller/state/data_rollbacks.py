@@ -44,6 +44,7 @@ from controller.state.deployments import DeploymentStore
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.volumes import AppVolumes
 from controller.state.jobs.service import AppJobs
+from controller.state.rehearsals import code_ids
 from controller.state.resources import records
 from controller.state.resources.backup_stores import locate
 from controller.state.resources.inventory import InventoryStore
@@ -148,7 +149,7 @@ class DataRollbacks:
         has_failed = target.id in releases and releases[target.id].outcome == "failed"
         for point in candidates:
             base = releases.get(point.base_id)
-            if base and (base.id == target.id or (base.all_artifact_ids == target.all_artifact_ids and not has_failed)):
+            if base and (base.id == target.id or (code_ids(base) == code_ids(target) and not has_failed)):
                 return point, target
         raise NotFound(f"no restore point has data that the code of v{target.number} ran with", hint=_BY_HAND_HINT)
 

@@ -25,6 +25,7 @@ ADMIN_COMMANDS = {
     "backup": "Back up the cluster to one file.",
     "restore": "Restore a cluster, or one app, from a backup.",
     "kit": "Show or set up the recovery kit, which keeps the whole cluster in an S3 bucket.",
+    "rebase": "Rebuild the images with current Debian packages, and move apps onto them.",
     "rotate": "Replace the cluster's keys and certificates.",
     "blobstore": "Show or change where slugs and git repositories are stored.",
     "feed": "Show or set the release feed, which announces new versions.",

@@ -156,7 +156,7 @@ class DiskCollector:
     async def _gc_layers(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[RemovedObject]:
         layers, images = self._storage.layers, await asyncio.to_thread(self._storage.images.images)
         keep_s = 0.0 if has_disk_pressure else self._config.gc_layer_keep_s
-        image_digests = {layer.digest for image in images for layer in image.layers}
+        image_digests = {layer.digest for image in images if not image.is_replaced for layer in image.layers}
         unneeded_digests = set(layers.digests()) - image_digests - self._needed_layers()
         expired_digests = [
             digest for digest in sorted(unneeded_digests) if clock.now_s() - layers.last_used_at(digest) >= keep_s

@@ -1,4 +1,4 @@
-"""Build an on-demand image in a subprocess, so that the build's code and memory stay out of hostd.
+"""Build images in a subprocess, so that the build's code and memory stay out of hostd.
 
 The subprocess runs this module. It writes one JSON value per line: a string for progress, or an `ErrorBody` if the
 build fails. Killing it is safe at any time. Its mounts are in a namespace that ends with it (`rootfs.build.debian`),
@@ -11,9 +11,10 @@ import asyncio
 import os
 import signal
 import sys
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
@@ -27,21 +28,22 @@ _LINE_MAX_BYTES = 1024 * 1024
 _NICE_INCREMENT = 10  # The node's jobs take precedence.
 
 
-async def run_build(config: HostdConfig, name: str, *, is_fresh: bool) -> AsyncGenerator[str]:
-    """Build an image and yield progress lines. Closing the generator kills the build, and so does hostd's exit.
+def run_build(config: HostdConfig, name: str, *, is_fresh: bool) -> AsyncGenerator[str]:
+    """Build one image. See `run_builder`."""
+    return run_builder(config, "fresh" if is_fresh else "build", [name])
+
+
+async def run_builder(
+    config: HostdConfig, action: Literal["build", "fresh", "patch", "cache"], names: Iterable[str]
+) -> AsyncGenerator[str]:
+    """Run the subprocess and yield progress lines. Closing the generator kills it, and so does hostd's exit.
 
     Raises:
         ImageBuildError: The build failed, was killed or timed out.
         HostFull: There is not enough disk space.
     """
-    arguments = (
-        str(config.images_dir),
-        str(config.cache_dir),
-        config.image_suite,
-        config.image_mirror,
-        name,
-        "fresh" if is_fresh else "",
-    )
+    name = " ".join(names)
+    arguments = (str(config.images_dir), str(config.cache_dir), config.image_suite, config.image_mirror, name, action)
     process = await asyncio.create_subprocess_exec(
         *("setpriv", "--pdeathsig", "KILL", sys.executable, "-P", "-m", __name__, *arguments),
         stdin=asyncio.subprocess.DEVNULL,
@@ -82,22 +84,24 @@ def _emit(event: str | ErrorBody) -> None:
 
 
 def main() -> None:
-    """Build one image. The arguments are the store, cache, suite, mirror, image name, and `fresh` or nothing."""
-    from rootfs.build.images import build_images
+    """Run one action. The arguments are the store, cache, suite, mirror, image names and action."""
+    from rootfs.build.images import build_images, cache_stored_packages
+    from rootfs.build.patches import patch_images
 
-    store_dir, cache_dir, suite, mirror, name, fresh = sys.argv[1:]
+    store_dir, cache_dir = map(Path, sys.argv[1:3])
+    suite, mirror, name, action = sys.argv[3:]
     os.umask(0o022)  # With hostd's umask, only root could read the image's files.
     os.nice(_NICE_INCREMENT)
     try:
-        build_images(
-            Path(store_dir),
-            Path(cache_dir),
-            names=[name],
-            progress=_emit,
-            suite=suite,
-            mirror=mirror,
-            ignore_cache=bool(fresh),
-        )
+        if action == "patch":
+            patch_images(store_dir, cache_dir, name.split(), _emit, suite=suite, mirror=mirror)
+        elif action == "cache":
+            cache_stored_packages(store_dir, cache_dir, name.split(), suite=suite)
+        else:
+            is_fresh = action == "fresh"
+            build_images(
+                store_dir, cache_dir, names=[name], progress=_emit, suite=suite, mirror=mirror, ignore_cache=is_fresh
+            )
     except RootfsError as error:
         error_class = HostFull if isinstance(error, OutOfSpace) else ImageBuildError
         _emit(error_class(f"cannot build image {name}: {error}", hint=error.hint).to_body())

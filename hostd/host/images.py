@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable
+import re
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import aclosing
 from pathlib import Path
 
@@ -17,13 +18,20 @@ from hostd.errors import ImageNotFound
 from hostd.jobs.records import JobRecords
 from hostd.node import self_update
 from hostd.runtime.storage.manager import StorageStep
-from hostd.types import HostImage, ImageUser, LayerRef, PruneResult
+from hostd.types import HostImage, ImageContent, ImageUser, LayerRef, PruneResult
 from rootfs.errors import RootfsError, StoreBusy
 from rootfs.prebuilt import prebuilt_layers
-from rootfs.types import ON_DEMAND_IMAGES, PLATFORM_IMAGES, StoredImageConfig, StoredLayer
+from rootfs.types import ON_DEMAND_IMAGES, PLATFORM_IMAGES, RESERVED_IMAGES, StoredImageConfig, StoredLayer
 
 log = logging.getLogger(__name__)
 _COPY_INTERVAL_S = 2.0
+
+
+def _check_reserved(names: Iterable[str]) -> None:
+    for name in names:
+        if name not in RESERVED_IMAGES:
+            hint = f"choose from: {', '.join(sorted(RESERVED_IMAGES))}"
+            raise ImageNotFound(f"{name[:80]!r} is not one of the platform's images", hint=hint)
 
 
 class ImageService:
@@ -35,10 +43,11 @@ class ImageService:
         self._records = records
         self._build_locks = {name: asyncio.Lock() for name in ON_DEMAND_IMAGES}
 
-    async def list(self) -> list[HostImage]:
-        """Return all stored images."""
+    async def list(self, *, only_replaced: bool = False) -> list[HostImage]:
+        """Return all stored images, or only the earlier versions of reserved images."""
         stored_images = await asyncio.to_thread(self._storage.images.images)
-        return [msgspec.convert(image, HostImage, from_attributes=True) for image in stored_images]
+        selected_images = (image for image in stored_images if image.is_replaced or not only_replaced)
+        return [msgspec.convert(image, HostImage, from_attributes=True) for image in selected_images]
 
     async def get(self, name: str) -> HostImage:
         """Return one image. Raises `ImageNotFound`."""
@@ -74,6 +83,45 @@ class ImageService:
         async with self._build_locks[name], aclosing(run_build(self._config, name, is_fresh=is_fresh)) as lines:
             async for line in lines:
                 yield line
+
+    async def patch(self, names: Collection[str]) -> AsyncIterator[str]:
+        """Rebuild the named images that have newer packages, and yield progress lines. Raises like `build`."""
+        from hostd.host.image_builder import run_builder
+
+        _check_reserved(names)
+        async with aclosing(run_builder(self._config, "patch", names)) as lines:
+            async for line in lines:
+                yield line
+
+    async def adopt(self, images: Mapping[str, ImageContent]) -> None:
+        """Replace reserved images, preserve their previous versions, and make later builds reuse their packages.
+
+        Raises the layer errors of `StorageStep.apply`, and `ImageBuildError`.
+        """
+        from hostd.host.image_builder import run_builder
+
+        _check_reserved(images)
+        store = self._storage.images
+        current = {image.name: ImageContent(layers=image.layers, config=image.config) for image in await self.list()}
+        with store.prevent_gc():
+            for name, image in images.items():
+                if image != current.get(name):
+                    await self._storage.fetch_blobs(image.layers)
+                    if name in current:
+                        await asyncio.to_thread(store.preserve, await asyncio.to_thread(store.image, name))
+                    await self._copy(HostImage(name=name, digest="", layers=image.layers, config=image.config))
+        # An on-demand image may have been built from the recipe of an earlier version, so it must not be cached.
+        async with aclosing(run_builder(self._config, "cache", PLATFORM_IMAGES.intersection(images))) as lines:
+            async for line in lines:
+                log.info("%s", line)
+
+    async def runtime(self, layers: tuple[LayerRef, ...]) -> str:
+        """Name what a slug depends on in a stack. The Debian release determines Python and the libraries' ABIs."""
+        os_release = await self._storage.read_file(layers, "usr/lib/os-release")
+        header = await self._storage.read_file(layers, "usr/local/include/node/node_version.h")
+        suite = b"".join(re.findall(rb"(?m)^VERSION_CODENAME=(\w{1,32})", os_release)[:1])
+        node = b".".join(re.findall(rb"(?m)^#define NODE_(?:MAJOR|MINOR|PATCH)_VERSION (\d{1,9})", header)[:3])
+        return f"Debian {suite.decode() or '(unknown)'} with Node.js {node.decode() or '(none)'}"
 
     def blob(self, digest: str) -> Path:
         """Return the path of a layer's blob. Raises `ImageNotFound`."""

@@ -27,7 +27,7 @@ import msgspec
 from rootfs.build import client, layer_tar, npm, python_layers, recipes
 from rootfs.build.debian import DebianInstaller
 from rootfs.build.recipes import Recipe
-from rootfs.errors import ImageBuildFailed, ImageMissing, OutOfSpace
+from rootfs.errors import ImageBuildFailed, OutOfSpace
 from rootfs.files import sync_dir, try_lock
 from rootfs.layers.unpack import unpack
 from rootfs.oci.store import ImageStore, digest_file
@@ -38,7 +38,6 @@ CACHE_DIR = Path("/var/cache/hostd/images")
 _FREE_MIN_BYTES = 4 * 1024**3
 _CACHED_LAYERS_PER_KIND = 8
 _BASE_IMAGE, _STACK_IMAGE = "base", "stack"
-_BASE_LAYER = "base/packages"
 _BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 _BUILD_THREAD_COUNT = 4  # Debian packages, Python code, tools and the client's libraries
 
@@ -54,6 +53,8 @@ def build_images(
     mirror: str = "",
     ignore_cache: bool = False,
     is_strict: bool = False,
+    keep: Collection[str] = (),
+    only_packages: bool = False,
 ) -> tuple[StoredImage, ...]:
     """Build the named images and their parents into the store at `store_dir` and return them.
 
@@ -63,7 +64,8 @@ def build_images(
     `repo_or_site_packages` is the directory that holds the platform's Python packages, by default the running ones.
     `suite` is the Debian release to build on, which may differ from this host's. `ignore_cache` rebuilds cached
     layers to pick up the newest Debian packages. `is_strict` makes it an error if the client's libraries are
-    unavailable.
+    unavailable. The parents in `keep` are taken from the store, and are left unchanged. With `only_packages`, so are
+    the tools and code of the platform's images.
 
     Raises:
         ImageMissing: A name has no recipe.
@@ -74,7 +76,7 @@ def build_images(
         raise ImageBuildFailed("building images requires root", hint="run the command with sudo")
     code_root = repo_or_site_packages or Path(__file__).resolve().parents[2]
     store = ImageStore(store_dir)
-    with _BuildCache.open(cache_dir, progress) as cache, store.prevent_gc():
+    with BuildCache.open(cache_dir, progress) as cache, store.prevent_gc():
         build = _ImageBuild(
             store,
             cache,
@@ -85,10 +87,24 @@ def build_images(
             ignore_cache=ignore_cache,
             is_strict=is_strict,
         )
-        return build.run(names)
+        return build.run(names, keep, only_packages=only_packages)
 
 
-class _BuildCache:
+def cache_stored_packages(store_dir: Path, cache_dir: Path, names: Collection[str], *, suite: str) -> None:
+    """Cache the Debian layers of stored images, so that later builds do not return to this node's older ones.
+
+    The images must have been built from this version's recipes. Raises `ImageMissing`.
+    """
+    with BuildCache.open(cache_dir, lambda _: None) as cache:
+        store = ImageStore(store_dir)
+        build = _ImageBuild(
+            store, cache, Path(), lambda _: None, suite=suite, mirror="", ignore_cache=False, is_strict=False
+        )
+        for name in names:
+            build.cache_stored_packages(name)
+
+
+class BuildCache:
     """Built layers by cache key: `<key>.tar.zst` and its metadata `<key>.json`, which is written last."""
 
     def __init__(self, path: Path, scratch: Path, progress: ReportProgress) -> None:
@@ -102,7 +118,7 @@ class _BuildCache:
 
     @classmethod
     @contextmanager
-    def open(cls, path: Path, progress: ReportProgress) -> Iterator[_BuildCache]:
+    def open(cls, path: Path, progress: ReportProgress) -> Iterator[BuildCache]:
         path.mkdir(parents=True, exist_ok=True)
         with (path / ".lock").open("w") as lock_file:
             if try_lock(lock_file):  # No other build is running.
@@ -197,7 +213,7 @@ def _preserve_previous_image(store: ImageStore, name: str, layers: list[StoredLa
     """
     for image in store.images():
         if image.name == name and image.layers != tuple(layers):
-            store.set_image(f"{image.name}-{digest_hex(image.digest)[:12]}", image.layers, image.config)
+            store.preserve(image)
 
 
 class _ImageBuild:
@@ -206,7 +222,7 @@ class _ImageBuild:
     def __init__(
         self,
         store: ImageStore,
-        cache: _BuildCache,
+        cache: BuildCache,
         code_root: Path,
         progress: ReportProgress,
         *,
@@ -229,13 +245,19 @@ class _ImageBuild:
         self._finished_labels: list[str] = []
         self._layer_count = 0
 
-    def run(self, names: Collection[str] | None) -> tuple[StoredImage, ...]:
+    def run(
+        self, names: Collection[str] | None, keep: Collection[str], *, only_packages: bool
+    ) -> tuple[StoredImage, ...]:
         selected_recipes = recipes.select(self._recipes, names)
         layers: dict[str, Future[StoredLayer]] = {}
-        if names and all(self._recipes[name].is_on_demand for name in names) and (base := self._stored_base()):
-            layers[_BASE_LAYER] = Future()
-            layers[_BASE_LAYER].set_result(base)
-            selected_recipes.remove(self._recipes[_BASE_IMAGE])
+        has_base = any(image.name == _BASE_IMAGE for image in self._store.images())
+        if names and has_base and all(self._recipes[name].is_on_demand for name in names):
+            keep = [_BASE_IMAGE]  # A node that joined a cluster copied it, so its build cache does not have the layer.
+        for recipe in [recipe for recipe in selected_recipes if recipe.name in keep]:
+            selected_recipes.remove(recipe)
+            for layer_name, layer in self._stored_layers(recipe.name).items():
+                layers[layer_name] = Future()
+                layers[layer_name].set_result(layer)
         self._layer_count = sum(len(recipe.layers) + bool(recipe.packages) for recipe in selected_recipes)
         # Parents are submitted first, so a task only ever waits for tasks that have already started.
         with ThreadPoolExecutor(_BUILD_THREAD_COUNT, thread_name_prefix="image") as threads:
@@ -245,18 +267,39 @@ class _ImageBuild:
                 if recipe.packages:
                     layers[f"{recipe.name}/packages"] = threads.submit(self._package_layer, recipe, lower_layers)
                 for kind in recipe.layers:
-                    layers[f"{recipe.name}/{kind}"] = threads.submit(self._extra_layer, recipe, kind, lower_layers)
+                    is_kept = only_packages and not recipe.is_on_demand  # Those may be from an older recipe.
+                    layers[f"{recipe.name}/{kind}"] = (
+                        threads.submit(self._kept_layer, recipe, kind)
+                        if is_kept
+                        else threads.submit(self._extra_layer, recipe, kind, lower_layers)
+                    )
             return tuple(self._store_image(recipe.name, layers) for recipe in selected_recipes)
 
-    def _stored_base(self) -> StoredLayer | None:
-        """Return the layer of the store's `base` image, if it has one, and make it available to build on.
+    def cache_stored_packages(self, name: str) -> None:
+        stored = self._stored_layers(name)
+        *lower_layers, layer = (layer for layer_name, layer in stored.items() if layer_name.endswith("/packages"))
+        key = self._package_key(name, lower_layers)
 
-        A node that joined a cluster copied that image from another node, so its build cache does not have the layer.
-        """
-        try:
-            return self._stored_layer(self._store.image(_BASE_IMAGE).layers[0])
-        except ImageMissing:
-            return None
+        def copy(target: Path) -> StoredLayer:
+            try:
+                target.hardlink_to(self._store.blob(layer.digest))
+            except OSError:  # The cache is on another file system.
+                shutil.copyfile(self._store.blob(layer.digest), target)
+            return layer
+
+        with self._cache.lock(key):
+            cached = self._cache.get(key)
+            if cached is None or cached.digest != layer.digest:
+                self._cache.put(key, copy)
+
+    def _stored_layers(self, name: str) -> dict[str, StoredLayer]:
+        """Return a stored image's layers by name, and make them available to build on."""
+        layers = map(self._stored_layer, self._store.image(name).layers)
+        return dict(zip(recipes.layer_names(self._recipes, name), layers, strict=True))
+
+    def _kept_layer(self, recipe: Recipe, kind: recipes.ExtraLayer) -> StoredLayer:
+        self._finished_labels.append(kind)
+        return self._stored_layers(recipe.name)[f"{recipe.name}/{kind}"]
 
     def _prebuilt_layer(self, name: str) -> StoredLayer:
         if not self._store.has_blob(self._prebuilt[name].digest):
@@ -314,15 +357,21 @@ class _ImageBuild:
 
     # --- Debian
 
+    def _package_key(self, name: str, lower_layers: list[StoredLayer]) -> str:
+        packages_key = recipes.packages_key(self._recipes, name, self._debian.suite, os.uname().machine)
+        # A layer is only valid on the exact layer that it was built on, so that digest is part of the key.
+        inputs = lower_layers[-1:]
+        if self._prebuilt:  # A build from before this release is outdated.
+            inputs.append(self._prebuilt[f"{name}/packages"])
+        return "-".join([name, packages_key, *(digest_hex(layer.digest)[:12] for layer in inputs)])
+
     def _package_layer(self, recipe: Recipe, lower_layers: list[Future[StoredLayer]]) -> StoredLayer:
         layers = [future.result() for future in lower_layers]
-        packages_key = recipes.packages_key(self._recipes, recipe.name, self._debian.suite, os.uname().machine)
-        # A layer is only valid on the exact layer that it was built on, so that digest is part of the key.
-        key = "-".join([recipe.name, packages_key, *(digest_hex(layer.digest)[:12] for layer in layers[-1:])])
+        key = self._package_key(recipe.name, layers)
         if self._prebuilt:
             name = f"{recipe.name}/packages"
-            key += f"-{digest_hex(self._prebuilt[name].digest)[:12]}"  # A build from before this release is outdated.
-            has_prebuilt_parents = set(layers) <= set(self._prebuilt.values())
+            # Only digests are compared, because an image that was copied from another node has no `diff_id`.
+            has_prebuilt_parents = {item.digest for item in layers} <= {item.digest for item in self._prebuilt.values()}
             if has_prebuilt_parents and not self._ignore_cache and not self._cache.get(key):
                 return self._prebuilt_layer(name)
 

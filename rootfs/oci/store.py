@@ -188,6 +188,10 @@ class ImageStore:
         digest = self._register(name, documents.new_manifest(config_bytes, image_layers), "", may_replace=True)
         return StoredImage(name=name, digest=digest, layers=image_layers, config=config)
 
+    def preserve(self, image: StoredImage) -> None:
+        """Give an image a second name before it is replaced, because releases may still refer to its layers."""
+        self.set_image(f"{image.name}-{digest_hex(image.digest)[:12]}", image.layers, image.config)
+
     def add_image(self, name: str, manifest: bytes, *, reference: str = "", may_replace: bool = False) -> StoredImage:
         """Add an imported manifest, unchanged, as `name`. All its blobs must already be verified and stored.
 

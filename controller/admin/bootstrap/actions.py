@@ -138,7 +138,7 @@ class Bootstrapper:
             case DeployApp():
                 return await self._deploy_app(step.app)
             case CreateArtifact():
-                return {"id": (await self._create_artifact(step.image)).id}
+                return {"id": (await self.create_artifact(step.image)).id}
             case AddRoute():
                 return {"id": await self._add_route(step)}
             case WaitStep():
@@ -223,7 +223,7 @@ class Bootstrapper:
         """
         plan = self._plans[step.app]
         app = await self._records.create_app(await self.app(plan.name))
-        artifact = await self._create_artifact(plan.image)
+        artifact = await self.create_artifact(plan.image)
         if not await self._can_controller_decode(self._release(app, plan, artifact.id)):
             await self.stop_all(app.id)
             await self._run_app(RunApp(id=step.app, app=plan))
@@ -347,14 +347,15 @@ class Bootstrapper:
             await asyncio.sleep(POLL_INTERVAL_S)
         raise last_error
 
-    async def _create_artifact(self, image: str) -> Artifact:
+    async def create_artifact(self, image: str) -> Artifact:
+        """Register one of this host's images, unless it is registered already."""
         return await self._records.create_artifact(await self._image_artifact(image))
 
     async def _deploy_app(self, plan: AppPlan) -> dict[str, str]:
         """Create or update the app to match the plan, and wait until its jobs are up."""
         new_app = await self.app(plan.name)
         await self._records.create_app(new_app)
-        artifact = await self._create_artifact(plan.image)
+        artifact = await self.create_artifact(plan.image)
         desired_release = self._release(new_app, plan, artifact.id)
         if (await self._records.app(new_app.id)).release_id != desired_release.id:
             await self._deploy(new_app, await self._records.create_release(desired_release))
@@ -370,7 +371,7 @@ class Bootstrapper:
             await update_policy(
                 self._store, app.id, lambda policy: msgspec.structs.replace(policy, sleep_after_s=step.sleep_after_s)
             )
-            artifact = await self._create_artifact(step.app.image)
+            artifact = await self.create_artifact(step.app.image)
             try:
                 await self._deploy_on_demand(app, self._release(app, step.app, artifact.id), step.app.scale)
             except StepFailed:
@@ -391,14 +392,19 @@ class Bootstrapper:
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def change_environment(self, name: str, variables: dict[str, str], *, unset: str = "") -> None:
-        """Redeploy a system app with `variables` set and the variable `unset` removed. Wait until its jobs are up."""
+    async def change_environment(
+        self, name: str, variables: dict[str, str], *, unset: str = "", artifact_id: str = ""
+    ) -> None:
+        """Redeploy a system app with `variables` set and the variable `unset` removed. Wait until its jobs are up.
+
+        `artifact_id` also replaces its image.
+        """
         app = await self._records.app((await self.app(name)).id)
         current = await self._records.release(app.id, app.release_id)
         counts = (await self._records.formation(app.id, current.id)).processes
         env = {key: value for key, value in (current.env | variables).items() if key != unset}
         plan = AppPlan(name=name, image="", env=env, processes=current.processes, scale=counts)
-        desired_release = self._release(app, plan, current.artifact_ids[0])
+        desired_release = self._release(app, plan, artifact_id or current.artifact_ids[0])
         if (await read_policy(self._store, app.id)).sleep_after_s:
             await self._deploy_on_demand(app, desired_release, counts)
             return

@@ -12,6 +12,7 @@ from controller.model.apps import App, is_system
 from controller.model.ci import Delivery
 from controller.model.deployments import Deployment
 from controller.model.problem_kinds import PROBLEM_KINDS
+from controller.model.release_history import REBASE_ID_PREFIX
 from controller.model.schedules import Schedule
 from hostd.types import Condition, Job, node_cause, server_cause
 
@@ -109,12 +110,23 @@ def failed_deploys(
             hint = f"See `{command} webhook log {delivery.number}`. {hint}"
             yield from_condition(Condition("deploy-failed", message, hint, app=app.name), app.id)
         elif deployment and deployment.status == "failed" and app.release_id == deployment.old_release_id:
-            reason = deployment.error.partition("\n")[0].removesuffix("; its last lines:").removesuffix(".")
+            reason = failure_reason(deployment)
             action = "restart" if deployment.restart else "rename" if deployment.rename else "deploy"
             message = f"The last {action} of app {app.name} failed: {reason}."
+            if action == "deploy" and deployment.new_release_id.startswith(REBASE_ID_PREFIX):
+                message = f"App {app.name} failed on the patched stack, and stays on its old one: {reason}."
+                hint = (
+                    f"Build it again, or fix the cause and run `hostd rebase --app {app.name}`. "
+                    f"To keep the old stack instead, run `{command} restart`."
+                )
             condition = Condition("deploy-failed", message, f"See `{command} log`. {hint}", app=app.name)
             job = _last_job(failed_jobs, app=app.id, release=deployment.new_release_id)
             yield from_condition(condition, app.id, job_id=job.spec.id if job else "", log_at=deployment.finished_at)
+
+
+def failure_reason(deployment: Deployment) -> str:
+    """Return why a deployment failed, without the job's output."""
+    return deployment.error.partition("\n")[0].removesuffix("; its last lines:").removesuffix(".")
 
 
 def _due_at(delivery: Delivery) -> float:

@@ -58,10 +58,12 @@ class ApplianceImages:
             reason = f"failed to build image {image} on node {host.id}: {error.message}"
             await self._inventory.set_image(image, ImageStatus(artifact_id=status.artifact_id, error=reason))
             return False
-        await self._inventory.set_image(
-            image, ImageStatus(artifact_id=await self._register(built.layers, built.config))
-        )
+        await self.use(image, built.layers, built.config)
         return True
+
+    async def use(self, image: str, layers: tuple[LayerRef, ...], config: ImageDefaults) -> None:
+        """Make a build the current one. The resource manager then restarts the members that run another."""
+        await self._inventory.set_image(image, ImageStatus(artifact_id=await self._register(layers, config)))
 
     async def forget_build_of(self, job: Job, image: str) -> None:
         """Have an image built again, if a job found its current build on no node."""

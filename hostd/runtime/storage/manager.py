@@ -65,6 +65,7 @@ from netns.syscalls import closing
 from rootfs import mounts
 from rootfs.artifacts import ArtifactFetcher, ResolveService, ServiceTls
 from rootfs.errors import BlobMismatch, BlobMissing, FetchFailed, ImageMissing, NameInvalid, OutOfSpace, RootfsError
+from rootfs.layers import lookup
 from rootfs.layers.cache import LayerCache, lower_dirs
 from rootfs.layers.lookup import find
 from rootfs.layers.removal import remove_tree
@@ -291,16 +292,27 @@ class StorageStep:
             user = await asyncio.to_thread(find_user, await self._prepare_lower_dirs(layers), text)
         return ImageUser(uid=user.uid, gid=user.gid, home=user.home, groups=user.groups)
 
+    async def read_file(self, layers: tuple[LayerRef, ...], path: str) -> bytes:
+        """Return a small file of an image, or b"" if there is none. Raises the layer errors of `apply`."""
+        with _translate_errors():
+            return await asyncio.to_thread(lookup.read, await self._prepare_lower_dirs(layers), path)
+
+    async def fetch_blobs(self, layers: Iterable[LayerRef]) -> None:
+        """Copy layers from other hosts into the image store. Raises the layer errors of `apply`."""
+        with _translate_errors():
+            for layer in layers:
+                await self.fetch(layer, self.images)
+
     async def unpack_layers(self, layers: tuple[LayerRef, ...]) -> None:
         """Fetch and unpack the layers that are missing. Raises the layer errors of `apply`."""
         with _translate_errors():
             await self._prepare_lower_dirs(layers)
 
     async def unpack_images(self) -> None:
-        """Unpack the layers of all stored images, small images first, so that no first job has to wait for them."""
+        """Unpack the layers of all current images, small images first, so that no first job has to wait for them."""
         try:
             with _translate_errors():
-                images = await asyncio.to_thread(self.images.images)
+                images = [image for image in await asyncio.to_thread(self.images.images) if not image.is_replaced]
                 for image in sorted(images, key=lambda image: sum(layer.size_bytes for layer in image.layers)):
                     for layer in image.layers:
                         await self._ensure_layer(LayerRef(digest=layer.digest, size_bytes=layer.size_bytes))

@@ -21,6 +21,7 @@ from controller.admin.backup import restore
 from controller.admin.backup.selection import BackupRecord
 from controller.admin.bootstrap import command
 from controller.admin.bootstrap.steps import BootstrapManifest, LogStep, SecretStep
+from controller.admin.lock import LOCK_TTL_S
 from controller.appliances import store_keys
 from controller.cli import config
 from controller.client.asynchronous import ControllerClient
@@ -195,7 +196,7 @@ async def test_rotation_sends_the_ca_key_only_to_sign_and_waits_until_the_old_ke
 ) -> None:
     old_key = (await host.output("controller-key"))["value"]
     host.accepted_keys = [old_key]
-    host.on_step["trust"] = lambda: asyncio.sleep(2 * rotate.LOCK_TTL_S)
+    host.on_step["trust"] = lambda: asyncio.sleep(2 * LOCK_TTL_S)
     await host.store.put(tables.CLUSTER_CA.key(), b"old")
     await rotate.rotate(host.run_dir)
     assert host.steps == [
@@ -239,7 +240,7 @@ async def test_interrupted_rotation_is_reported_and_keeps_the_keys(host: Rotatin
 @pytest.mark.usefixtures("without_apps")
 async def test_rotation_does_not_begin_while_another_runs_or_a_node_is_down(host: RotatingHost) -> None:
     await host.store.put(tables.ROTATION_LOCK.key(), b"other")
-    with pytest.raises(Conflict, match="another `hostd rotate` is running"):
+    with pytest.raises(Conflict, match="`hostd rotate` or `hostd rebase` is running"):
         await rotate.rotate(host.run_dir)
     await host.store.put(tables.ROTATION_LOCK.key(), b"interrupted", lease=await host.store.lease_grant(5))
     host.nodes.append(replace(NODE, id="two"))

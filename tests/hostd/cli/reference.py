@@ -16,6 +16,7 @@ from controller.admin.blobstore import blobstore_command
 from controller.admin.bootstrap.command import bootstrap_command
 from controller.admin.domain import domain_command
 from controller.admin.feed import feed_command
+from controller.admin.rebase.command import rebase_command
 from controller.admin.records import records_command
 from controller.admin.recovery_kit import kit_command
 from controller.admin.rotate import rotate_command
@@ -45,6 +46,7 @@ def command_tree() -> click.Group:
         bootstrap_command,
         backup_command,
         restore_command,
+        rebase_command,
         rotate_command,
         blobstore_command,
         domain_command,

@@ -19,7 +19,7 @@ import pytest
 import zstandard
 
 from rootfs.build import python_layers, recipes
-from rootfs.build.images import build_images
+from rootfs.build.images import build_images, cache_stored_packages
 from rootfs.errors import ImageBuildFailed, OutOfSpace, StoreBusy
 from rootfs.layers.stream import decompress
 from rootfs.oci.store import ImageStore
@@ -126,6 +126,20 @@ def test_on_demand_image_is_built_on_the_stored_base_of_the_same_suite(
     assert (image.layers[0], layer_files(tmp_path, image)[1]["server"]) == (base.layers[0], "on base")
     with pytest.raises(ImageBuildFailed, match=f"the base image is Debian {DEBIAN_SUITE}, but .* is other"):
         build("database", suite="other")
+
+
+def test_stored_packages_replace_the_older_ones_in_the_cache(
+    build: BuildImages, tools: FakeBuildTools, tmp_path: Path
+) -> None:
+    old = build("build")
+    tools.add("chroot", 'echo newer >"$1/top"')
+    patched = build("build", cache="other-node", keep=["base"])
+    assert list(patched) == ["stack", "build"]
+    assert patched["stack"] != old["stack"]
+    cache_stored_packages(tmp_path / "store", tmp_path / "cache", list(old), suite=DEBIAN_SUITE)
+    assert (build("build"), tools.take_commands()) == (old | patched, [])
+    replaced = [image.layers for image in ImageStore(tmp_path / "store").images() if image.is_replaced]
+    assert replaced == [old["stack"].layers]
 
 
 def test_corrupt_cached_layer_is_evicted(build: BuildImages, tmp_path: Path) -> None:

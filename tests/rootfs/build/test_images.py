@@ -204,7 +204,7 @@ def test_low_disk_space_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_prune_evicts_the_oldest_unused_layers_of_each_kind(tmp_path: Path) -> None:
-    with images._BuildCache.open(tmp_path, lambda _: None) as cache:
+    with images.BuildCache.open(tmp_path, lambda _: None) as cache:
         for number in range(12):
             layer = cache.put(f"code-{number}", lambda target: layer_tar.pack_files([], target))
             os.utime(tmp_path / f"code-{number}.json", (number, number))
@@ -220,9 +220,9 @@ def test_prune_evicts_the_oldest_unused_layers_of_each_kind(tmp_path: Path) -> N
 def test_build_waits_for_a_layer_that_another_build_has_locked(tmp_path: Path) -> None:
     script = (
         "import sys; from functools import partial; from pathlib import Path\n"
-        "from rootfs.build.images import _BuildCache\n"
+        "from rootfs.build.images import BuildCache\n"
         "report = partial(print, flush=True)\n"
-        f"with _BuildCache.open(Path({str(tmp_path)!r}), report) as cache, cache.lock('code-1'):\n"
+        f"with BuildCache.open(Path({str(tmp_path)!r}), report) as cache, cache.lock('code-1'):\n"
         "    report('locked'); sys.stdin.read()"
     )
     command = [sys.executable, "-c", script]

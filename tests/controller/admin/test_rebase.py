@@ -1,0 +1,237 @@
+"""`hostd rebase` against a bootstrapped controller. `tests/lab/test_rebase.py` has real images and databases."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from starlette.responses import Response
+
+from controller import tables
+from controller.admin.bootstrap import actions
+from controller.admin.bootstrap.command import MANIFEST_PATH, load_manifest
+from controller.admin.bootstrap.steps import BootstrapManifest, WaitStep
+from controller.admin.rebase.apps import AppNotMoved
+from controller.admin.rebase.command import rebase, rebase_app
+from controller.model.apps import App
+from controller.model.deployments import NewDeployment
+from controller.model.errors import StepFailed
+from controller.model.releases import Artifact, ProcessType, Release
+from controller.state import rollout
+from controller.state.alerts.problems import failed_deploys
+from controller.state.store import ControllerStore
+from discovery.wire.errors import Conflict, Unavailable
+from discovery.wire.http.server import Endpoint, RequestContext, send_events
+from hostd.client import NodeRecords
+from hostd.tables import SUSPENSIONS, UPDATE_LOCK, UPDATE_VERSION
+from hostd.types import HostImage, ImageSet, JobSpec, LayerList, LayerRef, Node
+from router.routes import Routes
+from router.settings import update_policy
+from router.tables import SLEEP_STATES
+from router.types import ASLEEP, Route
+from tests.controller.admin.stand_ins import as_endpoints, digest_of
+from tests.controller.admin.test_bootstrap import InProcessControllerHost, run_bootstrap
+from tests.support.hints import hint_command
+from tests.support.memory_store import MemoryDiscovery
+
+
+def layer(content: str) -> LayerRef:
+    return LayerRef(digest=digest_of(content.encode()), size_bytes=1)
+
+
+class PatchingHost(InProcessControllerHost):
+    """Rebuilds the `outdated` images. New jobs of `failing_app` crash, and `foreign_layer` is of another Debian."""
+
+    outdated: tuple[str, ...] = ()
+    failing_app = ""
+    foreign_layer: LayerRef | None = None
+
+    def endpoints(self) -> list[Endpoint]:
+        rows = [
+            ("PUT", "/images", self.adopt, ImageSet),
+            ("POST", "/images/patch", self.patch, None),
+            ("DELETE", "/images/{name}", self.remove_image, None),
+            ("POST", "/layers/runtime", self.runtime, LayerList),
+        ]
+        return [*as_endpoints(rows), *super().endpoints()]
+
+    def set_image(self, name: str, layers: tuple[LayerRef, ...]) -> None:
+        if (old := self.images.get(name)) and old.layers != layers:
+            old_name = f"old-{old.layers[-1].digest[-12:]}"
+            self.images[old_name] = replace(old, name=old_name)
+        self.images[name] = HostImage(name=name, digest="", layers=layers)
+
+    async def adopt(self, request: RequestContext) -> None:
+        for name, image in request.body.images.items():
+            self.set_image(name, image.layers)
+
+    async def patch(self, request: RequestContext) -> Response:
+        async def build() -> AsyncIterator[str]:
+            for name in self.outdated:
+                base, top = self.images[name].layers
+                self.set_image(name, (base, layer(top.digest)))
+                yield name
+            self.outdated = ()
+
+        return await send_events(request, build())
+
+    async def list_images(self, request: RequestContext) -> list[HostImage]:
+        prefix = "old-" if request.query_flag("replaced") else ""
+        return [image for name, image in self.images.items() if name.startswith(prefix)]
+
+    async def remove_image(self, request: RequestContext) -> None:
+        del self.images[request.path["name"]]
+
+    async def runtime(self, request: RequestContext) -> str:
+        return "bookworm" if self.foreign_layer in request.body.layers else "trixie"
+
+    async def _simulate(self, spec: JobSpec) -> None:
+        is_failing = spec.labels["app_name"] == self.failing_app
+        await super()._simulate(replace(spec, args=("crash", "1")) if is_failing else spec)
+
+    def apps_on(self, image: str) -> set[str]:
+        specs = (job.spec for job in self.up_jobs())
+        return {spec.labels["app_name"] for spec in specs if spec.layers[:2] == self.images[image].layers}
+
+
+@pytest.fixture
+async def node(
+    discovery: MemoryDiscovery, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[PatchingHost]:
+    monkeypatch.setattr(actions, "POLL_INTERVAL_S", 1.0)  # Each poll costs a TLS handshake.
+    host = PatchingHost("one", discovery.directory, discovery.address, programs=["controller.daemon"])
+    host.images = {name: replace(image, layers=(layer("base"), layer(name))) for name, image in host.images.items()}
+    host.set_image("base", (layer("base"),))
+    steps = load_manifest(MANIFEST_PATH).without_dashboard().steps
+    manifest = BootstrapManifest(steps=tuple(step for step in steps if not isinstance(step, WaitStep) or step.service))
+    async with host.serve(), host.register():
+        await NodeRecords(store.raw).add(Node(id="one", address="127.0.0.1"))
+        await run_bootstrap(discovery, manifest)
+        yield host
+
+
+async def current(store: ControllerStore, name: str) -> Release:
+    app = await store.app(name)
+    return await store.release(app.id, app.release_id)
+
+
+async def deploy(store: ControllerStore, release: Release, count: int = 1) -> None:
+    new = NewDeployment(release_id=release.id, processes={"web": count})
+    await rollout.begin(store, await store.app(release.app_id), await store.create_release(release), new)
+    await asyncio.sleep(6)
+
+
+async def push(store: ControllerStore, name: str, *, count: int = 1, has_stack: bool = True, slug: str = "a") -> None:
+    await store.create_app(App(id=name, name=name))
+    await store.create_artifact(Artifact(id=slug, kind="slug", layers=(layer(slug),)))
+    stack_id = (await current(store, "gitreceive")).env["STACK_ARTIFACT"]
+    processes = dict.fromkeys(("web", "release"), ProcessType(args=("serve",)))
+    ids = (stack_id, slug) if has_stack else (slug,)
+    await deploy(store, Release(id=slug, app_id=name, number=0, artifact_ids=ids, processes=processes), count)
+
+
+async def test_healthy_apps_move_and_the_others_are_reported(
+    node: PatchingHost, store: ControllerStore, short_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def hints() -> list[str]:
+        apps = {"fragile": await store.app("fragile")}
+        return [problem.hint for problem in failed_deploys(apps, await store.deployments("fragile"), {}, [])]
+
+    for name in ("fragile", "good", "suspended", "sleeping", "docker", "stopped"):
+        await push(store, name, count=int(name != "stopped"), has_stack=name != "docker")
+    await store.raw.put(SUSPENSIONS.key("suspended"), b"{}")
+    await update_policy(store.raw, "sleeping", lambda policy: replace(policy, sleep_after_s=3600))
+    await Routes(store.raw).add(Route(id="r", kind="http", service="sleeping-web", owner="sleeping", domain="a.test"))
+    await asyncio.sleep(1)
+    await SLEEP_STATES.put(store.raw, "sleeping", ASLEEP)
+    node.outdated, node.failing_app, node.starts = ("stack", "build"), "fragile", []
+    await rebase(short_dir)
+    await asyncio.sleep(5)
+    output = capsys.readouterr().out
+    assert "do not use them: docker, fragile, suspended\n" in output
+    assert "stopped: moved as v2, unchecked" in output
+    assert {spec.labels["app_name"] for spec in node.starts} == {"gitreceive", "fragile", "good", "sleeping"}
+    assert {spec.labels["type"] for spec in node.starts} == {"web"}
+    assert node.apps_on("stack") == {"good"}
+    assert await SLEEP_STATES.get(store.raw, "sleeping")
+    assert (await current(store, "fragile")).number == 1
+
+    node.starts = []
+    node.set_image("system", (layer("base"), layer("from before an update")))
+    await rebase(short_dir)
+    assert not node.starts
+
+    (hint,) = await hints()
+    with pytest.raises(AppNotMoved, match="ended with status 1"):
+        await rebase_app(short_dir, "fragile")
+    node.failing_app = ""
+    await rebase_app(short_dir, hint_command(hint, "rebase")[-1])
+    assert "fragile" in node.apps_on("stack")
+    assert not await hints()
+
+
+async def test_only_the_stacks_of_pushes_and_of_the_last_move_are_kept(
+    node: PatchingHost, store: ControllerStore, short_dir: Path
+) -> None:
+    await push(store, "good")
+    stacks = [node.images["stack"].layers]
+    for _ in range(3):
+        node.outdated = ("stack",)
+        await rebase(short_dir)
+        stacks.append(node.images["stack"].layers)
+    await rebase(short_dir)
+    newest, previous, pushed = await store.releases("good")
+    assert (newest.number, previous.number, pushed.number) == (4, 3, 1)
+    assert {image.layers for name, image in node.images.items() if "old-" in name} == {stacks[0], stacks[2]}
+
+    await deploy(store, rollout.rollback_release(await store.app("good"), previous, newest, "rollback"))
+    await rebase(short_dir)
+    assert (await current(store, "good")).id == "rollback"
+    node.foreign_layer = stacks[2][-1]
+    with pytest.raises(AppNotMoved, match="built for bookworm, and the stack has trixie"):
+        await rebase_app(short_dir, "good")
+
+
+async def test_push_finishes_first_and_keeps_its_code(
+    node: PatchingHost, store: ControllerStore, short_dir: Path
+) -> None:
+    await push(store, "good")
+    await store.raw.put(tables.PUSH_LOCKS.key("good"), b"push")
+    node.outdated, node.starts = ("stack",), []
+    async with asyncio.TaskGroup() as group:
+        group.create_task(rebase(short_dir))
+        await asyncio.sleep(10)
+        assert not node.starts
+        await push(store, "good", slug="b")
+        await store.raw.delete(tables.PUSH_LOCKS.key("good"))
+    assert (node.apps_on("stack"), (await current(store, "good")).artifact_ids[1]) == ({"good"}, "b")
+
+
+async def test_second_run_finishes_the_platform(node: PatchingHost, short_dir: Path) -> None:
+    node.outdated, node.failing_app = ("system",), "gitreceive"
+    with pytest.raises(StepFailed):
+        await rebase(short_dir)
+    node.failing_app, node.starts = "", []
+    await rebase(short_dir)
+    assert {spec.labels["app_name"] for spec in node.starts} == {"gitreceive"}
+    assert node.apps_on("system") == {"controller", "blobstore", "router", "gitreceive"}
+
+
+async def test_nothing_is_built_during_an_update_or_while_a_node_is_down(
+    node: PatchingHost, store: ControllerStore, short_dir: Path
+) -> None:
+    node.outdated = ("stack",)
+    await UPDATE_LOCK.put(store.raw, "", "one")
+    with pytest.raises(Conflict, match="being updated"):
+        await rebase(short_dir)
+    await UPDATE_LOCK.delete(store.raw, "")
+    await UPDATE_VERSION.put(store.raw, "", "older")
+    with pytest.raises(Conflict, match="does not run the cluster's version"):
+        await rebase(short_dir)
+    await NodeRecords(store.raw).add(Node(id="two", address="127.0.0.2"))
+    with pytest.raises(Unavailable, match="node two"):
+        await rebase(short_dir)
+    assert node.outdated
