@@ -22,7 +22,7 @@ from tests.lab.database_sessions import InsertWorkload
 from tests.lab.planted_secrets import DUMP_STORE_COMMAND, current_key_id, state_files
 from tests.lab.snapshots import DEPLOY_HELLO_SCRIPT, is_serving, up_jobs, wait_for_platform
 from tests.lab.test_database_update import member_releases
-from tests.lab.test_doctor import expect_healthy
+from tests.lab.test_doctor import doctor_findings, expect_healthy
 from tests.lab.test_team_isolation import PROBE, move, results
 from tests.lab.test_update import (
     CHECKOUT_DIR,
@@ -32,6 +32,7 @@ from tests.lab.test_update import (
     copy_checkout,
     versions,
 )
+from tests.support.hints import hint_command
 from tests.support.releases import KEY_FILE, download_site, flip_bit, release_file, sign_tree
 from tests.support.secret_scan import find_secrets
 from tests.support.waiting import wait_until
@@ -251,10 +252,16 @@ def test_bad_release_files_are_refused(lab: Lab, workload: InsertWorkload, tmp_p
     assert_file_is_refused(lab, "not safe", upload(node, sign_tree(tree, KEY_FILE, "0.3.0")), "--allow-downgrade")
 
 
+def update_as_the_feed_suggests(node: Machine, site_url: str) -> None:
+    print(node.run("hostd", "feed", "set", f"{site_url}/releases.json"))
+    (notice,) = [finding for finding in doctor_findings(node) if finding["kind"] == "release-security"]
+    print(node.run(*hint_command(notice["hint"], "--to"), timeout_s=INSTALL_TIMEOUT_S))
+
+
 def test_signed_update_works_from_a_node_that_never_had_a_release_file(lab: Lab, workload: InsertWorkload) -> None:
     node, path, old_releases = lab["b"], release_file(NEXT_RELEASE), member_releases(workload)
     with download_site(path.parent, lab.gateway) as url, assert_app_unaffected(lab.machines()):
-        print(node.run("hostd", "update", "--to", f"{url}/{path.name}", timeout_s=INSTALL_TIMEOUT_S))
+        update_as_the_feed_suggests(node, url)
         wait_until("the databases run the new code", lambda: not member_releases(workload) & old_releases, 600)
         failover.wait_until_rejoined(workload)
     assert_cluster_runs(lab.machines(), versions(node)[0])
