@@ -63,6 +63,7 @@ from hostd.node.cluster.roster import read_nodes
 from hostd.node.compatibility import VersionReporter
 from hostd.node.discovery_process import DiscoveryProcess
 from hostd.node.grants import StoreGrants
+from hostd.node.patching.agent import PatchAgent
 from hostd.node.registry import DiscoveryRegistry, Registry
 from hostd.problems import task_conditions
 from hostd.runtime import priority
@@ -174,6 +175,7 @@ class HostDaemon:
         if services := context.network.link_forwarder.services:
             context.network.internal_routes.start(supervisor, store, services, context.launcher.network_namespace)
         updates.catch_up(context.config, store, supervisor, informers)
+        PatchAgent(context.config, store, context.conditions).start(supervisor, informers)
         encryption = supervisor.queue("encryption at rest", lambda _: self.host.encryption.reconcile())
         reporter = VersionReporter(context.config, store, context.storage.layers, self._active_specs, encryption.wake)
         reporter.start(supervisor, informers)

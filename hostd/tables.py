@@ -15,6 +15,8 @@ from hostd.types import (
     NetworkPolicy,
     Node,
     NodeVersion,
+    PatchRun,
+    PatchWindow,
     Silence,
     Suspension,
     VolumeRecord,
@@ -97,7 +99,14 @@ FORWARDED_PORTS = CATALOG.add(
 UPDATE_LOCK = CATALOG.add(
     Table("/update/lock", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True)
 )
-"""The name of the node that is restarting, under a lease. Its database primaries hand over to a standby."""
+"""The name of the node that is restarting, under a lease. Its database primaries hand over to a standby.
+
+During a patch run it is `hostd patch`, without a lease.
+"""
+UPDATE_COMMAND = CATALOG.add(
+    Table("/update/command", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True)
+)
+"""The name of the node on which `hostd update` runs, under a lease. No patch run starts meanwhile."""
 UPDATE_VERSION = CATALOG.add(
     Table("/update/version", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True)
 )
@@ -109,6 +118,11 @@ PENDING_UPDATES = CATALOG.add(
 CLUSTER_VERSION = CATALOG.add(Table("/update/cluster_version", ClusterVersion, owner=Owner.CLUSTER, backup=OMIT))
 NODE_VERSIONS = CATALOG.add(Table("/update/nodes/", NodeVersion, owner=Owner.CLUSTER, backup=OMIT, is_derived=True))
 """By node UUID, while the node waits for the cluster version to rise."""
+
+PATCH_RUN = CATALOG.add(Table("/controller/patch/run", PatchRun, owner=Owner.CLUSTER, backup=OMIT))
+"""The current or last run of `hostd patch`."""
+PATCH_WINDOW = CATALOG.add(Table("/controller/patch/window", PatchWindow, owner=Owner.CLUSTER, backup=INCLUDE))
+"""Set by `hostd patch window`."""
 
 SUSPENSIONS = CATALOG.add(Table("/controller/desired/suspended/", Suspension, owner=Owner.APP, backup=INCLUDE))
 """An app is suspended while it has a record, readable or not."""

@@ -69,7 +69,9 @@ TIERS = {
         TierPart(
             "operations",
             SLOW_MARKERS,
-            lab_files("backup blobstore cluster etcd growth image_apps mesh rebase restore_app rotate team_* *update"),
+            lab_files(
+                "backup blobstore cluster etcd growth image_apps mesh patch rebase restore_app rotate team_* *update"
+            ),
         ),
         TierPart("faults", SLOW_MARKERS, ("lab/*",)),
         TierPart("components", SLOW_MARKERS, worker_count=3),

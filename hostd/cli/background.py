@@ -126,6 +126,14 @@ def down(config: HostdConfig, progress: Callable[[str], None]) -> None:
     """
     require_root()
     _stop_supervisor(config)
+    shut_down(config, progress)
+    from hostd.node.cleanup import remove_leftovers
+
+    asyncio.run(remove_leftovers(config))
+
+
+def shut_down(config: HostdConfig, progress: Callable[[str], None]) -> None:
+    """Let a running daemon stop its jobs and exit. Unlike `down`, keep the record that the node should be running."""
     if is_running(config):
         _request_shutdown(config, progress)
         deadline_s = clock.monotonic_s() + STOP_TIMEOUT_S
@@ -138,9 +146,6 @@ def down(config: HostdConfig, progress: Callable[[str], None]) -> None:
                 next_report_s += _PROGRESS_INTERVAL_S
                 progress(_shutdown_progress(config))
             time.sleep(_POLL_INTERVAL_S)
-    from hostd.node.cleanup import remove_leftovers
-
-    asyncio.run(remove_leftovers(config))
 
 
 def _supervisor_pid(config: HostdConfig) -> int | None:

@@ -84,7 +84,7 @@ def drain(target: DaemonTarget, node_id: str) -> None:
     import asyncio
 
     database_ids = {job.spec.labels["app"] for job in jobs if is_database_member(job.spec)}
-    asyncio.run(_wait_for_handover(config, node_id, database_ids))
+    asyncio.run(wait_for_handover(config, node_id, database_ids))
     if rows := [(job.spec.id, reason) for job in jobs if (reason := pin_reason(job.spec))]:
         print_table(("REMAINING JOB", "REASON"), rows)
 
@@ -101,7 +101,7 @@ def databases_without_handover(
     return sorted(names[id] for id in replicated_ids), sorted(names[id] for id in names.keys() - replicated_ids)
 
 
-async def _wait_for_handover(config: HostdConfig, node_id: str, database_ids: Collection[str]) -> None:
+async def wait_for_handover(config: HostdConfig, node_id: str, database_ids: Collection[str]) -> None:
     """Wait until each database that can leave a node has its primary elsewhere. Raises `Unavailable`."""
     import asyncio
 

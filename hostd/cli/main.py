@@ -51,6 +51,7 @@ COMMANDS = {
     "leave": "hostd.cli.leave:leave",
     "purge": "hostd.cli.leave:purge",
     "update": "hostd.cli.update:update",
+    "patch": "hostd.cli.patch:patch_group",
     "tls": "hostd.cli.tls:tls_group",
     "discovery": "hostd.cli.discovery:discovery_group",
 }

@@ -31,6 +31,7 @@ from hostd.client import NodeRecords
 from hostd.config import SETTINGS, HostdConfig, load
 from hostd.node import compatibility, discovery_process, self_update, updates
 from hostd.node.cluster.roster import read_nodes
+from hostd.node.patching import runs
 from hostd.tables import UPDATE_LOCK
 from hostd.types import HostStatus
 
@@ -238,6 +239,8 @@ class VersionSwitch:
 
     async def _acquire_lock(self, lease: int) -> None:
         owner, current_lock = self._config.host_id.encode(), await self._store.get(UPDATE_LOCK.key())
+        if current_lock and current_lock.value == runs.LOCK_OWNER.encode():
+            raise runs.busy_error()
         if current_lock and current_lock.value != owner:  # a lock in this node's name is stale and can be replaced
             raise Conflict(f"node {current_lock.value.decode()} is being updated")
         await self._store.replace(

@@ -27,6 +27,7 @@ from hostd.config import HostdConfig
 from hostd.node import compatibility, discovery_process, self_update, state_format, updates
 from hostd.node.cluster.roster import read_nodes
 from hostd.node.identity import node_uuid, retirement
+from hostd.node.patching.runs import excluding_patches
 from hostd.node.updates import UpdateAttempt, UpdateRequest, UpdateStatus
 from hostd.silences import planned_work
 from hostd.tables import PENDING_UPDATES, UPDATE_VERSION
@@ -325,7 +326,11 @@ def update(
         release_id = release_file.install(location, config.state_dir, allows_downgrade=allow_downgrade)
 
     async def run() -> None:
-        async with updates.open_store(config) as store, planned_work(store, "update"):
+        async with (
+            updates.open_store(config) as store,
+            excluding_patches(store, config.host_id),
+            planned_work(store, "update"),
+        ):
             rollout = ClusterUpdate(config, store)
             if version_id:
                 await rollout.update_local_node(version_id)

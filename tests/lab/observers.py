@@ -29,11 +29,13 @@ def http_load(
     path: str = "/",
     *,
     keep_alive: bool = False,
+    has_fallback: bool = False,
     interval_s: float = REQUEST_INTERVAL_S,
 ) -> Iterator[list[RequestResult]]:
     """Send sequential requests for an app to each address, and yield the growing list of results.
 
-    With `keep_alive`, each client reuses its connection, as browsers do.
+    With `keep_alive`, each client reuses its connection, as browsers do. With `has_fallback`, a client that cannot
+    connect tries the other addresses, as for a name with several A records. No request is ever sent twice.
     """
     results: list[RequestResult] = []
     stop = threading.Event()
@@ -43,6 +45,8 @@ def http_load(
             while not stop.wait(interval_s):
                 started_s, failure = time.monotonic(), ""
                 try:
+                    if has_fallback and connection.sock is None:
+                        connection.sock = _connect_to_any([address, *(item for item in addresses if item != address)])
                     connection.request("GET", path, headers={"Host": f"{app}.flynn.test"})
                     with connection.getresponse() as response:
                         response.read()
@@ -55,6 +59,15 @@ def http_load(
 
     with _running_threads([lambda address=address: send_requests(address) for address in addresses], stop):  # type: ignore[misc]
         yield results
+
+
+def _connect_to_any(addresses: Sequence[str]) -> socket.socket:
+    for address in addresses:
+        with suppress(OSError):
+            sock = socket.create_connection((address, http.client.HTTP_PORT), timeout=1)
+            sock.settimeout(15)
+            return sock
+    raise ConnectionError("no node accepts connections")
 
 
 class SingletonMonitor:

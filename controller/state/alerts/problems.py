@@ -24,13 +24,15 @@ MOVE_CAUSE = "move"
 _LOST_NODE_KINDS = ("node-down", "node-unreachable")
 _FAMILIES = dict.fromkeys(PROCESS_KINDS, "process") | dict.fromkeys(_LOST_NODE_KINDS, "node")
 """Kinds that describe stages of one incident, and therefore share an ID."""
+_ALL_NODE_KINDS = ("reboot-required", "security-updates")
+"""Kinds that all nodes get at about the same time. They are one problem, so that they cause one alert."""
 
 
 def from_condition(condition: Condition, app_id: str = "", *, job_id: str = "", log_at: float = 0) -> Problem:
     """Return the problem for a condition. Its ID does not depend on the message or on the app's name."""
     identity = (
         _FAMILIES.get(condition.kind, condition.kind),
-        condition.node,
+        "" if condition.kind in _ALL_NODE_KINDS else condition.node,
         app_id or condition.app,
         condition.subject,
     )

@@ -39,9 +39,9 @@ async def test_drain_waits_until_the_member_on_the_node_is_a_standby(
             with monkeypatch.context() as patch:
                 patch.setattr(cluster, "HANDOVER_TIMEOUT_S", 0.0)
                 with pytest.raises(Unavailable, match=r"primary of postgres$"):
-                    await cluster._wait_for_handover(config, "a", {"postgres", "redis"})
+                    await cluster.wait_for_handover(config, "a", {"postgres", "redis"})
             await store.put(ALL_REDUNDANT_VOLUMES.key(), msgspec.json.encode(["0" * 16]))
-            await asyncio.wait_for(cluster._wait_for_handover(config, "a", {"postgres", "redis"}), 30)
+            await asyncio.wait_for(cluster.wait_for_handover(config, "a", {"postgres", "redis"}), 30)
             assert capsys.readouterr().out.startswith("redis has no other member. It stays on a")
             with pytest.raises(NodeHasVolumes, match=r"lost: member-2 of app redis$") as refusal:
                 await NodeRecords(store).check_no_volumes("a")

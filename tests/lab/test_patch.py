@@ -1,0 +1,158 @@
+"""`hostd patch` upgrades a package with apt and reboots three nodes under load. The tests share one lab.
+
+Lab machines share the host's kernel, so their `reboot` only creates a file. The test then cycles that machine's power.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from contextlib import ExitStack
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from controller.loops.alerts.debounce import START_DELAY_S
+from hostd.silences import SETTLE_S
+from tests.lab import database_failover as failover
+from tests.lab.database_sessions import InsertWorkload
+from tests.lab.observers import http_load
+from tests.lab.test_alert_counts import hints_of, receiving
+from tests.lab.test_doctor import expect_healthy
+from tests.support.hints import ends_problem, hint_command
+from tests.support.waiting import wait_until
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine, cut_power
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+POWER_OFF_S = START_DELAY_S + 15
+"""Long enough for an alert, if the node were not silenced."""
+SETUP_SCRIPT = r"""
+printf '#!/bin/sh\nsync -f /var/lib/hostd\ntouch /run/lab-reboot\n' >/usr/local/sbin/reboot
+chmod 755 /usr/local/sbin/reboot
+rm -f /usr/sbin/reboot /etc/apt/sources.list.d/*
+echo 'deb [trusted=yes] copy:/srv/archive ./' >/etc/apt/sources.list
+apt-get update
+apt-get install -y lab-package
+echo edited >/etc/lab-package.conf
+"""
+PUBLISH_SCRIPT = r"""
+mkdir -p /srv/archive /tmp/package/DEBIAN /tmp/package/etc
+cd /tmp/package
+printf 'Package: lab-package\nVersion: %s\nArchitecture: all\nMaintainer: Lab\nDescription: test\n' "$1" >DEBIAN/control
+echo /etc/lab-package.conf >DEBIAN/conffiles
+printf '#!/bin/sh\n[ ! -e /run/interrupt ] || { rm /run/interrupt; kill -9 $PPID; }\n' >DEBIAN/postinst
+chmod 755 DEBIAN/postinst
+echo "$1" >etc/lab-package.conf
+echo '[ -z "$2" ] || touch /run/reboot-required' >>DEBIAN/postinst
+cd /srv/archive
+dpkg-deb --build /tmp/package lab.deb
+digest() { sha256sum "$1" | cut -d ' ' -f 1; }
+dpkg-deb --field lab.deb >Packages
+printf 'Filename: ./lab.deb\nSize: %s\nSHA256: %s\n' "$(stat -c %s lab.deb)" "$(digest lab.deb)" >>Packages
+printf 'Suite: lab-security\nDate: %s\nSHA256:\n' "$(date -Ru)" >Release
+echo " $(digest Packages) $(stat -c %s Packages) Packages" >>Release
+"""
+
+
+def publish(lab: Lab, version: str) -> None:
+    for machine in lab.machines():
+        machine.run("sh", "-ec", PUBLISH_SCRIPT, "sh", version)
+
+
+def installed(machine: Machine) -> str:
+    return machine.run("dpkg-query", "--show", "--showformat=${Version} ${db:Status-Status}", "lab-package")
+
+
+def node_states(machine: Machine) -> list[str]:
+    return [row["state"] for row in json.loads(machine.run("hostd", "nodes", "--json"))]
+
+
+def power_off_on_request(machine: Machine) -> None:
+    try:
+        wait_until(f"{machine.name} reboots", (machine.root / "run/lab-reboot").exists, 900)
+    finally:
+        print(machine.try_run("tail", "-n", "40", "/var/lib/hostd/patch.log").text)
+    cut_power([machine])
+
+
+@pytest.fixture(scope="module")
+def workload(lab: Lab, three_nodes: list[Machine]) -> InsertWorkload:
+    return failover.create_workload(lab)
+
+
+@pytest.fixture(scope="module")
+def cluster(lab: Lab, workload: InsertWorkload) -> Lab:
+    """Replace the nodes' package sources, once the database's image has been built."""
+    publish(lab, "1")
+    for machine in lab.machines():
+        machine.run("sh", "-ec", SETUP_SCRIPT)
+    return lab
+
+
+def test_three_reboots_fail_no_request_lose_no_commit_and_send_no_alert(cluster: Lab, workload: InsertWorkload) -> None:
+    a, b, c = machines = cluster.machines()
+    messages: list[dict[str, Any]] = []
+    publish(cluster, "2")
+    assert c.try_run("sh", "-c", "touch /run/interrupt; dpkg --force-confold -i /srv/archive/lab.deb").status
+    assert installed(c) == "2 half-configured"
+    with receiving(cluster.gateway, messages) as url, ExitStack() as stack:
+        stack.callback(workload.stop.set)
+        workload.start()
+        failover.wait_until_rejoined(workload)
+        expect_healthy(cluster)
+        a.run("flynn", "alert", "add", "hook", url, "--no-test")
+        with http_load("hello", [machine.address for machine in machines], has_fallback=True) as results:
+            a.run("hostd", "patch", "--no-images", "--detach")
+            for machine, other in ((b, a), (c, a), (a, b)):
+                power_off_on_request(machine)
+                assert "is being patched" in other.try_run("hostd", "update").err
+                time.sleep(POWER_OFF_S)
+                machine.power_on()
+            print(b.run("hostd", "patch", "status", "--follow", timeout_s=900))
+            time.sleep(SETTLE_S + POWER_OFF_S)  # A silence only postpones an alert.
+        failover.wait_until_rejoined(workload)
+        failover.check_history(workload)
+        a.run("flynn", "alert", "remove", "hook")
+    times_s = sorted(insert.acknowledged_s for insert in workload.inserts if not insert.is_direct)
+    pause_s = max(later_s - earlier_s for earlier_s, later_s in pairwise(times_s))
+    print(f"{len(results)} requests, {len(workload.inserts)} commits, longest pause of commits {pause_s:.1f} s")
+    assert ([result for result in results if result.failure], messages) == ([], [])
+    for machine in machines:
+        assert (installed(machine), machine.run("cat", "/etc/lab-package.conf")) == ("2 installed", "edited\n")
+    assert node_states(a) == ["up"] * 3
+    expect_healthy(cluster)
+
+
+@ends_problem("patch-failed")
+def test_node_that_does_not_return_stops_the_run(cluster: Lab) -> None:
+    a, b, c = cluster.machines()
+    versions = installed(a), installed(c)
+    publish(cluster, "3")
+    a.run("hostd", "patch", "--no-images", "--detach", "--timeout", "90")
+    power_off_on_request(b)
+    result = c.try_run("hostd", "patch", "status", "--follow")
+    assert result.status
+    assert "stopped at node b, which stays drained: it has not come back" in result.err
+    b.power_on()
+    wait_until("b is back", lambda: node_states(a) == ["up", "draining", "up"], 300)
+    assert (installed(a), installed(c)) == versions
+    a.run(*hint_command(hints_of(a, "patch-failed")[0], "cancel"))
+    assert (node_states(a), hints_of(a, "patch-failed")) == (["up"] * 3, [])
+
+
+@ends_problem("security-updates", "reboot-required")
+def test_doctor_reports_updates_and_reboots_until_they_are_done(cluster: Lab) -> None:
+    a, b, c = cluster.machines()
+    c.run("apt-mark", "hold", "lab-package")
+    a.run("touch", "/run/reboot-required")
+    assert "security updates of lab-package" in a.try_run("hostd", "patch", "check").out
+    (hint,) = wait_until("the doctor reports it", lambda: hints_of(b, "security-updates"), 90)
+    assert hints_of(b, "reboot-required") == [hint]
+    b.run(*hint_command(hint, "patch"), "--no-images", "--detach")
+    power_off_on_request(a)
+    a.power_on()
+    print(b.run("hostd", "patch", "status", "--follow", timeout_s=900))
+    assert list(map(installed, (a, b, c))) == ["3 installed", "3 installed", "2 installed"]
+    expect_healthy(cluster)
