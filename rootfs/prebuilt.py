@@ -46,10 +46,13 @@ def prebuilt_layers(version_dir: Path = _VERSION_DIR) -> set[StoredLayer]:
 
 
 def store_layers(release_dir: Path, store: ImageStore) -> None:
-    """Add the layers of an unpacked release file to the store. Raises `BlobMismatch` or `OutOfSpace`."""
+    """Add the layers of an unpacked release file to the store. Raises `BlobMismatch` or `OutOfSpace`.
+
+    The file's signature covers the layers, and unpacking a layer checks its digest, so linking one does not.
+    """
     for layer in prebuilt_layers(release_dir):
         if not store.has_blob(layer.digest):
             path = release_dir / "layers" / digest_hex(layer.digest)
             with path.open("rb") as file:
                 os.fsync(file.fileno())  # The store may only link it.
-            store.add_blob(path, layer.digest, layer.size_bytes)
+            store.add_verified_blob(path, layer.digest)

@@ -2,7 +2,7 @@
 # Install and manage a node. docs/systems.md lists the supported systems.
 #
 #   provision.sh preflight          name everything that this machine lacks, and change nothing
-#   provision.sh packages [test|vm] install missing Debian packages (test and vm add test dependencies)
+#   provision.sh packages [SET]     install missing Debian packages (the sets test, vm and vagrant add test dependencies)
 #   provision.sh venv DIR [EXTRA]   create or refresh a virtual environment with the pinned libraries
 #   provision.sh up                 install or upgrade this node (a new node starts a one-node cluster)
 #   provision.sh join               install this node and join a cluster (run by the command from `hostd token`)
@@ -40,6 +40,7 @@ test_packages=(etcd-server postgresql haproxy nginx-light docker-registry git-lf
     tcpdump podman runc buildah umoci zsh fish libnginx-mod-stream knot knot-dnsutils chromium libnss3-tools
     apache2-utils busybox-static rsyslog rsyslog-gnutls xfsprogs btrfs-progs)
 vm_packages=(qemu-system-x86 qemu-system-arm qemu-utils kmod)
+vagrant_packages=(vagrant vagrant-libvirt libvirt-daemon-system libvirt-clients dnsmasq-base qemu-system-x86 qemu-utils rsync fdisk)
 python_packages=(hostd netns discovery controller router buildpack rootfs)
 sources=("${python_packages[@]}" vagrant/{provision,install}.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
 commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rebase hostd-rotate hostd-blobstore hostd-kit hostd-feed hostd-domain hostd-router hostd-acme hostd-signin flynn)
@@ -188,6 +189,7 @@ install_packages() {
     [ "${1:-}" != test ] || required+=("${test_packages[@]}")
     [ "${1:-}" != compiler ] || required+=("${compiler_packages[@]}")
     [ "${1:-}" != vm ] || required+=("${vm_packages[@]}")
+    [ "${1:-}" != vagrant ] || required+=("${vagrant_packages[@]}")
     for name in "${required[@]}"; do
         [ "$(dpkg-query -W -f '${db:Status-Status}' "$name" 2>/dev/null)" = installed ] || missing+=("$name")
     done
@@ -360,6 +362,7 @@ remove_unused_versions() {
     done
 }
 
+# The arguments are options for `hostd image preload`.
 install_all() {
     install_packages
     require_capabilities
@@ -375,7 +378,7 @@ install_all() {
     # A node that got the source from another node copies the layers once hostd runs.
     if is_release && [ -d "$source_dir/../layers" ]; then
         log_step "Storing the images"
-        "$version_dir/bin/hostd" image preload "$source_dir/.."
+        "$version_dir/bin/hostd" image preload "$@" "$source_dir/.."
     fi
 }
 
@@ -594,7 +597,7 @@ join() {
 install_for_update() {
     require_root install
     acquire_lock install
-    skips_image_build=yes install_all
+    skips_image_build=yes install_all --unpack
 }
 
 down() {

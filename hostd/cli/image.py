@@ -5,7 +5,8 @@ from __future__ import annotations
 import getpass
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 
 import click
@@ -15,6 +16,7 @@ from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, Un
 from hostd.cli.options import SETTINGS_EPILOG, always_json_option, hidden_setting_options, json_option
 from hostd.cli.output import format_mib, print_json, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, image_path
+from hostd.config import HostdConfig
 from hostd.types import HostImage, PruneResult
 
 _replace_option = click.option("--replace", is_flag=True, help="Replace an existing image with the same name.")
@@ -88,18 +90,43 @@ def build_images(target: DaemonTarget, /, names: Sequence[str], fresh: bool, **s
 
 @image_group.command("preload", example="hostd image preload /var/tmp/release", epilog=SETTINGS_EPILOG)
 @click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.option("--unpack", is_flag=True, help="Also unpack the platform's images, unless hostd has already run here.")
 @hidden_setting_options
 @click.pass_obj
-def preload_layers(target: DaemonTarget, /, directory: Path, **settings: str | None) -> None:
+def preload_layers(target: DaemonTarget, /, directory: Path, unpack: bool, **settings: str | None) -> None:
     """Store the layers of an unpacked release file.
 
     The installer runs this for you.
     """
+    import asyncio
+
     from rootfs.oci.store import ImageStore
     from rootfs.prebuilt import store_layers
 
+    config = target.local_config(settings)
     with _translate_errors():
-        store_layers(directory, ImageStore(target.local_config(settings).images_dir))
+        store_layers(directory, ImageStore(config.images_dir))
+        if unpack and not (config.state_dir / "hostd.lock").exists():  # Only one process may own the layer cache.
+            asyncio.run(_unpack_platform_layers(directory, config))
+
+
+async def _unpack_platform_layers(release_dir: Path, config: HostdConfig) -> None:
+    from rootfs.layers.cache import LayerCache
+    from rootfs.oci.store import ImageStore
+    from rootfs.prebuilt import read_manifest
+    from rootfs.types import PLATFORM_IMAGES
+
+    async def get_blob(digest: str) -> Path:
+        return ImageStore(config.images_dir).blob(digest)
+
+    manifest = read_manifest(release_dir)
+    config.state_dir.chmod(0o700)  # The layers contain setuid programs.
+    with closing(LayerCache(config.state_dir / "layers")) as cache:
+        cache.open()
+        for name, layer in manifest.layers.items() if manifest else ():
+            if name.partition("/")[0] in PLATFORM_IMAGES:
+                print(f"unpacking {name}", flush=True)
+                await cache.ensure(layer.digest, partial(get_blob, layer.digest))
 
 
 @image_group.command("import", example="hostd image import app.tar --name app", epilog=SETTINGS_EPILOG)

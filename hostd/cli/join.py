@@ -25,7 +25,7 @@ from discovery.wire.tls.contexts import read_ca_file
 from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.cli.options import json_option
 from hostd.cli.output import print_json
-from hostd.cli.target import DaemonTarget
+from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget
 from hostd.config import HostdConfig, settings_file, stored_mesh_address, with_host_ip
 from hostd.types import JoinRequest, JoinResponse, JoinToken, JoinTokenRequest, NodeStatus
 
@@ -64,7 +64,8 @@ def print_token(target: DaemonTarget, ttl_s: int, mesh: bool, cloud_init: bool, 
 
     The command is valid for one machine, which needs only Debian or Ubuntu, and curl.
     """
-    config, client = target.local_config(), target.client()
+    # The daemon runs two subprocesses and writes to the store. Each has its own deadline, with a specific error.
+    config, client = target.local_config(), target.client(SLOW_TIMEOUT_S)
     if mesh:
         _enable_mesh(client, SyncHttpClient(f"unix://{config.discovery_socket}"))
     token = client.request("POST", "/tokens", into=JoinToken, body=JoinTokenRequest(ttl_s=ttl_s))

@@ -18,7 +18,7 @@ from hostd.types import API_VERSION
 
 DEFAULT_TIMEOUT_S = 30.0
 SLOW_TIMEOUT_S = 600.0
-"""The timeout for requests that wait for a job to stop, or that read or delete many files."""
+"""The timeout for requests that wait for a job to stop or for a subprocess, or that read or delete many files."""
 
 
 @dataclass(frozen=True, kw_only=True)

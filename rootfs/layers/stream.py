@@ -1,6 +1,6 @@
 """Read an untrusted layer blob as a tar stream, one member at a time.
 
-Plain tar, gzip and zstd are detected by their magic bytes. Both the compressed and the uncompressed stream are hashed.
+Plain tar, gzip and zstd are detected by their magic bytes. The compressed and the uncompressed stream can be verified.
 A stream that exceeds the limits raises `LayerInvalid`. So do negative sizes, oversized extended headers and sparse
 members. The OCI spec advises against sparse members, and some send tarfile into an infinite loop.
 
@@ -74,10 +74,11 @@ class UnpackLimits:
 
 
 class _HashingReader(io.RawIOBase):
-    """A reader that hashes and counts the bytes that pass through it."""
+    """A reader that counts the bytes that pass through it, and hashes them if `is_hashed`."""
 
-    def __init__(self, file: Any, max_bytes: int | None = None) -> None:
+    def __init__(self, file: Any, max_bytes: int | None = None, *, is_hashed: bool) -> None:
         self._file = file
+        self._is_hashed = is_hashed
         self._hash = hashlib.sha256()
         self._max_bytes = max_bytes
         self.size_bytes = 0
@@ -87,7 +88,8 @@ class _HashingReader(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         chunk = self._file.read(len(buffer))
-        self._hash.update(chunk)
+        if self._is_hashed:
+            self._hash.update(chunk)
         self.size_bytes += len(chunk)
         if self._max_bytes is not None and self.size_bytes > self._max_bytes:
             raise LayerInvalid(f"the layer unpacks to more than {self._max_bytes} bytes")
@@ -149,10 +151,12 @@ def open_layer(blob: Path, limits: UnpackLimits, *, digest: str = "", diff_id: s
     """
     label = digest or blob.name
     with blob.open("rb") as file:
-        compressed_reader = _HashingReader(file)
+        compressed_reader = _HashingReader(file, is_hashed=bool(digest))
         try:
             uncompressed_reader = _HashingReader(
-                _decompress(compressed_reader, file), limits.unpacked_max_bytes(blob.stat().st_size)
+                _decompress(compressed_reader, file),
+                limits.unpacked_max_bytes(blob.stat().st_size),
+                is_hashed=bool(diff_id),
             )
             buffered_reader: Any = io.BufferedReader(uncompressed_reader, _CHUNK_BYTES)
             with tarfile.open(

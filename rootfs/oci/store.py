@@ -101,11 +101,14 @@ class ImageStore:
             raise BlobMismatch(
                 f"{source} is {actual_digest} ({actual_bytes} bytes), expected {digest} ({size_bytes} bytes)"
             )
-        self.create()
-        target = self.blob(actual_digest)
-        if not target.exists():
-            self._link_or_copy(source, target, actual_digest)
+        self.add_verified_blob(source, actual_digest)
         return actual_digest
+
+    def add_verified_blob(self, source: Path, digest: str) -> None:
+        """Add a file that is known to have this digest. Hard-links if possible."""
+        self.create()
+        if not self.blob(digest).exists():
+            self._link_or_copy(source, self.blob(digest), digest)
 
     def _link_or_copy(self, source: Path, target: Path, digest: str) -> None:
         try:

@@ -71,6 +71,8 @@ HOST_TIMEOUT_S = 120.0
 """How long hostd and its store may take to start on a busy host."""
 CONTROLLER_TIMEOUT_S = 60.0
 START_TIMEOUT_S = 180.0
+UNPACK_TIMEOUT_S = 900.0
+"""The additional time that the first job may wait for its layers."""
 DEPLOYMENT_TIMEOUT_S = 1800.0
 """The timeout of a whole deployment. Each job has its own timeout, so this one expires only without a leader."""
 REGISTRATION_TIMEOUT_S = 120.0
@@ -78,6 +80,8 @@ STABILITY_TIMEOUT_S = 15.0
 SLEEP_TIMEOUT_S = 15.0
 MIN_UPTIME_S = 1.0
 POLL_INTERVAL_S = 0.1
+_POLL_INTERVAL_MAX_S = 5.0
+_POLL_DELAY_FRACTION = 0.1
 LOG_TAIL_LINES = 10
 _INSPECT_HINT = "inspect the jobs with `hostd ps` and `hostd log JOB`"
 StepReporter = Callable[[str], None]
@@ -308,11 +312,14 @@ class Bootstrapper:
         raise Unavailable(f"host {self.status.host_id} is not registered in discovery", hint="hostd status")
 
     async def _wait_for_job(self, job: Job) -> None:
-        deadline_s = clock.monotonic_s() + START_TIMEOUT_S
+        started_s = clock.monotonic_s()
+        deadline_s = started_s + START_TIMEOUT_S
         while not job.is_up:
+            if job.status in ("pending", "starting"):
+                deadline_s = min(clock.monotonic_s(), started_s + UNPACK_TIMEOUT_S) + START_TIMEOUT_S
             if job.status in TERMINAL_JOB_STATUSES or clock.monotonic_s() > deadline_s:
                 raise StepFailed(await self._describe_failure(job), hint=f"hostd log {job.spec.id}", job_id=job.spec.id)
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await _pause(started_s)
             job = await self._host.job(job.spec.id)
 
     async def _describe_failure(self, job: Job) -> str:
@@ -384,13 +391,14 @@ class Bootstrapper:
         if app.release_id == release.id:
             return
         await self._deploy(app, await self._records.create_release(release), counts)
-        deadline_s = clock.monotonic_s() + SLEEP_TIMEOUT_S
+        started_s = clock.monotonic_s()
+        deadline_s = started_s + SLEEP_TIMEOUT_S
         await SLEEP_STATES.put(self._store, app.id, DRAINING)  # A router with a request deletes this again.
         while clock.monotonic_s() < deadline_s and await SLEEP_STATES.get(self._store, app.id):
             jobs = await self._call_controller(lambda client: client.send(LIST_JOBS(app.id)))
             if not jobs:
                 return
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await _pause(started_s)
 
     async def change_environment(
         self, name: str, variables: dict[str, str], *, unset: str = "", artifact_id: str = ""
@@ -419,12 +427,13 @@ class Bootstrapper:
             deployment = await rollout.begin(self._records, app, release, new)
         except DeploymentInProgress as error:  # wait for the deployment of an interrupted bootstrap
             deployment = await DeploymentStore(self._records).get(error.detail["deployment_id"])
-        deadline_s = clock.monotonic_s() + DEPLOYMENT_TIMEOUT_S
+        started_s = clock.monotonic_s()
+        deadline_s = started_s + DEPLOYMENT_TIMEOUT_S
         while not deployment.finished_at:
             if clock.monotonic_s() >= deadline_s:
                 message = f"the deployment of {app.name} did not finish within {DEPLOYMENT_TIMEOUT_S:g} s"
                 raise StepFailed(message, hint="run `hostd doctor`, then try again", deployment_id=deployment.id)
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await _pause(started_s)
             id = deployment.id
             deployment = await self._call_controller(lambda client: client.send(GET_DEPLOYMENT(id)))  # noqa: B023 (awaited at once)
         if deployment.status == "failed":
@@ -441,7 +450,8 @@ class Bootstrapper:
         await self._records.set_formation(app_id, release_id, scale_up)
 
     async def _wait_for_formation(self, app_id: str, release_id: str, plan: AppPlan) -> None:
-        deadline_s = clock.monotonic_s() + START_TIMEOUT_S
+        started_s = clock.monotonic_s()
+        deadline_s = started_s + START_TIMEOUT_S
         while True:
             jobs = await self._call_controller(lambda client: client.send(LIST_JOBS(app_id, query={"all": "1"})))
             jobs = [job for job in jobs if job.release_id == release_id]
@@ -459,7 +469,7 @@ class Bootstrapper:
                     ),
                     hint=_INSPECT_HINT,
                 )
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await _pause(started_s)
 
     async def _add_route(self, step: AddRoute) -> str:
         new, app, routes = step.route, await self._records.app(step.app), Routes(self._store)
@@ -512,6 +522,12 @@ class Bootstrapper:
         ) as http:
             status, _ = await http.exchange("GET", target or "/", headers=headers, timeout_s=5)
         return str(status)
+
+
+async def _pause(started_s: float) -> None:
+    """Sleep between two polls. A long wait means a slow host, where frequent polls take CPU time from the jobs."""
+    delay_s = (clock.monotonic_s() - started_s) * _POLL_DELAY_FRACTION
+    await asyncio.sleep(max(POLL_INTERVAL_S, min(delay_s, _POLL_INTERVAL_MAX_S)))
 
 
 async def _stop_jobs(host: HostClient, app_id: str) -> None:

@@ -196,6 +196,7 @@ class JoinServer:
         url = f"https://{self._config.external_ip}:{self._config.join_port}/join"
         text = _INSTALLER_SCRIPT.read_text().replace("@URL@", url).replace("@HOST@", self._config.host_id)
         text = text.replace("@TOKEN@", _token_of(request.raw)).replace("@ARCHITECTURE@", platform.machine())
+        text = text.replace("@VERSION_ID@", self_update.current_version())
         ca_pem = (self._config.tls_dir / "ca.pem").read_text().strip()
         return PlainTextResponse(text.replace("@CA_PEM@", ca_pem))
 

@@ -26,5 +26,10 @@ until command -v zstd >/dev/null ||
     echo "Waiting for another package manager" >&2
     sleep 10
 done
-echo "user=join:$JOIN_TOKEN" | curl -fsS -K - --speed-time 60 --cacert "$JOIN_CA" "$JOIN_URL/source" | tar --zstd -x -C "$install_prefix"
+version_dir=$install_prefix/programs/@VERSION_ID@
+if [ -e "$version_dir/.program" ]; then # installed by an earlier attempt, or by a release file with --no-start
+    cp -a "$version_dir/source" "$install_prefix"
+else
+    echo "user=join:$JOIN_TOKEN" | curl -fsS -K - --speed-time 60 --cacert "$JOIN_CA" "$JOIN_URL/source" | tar --zstd -x -C "$install_prefix"
+fi
 exec bash "$install_prefix/source/vagrant/provision.sh" join
