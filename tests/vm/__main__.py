@@ -116,7 +116,7 @@ def install_debian(tree: Path, arch: str, packages: Sequence[str]) -> None:
     if arch != HOST_ARCH:
         merge_usr = 'for name in bin sbin lib; do mkdir -p "$1/usr/$name"; ln -s "usr/$name" "$1"; done'
         variant_args = ["--variant=extract", "--include=?priority(required)", f"--setup-hook={merge_usr}"]
-    _run(
+    run_tool(
         "mmdebstrap", *variant_args, f"--architectures={arch}", "--mode=root", "--format=directory",
         '--aptopt=Acquire::Languages "none"', '--aptopt=APT::Install-Recommends "false"',
         *(f"--aptopt={line}" for line in sources.apt_options()),
@@ -129,8 +129,8 @@ def install_debian(tree: Path, arch: str, packages: Sequence[str]) -> None:
         for name, target in ALTERNATIVES.items():
             (tree / name).symlink_to(target)
         for modules_dir in tree.glob("lib/modules/*"):
-            _run("depmod", "--basedir", str(tree), modules_dir.name)
-        _run(sys.executable, "-m", "compileall", "-q", str(tree / f"usr/lib/python{python_layers.PYTHON_VERSION}"))
+            run_tool("depmod", "--basedir", str(tree), modules_dir.name)
+        run_tool(sys.executable, "-m", "compileall", "-q", str(tree / f"usr/lib/python{python_layers.PYTHON_VERSION}"))
 
 
 def build_foreign_images(store_dir: Path, arch: str) -> None:
@@ -152,7 +152,7 @@ def install_foreign_wheels(venv: Path, arch: str) -> None:
         for library in (*python_layers.deps(), metadata.distribution("hypothesis"))
         if any(file.suffix == ".so" for file in library.files or [])
     ]
-    _run(
+    run_tool(
         sys.executable, "-m", "pip", "install", "--no-deps", "--only-binary=:all:", "--upgrade",
         *(f"--platform=manylinux_2_{minor}_{MACHINE_BY_ARCH[arch]}" for minor in range(17, 37)),
         f"--target={venv}/lib/python{python_layers.PYTHON_VERSION}/site-packages", *requirements,
@@ -199,14 +199,14 @@ def lock_cache(cache_dir: Path) -> Iterator[None]:
         yield
 
 
-def _run(*command: str) -> None:
+def run_tool(*command: str) -> None:
     result = subprocess.run(command, capture_output=True, text=True)
     if result.returncode != 0:
         raise VmError(f"{command[0]}: {result.returncode}\n{(result.stdout + result.stderr)[-3000:]}")
 
 
 def _create_disk(path: Path, tree: Path, size: str) -> None:
-    _run("mkfs.ext4", "-q", "-F", "-E", "lazy_itable_init=1,root_owner=0:0", "-d", str(tree), str(path), size)
+    run_tool("mkfs.ext4", "-q", "-F", "-E", "lazy_itable_init=1,root_owner=0:0", "-d", str(tree), str(path), size)
 
 
 def create_payload_disk(directory: Path, arch: str, command: str, cuts_power: bool) -> Path:
@@ -222,7 +222,7 @@ def create_payload_disk(directory: Path, arch: str, command: str, cuts_power: bo
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy2(ROOT / name, root / name)
     # Compile the bytecode on the host. The emulated machine would otherwise spend most of its time compiling.
-    _run(sys.executable, "-m", "compileall", "-q", "-j", "2", str(root))
+    run_tool(sys.executable, "-m", "compileall", "-q", "-j", "2", str(root))
     ignore = shutil.ignore_patterns("mypy", "mypy-*", "ruff*", "state", "npm", "libexec", "playwright", "botocore")
     shutil.copytree(ROOT / ".venv", root / ".venv", symlinks=True, ignore=ignore, copy_function=_link_or_copy)
     if arch == HOST_ARCH:
@@ -337,7 +337,9 @@ def main() -> int:
         with lock_cache(cache_dir), tempfile.TemporaryDirectory(dir=cache_dir, prefix="run-") as name:
             directory = build_root_disk(arguments.arch)
             root = Path(name) / "root.qcow2"
-            _run("qemu-img", "create", "-q", "-f", "qcow2", "-b", str(directory / "root.raw"), "-F", "raw", str(root))
+            run_tool(
+                "qemu-img", "create", "-q", "-f", "qcow2", "-b", str(directory / "root.raw"), "-F", "raw", str(root)
+            )
             disk = create_payload_disk(Path(name), arguments.arch, command, has_systemd_tests)
             return boot(directory, arguments.arch, root, disk, arguments.memory_mib, arguments.monitor)
     except VmError as error:

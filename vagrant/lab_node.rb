@@ -1,0 +1,217 @@
+# Turn a Vagrant machine into a node. The first machine creates the cluster while the others install the release.
+# They then join one at a time. With libvirt, each machine has its own thread. Every step is safe to repeat.
+
+require "json"
+require "open3"
+
+# Vagrant prints its own errors without a backtrace.
+class LabError < Vagrant::Errors::VagrantError
+  attr_reader :error_message
+
+  def initialize(message)
+    @error_message = message
+    super()
+  end
+end
+
+class LabNode
+  GUEST_RELEASE = "/var/tmp/hostd.run"
+  COMMAND_TIMEOUT_S = 3600
+  RETRY_TIMEOUT_S = 900
+  RETRY_DELAY_S = 10
+  PROGRESS_INTERVAL_S = 30
+  SUCCESS_LINE = "lab: the script succeeded\n"
+  CLUSTER_LOCK = Mutex.new # held while a machine creates or joins the cluster
+
+  def initialize(machine)
+    @machine = machine
+  end
+
+  def require_release
+    release_file unless done?(:installed) || done?(:is_node)
+  end
+
+  def provision(address)
+    once(:is_node) do
+      if name == @machine.env.machine_names.first.to_s && peers.empty?
+        CLUSTER_LOCK.synchronize do
+          install(address, "Creating the cluster", "")
+          configure_client
+          mark(:is_node) # before the next machine gets the lock
+        end
+      else
+        install(address, "Installing the release", "--no-start")
+        step("Waiting for the other machines to create or join the cluster") { CLUSTER_LOCK.lock }
+        begin
+          step("Joining the cluster") { join }
+        ensure
+          CLUSTER_LOCK.unlock
+        end
+        configure_client
+      end
+    end
+  end
+
+  protected
+
+  def done?(marker)
+    @machine.data_dir.join(marker.to_s).exist? # Vagrant empties the directory when it destroys the machine
+  end
+
+  def running?
+    @machine.state.id == :running
+  end
+
+  # Run a script, yield each line of its output, and return its standard output.
+  # The script travels on standard input and is never shown, because it can contain a token.
+  def run(script, sudo: true)
+    output = { stdout: +"", stderr: +"" }
+    # Vagrant reports status 0 if the connection is reset, so the script also confirms that it has reached its end.
+    command = "timeout #{COMMAND_TIMEOUT_S} bash -euo pipefail <<'LAB'\n{\n#{script}\n} </dev/null\necho #{SUCCESS_LINE}LAB"
+    status = @machine.communicate.execute(command, sudo: sudo, error_check: false) do |stream, data|
+      text = data.dup.force_encoding("UTF-8").scrub
+      output[stream] << text
+      text.sub(SUCCESS_LINE, "").each_line(chomp: true) { |line| yield line } if block_given?
+    end
+    return output[:stdout].delete_suffix(SUCCESS_LINE) if status == 0 && output[:stdout].end_with?(SUCCESS_LINE)
+
+    reason = { 0 => "lost connection", 124 => "timeout" }.fetch(status, "exit status #{status}")
+    raise LabError, "#{reason} on #{name}: #{output[:stderr].lines.last(50).join.strip}"
+  end
+
+  private
+
+  def name
+    @machine.name.to_s
+  end
+
+  def peers
+    machines = (@machine.env.machine_names - [@machine.name]).map { |other| @machine.env.machine(other, @machine.provider_name) }
+    machines.map { |machine| LabNode.new(machine) }.select { |node| node.done?(:is_node) }
+  end
+
+  def release_file
+    path = ENV["LAB_RELEASE"] || Pathname(__dir__).parent.glob("dist/*.run").max_by(&:mtime)
+    return File.expand_path(path) if path && File.file?(path)
+
+    raise LabError, "There is no release file at #{path || "dist/*.run"}. Build one with `make release`, or set LAB_RELEASE."
+  end
+
+  def install(address, title, options)
+    once(:installed) do
+      step("Checking the machine") { run(<<~SH) }
+        if [[ $(hostname) != #{name} || $(ip -4 address) != *" #{address}/"* || ! -d /vagrant/examples ]]; then
+          echo 'Vagrant did not finish creating this machine. Remove it with `vagrant destroy #{name}`.' >&2
+          exit 1
+        fi
+        # By default hostd uses the address of the default route, which is the same on all VirtualBox machines.
+        mkdir -p /etc/hostd
+        [ -s /etc/hostd/hostd.toml ] || echo 'host_ip = "#{address}"' >/etc/hostd/hostd.toml
+      SH
+      # QEMU translates a program again whenever its address changes, which doubles the time that it takes to start.
+      step("Turning off address randomization") { run(<<~SH) } if ENV["LAB_DRIVER"] == "qemu"
+        echo kernel.randomize_va_space=0 >/etc/sysctl.d/hostd-lab.conf
+        sysctl -qp /etc/sysctl.d/hostd-lab.conf
+      SH
+      step("Copying #{File.basename(release_file)}") { copy_release }
+      step(title) { run_installer("dpkg --configure -a\nVERBOSE=1 bash #{GUEST_RELEASE} #{options}\nrm #{GUEST_RELEASE}") }
+    end
+  end
+
+  # Unlike Vagrant's own upload, rsync skips a file that an interrupted run has already copied.
+  def copy_release
+    info = @machine.ssh_info
+    ssh = ["ssh -p #{info[:port]} -o BatchMode=yes -o IdentitiesOnly=yes -o LogLevel=ERROR",
+           "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null", # as in `vagrant ssh`
+           *info[:private_key_path].map { |key| "-i '#{key}'" }].join(" ")
+    output, status = Open3.capture2e("rsync", "--times", "--copy-links", "--whole-file", "--timeout=#{RETRY_TIMEOUT_S}",
+                                     "--rsh", ssh, release_file, "#{info[:username]}@#{info[:host]}:#{GUEST_RELEASE}")
+    raise LabError, output.strip unless status.success?
+  end
+
+  def join
+    peer = peers.find { |node| node.running? }
+    raise LabError, "no node of the cluster is running" unless peer
+
+    retrying do
+      if run("[ ! -e /var/lib/hostd/joined_by ] || echo admitted").empty?
+        # The cluster may still list a destroyed machine, or an attempt that never received its credentials.
+        is_listed = JSON.parse(peer.run("hostd nodes --json")).any? { |node| node["id"] == name }
+        peer.run("hostd remove --force #{name}") if is_listed
+        token = JSON.parse(peer.run("hostd token --json"))
+        Vagrant::Util::CredentialScrubber.sensitive(token.fetch("secret")) # also hides it from `vagrant --debug`
+        run_installer(token.fetch("command"))
+      else
+        run("systemctl start hostd\nhostd bootstrap --no-steps --configure-cli")
+      end
+    end
+  end
+
+  def configure_client
+    step("Waiting for this node's router") do
+      retrying { run("curl -fsS --max-time 30 http://127.0.0.1/ping") }
+    end
+    step("Setting up flynn") do
+      retrying { run(<<~SH, sudo: false) }
+        sudo FLYNNRC=$HOME/.flynnrc hostd-bootstrap --no-steps --configure-cli
+        sudo chown $USER ~/.flynnrc
+        [ -e ~/.ssh/id_ed25519 ] || ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
+        flynn key-add
+      SH
+    end
+  end
+
+  # Show the titles of the installer's steps. Its other lines appear as progress, and in an error.
+  def run_installer(script)
+    run("{\n#{script}\n} >&2") do |line|
+      @machine.ui.detail("#{elapsed_s} s: #{line.delete_prefix("----- ")}") if line.start_with?("----- ")
+      @progress = line unless line.strip.empty?
+    end
+  end
+
+  def step(title)
+    @started_s, @progress = monotonic_s, nil
+    @machine.ui.output(title)
+    reporter = Thread.new do
+      loop do
+        sleep PROGRESS_INTERVAL_S
+        @machine.ui.detail("#{elapsed_s} s: #{title}#{" (#{@progress.strip[0, 160]})" if @progress}")
+      end
+    end
+    yield
+    @machine.ui.detail("#{elapsed_s} s: done")
+  rescue LabError => error
+    raise LabError, "#{title} failed: #{error.message}\n\nRun `vagrant up` again to resume."
+  ensure
+    reporter&.kill
+  end
+
+  def retrying
+    yield
+  rescue LabError => error
+    raise if elapsed_s > RETRY_TIMEOUT_S
+
+    @progress = "retrying after: #{error.message.lines.last(2).map(&:strip).join(" ")}"
+    sleep RETRY_DELAY_S
+    retry
+  end
+
+  def once(marker)
+    return if done?(marker)
+
+    yield
+    mark(marker)
+  end
+
+  def mark(marker)
+    @machine.data_dir.join(marker.to_s).write("")
+  end
+
+  def monotonic_s
+    Process.clock_gettime(Process::CLOCK_MONOTONIC)
+  end
+
+  def elapsed_s
+    (monotonic_s - @started_s).round
+  end
+end
