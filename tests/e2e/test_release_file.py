@@ -47,7 +47,7 @@ def block_package_indexes(sandbox: Sandbox) -> None:
     rule = f"oifname eth0 ip daddr != {sandbox.gateway} tcp dport != {{ 53, 80 }} drop"
     sandbox.run("nft", f"table inet offline {{ chain out {{ type filter hook postrouting priority 0; {rule}; }}; }}")
     probe = (sys.executable, "-m", "pip", "index", "versions", "--no-cache-dir", "--retries=0", "--timeout=2", "click")
-    assert sandbox.try_run(*probe).status != 0
+    assert sandbox.try_run(*probe, environment={"PIP_CONFIG_FILE": os.devnull}).status != 0
 
 
 @pytest.mark.parametrize(("suite", "is_ubuntu"), [("bookworm", False), ("trixie", False), ("trixie", True)])
