@@ -67,6 +67,7 @@ BENCHMARKS = {
     "sleep": Benchmark(8, ("sleep_memory", "sleep_cpu", "sleep_wake")),
     "scale": Benchmark(15, ("scale_2000",)),
     "client": Benchmark(7, ("client_env_set", "client_ps", "client_size")),
+    "install": Benchmark(1, ("install",)),
     "push_to_200": Benchmark(6, ("push_to_200",)),
     "push_change": Benchmark(3, ("push_django", "push_django_all", "push_nodejs", "push_nodejs_all")),
     "dockerfile": Benchmark(2, ("dockerfile_build", "dockerfile_disk", "dockerfile_disk_all", "dockerfile_change")),

@@ -100,6 +100,7 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "certificate_add": RowSpec("add one certificate to 5,000, from the store write to a handshake", 0.02),
         "dns_rps": RowSpec("DNS over UDP, 1,000 services with 10 instances", 5000.0, True, True),
         "dns_p99": RowSpec("DNS latency at 5,000 queries per second", 5.0, has_absolute_target=True),
+        "install": RowSpec("from the release file to a working cluster, on a fresh Debian 12", 0.25),
         "push_to_200": RowSpec("time from `git push` until the change is served"),
         "push_django": RowSpec("from `git push` of one line to the first new answer, Django with 59 packages", 0.25),
         "push_django_all": RowSpec("the same until every answer is new"),
