@@ -84,7 +84,7 @@ def store_wheels(wheels: dict[str, bytes]) -> Path:
     """Replace the stored wheels, and return the client's. uv and pipx read them again to upgrade or repair a tool."""
     client_name = next((name for name in wheels if name.startswith(_CLIENT_WHEEL_PREFIX)), None)
     if client_name is None:
-        raise InstallFailed("the cluster has no client to serve; run `make up` on a node")
+        raise InstallFailed("the cluster has no client to serve; run `make up` or the release file on a node")
     data_dir = os.environ.get("LOCALAPPDATA" if sys.platform == "win32" else "XDG_DATA_HOME")
     directory = Path(data_dir or Path.home() / ".local/share", "hostd-client").absolute()
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -104,7 +104,7 @@ def failed_deploys(
     latest = {item.app_id: item for item in sorted(deployments, key=lambda item: item.created_at) if item.finished_at}
     for app in apps.values():
         deployment, delivery, command = latest.get(app.id), deliveries.get(app.id), f"flynn -a {app.name}"
-        hint = "Fix the cause and run `make up` again." if is_system(app) else "Fix the cause and deploy again."
+        hint = "Fix the cause and run the update again." if is_system(app) else "Fix the cause and deploy again."
         if deployment and deployment.old_processes and not is_system(app):
             hint += f" To keep the current release instead, run `{command} restart`."
         if delivery and delivery.state == "failed" and not (deployment and deployment.created_at > _due_at(delivery)):

@@ -193,7 +193,7 @@ def test_failed_deploy_lasts_until_another_one_finishes_and_names_its_last_job()
     assert (problem.message, problem.job_id, problem.log_at) == ("The last deploy of app shop failed: crashed.", "b", 3)
     assert "restart" not in problem.hint
     restart = replace(failed, old_processes={"web": 1}, restart=RestartPlan(job_ids=()))
-    for meta, advice in (({}, "`flynn -a shop restart`."), ({"system": "true"}, "`make up` again.")):
+    for meta, advice in (({}, "`flynn -a shop restart`."), ({"system": "true"}, "run the update again.")):
         (problem,) = failed_deploys({APP.id: replace(apps[APP.id], meta=meta)}, [restart], {}, [])
         assert problem.message.startswith("The last restart")
         assert problem.hint.endswith(advice)
