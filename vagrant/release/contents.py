@@ -22,6 +22,7 @@ from hostd.runtime.spawner import native
 from rootfs.build import python_layers, recipes
 from rootfs.build.client import PYTHON_VERSIONS
 from rootfs.build.images import build_images
+from rootfs.build.sources import DEFAULT_MIRROR
 from rootfs.oci.store import ImageStore
 from rootfs.prebuilt import MANIFEST_PATH, PrebuiltManifest
 from rootfs.types import DEBIAN_SUITE, ReportProgress, StoredLayer, digest_hex
@@ -93,7 +94,12 @@ def _build_layers(tree: Path, cache_dir: Path, progress: ReportProgress) -> dict
     (tree / "layers").mkdir()
     with tempfile.TemporaryDirectory(dir=tree.parent) as directory:
         store = ImageStore(Path(directory))
-        for image in build_images(store.path, cache_dir, tree / "source", all_recipes, progress, is_strict=True):
+        # Apps install packages from the archive that the image names, so this host's own mirror would not do.
+        mirror = os.environ.get("HOSTD_IMAGE_MIRROR", DEFAULT_MIRROR)
+        images = build_images(
+            store.path, cache_dir, tree / "source", all_recipes, progress, mirror=mirror, is_strict=True
+        )
+        for image in images:
             layers.update(zip(recipes.layer_names(all_recipes, image.name), image.layers, strict=True))
         for digest in {layer.digest for layer in layers.values()}:
             store.blob(digest).rename(tree / "layers" / digest_hex(digest))
