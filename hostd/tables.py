@@ -103,6 +103,8 @@ UPDATE_LOCK = CATALOG.add(
 
 During a patch run it is `hostd patch`, without a lease.
 """
+REBASE_OWNER_PREFIX = "hostd rebase "
+"""Starts the value of `UPDATE_LOCK` while that command holds it."""
 UPDATE_COMMAND = CATALOG.add(
     Table("/update/command", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True)
 )

@@ -32,7 +32,7 @@ from hostd.config import SETTINGS, HostdConfig, load
 from hostd.node import compatibility, discovery_process, self_update, updates
 from hostd.node.cluster.roster import read_nodes
 from hostd.node.patching import runs
-from hostd.tables import UPDATE_LOCK
+from hostd.tables import REBASE_OWNER_PREFIX, UPDATE_LOCK
 from hostd.types import HostStatus
 
 HOSTD_START_TIMEOUT_S = 30.0
@@ -241,6 +241,8 @@ class VersionSwitch:
         owner, current_lock = self._config.host_id.encode(), await self._store.get(UPDATE_LOCK.key())
         if current_lock and current_lock.value == runs.LOCK_OWNER.encode():
             raise runs.busy_error()
+        if current_lock and current_lock.value.startswith(REBASE_OWNER_PREFIX.encode()):
+            raise Conflict("`hostd rebase` is running", hint="try again when it has finished")
         if current_lock and current_lock.value != owner:  # a lock in this node's name is stale and can be replaced
             raise Conflict(f"node {current_lock.value.decode()} is being updated")
         await self._store.replace(

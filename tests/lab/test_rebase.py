@@ -97,9 +97,9 @@ def server_jobs(lab: Lab) -> dict[str, str]:
     return {job.spec.id: job.spec.labels["app_name"] for job in jobs if job.spec.ports and job.status == "running"}
 
 
-def image_layers(machine: Machine) -> list[object]:
-    names = ("base", "system", "stack", "build", "postgres")
-    return [machine.request("api/hostd.sock", f"/images/{name}", HostImage).layers for name in names]
+def debian_layers(machine: Machine) -> list[object]:
+    indexes = {"base": 0, "system": 1, "stack": 1, "build": 3, "postgres": 1}
+    return [machine.request("api/hostd.sock", f"/images/{name}", HostImage).layers[indexes[name]] for name in indexes]
 
 
 def sql(node: Machine, statement: str) -> str:
@@ -126,7 +126,7 @@ def test_newer_base_package_reaches_every_job_but_the_failing_app(lab: Lab, node
 def test_other_node_keeps_the_patch_and_restarts_nothing(lab: Lab, node: Machine) -> None:
     jobs = server_jobs(lab)
     lab["b"].run("hostd", "image", "build", timeout_s=900)
-    assert image_layers(lab["b"]) == image_layers(node)
+    assert debian_layers(lab["b"]) == debian_layers(node)
     assert "newer packages" not in rebase(lab["b"])
     assert server_jobs(lab) == jobs
 

@@ -39,7 +39,7 @@ from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Conflict, NotFound, ServiceError, Unavailable
 from hostd.client import HostClient
 from hostd.silences import planned_work
-from hostd.tables import NODES, UPDATE_LOCK, UPDATE_VERSION
+from hostd.tables import NODES, REBASE_OWNER_PREFIX, UPDATE_LOCK, UPDATE_VERSION
 from hostd.types import ImageContent, JobSpec, LayerRef
 
 T = TypeVar("T")
@@ -243,7 +243,7 @@ async def _remove_replaced_images(needed_layers: set[tuple[LayerRef, ...]], host
 
 async def rebase(run_dir: Path) -> None:
     """Patch the images of the cluster of the host whose sockets are in `run_dir`. Raises `ServiceError`."""
-    owner = f"hostd-rebase-{token_hex(4)}".encode()
+    owner = f"{REBASE_OWNER_PREFIX}{token_hex(4)}".encode()
     async with (
         rootcommand.connect(run_dir, store_timeout_s=30.0) as clients,
         hold_lock(clients.store, tables.ROTATION_LOCK.key(), owner, "`hostd rotate` or `hostd rebase` is running"),

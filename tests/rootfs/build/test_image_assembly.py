@@ -23,6 +23,7 @@ from rootfs.build.images import build_images, cache_stored_packages
 from rootfs.errors import ImageBuildFailed, OutOfSpace, StoreBusy
 from rootfs.layers.stream import decompress
 from rootfs.oci.store import ImageStore
+from rootfs.prebuilt import PrebuiltManifest
 from rootfs.types import DEBIAN_SUITE, StoredImage
 from tests.support.build_tools import FakeBuildTools
 
@@ -128,12 +129,17 @@ def test_on_demand_image_is_built_on_the_stored_base_of_the_same_suite(
         build("database", suite="other")
 
 
+@pytest.mark.parametrize("is_release", [False, True])
 def test_stored_packages_replace_the_older_ones_in_the_cache(
-    build: BuildImages, tools: FakeBuildTools, tmp_path: Path
+    build: BuildImages, tools: FakeBuildTools, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_release: bool
 ) -> None:
     old = build("build")
+    if is_release:
+        layers = {f"{name}/packages": image.layers[-1] for name, image in old.items()}
+        manifest = PrebuiltManifest(version="1", suite=DEBIAN_SUITE, layers=layers)
+        monkeypatch.setattr("rootfs.build.images.read_manifest", lambda: manifest)
     tools.add("chroot", 'echo newer >"$1/top"')
-    patched = build("build", cache="other-node", keep=["base"])
+    patched = build("build", cache="other-node", keep=["base"], ignore_cache=True)
     assert list(patched) == ["stack", "build"]
     assert patched["stack"] != old["stack"]
     cache_stored_packages(tmp_path / "store", tmp_path / "cache", list(old), suite=DEBIAN_SUITE)
