@@ -4,21 +4,24 @@
 #   sh hostd-VERSION-ARCH.run [OPTION]...
 #   sh install.sh [OPTION]... FILE|URL
 #
-#   --key FILE       require this public key, and pin it (default: the pinned key, or else the release's own)
-#   --no-start       only install, so that starting a cluster or joining one takes less time later
-#   --unpack-to DIR  only verify the release and unpack it into an existing directory
+#   --key FILE         require this public key, and pin it (default: the pinned key, or else the release's own)
+#   --allow-downgrade  accept a release that is older than the installed one
+#   --no-start         only install, so that starting a cluster or joining one takes less time later
+#   --unpack-to DIR    only verify the release and unpack it into an existing directory
 #
 # A release file consists of this script, a tar archive, and an SSH signature of both (ssh-keygen(1), -Y sign).
 # The first and last parts have fixed sizes, so nothing is parsed before it is verified.
 set -eu
 umask 022
+PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin # dpkg needs them, and a plain `su` omits them
 
 publisher_key='' # set by `make release`
 header_bytes=8192
 signature_bytes=4096
 file_max_bytes=4294967296
 namespace=hostd-release
-pinned_key_file=${HOSTD_PREFIX:-/opt/hostd}/release-key.pub
+install_prefix=${HOSTD_PREFIX:-/opt/hostd}
+pinned_key_file=$install_prefix/release-key.pub
 
 die() { printf '%s\n' "$*" >&2; exit 1; }
 
@@ -85,14 +88,25 @@ unpack() {
         die "the release is for $architecture, but this machine is $(uname -m). Use the release file for $(uname -m)."
 }
 
+release_number() { sed -n 's/^VERSION = "\(.*\)"$/\1/p' "$1/source/discovery/wire/version.py"; }
+
+# The file of the first installation is often still there after an update.
+refuse_downgrade() {
+    installed=$(release_number "$install_prefix/venv" 2>/dev/null) || return 0
+    offered=$(release_number "$work_dir")
+    printf '%s\n' "$installed" "$offered" | sort -V -C ||
+        die "release $offered is older than the installed release $installed. Add --allow-downgrade if you intend this."
+}
+
 main() {
-    location='' key_file='' unpack_dir='' action=up
+    location='' key_file='' unpack_dir='' allows_downgrade='' action=up
     while [ $# -gt 0 ]; do
         case $1 in
         --key) key_file=${2:?--key needs a file} && shift ;;
         --unpack-to) unpack_dir=${2:?--unpack-to needs a directory} && shift ;;
+        --allow-downgrade) allows_downgrade=yes ;;
         --no-start) action=install ;;
-        -h | --help) head -n 9 "$0" | sed -n '2,$s/^# \{0,1\}//p' && return ;;
+        -h | --help) head -n 10 "$0" | sed -n '2,$s/^# \{0,1\}//p' && return ;;
         -*) die "unknown option $1. --help lists the options." ;;
         *) location=$1 ;;
         esac
@@ -104,6 +118,7 @@ main() {
         location=$0
     fi
     [ -n "$unpack_dir" ] || [ "$(id -u)" = 0 ] || die "installing hostd requires root. Run the command again with sudo."
+    [ -z "$unpack_dir" ] || [ -d "$unpack_dir" ] || die "$unpack_dir is not a directory. Create it first."
     work_dir=$(mktemp -d "${TMPDIR:-/var/tmp}/hostd-release-XXXXXX") # /tmp may be in memory
     copy=$work_dir/release
     trap 'rm -rf "$work_dir"' EXIT
@@ -113,7 +128,9 @@ main() {
     fetch
     verify
     unpack "${unpack_dir:-$work_dir}"
-    [ -n "$unpack_dir" ] || bash "$work_dir/source/vagrant/provision.sh" $action
+    [ -z "$unpack_dir" ] || return 0
+    [ -n "$allows_downgrade" ] || refuse_downgrade
+    bash "$work_dir/source/vagrant/provision.sh" $action
 }
 
 # A truncated download runs nothing, and no step reads the rest of a piped script.

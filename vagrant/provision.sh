@@ -19,6 +19,8 @@
 # Environment: CLUSTER_DOMAIN (default flynn.test), HOSTD_PREFIX (default /opt/hostd), HOSTD_* settings,
 # HOSTD_UP_LOG (default /var/log/hostd-up.log), VERBOSE=1 (`up` prints its log instead of the progress display).
 set -euo pipefail
+umask 022 # other users run flynn, and jobs read the images
+PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin # absent after a plain `su`, and in cron
 
 source_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 install_prefix=${HOSTD_PREFIX:-/opt/hostd}
@@ -184,6 +186,14 @@ apt_get() {
     [ -z "$errors" ] || echo "$errors" >&2
 }
 
+# apt refuses to work after dpkg was killed. Fail if there is nothing to finish.
+finish_interrupted_packages() {
+    [ -n "$(dpkg --audit; ls /var/lib/dpkg/updates)" ] || return 1
+    echo "Finishing an interrupted installation of packages"
+    NEEDRESTART_SUSPEND=1 dpkg --force-confdef --force-confold --configure --pending </dev/null || true # apt adds dependencies
+    apt_get install --fix-broken --no-remove
+}
+
 install_packages() {
     local required=("${packages[@]}") missing=() name
     [ "${1:-}" != test ] || required+=("${test_packages[@]}")
@@ -205,8 +215,8 @@ install_packages() {
         trap 'rm -f /usr/sbin/policy-rc.d' EXIT
     fi
     apt_get update || true # the source that failed may be an unrelated one
-    apt_get install "${missing[@]}" ||
-        die "cannot install ${missing[*]}. Check apt's sources. On Ubuntu, they must include the component universe."
+    apt_get install "${missing[@]}" || { finish_interrupted_packages && apt_get install "${missing[@]}"; } ||
+        die "cannot install ${missing[*]}. Check the free disk space and apt's sources. On Ubuntu, they must include the component universe."
 }
 
 pip_install() { "$1/bin/python" -m pip install -q "${@:2}" 2> >(grep -v -e DEPRECATION -e WARNING >&2); }
@@ -458,7 +468,8 @@ acquire_lock() {
     local lock_file=${HOSTD_RUN_DIR:-/run/hostd}.lock
     [ -z "${PROVISION_HAS_LOCK:-}" ] || return 0
     flock --nonblock "$lock_file" true || log_step "Waiting for another make up, down or purge to finish"
-    PROVISION_HAS_LOCK=yes exec flock --close "$lock_file" bash "${BASH_SOURCE[0]}" "$1"
+    cd / # `python -m` and `python -c` import from the working directory, and anyone can write to one such as /tmp
+    PROVISION_HAS_LOCK=yes exec flock --close "$lock_file" bash "$source_dir/vagrant/provision.sh" "$1"
 }
 
 install_new_node() {

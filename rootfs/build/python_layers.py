@@ -227,7 +227,11 @@ def run_pip(command: list[str], requirements_file: Path, label: str) -> None:
     """Run a pip command on exactly the hash-locked wheels in a file. Raises `ImageBuildFailed`."""
     arguments = [*command, "-q", "--no-deps", "--only-binary=:all:", "--require-hashes", "-r", str(requirements_file)]
     result = subprocess.run(
-        [sys.executable, "-m", "pip", *arguments], capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL
+        [sys.executable, "-P", "-m", "pip", *arguments],
+        capture_output=True,
+        text=True,
+        check=False,
+        stdin=subprocess.DEVNULL,
     )
     if result.returncode != 0:
         text = "\n  ".join([f"pip cannot download {label}:", *result.stderr.strip().splitlines()[-5:]])

@@ -97,3 +97,14 @@ def test_apt_waits_for_another_package_manager(tmp_path: Path, command: str, loc
             apt.communicate(timeout=60)
     assert first_line.startswith("Waiting for another package manager")
     assert apt.returncode == 0
+
+
+def test_steps_do_not_depend_on_the_callers_directory_umask_or_path(tmp_path: Path) -> None:
+    """In a directory such as /tmp, `python -m venv` would run any user's `venv.py` as root."""
+    program = tmp_path / "venv/bin/hostd"
+    program.parent.mkdir(parents=True)
+    program.write_text("#!/bin/sh\npwd; umask; command -v nft\n")
+    program.chmod(0o755)
+    settings = f"PATH=/usr/bin:/bin HOSTD_NO_SYSTEMD=1 HOSTD_PREFIX={tmp_path} HOSTD_RUN_DIR={tmp_path}/run"
+    result = run_isolated(f"umask 077; {settings} vagrant/provision.sh down")
+    assert result.stdout.split() == ["/", "0022", "/usr/sbin/nft"], result.stderr

@@ -34,7 +34,7 @@ class ReleaseSite:
         self, version: str = VERSION, key: str = "key", supports: int = MAX_CLUSTER_VERSION, **options: str
     ) -> Path:
         for name, text in (
-            (VERSION_FILE, f"MAX_CLUSTER_VERSION = {supports}\n"),
+            (VERSION_FILE, f'VERSION = "{version}"\nMAX_CLUSTER_VERSION = {supports}\n'),
             ("vagrant/provision.sh", f'echo "$1" | tee -a {self.marker}'),
         ):
             path = self.directory / "my release/source" / name
@@ -136,3 +136,15 @@ def test_guide_verifies_a_file_without_running_it(site: ReleaseSite) -> None:
     for key in ("key", "foreign"):
         site.publish(key=key).rename(site.directory / "hostd-1.0.0-x86_64.run")
         assert (subprocess.run(["sh", "-ec", script], cwd=site.directory).returncode == 0) == (key == "key")
+
+
+@pytest.mark.needs_root
+def test_running_an_older_release_file_needs_permission(site: ReleaseSite) -> None:
+    (site.directory / "venv").mkdir()
+    (site.directory / "venv/source").symlink_to(ROOT)
+    path = site.publish("0.9.0")
+    assert "is older" in subprocess.run(["sh", path], capture_output=True, text=True).stderr
+    assert not site.marker.exists()
+    subprocess.run(["sh", path, "--allow-downgrade"], check=True)
+    subprocess.run(["sh", site.publish()], check=True)
+    assert site.marker.read_text() == "up\nup\n"
