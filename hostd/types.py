@@ -1160,6 +1160,7 @@ class PatchRun(msgspec.Struct, frozen=True, kw_only=True):
         has_drained: Whether the run, and not the operator, keeps it drained.
         boot_id: Its boot ID before the reboot.
         pinned_apps: By ID, the names of the apps and database servers that were still up on it after the drain.
+        known_network_problems: By node, those from before the run's first change. `None` until they are recorded.
         closes_at: The end of the weekly window, or 0 for a run that the operator has started.
     """
 
@@ -1170,6 +1171,7 @@ class PatchRun(msgspec.Struct, frozen=True, kw_only=True):
     has_drained: bool = False
     boot_id: str = ""
     pinned_apps: dict[str, str] = {}
+    known_network_problems: dict[str, tuple[str, ...]] | None = None
     closes_at: float = 0
     log: tuple[str, ...] = ()
     error: str = ""

@@ -96,7 +96,8 @@ class NodePatch:
 
     async def _prepare(self) -> None:
         await self._wait("a healthy cluster", self._check_cluster)
-        await self._save("looking for upgrades")
+        known_problems = self._known_network_problems(await self._retry(self._report))
+        await self._save("looking for upgrades", known_network_problems=known_problems)
         await asyncio.to_thread(packages.refresh)
         if await asyncio.to_thread(packages.is_interrupted):
             await self._save("an earlier installation was interrupted")
@@ -214,6 +215,12 @@ class NodePatch:
     async def _report(self) -> ClusterReport:
         return await self._host.cluster_report(timeout_s=REQUEST_TIMEOUT_S)
 
+    def _known_network_problems(self, report: ClusterReport) -> dict[str, tuple[str, ...]]:
+        """Return those that the run has not caused. The operator may keep a port closed on purpose."""
+        if self._run.known_network_problems is not None:
+            return self._run.known_network_problems
+        return {name: node.network_problems for name, node in report.reports.items()}
+
     async def _app_jobs(self) -> list[Job]:
         """Return the processes of apps and databases that are up on this node."""
         return [
@@ -227,7 +234,11 @@ class NodePatch:
 
     async def _check_cluster(self) -> None:
         report = await self._report()
-        for finding in diagnose(report):
+        known_problems, reports = self._known_network_problems(report), {}
+        for name, node in report.reports.items():
+            new_problems = tuple(item for item in node.network_problems if item not in known_problems.get(name, ()))
+            reports[name] = replace(node, network_problems=new_problems)
+        for finding in diagnose(replace(report, reports=reports)):
             if finding.blocks_placement or finding.kind in _BLOCKING_KINDS:
                 raise Unavailable(finding.message)
         for service, nodes in report.store.services.items() if report.store else ():

@@ -157,7 +157,7 @@ def check(config: HostdConfig, daemon_pid: int, *, should_refresh: bool) -> Pack
         read_status(config), fingerprint=fingerprint(), reboot_reason=reboot_reason(daemon_pid)
     )
     try:
-        if should_refresh:
+        if should_refresh or status.failure_count:  # Old lists cannot show that apt works again.
             refresh()
         names = tuple(sorted(name for name, is_security in pending_upgrades().items() if is_security))
         status = msgspec.structs.replace(status, security_updates=names, error="", failure_count=0)

@@ -86,6 +86,7 @@ async def begin(
     if previous and previous.has_unchecked_node and previous.nodes[0] in names:
         nodes = tuple(dict.fromkeys([previous.nodes[0], *names]))
         run = replace(run, nodes=nodes, has_drained=previous.has_drained, pinned_apps=previous.pinned_apps)
+        run = replace(run, known_network_problems=previous.known_network_problems)
     await _put(transaction, run)
     return run
 

@@ -57,6 +57,7 @@ class PatchRig:
         self.failing: set[str] = set()
         self.jobs: list[Job] = []
         self.problems: list[Condition] = []
+        self.network_problems: tuple[str, ...] = ()
         self.simulation = SIMULATION
 
     def run_program(self, *command: str, timeout_s: float = 0) -> str:
@@ -76,7 +77,10 @@ class PatchRig:
         names = tuple(node.id for node in nodes)
         services = dict.fromkeys(("hostd", *PLATFORM_SERVICES), names)
         view = StoreView(members=(), services=services, controller_leader="a", problems=tuple(self.problems))
-        reports = {name: NodeReport(host_id=name, version="1", store=view) for name in names}
+        reports = {
+            name: NodeReport(host_id=name, version="1", store=view, network_problems=self.network_problems)
+            for name in names
+        }
         return ClusterReport(host_id="a", nodes=tuple(nodes), reports=reports)
 
     async def start(self, options: str = "") -> None:
@@ -175,6 +179,29 @@ async def test_only_problems_of_the_cluster_stop_a_run(rig: PatchRig, kind: str,
     await rig.start("--allow-downtime")
     await rig.work()
     assert (rig.actions, await rig.is_drained()) == (actions, False)
+
+
+async def test_only_a_newly_blocked_port_stops_a_run(rig: PatchRig) -> None:
+    rig.network_problems = ("blocks tcp 2222",)
+    await rig.start("--reboot always")
+    assert (await rig.work()).step == "reboot"
+    rig.network_problems = ("blocks tcp 80,2222",)
+    for _ in range(2):
+        assert "80,2222" in (await rig.work()).error
+        await rig.start()
+    rig.network_problems = ("blocks tcp 2222",)
+    assert not (await rig.work()).nodes
+
+
+async def test_recheck_does_not_hide_an_unreachable_archive(rig: PatchRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refresh() -> None:
+        raise Internal("unreachable")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(packages, "refresh", refresh)
+        packages.check(rig.node.config, 0, should_refresh=True)
+        assert packages.check(rig.node.config, 0, should_refresh=False).error == "unreachable"
+    assert not packages.check(rig.node.config, 0, should_refresh=False).error
 
 
 async def test_missing_standby_stops_a_run(rig: PatchRig) -> None:
