@@ -157,10 +157,13 @@ def check(config: HostdConfig, daemon_pid: int, *, should_refresh: bool) -> Pack
         read_status(config), fingerprint=fingerprint(), reboot_reason=reboot_reason(daemon_pid)
     )
     try:
-        if should_refresh or status.failure_count:  # Old lists cannot show that apt works again.
-            refresh()
-        names = tuple(sorted(name for name, is_security in pending_upgrades().items() if is_security))
-        status = msgspec.structs.replace(status, security_updates=names, error="", failure_count=0)
+        try:
+            if should_refresh or status.failure_count:  # Old lists cannot show that apt works again.
+                refresh()
+        finally:  # One unreachable source must not hide the updates from the others.
+            names = tuple(sorted(name for name, is_security in pending_upgrades().items() if is_security))
+            status = msgspec.structs.replace(status, security_updates=names)
+        status = msgspec.structs.replace(status, error="", failure_count=0)
     except Internal as error:
         status = msgspec.structs.replace(status, error=error.message, failure_count=status.failure_count + 1)
     write_durably(config.state_dir / "packages.json", msgspec.json.encode(status))

@@ -199,7 +199,7 @@ async def test_recheck_does_not_hide_an_unreachable_archive(rig: PatchRig, monke
 
     with monkeypatch.context() as patch:
         patch.setattr(packages, "refresh", refresh)
-        packages.check(rig.node.config, 0, should_refresh=True)
+        assert packages.check(rig.node.config, 0, should_refresh=True).security_updates
         assert packages.check(rig.node.config, 0, should_refresh=False).error == "unreachable"
     assert not packages.check(rig.node.config, 0, should_refresh=False).error
 
