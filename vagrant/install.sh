@@ -33,7 +33,8 @@ require_command() {
     echo "Installing $*"
     apt-get update -qq || true # the lists may be recent enough, and the next command reports it if they are not
     DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=600 install -qq --no-install-recommends "$@" \
-        >"$work_dir/apt.log" 2>&1 || die "cannot install $*: $(tail -n 10 "$work_dir/apt.log")"
+        >"$work_dir/apt.log" 2>&1 || die "$(tail -n 10 "$work_dir/apt.log")
+cannot install $*. Make \`apt-get install $*\` work, and run this command again."
 }
 
 select_key() {

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import signal
 from collections.abc import Awaitable, Callable, Sequence
 
 import click
@@ -58,13 +59,17 @@ class ClusterUpdate:
         self._is_platform_changed = False
         self._is_committed = False
 
+    def check_names(self, node_ids: Sequence[str]) -> None:
+        """Raise `NotFound` unless all of these are nodes of the cluster."""
+        if unknown_ids := set(node_ids) - {self._local_id, *self._peer_ids}:
+            raise NotFound(f"node {sorted(unknown_ids)[0][:80]!r} not found", hint="`hostd nodes` lists the nodes")
+
     async def update_cluster(self, node_ids: Sequence[str], version_id: str = "") -> None:
         """Update the named nodes (default: all) to a version on this node (default: the running one).
 
         Raises `ServiceError`.
         """
-        if unknown_ids := set(node_ids) - {self._local_id, *self._peer_ids}:
-            raise NotFound(f"node {sorted(unknown_ids)[0][:80]!r} not found", hint="`hostd nodes` lists the nodes")
+        self.check_names(node_ids)
         await self._wait_for_store()
         local_status = await self._get_status(self._local_id)
         target_version, old_version = version_id or local_status.running_version, await self._rolled_out_version()
@@ -321,21 +326,22 @@ def update(
         raise Invalid("--local updates only this node", hint="leave out the node names")
     if version_id and location is not None:
         raise Invalid("--local and --to both name a version", hint="leave out --local")
-    release_id = ""
-    if location is not None:
-        release_id = release_file.install(location, config.state_dir, allows_downgrade=allow_downgrade)
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:  # A lost terminal must not leave an unpacked release behind.
+        signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGINT))
 
     async def run() -> None:
-        async with (
-            updates.open_store(config) as store,
-            excluding_patches(store, config.host_id),
-            planned_work(store, "update"),
-        ):
-            rollout = ClusterUpdate(config, store)
-            if version_id:
-                await rollout.update_local_node(version_id)
-            else:
-                await rollout.update_cluster(node_ids, release_id)
-                await rollout.print_cluster_version()
+        async with updates.open_store(config) as store, excluding_patches(store, config.host_id):
+            rollout, installed_id = ClusterUpdate(config, store), ""
+            if location is not None:
+                rollout.check_names(node_ids)
+                installed_id = await asyncio.to_thread(
+                    release_file.install, location, config.state_dir, allows_downgrade=allow_downgrade
+                )
+            async with planned_work(store, "update"):
+                if version_id:
+                    await rollout.update_local_node(version_id)
+                else:
+                    await rollout.update_cluster(node_ids, installed_id)
+                    await rollout.print_cluster_version()
 
     asyncio.run(run())
