@@ -50,8 +50,15 @@ def block_package_indexes(sandbox: Sandbox) -> None:
     assert sandbox.try_run(*probe, environment={"PIP_CONFIG_FILE": os.devnull}).status != 0
 
 
-@pytest.mark.parametrize(("suite", "is_ubuntu"), [("bookworm", False), ("trixie", False), ("trixie", True)])
-def test_minimal_system_installs_the_release_and_serves_an_app(suite: str, is_ubuntu: bool) -> None:
+@pytest.mark.parametrize(
+    ("suite", "is_ubuntu", "last_step"),
+    [
+        pytest.param("bookworm", False, "sh ~/hostd-*.run", id="debian-12"),
+        pytest.param("trixie", False, "hostd patch --reboot never", id="debian-13"),
+        pytest.param("trixie", True, "hostd image build --fresh valkey", id="ubuntu"),
+    ],
+)
+def test_minimal_system_installs_the_release_and_serves_an_app(suite: str, is_ubuntu: bool, last_step: str) -> None:
     path = release_file()
     with fresh_debian(suite, packages=()) as sandbox, download_site(path.parent, sandbox.gateway) as url:
         block_package_indexes(sandbox)
@@ -61,7 +68,6 @@ def test_minimal_system_installs_the_release_and_serves_an_app(suite: str, is_ub
         else:
             sh("cp", str(path), str(sandbox.directory / "files/root"))
             install = f"cd\nsh {path.name}"
-        last_step = "hostd image build --fresh valkey" if is_ubuntu else f"sh ~/{path.name}"
         script = "\n".join([install, USER_SETUP, DEPLOY_SCRIPT, last_step, "hostd down"])
         result = sandbox.run(*debian_command(sandbox, "bash", "-ec", script, has_cache=False), timeout_s=1800)
         assert "PostgreSQL 17" in result.out

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import functools
 import json
-import threading
 from collections.abc import Iterator
-from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -14,6 +11,7 @@ import pytest
 from hostd.types import HostImage, Job
 from tests.lab.snapshots import PLATFORM_SERVICES, is_serving, up_jobs
 from tests.support.hints import hint_command
+from tests.support.releases import download_site
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
@@ -58,15 +56,12 @@ printf 'Filename: %s\nSize: %s\nSHA256: %.64s\n\n' "$2.deb" "$(stat -c %s "$2.de
 def archive_dir(lab: Lab, node: Machine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Serve a package archive, and add it to the first node's builds. No setting can add an unsigned archive."""
     directory = tmp_path_factory.mktemp("archive")
-    handler = functools.partial(SimpleHTTPRequestHandler, directory=directory)
-    with ThreadingHTTPServer((lab.gateway, 0), handler) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        source = f"deb [trusted=yes] http://{lab.gateway}:{server.server_port} ./"
+    with download_site(directory, lab.gateway) as url:
+        source = f"deb [trusted=yes] {url} ./"
         edits = f's|self._mirror)]|& + ["{source}"]|;'
         edits += f"s|\\*_APT_OPTIONS,|& 'Acquire::http::Proxy::{lab.gateway} \"DIRECT\"',|"
         node.run("sh", "-c", 'sed -i "$1" /opt/hostd/venv/lib/*/site-packages/rootfs/build/debian.py', "sh", edits)
         yield directory
-        server.shutdown()
 
 
 def publish_newer(node: Machine, archive_dir: Path, package: str) -> None:
