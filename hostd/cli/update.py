@@ -326,7 +326,8 @@ def update(
         raise Invalid("--local updates only this node", hint="leave out the node names")
     if version_id and location is not None:
         raise Invalid("--local and --to both name a version", hint="leave out --local")
-    if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:  # A lost terminal must not leave an unpacked release behind.
+    if location is not None and signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:
+        # A lost terminal must not leave the unpacked release behind.
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGINT))
 
     async def run() -> None:
