@@ -70,7 +70,7 @@ TIERS = {
             "operations",
             SLOW_MARKERS,
             lab_files(
-                "backup blobstore cluster etcd growth image_apps mesh patch rebase restore_app rotate team_* *update"
+                "backup blobstore cluster etcd growth image_apps mesh patch* rebase restore_app rotate team_* *update"
             ),
         ),
         TierPart("faults", SLOW_MARKERS, ("lab/*",)),
