@@ -64,7 +64,8 @@ fetch() {
     *://*) die "the release's URL must start with https:// or http://" ;;
     *)
         [ -f "$location" ] || die "$location is not a file. Name a release file or its URL."
-        head -c $file_max_bytes <"$location" >"$copy" || die "cannot copy $location. Check the free space in ${work_dir%/*}."
+        dd bs=1M iflag=count_bytes,fullblock count=$file_max_bytes status=none <"$location" >"$copy" ||
+            die "cannot copy $location. Check the free space in ${work_dir%/*}."
         ;;
     esac
 }
@@ -82,7 +83,9 @@ verify() {
 }
 
 unpack() {
-    tail -c +$((header_bytes + 1)) "$copy" | tar -x -C "$1" || die "cannot unpack the release. Check the free space in ${1%/*}."
+    # dd only moves the file's offset. Large reads without a pipe need far fewer system calls.
+    { dd bs=$header_bytes skip=1 count=0 status=none && tar -x --record-size=1M -C "$1"; } <"$copy" ||
+        die "cannot unpack the release. Check the free space in ${1%/*}."
     rm "$copy"
     architecture=$(cat "$1/source/prebuilt/architecture")
     [ "$architecture" = "$(uname -m)" ] ||

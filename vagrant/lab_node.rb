@@ -164,8 +164,8 @@ class LabNode
   # Show the titles of the installer's steps. Its other lines appear as progress, and in an error.
   def run_installer(script)
     run("{\n#{script}\n} >&2") do |line|
-      @machine.ui.detail("#{elapsed_s} s: #{line.delete_prefix("----- ")}") if line.start_with?("----- ")
-      @progress = line unless line.strip.empty?
+      @progress = line.delete_prefix("----- ") unless line.strip.empty?
+      @machine.ui.detail("#{elapsed_s} s: #{@progress}") if line.start_with?("----- ")
     end
   end
 

@@ -88,7 +88,7 @@ def up() -> None:
     if BOX_NAME not in run("vagrant", "box", "list"):
         with tempfile.TemporaryDirectory(dir=STATE_DIR) as directory:
             run("vagrant", "box", "add", "--no-tty", "--name", BOX_NAME, str(build_box(Path(directory))))
-    output = run("vagrant", "up", "--no-tty", "--timestamp")
+    output = run("vagrant", "up", "--no-tty")
     assert "user=join:" not in output
     SSH_CONFIG.write_text(run("vagrant", "ssh-config"))
     expect_three_nodes()
