@@ -1,5 +1,5 @@
 # Turn a Vagrant machine into a node. The first machine creates the cluster while the others install the release.
-# They then join one at a time. With libvirt, each machine has its own thread. Every step is safe to repeat.
+# They then join it. With libvirt, each machine has its own thread. Every step is safe to repeat.
 
 require "json"
 require "open3"
@@ -21,7 +21,7 @@ class LabNode
   RETRY_DELAY_S = 10
   PROGRESS_INTERVAL_S = 30
   SUCCESS_LINE = "lab: the script succeeded\n"
-  CLUSTER_LOCK = Mutex.new # held while a machine creates or joins the cluster
+  CLUSTER_LOCK = Mutex.new # held while a machine creates the cluster or uses another's SSH connection
 
   def initialize(machine)
     @machine = machine
@@ -35,18 +35,16 @@ class LabNode
     once(:is_node) do
       if name == @machine.env.machine_names.first.to_s && peers.empty?
         CLUSTER_LOCK.synchronize do
-          install(address, "Creating the cluster", "")
+          prepare(address)
+          install("Creating the cluster") { create_cluster }
           configure_client
           mark(:is_node) # before the next machine gets the lock
         end
       else
-        install(address, "Installing the release", "--no-start")
-        step("Waiting for the other machines to create or join the cluster") { CLUSTER_LOCK.lock }
-        begin
-          step("Joining the cluster") { join }
-        ensure
-          CLUSTER_LOCK.unlock
-        end
+        prepare(address)
+        install("Installing the release") { run_release("--no-start") }
+        step("Waiting for the cluster") { CLUSTER_LOCK.synchronize {} }
+        step("Joining the cluster") { join }
         configure_client
       end
     end
@@ -97,9 +95,9 @@ class LabNode
     raise LabError, "There is no release file at #{path || "dist/*.run"}. Build one with `make release`, or set LAB_RELEASE."
   end
 
-  def install(address, title, options)
-    once(:installed) do
-      step("Checking the machine") { run(<<~SH) }
+  def prepare(address)
+    step("Preparing the machine") do
+      run(<<~SH)
         if [[ $(hostname) != #{name} || $(ip -4 address) != *" #{address}/"* || ! -d /vagrant/examples ]]; then
           echo 'Vagrant did not finish creating this machine. Remove it with `vagrant destroy #{name}`.' >&2
           exit 1
@@ -107,15 +105,41 @@ class LabNode
         # By default hostd uses the address of the default route, which is the same on all VirtualBox machines.
         mkdir -p /etc/hostd
         [ -s /etc/hostd/hostd.toml ] || echo 'host_ip = "#{address}"' >/etc/hostd/hostd.toml
+        # Give login sessions the weight of hostd. With the default, a command gets a twentieth of a busy core.
+        systemctl set-property user.slice CPUWeight=1000
       SH
       # QEMU translates a program again whenever its address changes, which doubles the time that it takes to start.
-      step("Turning off address randomization") { run(<<~SH) } if ENV["LAB_DRIVER"] == "qemu"
+      run(<<~SH) if ENV["LAB_DRIVER"] == "qemu"
         echo kernel.randomize_va_space=0 >/etc/sysctl.d/hostd-lab.conf
         sysctl -qp /etc/sysctl.d/hostd-lab.conf
       SH
-      step("Copying #{File.basename(release_file)}") { copy_release }
-      step(title) { run_installer("dpkg --configure -a\nVERBOSE=1 bash #{GUEST_RELEASE} #{options}\nrm #{GUEST_RELEASE}") }
     end
+  end
+
+  def install(title, &block)
+    once(:installed) do
+      step("Copying #{File.basename(release_file)}") { copy_release }
+      step(title, &block)
+      run("rm #{GUEST_RELEASE}")
+    end
+  end
+
+  def run_release(options = "")
+    run_installer("dpkg --configure -a\nVERBOSE=1 bash #{GUEST_RELEASE} #{options}")
+  end
+
+  # Once hostd runs, only the bootstrap remains, and it resumes much faster than the installer.
+  def create_cluster
+    begin
+      return run_release unless hostd_active?
+    rescue LabError
+      raise unless hostd_active?
+    end
+    retrying { run_installer("hostd-bootstrap --hide-key --configure-cli") }
+  end
+
+  def hostd_active?
+    run("systemctl is-active hostd || true") == "active\n"
   end
 
   # Unlike Vagrant's own upload, rsync skips a file that an interrupted run has already copied.
@@ -135,16 +159,20 @@ class LabNode
 
     retrying do
       if run("[ ! -e /var/lib/hostd/joined_by ] || echo admitted").empty?
-        # The cluster may still list a destroyed machine, or an attempt that never received its credentials.
-        is_listed = JSON.parse(peer.run("hostd nodes --json")).any? { |node| node["id"] == name }
-        peer.run("hostd remove --force #{name}") if is_listed
-        token = JSON.parse(peer.run("hostd token --json"))
-        Vagrant::Util::CredentialScrubber.sensitive(token.fetch("secret")) # also hides it from `vagrant --debug`
-        run_installer(token.fetch("command"))
+        run_installer(CLUSTER_LOCK.synchronize { join_command(peer) })
       else
         run("systemctl start hostd\nhostd bootstrap --no-steps --configure-cli")
       end
     end
+  end
+
+  def join_command(peer)
+    # The cluster may still list a destroyed machine, or an attempt that never received its credentials.
+    is_listed = JSON.parse(peer.run("hostd nodes --json")).any? { |node| node["id"] == name }
+    peer.run("hostd remove --force #{name}") if is_listed
+    token = JSON.parse(peer.run("hostd token --json"))
+    Vagrant::Util::CredentialScrubber.sensitive(token.fetch("secret")) # also hides it from `vagrant --debug`
+    token.fetch("command")
   end
 
   def configure_client
@@ -189,7 +217,8 @@ class LabNode
   def retrying
     yield
   rescue LabError => error
-    raise if elapsed_s > RETRY_TIMEOUT_S
+    deadline_s ||= monotonic_s + RETRY_TIMEOUT_S
+    raise if monotonic_s > deadline_s
 
     @progress = "retrying after: #{error.message.lines.last(2).map(&:strip).join(" ")}"
     sleep RETRY_DELAY_S

@@ -507,7 +507,11 @@ upgrade_node() {
 run_up_steps() {
     apt_output=/dev/stdout
     [ -n "$1" ] || is_release || install_packages compiler # with the other packages, which saves a run of apt
-    skips_image_build=$1 install_all
+    # hostd unpacks the images in the background, with ten times the CPU weight of a login session. On a single core,
+    # that would starve this script and the operator's first commands.
+    local preload_options=()
+    [ "$(nproc)" != 1 ] || preload_options=(--unpack)
+    skips_image_build=$1 install_all "${preload_options[@]}"
     "$version_dir/bin/hostd-bootstrap" --check --domain "$domain"
     if [ -n "$1" ]; then upgrade_node; else install_new_node; fi
     log_step Done

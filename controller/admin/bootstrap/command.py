@@ -20,7 +20,7 @@ import msgspec
 
 from controller.admin import rootcommand
 from controller.admin.bootstrap import ports
-from controller.admin.bootstrap.actions import HOST_TIMEOUT_S, Bootstrapper
+from controller.admin.bootstrap.actions import HOST_TIMEOUT_S, Bootstrapper, StepReporter
 from controller.admin.bootstrap.steps import (
     AnyStep,
     BootstrapManifest,
@@ -40,12 +40,13 @@ from controller.state.domains import sslip_domain
 from discovery import clock
 from discovery.client import Store
 from discovery.kit.cli import CliCommand
-from discovery.wire.errors import Invalid, ServiceError
+from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from router.names import is_host_name
 from router.settings import read_settings
 
 DEFAULT_DOMAIN = "cluster.test"
 MANIFEST_PATH = Path(__file__).parent / "manifest.json"
+_STEP_RETRIES_MAX = 2
 BUCKET_OUTPUT = "bucket"
 """The name of the stored output that holds the bucket setting of `hostd blobstore`."""
 
@@ -105,6 +106,16 @@ async def cluster_outputs(bootstrapper: Bootstrapper) -> dict[str, str]:
     }
 
 
+async def _run_with_retries(bootstrapper: Bootstrapper, step: AnyStep, report: StepReporter) -> dict[str, str]:
+    """Run a step. Repeat it if a request fails, which happens on a slow host while the platform's jobs start."""
+    for _ in range(_STEP_RETRIES_MAX):
+        try:
+            return await bootstrapper.run_step(step, report)
+        except Unavailable as error:
+            report(f"retrying after: {error.message}")
+    return await bootstrapper.run_step(step, report)
+
+
 async def run_steps(bootstrapper: Bootstrapper, manifest: BootstrapManifest, printer: StepPrinter) -> None:
     """Run the steps in order, and stop at the first failure. Consecutive `deploy-app` steps run concurrently."""
 
@@ -112,7 +123,7 @@ async def run_steps(bootstrapper: Bootstrapper, manifest: BootstrapManifest, pri
         step = substitute(manifest_step, bootstrapper.outputs)
         printer.print_step(step, "start")
         try:
-            output = await bootstrapper.run_step(step, lambda text: printer.print_step(step, "info", text))
+            output = await _run_with_retries(bootstrapper, step, lambda text: printer.print_step(step, "info", text))
         except ServiceError as error:
             printer.print_step(step, "error", error.message)
             raise

@@ -121,12 +121,13 @@ def running_jobs(host: FakeHost) -> dict[str, str]:
     return {job.spec.labels["app_name"]: job.spec.id for job in host.up_jobs()}
 
 
-async def test_time_to_unpack_the_first_image_does_not_count_as_start_time(
+async def test_slow_host_may_fail_requests_and_take_minutes_to_unpack_the_first_image(
     discovery: MemoryDiscovery, bootstrap_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     step = next(step for step in manifest.steps if isinstance(step, RunApp))
     process = ProcessType(args=("launch-after", str(actions.START_TIMEOUT_S + 30)))
     plan = msgspec.structs.replace(step.app, env={}, processes={"worker": process}, scale={"worker": 1})
+    bootstrap_host.unavailable_start_count = 2
     await run_bootstrap(discovery, BootstrapManifest(steps=(RunApp(id=step.id, app=plan),)))
     assert set(running_jobs(bootstrap_host)) == {"controller"}
 
