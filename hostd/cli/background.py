@@ -50,6 +50,11 @@ def _api_client(config: HostdConfig, *, timeout_s: float = 30.0) -> SyncHttpClie
     return SyncHttpClient(f"unix://{config.api_socket}", timeout_s=timeout_s)
 
 
+def has_systemd() -> bool:
+    """Return whether systemd manages this node's hostd."""
+    return not os.environ.get("HOSTD_NO_SYSTEMD") and Path("/run/systemd/system").is_dir()
+
+
 def require_root() -> None:
     """Raise `Unauthorized` unless this process runs as root."""
     if os.geteuid() != 0:

@@ -55,10 +55,6 @@ class _RunEnded(Exception):
     """The operator has cancelled the run, or another node has stopped it."""
 
 
-def _has_systemd() -> bool:
-    return not os.environ.get("HOSTD_NO_SYSTEMD") and Path("/run/systemd/system").is_dir()
-
-
 def _app_names(jobs: Iterable[Job]) -> str:
     return ", ".join(sorted({job.spec.labels.get("app_name", job.spec.id) for job in jobs}))[:300]
 
@@ -134,7 +130,7 @@ class NodePatch:
         if packages.boot_id() != self._run.boot_id:
             await self._save(f"is back with Linux {os.uname().release}; checking the node", step="check")
             return
-        if _has_systemd():
+        if background.has_systemd():
             try:
                 await asyncio.to_thread(packages.run, "systemctl", "is-enabled", "hostd")
             except Internal as error:
@@ -152,7 +148,7 @@ class NodePatch:
             await asyncio.sleep(self._options.timeout_s)
             raise DeadlineExceeded(f"it still runs {self._options.timeout_s} s after the command to reboot")
         except ServiceError:
-            if _has_systemd():
+            if background.has_systemd():
                 await asyncio.to_thread(packages.run, "systemctl", "start", "hostd")
             else:
                 await asyncio.to_thread(background.up, self._config)

@@ -136,7 +136,7 @@ class VersionSwitch:
         self._config, self._store = config, store
         self._attempt = updates.last_attempt(config)
         self._target_version, self._boot_version = self._attempt.version_id, self_update.boot_version()
-        self._has_systemd = not os.environ.get("HOSTD_NO_SYSTEMD") and Path("/run/systemd/system").is_dir()
+        self._has_systemd = background.has_systemd()
         self._was_store_healthy = False
         self._checks: dict[str, NodeCheck] = {}
 
