@@ -253,3 +253,24 @@ def test_cached_layers_need_no_archive(build: BuildImages, tools: FakeBuildTools
     for program in ("mmdebstrap", "apt-config"):
         tools.add(program, "exit 1")
     assert build("stack", mirror="default") == images
+
+
+def test_release_uses_its_own_layers_until_they_are_rebuilt(
+    build: BuildImages, tools: FakeBuildTools, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def install_release(version: str) -> StoredImage:
+        monkeypatch.setattr("rootfs.build.images.read_manifest", lambda: None)
+        tools.add("mmdebstrap", f"{BOOTSTRAP_SCRIPT}echo {version} >top")
+        stack = build("stack", cache=version)["stack"]
+        layers = dict(zip(("base/packages", "stack/packages"), stack.layers, strict=True))
+        manifest = PrebuiltManifest(version=version, suite=DEBIAN_SUITE, layers=layers)
+        monkeypatch.setattr("rootfs.build.images.read_manifest", lambda: manifest)
+        assert (build("stack")["stack"], tools.take_commands()) == (stack, [])
+        return stack
+
+    first_stack = install_release("1.0.0")
+    tools.add("mmdebstrap", f"{BOOTSTRAP_SCRIPT}echo patched >top")
+    assert build("stack", ignore_cache=True)["stack"] == build("stack")["stack"] != first_stack
+    ImageStore(tmp_path / "store").remove_blob(install_release("1.0.1").layers[1].digest)
+    with pytest.raises(ImageBuildFailed, match="does not have the release's layer stack/packages"):
+        build("stack")
