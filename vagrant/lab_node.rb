@@ -75,6 +75,8 @@ class LabNode
 
     reason = { 0 => "lost connection", 124 => "timeout" }.fetch(status, "exit status #{status}")
     raise LabError, "#{reason} on #{name}: #{output[:stderr].lines.last(50).join.strip}"
+  rescue Vagrant::Errors::NetSSHException, Vagrant::Errors::SSHConnectionTimeout, Vagrant::Errors::SSHDisconnected => error
+    raise LabError, "cannot reach #{name} with SSH: #{error.message.strip}"
   end
 
   private
@@ -105,8 +107,9 @@ class LabNode
         # By default hostd uses the address of the default route, which is the same on all VirtualBox machines.
         mkdir -p /etc/hostd
         [ -s /etc/hostd/hostd.toml ] || echo 'host_ip = "#{address}"' >/etc/hostd/hostd.toml
-        # Give login sessions the weight of hostd. With the default, a command gets a twentieth of a busy core.
+        # Give sshd and login sessions the weight of hostd. With the default, a command gets a twentieth of a busy core.
         systemctl set-property user.slice CPUWeight=1000
+        systemctl set-property system.slice CPUWeight=1000
       SH
       # QEMU translates a program again whenever its address changes, which doubles the time that it takes to start.
       run(<<~SH) if ENV["LAB_DRIVER"] == "qemu"

@@ -49,12 +49,11 @@ cd site
 curl -fs -o /dev/null http://site.localhost/ || flynn -a site deploy
 flynn -a site scale web=2
 """
-SHOW_LIBRARY = "dpkg-query --show 'libssl3*' | awk 'NF == 2'"
-"""Print the name and version of a package that Debian updates often. hostd uses it, so an upgrade needs a reboot."""
-DOWNGRADE_LIBRARY = f"""
-read -r package _ < <({SHOW_LIBRARY})
-oldest=$(apt-cache madison "$package" | awk 'END {{ print $3 }}')
-sudo DEBIAN_FRONTEND=noninteractive apt-get install -qq --allow-downgrades --no-remove "$package=$oldest"
+SHOW_LIBRARY = "dpkg-query --show libexpat1"
+"""Debian updates this package often. Python links to it, so an upgrade needs a reboot."""
+DOWNGRADE_LIBRARY = """
+oldest=$(apt-cache madison libexpat1 | awk 'END { print $3 }')
+sudo DEBIAN_FRONTEND=noninteractive apt-get install -qq --allow-downgrades --no-remove "libexpat1=$oldest"
 """
 
 
