@@ -138,7 +138,7 @@ class LabNode
     rescue LabError
       raise unless hostd_active?
     end
-    retrying { run_installer("hostd-bootstrap --hide-key --configure-cli") }
+    retrying { run_installer("hostd-bootstrap --hide-key --default-domain flynn.test --configure-cli") }
   end
 
   def hostd_active?
