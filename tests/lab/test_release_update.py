@@ -265,7 +265,7 @@ def test_signed_update_works_from_a_node_that_never_had_a_release_file(lab: Lab,
         wait_until("the databases run the new code", lambda: not member_releases(workload) & old_releases, 600)
         failover.wait_until_rejoined(workload)
     assert_cluster_runs(lab.machines(), versions(node)[0])
-    assert all(NEXT_RELEASE in machine.run("hostd", "--version") for machine in lab.machines())
+    assert all(NEXT_RELEASE in machine.run("hostd", "version") for machine in lab.machines())
     failover.check_history(workload)
     assert_file_is_refused(lab, "is older", upload(node, release_file()))
     expect_healthy(lab)
