@@ -89,7 +89,7 @@ def build_images(target: DaemonTarget, /, names: Sequence[str], fresh: bool, **s
 
 
 @image_group.command("preload", example="hostd image preload /var/tmp/release", epilog=SETTINGS_EPILOG)
-@click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
 @click.option("--unpack", is_flag=True, help="Also unpack the platform's images, unless hostd has already run here.")
 @hidden_setting_options
 @click.pass_obj
@@ -101,8 +101,10 @@ def preload_layers(target: DaemonTarget, /, directory: Path, unpack: bool, **set
     import asyncio
 
     from rootfs.oci.store import ImageStore
-    from rootfs.prebuilt import store_layers
+    from rootfs.prebuilt import read_manifest, store_layers
 
+    if read_manifest(directory) is None:
+        raise NotFound(f"{directory} is not an unpacked release", hint="unpack one with `sh FILE --unpack-to DIR`")
     config = target.local_config(settings)
     with _translate_errors():
         store_layers(directory, ImageStore(config.images_dir))
