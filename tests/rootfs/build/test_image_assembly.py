@@ -196,7 +196,7 @@ def test_extra_layers_are_rebuilt_only_when_their_inputs_change(
     tools.add("npm", "mkdir -p node_modules/a; touch node_modules/a/b")
     with zipfile.ZipFile(tmp_path / "a.whl", "w") as archive:
         archive.writestr("a", "")
-    monkeypatch.setattr(sys, "executable", str(tools.add("pip", f'cp {tmp_path}/a.whl "${{4#--dest=}}"')))
+    monkeypatch.setattr(sys, "executable", str(tools.add("pip", f'cp {tmp_path}/a.whl "${{5#--dest=}}"')))
     monkeypatch.setattr(python_layers, "with_bytecode", compile_bytecode)  # The stand-in for Debian has no Python.
     monkeypatch.setattr(python_layers, "deps", lambda: [metadata.distribution("iniconfig")])
     monkeypatch.setattr(python_layers, "JOB_CODE_PATHS", ("job.py",))

@@ -112,7 +112,7 @@ def test_recipe_selects_files_of_a_wheel_that_pip_verifies(tmp_path: Path, monke
         for name, text in {"tool": "#!", "tool.txt": "", "lib/": "", "lib/a/b": "b"}.items():
             archive.writestr(name, text)
     tools = FakeBuildTools(tmp_path)
-    script = f'cp {tmp_path}/tool.whl "${{4#--dest=}}"; cp "${{10}}" {tmp_path}/requirements'
+    script = f'cp {tmp_path}/tool.whl "${{5#--dest=}}"; cp "${{11}}" {tmp_path}/requirements'
     monkeypatch.setattr(sys, "executable", str(tools.add("python", script)))
     wheel = Wheel(requirement="a==1", sha256=("1", "2"), files={"tool": "bin/t", "lib/": "usr/"}, links={"bin/u": "t"})
     expected = [("bin/t", b"#!", 0o755), ("usr/a/b", b"b", 0o644), ("bin/u", "t", 0o777)]
