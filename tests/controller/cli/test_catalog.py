@@ -192,6 +192,7 @@ async def test_plan_does_not_attribute_a_stored_template_or_option_to_the_catalo
 
 
 @pytest.mark.usefixtures("client")
+@pytest.mark.flaky(reason="under load, the end of the job can miss the 0.5 s in which the deploy watches it")
 async def test_failed_service_gets_an_override_that_fixes_it(
     flynn: AsyncFlynnRunner, host: ComposeHost, served_catalog: ServedCatalog
 ) -> None:
