@@ -305,7 +305,8 @@ install_version() {
     mkdir "$version_dir/source"
     (cd "$source_dir" && tar -ch --exclude=__pycache__ "${sources[@]}" README.md) | tar -x --no-same-owner -C "$version_dir/source"
     (cd "$version_dir/source" && cp -a "${python_packages[@]}" "$site_packages_dir/")
-    "$version_dir/bin/python" -m compileall -q -j 0 "$site_packages_dir"
+    # Jobs have their own copy of the code, so omit the packages that run there.
+    "$version_dir/bin/python" -m compileall -q -j 0 -x 'site-packages/(buildpack|controller/(appliances|loops|server|web))/' "$site_packages_dir"
     # Most modules of the libraries run only in jobs. Compile those of the daemons here, so that it costs them no memory.
     ! is_release || "$version_dir/bin/python" -I -c 'import hostd.daemon, discovery.daemon, controller.cli.main'
     install_c_programs
