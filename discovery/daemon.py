@@ -73,6 +73,7 @@ SETTINGS = (
     Setting("socket", "/run/hostd/discovery/discovery.sock", str, "Unix socket to listen on"),
     Setting("dns_address", "", str, "HOST:PORT to serve DNS on (default: no DNS server)"),
     Setting("raft_address", "127.0.0.1:4001", str, "HOST:PORT for Raft traffic (unused in standalone mode)"),
+    Setting("election_timeout_s", DEFAULT_RAFT_TIMEOUTS.election_timeout_s, float, "Raft election timeout"),
     Setting("initial_members", "", str, "ID=HOST:PORT,… of all initial members (default: only this member)"),
     Setting("tls_ca", "", str, "CA that members trust (default: run standalone, without a Raft port)"),
     Setting("tls_cert", "", str, "certificate with CN=member_id and OU=discovery-member (OU=host for an agent)"),
@@ -262,7 +263,9 @@ async def run(settings: dict[str, Any]) -> None:
     if result := offline.apply_pending(Path(settings["state_dir"])):
         log.warning("%s", result)
     cluster = _raft_config(settings)
-    daemon = Daemon.create(Path(settings["state_dir"]), settings["member_id"] or settings["raft_address"], cluster)
+    member_id, election_timeout_s = settings["member_id"] or settings["raft_address"], settings["election_timeout_s"]
+    timeouts = RaftTimeouts(heartbeat_interval_s=election_timeout_s / 5, election_timeout_s=election_timeout_s)
+    daemon = Daemon.create(Path(settings["state_dir"]), member_id, cluster, timeouts)
     socket = Path(settings["socket"])
     socket.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     try:

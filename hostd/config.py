@@ -27,6 +27,9 @@ DEFAULT_RUN_DIR = Path("/run/hostd")
 ANY_ADDRESS = "0.0.0.0"  # noqa: S104 — compared, not bound
 _HOST_PLACEHOLDER = "host"
 """In a listen address, stands for `host_ip` and restricts the port to the cluster's nodes."""
+DEFAULT_ELECTION_TIMEOUT_S = 0.5
+_ELECTION_TIMEOUT_MAX_S = 2.5
+"""An election can take twice as long, and must fit between a lease's renewal and its fence (`hostd.node.registry`)."""
 _UNIX_PATH_MAX_BYTES = 107
 _MESH_FILE_NAME = "mesh"
 MALLOC_ENV = {
@@ -113,7 +116,7 @@ def _parse_mtu(text: str) -> int:
     return mtu
 
 
-def _range_parser(low: int, high: int, kind: type[int] | type[float] = int) -> Callable[[str], int | float]:
+def _range_parser(low: float, high: float, kind: type[int] | type[float] = int) -> Callable[[str], int | float]:
     def parse(text: str) -> int | float:
         number = kind(text)
         if not low <= number <= high:
@@ -186,6 +189,13 @@ SETTINGS: tuple[Setting, ...] = (
         "host:4001",
         _parse_listen_address,
         "listen address for Raft traffic between the store's members",
+    ),
+    Setting(
+        "election_timeout_s",
+        DEFAULT_ELECTION_TIMEOUT_S,
+        _range_parser(DEFAULT_ELECTION_TIMEOUT_S, _ELECTION_TIMEOUT_MAX_S, float),
+        "how long the store waits for its leader, up to 2.5; must be the same on all nodes. Raise it for slow machines "
+        "or networks. The store and the databases then take longer to fail over",
     ),
     Setting(
         "store", "", _parse_urls, "comma-separated https URLs of an etcd (3.4 or later) to replace the built-in store"
@@ -289,6 +299,7 @@ class HostdConfig(msgspec.Struct, frozen=True, kw_only=True):
     port_high: int
     default_registry: str
     raft_address: str
+    election_timeout_s: float
     store: str
     store_ca: str
     store_cert: str

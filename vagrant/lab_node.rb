@@ -111,8 +111,9 @@ class LabNode
         systemctl set-property user.slice CPUWeight=1000
         systemctl set-property system.slice CPUWeight=1000
       SH
-      # QEMU translates a program again whenever its address changes, which doubles the time that it takes to start.
       run(<<~SH) if ENV["LAB_DRIVER"] == "qemu"
+        grep -q ^election_timeout_s /etc/hostd/hostd.toml || echo 'election_timeout_s = 2.5' >>/etc/hostd/hostd.toml
+        # QEMU translates a program again whenever its address changes, which doubles the time that it takes to start.
         echo kernel.randomize_va_space=0 >/etc/sysctl.d/hostd-lab.conf
         sysctl -qp /etc/sysctl.d/hostd-lab.conf
       SH

@@ -106,7 +106,7 @@ class MemberAgent:
         ttl_s = REPLICATED_HEARTBEAT_TTL_S if has_urgent_failover else SINGLE_HEARTBEAT_TTL_S
         try:
             if self._lease:
-                await store.lease_keep_alive(self._lease)
+                ttl_s = await store.lease_keep_alive(self._lease)  # A slow store grants more than was requested.
         except LeaseNotFound:
             self._lease, self._published = 0, None
         self._lease = self._lease or await store.lease_grant(ttl_s)

@@ -54,7 +54,6 @@ log = logging.getLogger(__name__)
 
 ETCD_VERSION, ETCD_CLUSTER_VERSION = "3.4.23", "3.4.0"
 """The etcd release that the gateway is compatible with. Clients use it to select their API variant."""
-LEASE_TTL_MIN_S = 2
 API_PATH_PREFIXES = ("/v3", "/v3beta", "/v3alpha")
 
 _PEER_URL_PATTERN = re.compile(r"https?://([^/\s@]+:\d+)/?")
@@ -195,7 +194,7 @@ class Gateway:
     async def _lease_grant(self, raw: bytes, role: Role) -> bytes:
         role.check_lease()
         request = requests.decode(raw, requests.GrantJson)
-        lease = await self._leases.grant(max(request.TTL, LEASE_TTL_MIN_S), request.ID)
+        lease = await self._leases.grant(max(request.TTL, self._leases.ttl_min_s), request.ID)
         return self._encode_reply({"ID": str(lease.id), "TTL": str(lease.ttl_s)})
 
     async def _lease_revoke(self, raw: bytes, role: Role) -> bytes:

@@ -41,6 +41,11 @@ class Leases:
         member.set_lease_handler(RenewLeases, self._renew_all)
         member.set_lease_handler(GetLeaseTtls, self._all_remaining_s)
 
+    @property
+    def ttl_min_s(self) -> int:
+        """The shortest TTL that a client may get."""
+        return self._member.timeouts.lease_ttl_min_s
+
     async def grant(self, ttl_s: int, id: int = 0) -> Lease:
         """Create a lease. If `id` is 0, choose a random ID.
 

@@ -97,6 +97,7 @@ class Member:
     ) -> None:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.member_id = member_id
+        self.timeouts = timeouts
         self.keyring = Keyring.beside(directory)
         self._directory = directory
         self._disk = disk

@@ -18,7 +18,7 @@ from pathlib import Path
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Conflict, Unavailable
-from hostd.config import ANY_ADDRESS, MALLOC_ENV, HostdConfig
+from hostd.config import ANY_ADDRESS, DEFAULT_ELECTION_TIMEOUT_S, MALLOC_ENV, HostdConfig
 from hostd.errors import JobNotFound
 from hostd.node import self_update
 from hostd.node.cluster.roster import read_nodes
@@ -68,9 +68,12 @@ def command(config: HostdConfig) -> tuple[str, ...]:
 
 def _member_flags(config: HostdConfig) -> tuple[str, ...]:
     """Return the flags that configure the daemon as a Raft member, or as a proxy for the external store."""
-    if not config.store:
-        return (f"--tls-ca={config.tls_dir / 'ca.pem'}", f"--tls-cert={config.member_pem}")
-    return (f"--members={config.store}", f"--tls-ca={config.store_ca}", f"--tls-cert={config.store_cert}")
+    if config.store:
+        return (f"--members={config.store}", f"--tls-ca={config.store_ca}", f"--tls-cert={config.store_cert}")
+    flags = (f"--tls-ca={config.tls_dir / 'ca.pem'}", f"--tls-cert={config.member_pem}")
+    if config.election_timeout_s == DEFAULT_ELECTION_TIMEOUT_S:  # A store of release 0.3.0 lacks the option.
+        return flags
+    return (*flags, f"--election-timeout-s={config.election_timeout_s}")
 
 
 def _api_flags(config: HostdConfig) -> tuple[str, ...]:

@@ -262,3 +262,14 @@ def test_incomplete_api_settings_stop_the_daemon_with_a_usage_error(process: Dae
     assert process.child is not None
     assert process.child.wait(120) == Invalid.exit_code
     assert "api_listen requires api_ca and api_cert" in process.log
+
+
+@pytest.mark.parametrize(("flags", "ttl_min_s"), [([], 2), (["--election-timeout-s=2.5"], 10)])
+async def test_shortest_lease_follows_the_election_timeout(
+    process: DaemonProcess, flags: list[str], ttl_min_s: int
+) -> None:
+    process.flags += flags
+    process.start()
+    async with Store(process.address) as store:
+        granted_ttls_s = [await store.lease_keep_alive(await store.lease_grant(ttl_s)) for ttl_s in (1, 20)]
+    assert granted_ttls_s == [ttl_min_s, 20]

@@ -20,7 +20,7 @@ from discovery.daemon import Daemon
 from discovery.keyring import NO_KEYS
 from discovery.raft.fsm import StateMachine
 from discovery.raft.member import Member
-from discovery.raft.membership.config import MemberStatus, Peer
+from discovery.raft.membership.config import DEFAULT_RAFT_TIMEOUTS, MemberStatus, Peer
 from discovery.raft.proposals import COMMAND_MAX_BYTES
 from discovery.raft.replica import Listeners
 from discovery.store import codec
@@ -46,6 +46,7 @@ class MemoryMember:
     is_leader = True
     keyring = NO_KEYS
     reencrypt = None
+    timeouts = DEFAULT_RAFT_TIMEOUTS
 
     def __init__(self, log: list[bytes]) -> None:
         self._log = log

@@ -12,6 +12,7 @@ incarnation.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import secrets
 from dataclasses import dataclass, field
@@ -60,6 +61,11 @@ class RaftTimeouts:
     heartbeat_interval_s: float = 0.1
     election_timeout_s: float = 0.5
     lost_voter_timeout_s: float = 30.0
+
+    @property
+    def lease_ttl_min_s(self) -> int:
+        """The shortest TTL that is granted. As in etcd, it grows with the delay that the members tolerate."""
+        return math.ceil(4 * self.election_timeout_s)
 
 
 DEFAULT_RAFT_TIMEOUTS = RaftTimeouts()

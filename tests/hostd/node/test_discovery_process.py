@@ -44,7 +44,7 @@ class HungDiscoverySpawner:
 
 
 async def test_flags_follow_the_settings_and_the_boot_version(stand_in: StandInNode) -> None:
-    def flags(**settings: str) -> set[str]:
+    def flags(**settings: object) -> set[str]:
         return set(command(replace(stand_in.config, **settings)))
 
     stand_in.install(running=NEW, boot=OLD)
@@ -65,6 +65,7 @@ async def test_flags_follow_the_settings_and_the_boot_version(stand_in: StandInN
         f"--api-cert={tls}/server.pem",
     }
     assert flags(discovery_listen="0.0.0.0:9") - flags() == {"--api-listen=0.0.0.0:9", "--api-url=https://127.0.0.1:9"}
+    assert flags(election_timeout_s=2.5) ^ flags() == {"--election-timeout-s=2.5"}
     assert flags(store="etcd", store_ca="ca", store_cert="cert") - flags() == {
         "--members=etcd",
         "--tls-ca=ca",
