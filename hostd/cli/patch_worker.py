@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import secrets
 import sys
-import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
@@ -23,9 +23,10 @@ from msgspec.structs import replace
 
 from discovery import clock
 from discovery.client import Store
+from discovery.kit import logging as wire_logging
 from discovery.kit.config import setting_options
 from discovery.kit.supervisor import supervise
-from discovery.wire.errors import DeadlineExceeded, Internal, ServiceError, Unavailable
+from discovery.wire.errors import DeadlineExceeded, ServiceError, Unavailable
 from hostd.cli import background
 from hostd.cli.cluster import wait_for_handover
 from hostd.client import HostClient, NodeRecords
@@ -36,6 +37,8 @@ from hostd.node.patching import packages, runs
 from hostd.silences import DRAIN_DURATION_S, silence_drain
 from hostd.tables import PATCH_RUN, STANDBYS
 from hostd.types import PLATFORM_SERVICES, ClusterReport, Job, PatchRun, server_cause
+
+log = logging.getLogger("hostd.patch")
 
 T = TypeVar("T")
 POLL_INTERVAL_S = 3.0
@@ -57,6 +60,17 @@ class _RunEnded(Exception):
 
 def _app_names(jobs: Iterable[Job]) -> str:
     return ", ".join(sorted({job.spec.labels.get("app_name", job.spec.id) for job in jobs}))[:300]
+
+
+async def _retry_for(timeout_s: float, request: Callable[[], Awaitable[T]]) -> T:
+    deadline_s = clock.monotonic_s() + timeout_s
+    while clock.monotonic_s() < deadline_s:
+        try:
+            return await request()
+        except Unavailable as error:
+            log.info("retrying: %s", error.message)
+        await asyncio.sleep(POLL_INTERVAL_S)
+    return await request()
 
 
 class NodePatch:
@@ -82,11 +96,11 @@ class NodePatch:
                 while self._run.is_active and self._run.nodes[0] == self._node:
                     await steps[self._run.step]()
         except _RunEnded:
-            print("the run was ended elsewhere")
-        except Exception as error:  # noqa: BLE001 — every failure must stop the run and reach the operator
+            log.info("the run was ended elsewhere")
+        except Exception as error:  # Every failure must stop the run and reach the operator.
+            log.exception("the step %s failed", self._run.step)
             reason = error.message if isinstance(error, ServiceError) else repr(error)
             await self._retry(partial(runs.fail, self._store, self._run, reason))
-            traceback.print_exc()
 
     # Steps
 
@@ -131,10 +145,7 @@ class NodePatch:
             await self._save(f"is back with Linux {os.uname().release}; checking the node", step="check")
             return
         if background.has_systemd():
-            try:
-                await asyncio.to_thread(packages.run, "systemctl", "is-enabled", "hostd")
-            except Internal as error:
-                raise Internal("hostd would not start at boot. Run `systemctl enable hostd` there") from error
+            await self._wait("hostd to be enabled", self._check_enabled)
         await self._vacate()  # The upgrade took time, so the cluster may have changed.
         await self._wait("one-off jobs", self._check_one_off_jobs, is_optional=True)
         await self._wait_for_redundancy()
@@ -143,13 +154,16 @@ class NodePatch:
         await self._save("rebooting" + (f", which interrupts {_app_names(jobs)}" if jobs else ""))
         try:
             # The system's shutdown would kill the jobs and the store at once, before they could hand over.
-            await asyncio.to_thread(background.shut_down, self._config, print)
+            try:
+                await asyncio.to_thread(background.shut_down, self._config, log.info)
+            except Unavailable as error:  # The request cannot be withdrawn, so hostd would exit later and stay down.
+                log.warning("rebooting although %s", error.message)
             await asyncio.to_thread(packages.run, "reboot", timeout_s=self._options.timeout_s)
             await asyncio.sleep(self._options.timeout_s)
             raise DeadlineExceeded(f"it still runs {self._options.timeout_s} s after the command to reboot")
         except ServiceError:
             if background.has_systemd():
-                await asyncio.to_thread(packages.run, "systemctl", "start", "hostd")
+                await asyncio.to_thread(packages.run, "systemctl", "restart", "hostd")  # It may still be stopping.
             else:
                 await asyncio.to_thread(background.up, self._config)
             raise
@@ -243,6 +257,11 @@ class NodePatch:
             if missing := sorted(report.reports.keys() - set(nodes)):
                 raise Unavailable(f"no {service} is up on node {missing[0]}")
 
+    async def _check_enabled(self) -> None:
+        state = await asyncio.to_thread(packages.run, "systemctl", "show", "--property=UnitFileState", "hostd")
+        if "UnitFileState=enabled" not in state.split():
+            raise Unavailable("hostd would not start at boot. Run `systemctl enable hostd` there")
+
     async def _check_standbys(self) -> None:
         """Require that all but one member of each running PostgreSQL server stream. Its problem would appear late."""
         running_names = set()
@@ -300,29 +319,26 @@ class NodePatch:
     # Waiting and saving
 
     async def _retry(self, request: Callable[[], Awaitable[T]]) -> T:
-        deadline_s = clock.monotonic_s() + self._options.timeout_s
-        while clock.monotonic_s() < deadline_s:
-            with contextlib.suppress(Unavailable, DeadlineExceeded):
-                return await request()
-            await asyncio.sleep(POLL_INTERVAL_S)
-        return await request()
+        return await _retry_for(self._options.timeout_s, request)
 
     async def _save(self, message: str, **changes: Any) -> None:
         after = replace(self._run, log=(*self._run.log, f"{self._node}: {message[:400]}"), **changes)
         if not await self._retry(partial(runs.swap, self._store, self._run, after)):
             raise _RunEnded
         self._run = after
-        print(message)
+        log.info("%s", message)
 
     async def _wait(self, subject: str, check: Callable[[], Awaitable[object]], *, is_optional: bool = False) -> bool:
         """Repeat a check, and return whether it has passed. Raises `DeadlineExceeded` unless it is optional."""
         timeout_s = min(GRACE_S, self._options.timeout_s) if is_optional else self._options.timeout_s
-        started_s, is_announced = clock.monotonic_s(), False
+        started_s, is_announced, reason = clock.monotonic_s(), False, ""
         while await self._retry(partial(PATCH_RUN.get, self._store)) == self._run:
             try:
                 await check()
                 return True
             except ServiceError as error:
+                if error.message != reason:
+                    log.info("waiting for %s: %s", subject, error.message)
                 reason, waited_s = error.message, clock.monotonic_s() - started_s
             if waited_s >= timeout_s:
                 if not is_optional:
@@ -339,7 +355,7 @@ class NodePatch:
 async def take_turn(config: HostdConfig) -> None:
     """Continue the stored run, if it is this node's turn."""
     async with Store(f"unix://{config.discovery_socket}") as store, HostClient(f"unix://{config.api_socket}") as host:
-        run = await PATCH_RUN.get(store)
+        run = await _retry_for(GRACE_S, partial(PATCH_RUN.get, store))  # The store is busiest after a boot.
         if run and run.is_active and run.nodes[0] == config.host_id:
             await NodePatch(config, store, host, run).run()
 
@@ -351,6 +367,8 @@ def main(task: str, **settings: str | None) -> None:
     """Run a task for `hostd.node.patching.agent`. Unlike `check`, `recheck` uses the package lists as they are."""
     os.umask(0o022)
     os.environ.setdefault("HOME", "/root")
+    wire_logging.configure()
+    log.info("started the task %s", task)
     config = load(settings)
     if task == "patch":
         asyncio.run(take_turn(config))

@@ -159,7 +159,7 @@ class StandInNode:
         self._stack.push_async_callback(cast(Any, resource).close)
         return resource
 
-    def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def start(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Run a task until the test ends. Its exception fails the test."""
         task = asyncio.create_task(coroutine)  # noqa: TID251 — a task group cannot span a fixture's setup and teardown
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import subprocess
 import sys
 from typing import Literal
@@ -26,6 +27,8 @@ from hostd.node.patching import packages, runs
 from hostd.tables import DRILL, PATCH_RUN, PATCH_WINDOW
 from hostd.types import PatchRun
 from rootfs.files import try_lock
+
+log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 5.0
 STALL_TIMEOUT_S = 4 * 3600.0
@@ -85,10 +88,10 @@ class PatchAgent:
                 await runs.fail(self._store, run, f"it has not come back within {timeout_s} s")
             elif self._steps.older_than(STALL_TIMEOUT_S, step_ids):
                 await runs.fail(self._store, run, f"the step {run.step} has taken {STALL_TIMEOUT_S / 3600:g} hours")
-            elif node == self._config.host_id:
-                await start_worker(self._config, "patch")
         except Unavailable:  # With two nodes, the store is down while the voter reboots.
             self._absences = clock.AgeTracker()
+        if node == self._config.host_id and await start_worker(self._config, "patch"):
+            log.info("started the patch worker at the step %s; see patch.log", run.step)
         return POLL_INTERVAL_S
 
     async def _check_packages(self) -> None:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from controller.state.alerts.problems import from_condition, merge_by_id
 from discovery import clock
 from discovery.kit.informer import Informers
-from discovery.wire.errors import Conflict, Internal
+from discovery.wire.errors import Conflict, DeadlineExceeded, Internal
 from hostd import cluster_version
 from hostd.cli import background, patch_worker
 from hostd.conditions import Conditions
@@ -59,11 +59,14 @@ class PatchRig:
         self.problems: list[Condition] = []
         self.network_problems: tuple[str, ...] = ()
         self.simulation = SIMULATION
+        self.unit_state = "enabled"
 
     def run_program(self, *command: str, timeout_s: float = 0) -> str:
         if "--simulate" in command:
             return self.simulation
-        for action in {"upgrade", "reboot", "run", "rebase"}.intersection(command):
+        if command[:2] == ("systemctl", "show"):
+            return f"UnitFileState={self.unit_state}\n"
+        for action in {"upgrade", "reboot", "run", "rebase", "restart"}.intersection(command):
             if "--download-only" not in command:
                 self.actions.append(action)
                 if action in self.failing:
@@ -140,6 +143,43 @@ async def test_run_holds_the_lock_across_the_reboot_and_restores_the_drain(rig: 
     assert rig.actions == ["upgrade", "down", "reboot", "run", "rebase"]
     assert (await rig.is_drained(), await UPDATE_LOCK.get(rig.store)) == (was_drained, None)
     assert "is complete" in (await rig.node.hostd("patch status --follow")).stdout
+
+
+async def test_slow_shutdown_does_not_leave_the_node_down(rig: PatchRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    def shut_down(*_: object) -> None:
+        raise DeadlineExceeded("hostd is still running")
+
+    monkeypatch.setattr(background, "shut_down", shut_down)
+    await rig.start("--reboot always")
+    assert ((await rig.work()).error, rig.actions) == ("", ["upgrade", "reboot"])
+
+
+@pytest.mark.parametrize(
+    ("unit_state", "actions"), [("enabled", ["down", "reboot", "restart"]), ("enabled-runtime", []), ("disabled", [])]
+)
+async def test_systemd_must_bring_hostd_back(
+    rig: PatchRig, monkeypatch: pytest.MonkeyPatch, unit_state: str, actions: list[str]
+) -> None:
+    monkeypatch.setattr(background, "has_systemd", lambda: True)
+    rig.unit_state, rig.failing = unit_state, {"reboot"}
+    await rig.start("--reboot always")
+    assert (await rig.work()).error
+    assert rig.actions == ["upgrade", *actions]
+
+
+async def test_run_resumes_although_the_store_is_slow(rig: PatchRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def time_out(*_: object) -> None:
+        raise DeadlineExceeded("no response")
+
+    await rig.start("--reboot always")
+    await rig.work()
+    with monkeypatch.context() as patch:
+        patch.setattr(type(rig.store), "get", time_out)
+        rig.start_agent()
+        worker = rig.node.start(rig.work())
+        await asyncio.sleep(20)
+        assert (rig.node.config.state_dir / "patch.log").exists()
+    assert not (await worker).nodes
 
 
 async def test_update_excludes_a_run(rig: PatchRig) -> None:
