@@ -10,35 +10,17 @@ import ssl
 import sys
 import urllib.error
 import urllib.request
-from typing import IO
 
 from discovery.wire.errors import Unavailable
+from discovery.wire.http.redirects import HttpsRedirects, InsecureRedirect
 
 FEED_MAX_BYTES = 256 * 1024
 _SOCKET_TIMEOUT_S = 15.0
 
 
-class _HttpsRedirects(urllib.request.HTTPRedirectHandler):
-    """Follows redirects only to HTTPS, so that a feed cannot direct the controller to an internal service."""
-
-    def redirect_request(
-        self,
-        req: urllib.request.Request,
-        fp: IO[bytes],
-        code: int,
-        msg: str,
-        headers: http.client.HTTPMessage,
-        newurl: str,
-    ) -> urllib.request.Request | None:
-        fp.close()  # urllib would read the redirect's body without a limit.
-        if not newurl.startswith("https://"):
-            raise Unavailable("it redirects to an address without TLS")
-        return super().redirect_request(req, fp, code, msg, headers, newurl)
-
-
 def download(url: str) -> bytes:
     """Return the document. The request says nothing about the cluster. Raises `Unavailable`."""
-    opener = urllib.request.build_opener(_HttpsRedirects)
+    opener = urllib.request.build_opener(HttpsRedirects)  # A feed must not lead to an internal service.
     opener.addheaders = [("User-Agent", "hostd-feed")]
     try:
         with opener.open(url, timeout=_SOCKET_TIMEOUT_S) as response:
@@ -46,6 +28,8 @@ def download(url: str) -> bytes:
     except urllib.error.HTTPError as error:
         error.close()
         raise Unavailable(f"the server responded with status {error.code}") from None
+    except InsecureRedirect as error:
+        raise Unavailable(str(error.reason)) from None
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise Unavailable(_describe(error.reason if isinstance(error, urllib.error.URLError) else error)) from None
     if len(content) > FEED_MAX_BYTES:

@@ -7,7 +7,6 @@ import urllib.error
 import urllib.request
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import IO
 
 import msgspec
 
@@ -23,6 +22,7 @@ from controller.model.names import is_port
 from controller.server.changes.catalog.types import CatalogIndex
 from discovery.wire.errors import Invalid
 from discovery.wire.fields import DECODE_ERRORS
+from discovery.wire.http.redirects import HttpsRedirects, InsecureRedirect
 
 INDEX_MAX_BYTES = 4 * 1024 * 1024
 ENTRIES_MAX = 5000
@@ -43,24 +43,6 @@ class _DokployEntry(msgspec.Struct, frozen=True):
     description: str | None = None
     tags: list[str] | None = None
     links: dict[str, str | None] = {}
-
-
-class _CheckedRedirects(urllib.request.HTTPRedirectHandler):
-    """Refuses each step away from TLS, because one altered response decides the rest of the chain."""
-
-    def redirect_request(
-        self,
-        req: urllib.request.Request,
-        fp: IO[bytes],
-        code: int,
-        msg: str,
-        headers: http.client.HTTPMessage,
-        newurl: str,
-    ) -> urllib.request.Request | None:
-        if not newurl.startswith(("https:", "http:") if req.full_url.startswith("http:") else "https:"):
-            fp.close()
-            raise Invalid("the catalog redirects to an address without TLS", hint="use another catalog")
-        return super().redirect_request(req, fp, code, msg, headers, newurl)
 
 
 def fetch_index(url: str) -> CatalogIndex:
@@ -121,8 +103,9 @@ def _entry(name: str, description: str, tags: Iterable[str], website: str, diges
 def _download(url: str, max_bytes: int) -> bytes:
     hint = "check the URL; the cluster's jobs must be able to reach it, which excludes localhost and `blocked_networks`"
     request = urllib.request.Request(url, headers={"User-Agent": "hostd-catalog"})  # noqa: S310 — see `catalog_url`
+    opener = urllib.request.build_opener(HttpsRedirects(may_stay_on_http=True))
     try:
-        with urllib.request.build_opener(_CheckedRedirects).open(request, timeout=_SOCKET_TIMEOUT_S) as response:
+        with opener.open(request, timeout=_SOCKET_TIMEOUT_S) as response:
             content: bytes = response.read(max_bytes + 1)
             if len(content) > max_bytes:
                 raise Invalid(f"{url} is larger than {max_bytes // 1024} KiB", hint="use a smaller catalog or template")
@@ -131,6 +114,8 @@ def _download(url: str, max_bytes: int) -> bytes:
     except urllib.error.HTTPError as error:
         error.close()
         raise Invalid(f"cannot fetch {url}: the server answered {error.code}", hint=_FORMAT_HINT) from None
+    except InsecureRedirect as error:
+        raise Invalid(f"cannot fetch {url}: {error.reason}", hint="use another catalog") from None
     except OSError as error:
         raise Invalid(f"cannot fetch {url}: {getattr(error, 'reason', error)}", hint=hint) from None
     except (http.client.HTTPException, ValueError):
