@@ -108,7 +108,9 @@ class NodePatch:
         await self._wait("a healthy cluster", self._check_cluster)
         known_problems = self._known_network_problems(await self._retry(self._report))
         await self._save("looking for upgrades", known_network_problems=known_problems)
-        await asyncio.to_thread(packages.refresh)
+        status = await self._inspect_packages(should_refresh=True)
+        if status.error:  # One dead source must not hold back the upgrades from the others.
+            await self._save(f"warning: some upgrades may be missed: {status.error}")
         if await asyncio.to_thread(packages.is_interrupted):
             await self._save("an earlier installation was interrupted")
         elif pending := await asyncio.to_thread(packages.pending_upgrades):
@@ -176,7 +178,7 @@ class NodePatch:
         # An app may have been stopped or moved on purpose. After the grace period, any other has a problem.
         if not await self._wait("its apps", self._check_pinned_apps, is_optional=True):
             await self._wait("its apps", self._check_app_problems)
-        await asyncio.to_thread(packages.check, self._config, background.daemon_pid(self._config), should_refresh=False)
+        await self._inspect_packages(should_refresh=False)
         if self._run.nodes[1:] or not self._options.has_images:
             await self._save("is patched", nodes=self._run.nodes[1:], step="prepare", pinned_apps={})
         else:
@@ -190,6 +192,10 @@ class NodePatch:
         await self._save(f"the images are patched. {summary}", nodes=())
 
     # Actions
+
+    async def _inspect_packages(self, *, should_refresh: bool) -> packages.PackageStatus:
+        daemon_pid = background.daemon_pid(self._config)
+        return await asyncio.to_thread(packages.check, self._config, daemon_pid, should_refresh=should_refresh)
 
     def _reboot_reason(self) -> str:
         if self._options.reboot == "if-needed":

@@ -95,10 +95,11 @@ class PatchAgent:
         return POLL_INTERVAL_S
 
     async def _check_packages(self) -> None:
+        await self._runs.synced.wait()
+        if self._active_run():  # What a run is about to fix must cause no alert.
+            return
         status = packages.read_status(self._config)
         self._conditions.set_group("packages", packages.conditions_of(self._config.host_id, status))
-        if self._active_run() or not self._runs.synced.is_set():
-            return
         if clock.monotonic_s() >= self._check_due_s:
             if await start_worker(self._config, "check"):
                 self._check_due_s = clock.monotonic_s() + CHECK_INTERVAL_S

@@ -22,7 +22,8 @@ from rootfs.files import write_durably
 COMMAND_TIMEOUT_S = 3600.0
 RETRY_DELAYS_S = (10, 50)
 """apt waits for dpkg's lock, but not for those of its lists and downloads, which its daily timer takes."""
-FAILED_CHECKS_MAX = 3
+FAILED_CHECKS_MAX = 2
+"""A run checks before and after the upgrade, so a source that it had to skip becomes a problem."""
 _DPKG_DIR = Path("/var/lib/dpkg")
 _ENVIRONMENT = {
     "LC_ALL": "C.UTF-8",

@@ -60,8 +60,11 @@ class PatchRig:
         self.network_problems: tuple[str, ...] = ()
         self.simulation = SIMULATION
         self.unit_state = "enabled"
+        self.conditions = Conditions("a")
 
     def run_program(self, *command: str, timeout_s: float = 0) -> str:
+        if "update" in self.failing.intersection(command):
+            raise Internal("Failed to fetch")
         if "--simulate" in command:
             return self.simulation
         if command[:2] == ("systemctl", "show"):
@@ -105,7 +108,7 @@ class PatchRig:
         return (await self.node.records.roster()).nodes["a"].is_draining
 
     def start_agent(self) -> None:
-        loops = agent.PatchAgent(self.node.config, self.store, Conditions("a"))
+        loops = agent.PatchAgent(self.node.config, self.store, self.conditions)
         self.node.supervise(lambda supervisor: loops.start(supervisor, Informers(self.store, supervisor)))
 
 
@@ -242,6 +245,26 @@ async def test_recheck_does_not_hide_an_unreachable_archive(rig: PatchRig, monke
         assert packages.check(rig.node.config, 0, should_refresh=True).security_updates
         assert packages.check(rig.node.config, 0, should_refresh=False).error == "unreachable"
     assert not packages.check(rig.node.config, 0, should_refresh=False).error
+
+
+async def test_dead_source_is_reported_and_does_not_stop_a_run(rig: PatchRig) -> None:
+    rig.failing = {"update"}
+    await rig.start("--no-images")
+    assert "a: warning: some upgrades may be missed: Failed to fetch" in (await rig.work()).log
+    assert rig.actions == ["upgrade", "run"]
+    (problem,) = packages.conditions_of("a", packages.read_status(rig.node.config))
+    assert "Failed to fetch" in problem.message
+
+
+async def test_updates_that_a_run_has_found_are_no_problem_until_it_ends(rig: PatchRig) -> None:
+    await rig.start("--reboot always")
+    await rig.work()
+    rig.start_agent()
+    await asyncio.sleep(10)
+    assert not rig.conditions.has("security-updates")
+    await runs.cancel(rig.store)
+    await asyncio.sleep(1)
+    assert rig.conditions.has("security-updates")
 
 
 async def test_missing_standby_stops_a_run(rig: PatchRig) -> None:
