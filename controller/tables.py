@@ -399,6 +399,11 @@ PREVIOUS_SECRETS = CATALOG.add(
 )
 """For each `gen-random` step, the replaced keys that some job may still be sending."""
 
+PATCHED_LAYERS = CATALOG.add(
+    Table("/controller/patched_layers", dict[str, list[str]], owner=Owner.CLUSTER, backup=INCLUDE)
+)
+"""By image, the digests of the layers that `hostd rebase` has built."""
+
 # The release feed
 FEED_SETTINGS = CATALOG.add(Table("/controller/feed/settings", FeedSettings, owner=Owner.CLUSTER, backup=INCLUDE))
 """Without this record, nothing contacts a feed."""

@@ -33,6 +33,7 @@ PROBLEM_KINDS: dict[str, ProblemSeverity] = {
     "database-volume": "warning",
     "deploy-failed": "warning",
     "disk": "warning",
+    "images-unpatched": "warning",
     "internal-route": "critical",
     "kit-incomplete": "warning",
     "kit-missing": "warning",

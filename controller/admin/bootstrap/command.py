@@ -18,7 +18,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from controller.admin import rootcommand
+from controller.admin import patched_layers, rootcommand
 from controller.admin.bootstrap import ports
 from controller.admin.bootstrap.actions import HOST_TIMEOUT_S, Bootstrapper, StepReporter
 from controller.admin.bootstrap.steps import (
@@ -174,6 +174,7 @@ async def bootstrap(
         bootstrapper.outputs["cluster"] = await cluster_outputs(bootstrapper)
         if should_run_steps:
             await run_steps(bootstrapper, manifest, printer)
+            await patched_layers.report(clients.store, clients.host)
         else:
             for name in ("controller-key", "controller-cert"):
                 bootstrapper.outputs[name] = await bootstrapper.stored_output(name)

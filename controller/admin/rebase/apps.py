@@ -20,7 +20,7 @@ from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.errors import RecordUnreadable
-from discovery.wire.errors import Conflict, NotFound
+from discovery.wire.errors import Conflict, NotFound, ServiceError
 from hostd.client import HostClient
 from hostd.tables import SUSPENSIONS
 from router.tables import SLEEP_STATES
@@ -87,7 +87,11 @@ class StackMover:
             raise AppNotMoved("it has its own image", hint="build or pull that image again")
         if old_stack.layers == self._stack.layers:
             return "up to date"
-        old_runtime, runtime = [await self._host.stack_runtime(stack.layers) for stack in (old_stack, self._stack)]
+        runtime = await self._host.stack_runtime(self._stack.layers)
+        try:
+            old_runtime = await self._host.stack_runtime(old_stack.layers)
+        except ServiceError as error:  # It may have been lost with a node, which must not hold back the other apps.
+            raise AppNotMoved(f"its stack cannot be read: {error.message}", hint="build it again") from error
         if old_runtime != runtime:
             raise AppNotMoved(f"it was built for {old_runtime}, and the stack has {runtime}", hint="build it again")
         release = replace(

@@ -18,7 +18,7 @@ from typing import TypeVar
 import click
 
 from controller import tables
-from controller.admin import rootcommand
+from controller.admin import patched_layers, rootcommand
 from controller.admin.bootstrap.actions import Bootstrapper
 from controller.admin.bootstrap.command import MANIFEST_PATH, load_manifest
 from controller.admin.bootstrap.steps import DeployApp, RunApp
@@ -81,6 +81,7 @@ class ClusterRebase:
         images = {image.name: ImageContent(layers=image.layers, config=image.config) for image in built}
         await self._begin_phase("[2/5] Copying the images to every node")
         await self._on_nodes(lambda host: host.adopt_images(images))
+        await patched_layers.record(self._store, old_images, images)
         appliances = (await self._inventory.read()).appliances.values()
         healthy_counts = {item.name: len(await self._healthy_members(item)) for item in appliances}
         await self._begin_phase("[3/5] Updating the platform's apps")
@@ -93,6 +94,7 @@ class ClusterRebase:
         await self._begin_phase("[5/5] Moving apps onto the stack")
         unmoved_names = await self._move_apps()
         await self._remove_old_images(old_images.values())
+        await patched_layers.report(self._store, self._clients.host)
         print_line("The platform's images are up to date.")
         if unmoved_names:
             print_line(f"These apps do not use them: {', '.join(unmoved_names)}")

@@ -11,6 +11,9 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from controller import tables
+from controller.admin import rootcommand
+from controller.admin.backup.restore import ClusterRestore
+from controller.admin.backup.selection import portable_records
 from controller.admin.bootstrap import actions
 from controller.admin.bootstrap.command import MANIFEST_PATH, load_manifest
 from controller.admin.bootstrap.steps import BootstrapManifest, WaitStep
@@ -26,7 +29,7 @@ from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, Unavailable
 from discovery.wire.http.server import Endpoint, RequestContext, send_events
 from hostd.client import NodeRecords
-from hostd.tables import SUSPENSIONS, UPDATE_LOCK, UPDATE_VERSION
+from hostd.tables import PROBLEMS, SUSPENSIONS, UPDATE_LOCK, UPDATE_VERSION
 from hostd.types import HostImage, ImageSet, JobSpec, LayerList, LayerRef, Node
 from router.routes import Routes
 from router.settings import update_policy
@@ -34,7 +37,7 @@ from router.tables import SLEEP_STATES
 from router.types import ASLEEP, Route
 from tests.controller.admin.stand_ins import as_endpoints, digest_of
 from tests.controller.admin.test_bootstrap import InProcessControllerHost, run_bootstrap
-from tests.support.hints import hint_command
+from tests.support.hints import ends_problem, hint_command
 from tests.support.memory_store import MemoryDiscovery
 
 
@@ -48,6 +51,7 @@ class PatchingHost(InProcessControllerHost):
     outdated: tuple[str, ...] = ()
     failing_app = ""
     foreign_layer: LayerRef | None = None
+    lost_layer: LayerRef | None = None
 
     def endpoints(self) -> list[Endpoint]:
         rows = [
@@ -86,6 +90,8 @@ class PatchingHost(InProcessControllerHost):
         del self.images[request.path["name"]]
 
     async def runtime(self, request: RequestContext) -> str:
+        if self.lost_layer in request.body.layers:
+            raise Unavailable("cannot fetch the layer")
         return "bookworm" if self.foreign_layer in request.body.layers else "trixie"
 
     async def _simulate(self, spec: JobSpec) -> None:
@@ -208,6 +214,41 @@ async def test_push_finishes_first_and_keeps_its_code(
         await push(store, "good", slug="b")
         await store.raw.delete(tables.PUSH_LOCKS.key("good"))
     assert (node.apps_on("stack"), (await current(store, "good")).artifact_ids[1]) == ({"good"}, "b")
+
+
+async def test_unreadable_stack_of_one_app_does_not_stop_the_run(
+    node: PatchingHost, store: ControllerStore, short_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await push(store, "old", count=0)
+    node.outdated, node.lost_layer = ("stack",), layer("stack")
+    await rebase(short_dir)
+    assert "do not use them: old\n" in capsys.readouterr().out
+
+
+@ends_problem("images-unpatched")
+async def test_update_or_restore_that_replaces_a_patched_image_is_reported(
+    node: PatchingHost, store: ControllerStore, discovery: MemoryDiscovery, short_dir: Path
+) -> None:
+    async def hints_with(name: str, layers: tuple[LayerRef, ...]) -> list[str]:
+        node.set_image(name, layers)
+        await run_bootstrap(discovery, BootstrapManifest(steps=()))  # Each update and restore ends with a bootstrap.
+        return [problem.hint for problem in await PROBLEMS.get(store.raw, "images") or []]
+
+    node.outdated, original = ("stack",), node.images["stack"].layers
+    for _ in range(2):
+        await rebase(short_dir)
+    patched = node.images["stack"].layers
+    assert await hints_with("stack", original)
+    assert not await hints_with("stack", (*patched, layer("new code")))
+
+    backup = portable_records((await store.raw.range(tables.PATCHED_LAYERS.key())).items)
+    await tables.PATCHED_LAYERS.delete(store.raw)
+    async with rootcommand.connect(short_dir) as clients:
+        await ClusterRestore(clients).write_records(backup)
+    (hint,) = await hints_with("stack", original)
+    assert hint_command(hint, "rebase") == ["hostd", "rebase"]
+    await rebase(short_dir)
+    assert await PROBLEMS.get(store.raw, "images") is None
 
 
 async def test_second_run_finishes_the_platform(node: PatchingHost, short_dir: Path) -> None:
