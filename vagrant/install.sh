@@ -37,6 +37,14 @@ require_command() {
 cannot install $*. Make \`apt-get install $*\` work, and run this command again."
 }
 
+# Require room in the directory $1 for $2 copies of the file $3, and a reserve for a node that runs on the same disk.
+require_space() {
+    required_mib=$(($2 * $(wc -c <"$3") / 1048576 + 256))
+    free_mib=$(df -Pk -- "$1" | awk 'END { print int($4 / 1024) }')
+    [ "$free_mib" -ge $required_mib ] ||
+        die "the release needs $required_mib MiB in ${1%/*}, which has $free_mib MiB. Free some space, or set TMPDIR."
+}
+
 select_key() {
     [ -n "$key_file" ] || [ ! -e "$pinned_key_file" ] || key_file=$pinned_key_file
     if [ -z "$key_file" ]; then
@@ -64,6 +72,7 @@ fetch() {
     *://*) die "the release's URL must start with https:// or http://" ;;
     *)
         [ -f "$location" ] || die "$location is not a file. Name a release file or its URL."
+        require_space "$work_dir" 2 "$location"
         dd bs=1M iflag=count_bytes,fullblock count=$file_max_bytes status=none <"$location" >"$copy" ||
             die "cannot copy $location. Check the free space in ${work_dir%/*}."
         ;;
@@ -83,6 +92,7 @@ verify() {
 }
 
 unpack() {
+    require_space "$1" 1 "$copy"
     # dd only moves the file's offset. Large reads without a pipe need far fewer system calls.
     { dd bs=$header_bytes skip=1 count=0 status=none && tar -x --record-size=1M -C "$1"; } <"$copy" ||
         die "cannot unpack the release. Check the free space in ${1%/*}."

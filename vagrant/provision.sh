@@ -137,6 +137,24 @@ missing_kernel_features() {
     fi
 }
 
+# Print the nearest directory of the path $1 that exists.
+existing_directory() { if [ -d "$1" ]; then echo "$1"; else existing_directory "$(dirname "$1")"; fi; }
+is_noexec() { [[ ,$(findmnt -no OPTIONS -T "$(existing_directory "$1")" 2>/dev/null | tail -n 1), = *,noexec,* ]]; }
+
+missing_space() {
+    local dir=$1 required_mib=$2 free_mib
+    free_mib=$(df -Pk "$(existing_directory "$dir")" | awk 'END { print int($4 / 1024) }')
+    ((free_mib >= required_mib)) || echo "$required_mib MiB of free space in $dir (found $free_mib MiB)"
+}
+
+# Only a first installation needs the space. A later run may be what repairs a node with a full disk.
+missing_storage() {
+    local state_dir=${HOSTD_STATE_DIR:-/var/lib/hostd}
+    ! is_noexec "$install_prefix" || echo "a file system without the option noexec for $install_prefix"
+    [ -d "$install_prefix/programs" ] || missing_space "$install_prefix" 512
+    [ -d "$state_dir/images" ] || missing_space "$state_dir" 3072
+}
+
 # Exit if the list of missing requirements in $1 is not empty.
 refuse_if_missing() {
     [ -z "$1" ] || die "this machine lacks what hostd needs:
@@ -145,7 +163,7 @@ A server or virtual machine with Debian 12, Ubuntu 24.04 or a later release shou
 }
 
 require_capabilities() {
-    refuse_if_missing "$(missing_software; [ "$(uname -s) $(id -u)" != "Linux 0" ] || missing_kernel_features)"
+    refuse_if_missing "$(missing_software; [ "$(uname -s) $(id -u)" != "Linux 0" ] || { missing_kernel_features; missing_storage; })"
 }
 
 # Print what does not prevent an installation, but needs the operator's attention.
@@ -153,6 +171,8 @@ print_limitations() {
     local name port rules closed_ports=
     [[ -d /run/systemd/system || -n ${HOSTD_NO_SYSTEMD:-} ]] || echo "Note: systemd is not running. Run \`hostd up\` after each boot."
     [ -e /dev/loop-control ] || echo "Note: there are no loop devices, which limit the disk space of jobs and volumes. Try: modprobe loop"
+    ! is_noexec "${HOSTD_CACHE_DIR:-/var/cache/hostd}" ||
+        echo "Note: ${HOSTD_CACHE_DIR:-/var/cache/hostd} is mounted with noexec, which can keep images from being built or patched."
     for name in cpu memory pids; do
         [ -d /sys/fs/cgroup/$name ] || grep -qsw $name /sys/fs/cgroup/cgroup.controllers ||
             echo "Note: the cgroup controller $name is missing, so its limits are not enforced."
@@ -637,18 +657,21 @@ delete_paths() {
         if [ ! -L "$path" ] && mountpoint -q "$path"; then find "$path" -mindepth 1 -delete; else rm -rf -- "$path"; fi ||
             failed_paths+=("$path")
     done
-    [ ${#failed_paths[@]} = 0 ] || die "cannot delete some files in ${failed_paths[*]}. Fix the errors above, then delete those files."
+    [ ${#failed_paths[@]} = 0 ] || die "cannot delete some files in ${failed_paths[*]}. Fix the errors above, then purge again or delete those files."
 }
 
 purge() {
     require_root purge
     acquire_lock purge
     down
+    # The data goes first, so that `hostd purge` can be repeated. Then nothing may run the partly deleted code.
+    delete_paths "${HOSTD_STATE_DIR:-/var/lib/hostd}" "${HOSTD_RUN_DIR:-/run/hostd}" "${HOSTD_CACHE_DIR:-/var/cache/hostd}" "$up_log"
+    delete_paths "$boot_venv" "$install_prefix"/programs/*/.program "$install_prefix"/libraries/*/.stamp
     local name
     for name in "${commands[@]}"; do
         [ "$(readlink "$bin_dir/$name" 2>/dev/null)" != "$boot_venv/bin/$name" ] || rm -f "$bin_dir/$name"
     done
-    delete_paths "${HOSTD_STATE_DIR:-/var/lib/hostd}" "${HOSTD_RUN_DIR:-/run/hostd}" "${HOSTD_CACHE_DIR:-/var/cache/hostd}" "$install_prefix" "$up_log"
+    delete_paths "$install_prefix"
     log_step "Removed the data and the installed code. The Debian packages remain, as do the cluster's entries in ~/.flynnrc and ~/.ssh/known_hosts."
 }
 

@@ -52,6 +52,35 @@ def test_everything_that_is_missing_is_named_at_once(tmp_path: Path, command: st
         assert line.startswith(start)
 
 
+def test_small_disk_and_noexec_are_named(tmp_path: Path) -> None:
+    script = f"""
+        mount -t tmpfs -o noexec,size=8m tmpfs {tmp_path}
+        export HOSTD_PREFIX={tmp_path}/opt HOSTD_STATE_DIR={tmp_path}/lib/hostd
+    """
+    expected = ["noexec", "opt (found 8 MiB)", "lib/hostd (found 8 MiB)"]
+    for line, text in zip(missing_requirements(run_isolated(script + PREFLIGHT)), expected, strict=True):
+        assert text in line
+    installed = run_isolated(f"{script} mkdir -p $HOSTD_PREFIX/programs $HOSTD_STATE_DIR/images; {PREFLIGHT}")
+    assert len(missing_requirements(installed)) == 1
+
+
+def test_purge_keeps_the_command_until_the_data_is_deleted(tmp_path: Path) -> None:
+    names = ("PREFIX", "STATE_DIR", "RUN_DIR", "CACHE_DIR", "BIN_DIR", "UP_LOG")
+    result = run_isolated(f"""
+        export HOSTD_NO_SYSTEMD=1 {" ".join(f"HOSTD_{name}={tmp_path / name}" for name in names)}
+        mkdir -p $HOSTD_PREFIX/venv/bin $HOSTD_BIN_DIR $HOSTD_STATE_DIR/busy
+        cp /bin/true $HOSTD_PREFIX/venv/bin/hostd
+        ln -s $HOSTD_PREFIX/venv/bin/hostd $HOSTD_BIN_DIR
+        mount -t tmpfs tmpfs $HOSTD_STATE_DIR/busy
+        if vagrant/provision.sh purge; then exit 1; fi
+        $HOSTD_BIN_DIR/hostd
+        umount $HOSTD_STATE_DIR/busy
+        vagrant/provision.sh purge
+    """)
+    assert result.returncode == 0, result.stderr
+    assert {path.name for path in tmp_path.rglob("*")} == {"BIN_DIR", "RUN_DIR.lock"}
+
+
 def test_disabled_user_namespaces_are_named() -> None:
     # The limit belongs to the user namespace, so the host's does not change.
     result = run_isolated(f"echo 0 >/proc/sys/user/max_user_namespaces; {PREFLIGHT}", "--map-root-user")

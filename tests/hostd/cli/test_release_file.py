@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,6 +17,9 @@ from discovery.wire.version import MAX_CLUSTER_VERSION, VERSION
 from hostd.cli import release_file
 from hostd.node import self_update
 from hostd.node.compatibility import VERSION_FILE
+from hostd.tables import PATCH_RUN, UPDATE_COMMAND
+from hostd.types import PatchRun
+from tests.hostd.stand_in import OLD, StandInNode
 from tests.support.releases import download_site, flip_bit, sign_tree
 from vagrant.lab.sandbox import ROOT
 from vagrant.release import archive
@@ -25,6 +31,7 @@ class ReleaseSite:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.marker, self.pin = directory / "ran", directory / "release-key.pub"
+        self.script = f'echo "$1" | tee -a {self.marker}'
         for name in ("key", "foreign"):
             archive.create_key(directory / name)
         self.pin.write_text((directory / "key.pub").read_text())
@@ -35,7 +42,7 @@ class ReleaseSite:
     ) -> Path:
         for name, text in (
             (VERSION_FILE, f'VERSION = "{version}"\nMAX_CLUSTER_VERSION = {supports}\n'),
-            ("vagrant/provision.sh", f'echo "$1" | tee -a {self.marker}'),
+            ("vagrant/provision.sh", self.script),
         ):
             path = self.directory / "my release/source" / name
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -128,6 +135,50 @@ def test_release_file_prefers_the_given_key_and_then_the_pinned_key_to_its_own(s
     site.pin.unlink()
     assert not is_installed("--key", site.directory / "key.pub")
     assert is_installed()
+
+
+@pytest.mark.needs_root
+@pytest.mark.parametrize(("options", "error"), [("size=100m", "which has 99 MiB"), ("noexec,size=1g", "")])
+def test_temporary_directory_needs_space_but_may_be_noexec(site: ReleaseSite, options: str, error: str) -> None:
+    script = f'mount -t tmpfs -o {options} tmpfs "$TMPDIR"; sh "$0"'
+    result = subprocess.run(["unshare", "--mount", "sh", "-ec", script, site.publish()], capture_output=True, text=True)
+    assert error in result.stderr
+    assert site.marker.exists() == (not error)
+
+
+@pytest.mark.needs_root
+@pytest.mark.parametrize(("arguments", "error"), [("typo", "node 'typo' not found"), ("", "is being patched")])
+async def test_update_that_cannot_start_installs_nothing(
+    site: ReleaseSite, stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch, arguments: str, error: str
+) -> None:
+    monkeypatch.setattr(self_update, "require_installed", lambda: OLD)
+    monkeypatch.setattr(signal, "getsignal", lambda _: signal.SIG_IGN)  # The command's thread cannot set a handler.
+    if not arguments:
+        await PATCH_RUN.put(stand_in.store, "", PatchRun(id="1", nodes=("a",)))
+    path = site.publish().rename(site.directory / "release")
+    assert error in (await stand_in.hostd(f"update --to {path} {arguments}")).stderr
+    assert not site.marker.exists()
+
+
+@pytest.mark.needs_root
+async def test_hangup_leaves_neither_the_unpacked_release_nor_a_lock(site: ReleaseSite, stand_in: StandInNode) -> None:
+    site.script += "; kill -HUP 0"  # A lost terminal signals the whole process group.
+    program = f"""
+import pathlib, signal, sys
+from hostd.cli.main import main
+from hostd.node import self_update
+self_update.INSTALL_PREFIX, self_update.SOURCE_DIR = pathlib.Path("{site.directory}"), pathlib.Path("{ROOT}")
+self_update.require_installed = str
+signal.signal(signal.SIGHUP, signal.SIG_DFL)  # pytest may run in the background or under nohup.
+signal.signal(signal.SIGINT, signal.default_int_handler)
+sys.exit(main())
+"""
+    command = (sys.executable, "-c", program, "update", "--to", str(site.publish()))
+    process = await asyncio.create_subprocess_exec(*command, cwd=ROOT, start_new_session=True)
+    assert await process.wait() > 0
+    assert site.marker.read_text() == "install\n"
+    assert not list((site.directory / "tmp").iterdir())
+    assert await UPDATE_COMMAND.get(stand_in.store) is None
 
 
 def test_guide_verifies_a_file_without_running_it(site: ReleaseSite) -> None:
