@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -20,7 +18,6 @@ from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, DEPLOY_PROJECT
 from controller.model.endpoints.deletion import DELETE_APP, RESTORE_APP
 from controller.server.changes.catalog import fetch
 from controller.server.changes.catalog.started import STARTED
-from controller.server.changes.compose import verification
 from controller.state.store import ControllerStore
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Conflict, Forbidden
@@ -33,7 +30,6 @@ from tests.controller.server.changes.helpers import outcome_of
 from tests.support import catalog
 from tests.support.catalog import ServedCatalog
 from tests.support.users import sign_in
-from tests.support.waiting import async_wait_until
 
 flynn, real_controller = test_compose.flynn, test_compose.real_controller
 host, client, served_catalog = test_compose.host, test_compose.client, catalog.served_catalog
@@ -192,20 +188,12 @@ async def test_plan_does_not_attribute_a_stored_template_or_option_to_the_catalo
 
 
 @pytest.mark.usefixtures("client")
-@pytest.mark.flaky(reason="under load, the end of the job can miss the 0.5 s in which the deploy watches it")
 async def test_failed_service_gets_an_override_that_fixes_it(
-    flynn: AsyncFlynnRunner, host: ComposeHost, served_catalog: ServedCatalog
+    flynn: AsyncFlynnRunner, served_catalog: ServedCatalog
 ) -> None:
-    url = served_catalog.publish_coolify("notes", "services: {helper: {image: 'notes:1', entrypoint: [serve]}}")
+    url = served_catalog.publish_coolify("notes", "services: {helper: {image: 'notes:1', entrypoint: [exit]}}")
     install = ("catalog", "install", "notes", "-y", "--catalog", url)
-
-    async def end_job() -> None:
-        await async_wait_until("the job has started", host.app_starts, 60)
-        jobs = await async_wait_until("the job is up", host.up_jobs)
-        host.end(jobs[0].spec.id, status="done", exit_status=0)
-
-    with patch.object(verification, "STABLE_S", 0.5):
-        failure, _ = await asyncio.gather(flynn(*install, code=1), end_job())
+    failure = await flynn(*install, code=1)
     edit = failure.err.partition("--override FILE, and add this to that file: ")[2]
     assert edit, failure.err
     Path("override.yaml").write_text(edit)

@@ -449,17 +449,9 @@ async def test_name_of_a_built_image_cannot_be_computed_without_the_key(
 
 
 @pytest.mark.usefixtures("client")
-async def test_printed_command_turns_a_service_that_ends_into_a_task(
-    flynn: AsyncFlynnRunner, host: ComposeHost
-) -> None:
-    compose_file(helper={})
-
-    async def end_job() -> None:
-        jobs = await async_wait_until("the job is up", lambda: host.app_starts() and host.up_jobs())
-        host.end(jobs[0].spec.id, status="done", exit_status=0)
-
-    with patch.object(verification, "STABLE_S", 0.5):
-        failure, _ = await asyncio.gather(flynn("compose", "up", "-y", code=1), end_job())
+async def test_printed_command_turns_a_service_that_ends_into_a_task(flynn: AsyncFlynnRunner) -> None:
+    compose_file(helper={"entrypoint": ["exit"]})
+    failure = await flynn("compose", "up", "-y", code=1)
     edit = failure.err.partition("To fix it, run: ")[2].partition(" && flynn ")[0]
     assert edit, failure.err
     await (await asyncio.create_subprocess_shell(edit)).wait()
