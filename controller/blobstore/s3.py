@@ -11,7 +11,6 @@ KEY is the ID of the key that encrypts the object. Before cluster version 2 ther
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import random
 import re
@@ -35,8 +34,6 @@ from controller.model.cluster import BlobKey, BucketAccess
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Unavailable
-
-log = logging.getLogger(__name__)
 
 RESPONSE_TIMEOUT_S = 15.0
 """How long S3 may take to start a response, or to send its next chunk."""

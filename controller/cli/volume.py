@@ -21,8 +21,6 @@ from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.types import VolumeMount
 
-_LIST_HINT = "`flynn volume` lists the volumes"
-
 group = CliGroup("volume", help="Manage an app's persistent volumes.", default_command="list")
 
 

@@ -40,8 +40,6 @@ from hostd.types import (
 from tests.controller.fake_host import LAYERS
 from tests.hostd.test_admission import VALID_SPEC
 
-KEY = "k" * 32
-
 
 @pytest.mark.parametrize(
     "private_key",
