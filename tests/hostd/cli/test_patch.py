@@ -261,10 +261,10 @@ async def test_updates_that_a_run_has_found_are_no_problem_until_it_ends(rig: Pa
     await rig.work()
     rig.start_agent()
     await asyncio.sleep(10)
-    assert not rig.conditions.has("security-updates")
+    assert not rig.conditions.current()
     await runs.cancel(rig.store)
     await asyncio.sleep(1)
-    assert rig.conditions.has("security-updates")
+    assert [item.kind for item in rig.conditions.current()] == ["security-updates"]
 
 
 async def test_missing_standby_stops_a_run(rig: PatchRig) -> None:
