@@ -109,8 +109,12 @@ class _HttpProtocol(HttpToolsProtocol):
     async def _run_app(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Run the application, and count the connection as busy until the write buffer has drained."""
         task = self._request_task = asyncio.current_task()
-        self._limit.set_busy(self.transport)
         try:
+            if self.transport.is_closing():  # No response could be sent, and a TLS transport may have lost its peer.
+                while (await receive())["type"] != "http.disconnect":
+                    pass
+                return
+            self._limit.set_busy(self.transport)
             await self.config.loaded_app(scope, receive, send)
             await self.flow.drain()
         except asyncio.CancelledError:

@@ -9,6 +9,7 @@ import resource
 import select
 import socket
 import ssl
+import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from pathlib import Path
@@ -16,6 +17,7 @@ from pathlib import Path
 import pytest
 from starlette.responses import FileResponse, Response
 
+from discovery.wire import acceptor
 from discovery.wire.attach.wsclient import WebSocketProtocol
 from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.http import server
@@ -251,3 +253,32 @@ async def test_websocket_upgrade_that_arrives_with_the_tls_handshake_counts_as_a
                 writer.write(outgoing.read())
                 assert incoming.write(await reader.read(65536)), "the server closed the connection"
     assert list(client.messages) == [b"late"]
+
+
+@pytest.mark.timing
+async def test_request_of_a_client_that_left_during_the_tls_handshake_is_dropped(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An overloaded server reads the rest of the handshake, the request and close_notify as the handshake times out."""
+    monkeypatch.setattr(acceptor, "HANDSHAKE_TIMEOUT_S", 1.0)
+    (tmp_path / "pem").write_bytes(certificates.create_self_signed("test", ["test"]).pem)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "pem")
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = ssl.create_default_context(cafile=tmp_path / "pem").wrap_bio(incoming, outgoing, server_hostname="test")
+    app = server.application("t", "1", [])
+    async with asyncio.timeout(TIMEOUT_S), server.listen_tcp(app, "127.0.0.1", 0, lambda: context) as port:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        with closing(writer):
+            while True:
+                with suppress(ssl.SSLWantReadError):
+                    tls.write(PING_REQUEST)  # This performs the handshake first.
+                    break
+                writer.write(outgoing.read())
+                assert incoming.write(await reader.read(65536))
+            with suppress(ssl.SSLWantReadError):
+                tls.unwrap()
+            writer.write(outgoing.read())
+            time.sleep(acceptor.HANDSHAKE_TIMEOUT_S)  # noqa: ASYNC251 — stalls the server
+            await reader.read()
+    assert [record for record in caplog.records if record.levelname == "ERROR"] == []
