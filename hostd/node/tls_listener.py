@@ -30,7 +30,8 @@ from hostd.node import identity
 log = logging.getLogger(__name__)
 
 RENEWAL_INTERVAL_S = 6 * 3600.0
-_CA_TIMEOUT_S = 60.0
+_CA_TIMEOUT_S = 300.0
+"""The subprocess needs only CPU time. On an overloaded node, killing it early would add its retry to the load."""
 
 
 def split_address(listen_address: str) -> tuple[str, int]:
