@@ -1,6 +1,7 @@
 # Turn a Vagrant machine into a node. The first machine creates the cluster while the others install the release.
 # They then join it. With libvirt, each machine has its own thread. Every step is safe to repeat.
 
+require "etc"
 require "json"
 require "open3"
 
@@ -14,10 +15,30 @@ class LabError < Vagrant::Errors::VagrantError
   end
 end
 
+# An emulated node spends half a core on heartbeats and health checks alone. Without a core for each node, leases expire
+# and the cluster never settles. libfaketime slows QEMU's clock, and with it every interval and timeout in the machine.
+module LabClock
+  def self.slowdown
+    ENV["LAB_DRIVER"] == "qemu" ? Integer(ENV.fetch("LAB_SLOWDOWN", Etc.nprocessors < 3 ? 6 : 1)) : 1
+  end
+
+  def self.slowed?
+    slowdown > 1
+  end
+
+  def self.library
+    Dir["/usr/lib{,64,/*}/faketime/libfaketimeMT.so.1"].first
+  end
+
+  def self.qemu_environment
+    { LD_PRELOAD: library, FAKETIME: "+0 x#{1.0 / slowdown}" }
+  end
+end
+
 class LabNode
   GUEST_RELEASE = "/var/tmp/hostd.run"
   COMMAND_TIMEOUT_S = 3600
-  RETRY_TIMEOUT_S = 900
+  RETRY_TIMEOUT_S = 1800
   RETRY_DELAY_S = 10
   PROGRESS_INTERVAL_S = 30
   SUCCESS_LINE = "lab: the script succeeded\n"
@@ -27,11 +48,16 @@ class LabNode
     @machine = machine
   end
 
-  def require_release
+  def check_requirements
     release_file unless done?(:installed) || done?(:is_node)
+    return unless LabClock.slowed?
+    raise LabError, "Slowing the machines' clocks needs libfaketime. Install it, or set LAB_SLOWDOWN=1." unless LabClock.library
+
+    @machine.ui.warn("This machine's clock runs #{LabClock.slowdown} times slower than yours. See docs/clusters.md.")
   end
 
   def provision(address)
+    copy_clock if done?(:is_node)
     once(:is_node) do
       if name == @machine.env.machine_names.first.to_s && peers.empty?
         CLUSTER_LOCK.synchronize do
@@ -44,6 +70,7 @@ class LabNode
         prepare(address)
         install("Installing the release") { run_release("--no-start") }
         step("Waiting for the cluster") { CLUSTER_LOCK.synchronize {} }
+        copy_clock
         step("Joining the cluster") { join }
         configure_client
       end
@@ -117,6 +144,17 @@ class LabNode
         echo kernel.randomize_va_space=0 >/etc/sysctl.d/hostd-lab.conf
         sysctl -qp /etc/sysctl.d/hostd-lab.conf
       SH
+      run("[ $(timedatectl show --value -p CanNTP) = no ] || timedatectl set-ntp false") if LabClock.slowed?
+    end
+  end
+
+  # A slowed clock starts at the real time, and so is ahead of those that started earlier.
+  def copy_clock
+    peer = peers.find { |node| node.running? }
+    return unless peer && LabClock.slowed?
+
+    step("Setting the clock") do
+      retrying { CLUSTER_LOCK.synchronize { run("timedatectl set-time @#{Float(peer.run("date +%s.%3N"))}") } }
     end
   end
 
@@ -188,7 +226,7 @@ class LabNode
         sudo FLYNNRC=$HOME/.flynnrc hostd-bootstrap --no-steps --configure-cli
         sudo chown $USER ~/.flynnrc
         [ -e ~/.ssh/id_ed25519 ] || ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
-        flynn key-add
+        flynn apps
       SH
     end
   end

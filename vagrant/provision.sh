@@ -42,7 +42,7 @@ test_packages=(etcd-server postgresql haproxy nginx-light docker-registry git-lf
     tcpdump podman runc buildah umoci zsh fish libnginx-mod-stream knot knot-dnsutils chromium libnss3-tools
     apache2-utils busybox-static rsyslog rsyslog-gnutls xfsprogs btrfs-progs)
 vm_packages=(qemu-system-x86 qemu-system-arm qemu-utils kmod)
-vagrant_packages=(vagrant vagrant-libvirt libvirt-daemon-system libvirt-clients dnsmasq-base qemu-system-x86 qemu-utils rsync fdisk)
+vagrant_packages=(vagrant vagrant-libvirt libvirt-daemon-system libvirt-clients dnsmasq-base qemu-system-x86 qemu-utils rsync fdisk libfaketime)
 python_packages=(hostd netns discovery controller router buildpack rootfs)
 sources=("${python_packages[@]}" vagrant/{provision,install}.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
 commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rebase hostd-rotate hostd-blobstore hostd-kit hostd-feed hostd-domain hostd-router hostd-acme hostd-signin flynn)
