@@ -10,7 +10,7 @@ import ipaddress
 import os
 import re
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +29,7 @@ _HOST_PLACEHOLDER = "host"
 """In a listen address, stands for `host_ip` and restricts the port to the cluster's nodes."""
 DEFAULT_ELECTION_TIMEOUT_S = 0.5
 _ELECTION_TIMEOUT_MAX_S = 2.5
-"""An election can take twice as long, and must fit between a lease's renewal and its fence (`hostd.node.registry`)."""
+"""Above this, the loss of the store's leader would usually fence all singletons (`hostd.node.registry`)."""
 _UNIX_PATH_MAX_BYTES = 107
 _MESH_FILE_NAME = "mesh"
 MALLOC_ENV = {
@@ -403,10 +403,12 @@ class HostdConfig(msgspec.Struct, frozen=True, kw_only=True):
         """The name of the mesh's WireGuard device."""
         return f"{self.bridge}wg"
 
-    def flags(self) -> list[str]:
+    def flags(self, omitted_names: Collection[str] = ()) -> list[str]:
         """Return command-line flags that reproduce these settings in another process."""
         flags = []
         for setting in SETTINGS:
+            if setting.name in omitted_names:
+                continue
             value = getattr(self, setting.name)
             flags += [setting.flag, str(value).lower() if isinstance(value, bool) else str(value)]
         return flags

@@ -26,8 +26,15 @@ from rootfs.files import try_lock
 from tests.hostd.stand_in import NEW, OLD, StandInNode, write_script
 from tests.support.virtual_time import real_time
 from tests.support.waiting import async_wait_until
+from vagrant.lab.releases import export_release
 
 REPO_ROOT = Path(__file__).parents[3]
+
+
+def assert_previous_release_accepts(python_arguments: list[str], directory: Path) -> None:
+    export_release("0.3.0", directory, "hostd", "discovery", "netns", "rootfs")
+    result = subprocess.run([sys.executable, *python_arguments, "--help"], cwd=directory, capture_output=True)
+    assert result.returncode == 0, result.stderr
 
 
 async def catch_up(node: StandInNode) -> None:
@@ -91,7 +98,9 @@ async def test_one_update_runs_at_a_time_from_the_boot_version_and_its_death_is_
             )
         await async_wait_until("the update has failed", lambda: updates.last_attempt(config).outcome == "failed")
     assert updates.last_attempt(config).error == "the update process was killed"
-    assert updates.log_path(config).read_text() == f"-I -m hostd.cli.switch {' '.join(config.flags())}\n"
+    command = updates.log_path(config).read_text()
+    assert command.startswith(f"-I -m hostd.cli.switch --state-dir {config.state_dir} ")
+    assert_previous_release_accepts(command.removesuffix("\n").split(" ")[1:], stand_in.directory / "release")
 
 
 @pytest.mark.parametrize(
