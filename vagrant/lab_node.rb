@@ -41,6 +41,9 @@ class LabNode
   RETRY_TIMEOUT_S = 1800
   RETRY_DELAY_S = 10
   PROGRESS_INTERVAL_S = 30
+  CLOCK_SKEW_MAX_S = 3 # more than SSH's delay, and less than hostd reports
+  SSH_ERRORS = %i[NetSSHException SSHConnectionRefused SSHConnectionReset SSHConnectionTimeout SSHDisconnected SSHNoRoute
+                  SSHNotReady].map { |name| Vagrant::Errors.const_get(name) }
   SUCCESS_LINE = "lab: the script succeeded\n"
   CLUSTER_LOCK = Mutex.new # held while a machine creates the cluster or uses another's SSH connection
 
@@ -102,7 +105,7 @@ class LabNode
 
     reason = { 0 => "lost connection", 124 => "timeout" }.fetch(status, "exit status #{status}")
     raise LabError, "#{reason} on #{name}: #{output[:stderr].lines.last(50).join.strip}"
-  rescue Vagrant::Errors::NetSSHException, Vagrant::Errors::SSHConnectionTimeout, Vagrant::Errors::SSHDisconnected => error
+  rescue *SSH_ERRORS => error
     raise LabError, "cannot reach #{name} with SSH: #{error.message.strip}"
   end
 
@@ -144,17 +147,25 @@ class LabNode
         echo kernel.randomize_va_space=0 >/etc/sysctl.d/hostd-lab.conf
         sysctl -qp /etc/sysctl.d/hostd-lab.conf
       SH
-      run("[ $(timedatectl show --value -p CanNTP) = no ] || timedatectl set-ntp false") if LabClock.slowed?
+      next unless LabClock.slowed?
+
+      once(:has_slow_clock) { run("[ $(timedatectl show --value -p CanNTP) = no ] || timedatectl set-ntp false") }
     end
   end
 
-  # A slowed clock starts at the real time, and so is ahead of those that started earlier.
+  # A slowed clock starts at the real time, and so is ahead of those that started earlier. The earliest time wins.
   def copy_clock
-    peer = peers.find { |node| node.running? }
-    return unless peer && LabClock.slowed?
+    return unless done?(:has_slow_clock)
 
     step("Setting the clock") do
-      retrying { CLUSTER_LOCK.synchronize { run("timedatectl set-time @#{Float(peer.run("date +%s.%3N"))}") } }
+      peers.select { |node| node.running? }.each do |peer|
+        retrying do
+          CLUSTER_LOCK.synchronize do
+            time_s = Float(peer.run("date +%s.%3N"))
+            run("(($(date +%s) < #{time_s.round + CLOCK_SKEW_MAX_S})) || timedatectl set-time @#{time_s}")
+          end
+        end
+      end
     end
   end
 
