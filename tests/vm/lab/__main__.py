@@ -9,6 +9,7 @@ Needs root, x86_64, a release file (see vagrant/Vagrantfile) and a running libvi
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import secrets
@@ -17,11 +18,22 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import psycopg
 
 from tests.e2e.readme import README_PATH, command_blocks
 from tests.lab.observers import http_load
+from tests.lab.test_alert_counts import receiving
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 from tests.vm.__main__ import ROOT, VmError
 from tests.vm.lab.box import build_box
 
@@ -29,6 +41,8 @@ STATE_DIR = Path("/var/cache/hostd-vagrant")
 SSH_CONFIG = STATE_DIR / "ssh-config"
 BOX_NAME = "hostd-test"
 ADDRESSES = {f"node{number}": f"192.168.56.{10 + number}" for number in (1, 2, 3)}
+HOST_ADDRESS = "192.168.56.1"
+LOAD_INTERVAL_S, RECONNECT_DELAY_S = 1.0, 5.0
 TIMEOUT_S = 2 * 3600
 ENVIRONMENT = {
     "VAGRANT_CWD": str(ROOT / "vagrant"),
@@ -57,25 +71,27 @@ sudo DEBIAN_FRONTEND=noninteractive apt-get install -qq --allow-downgrades --no-
 """
 
 
-def run(*command: str) -> str:
-    """Run a command, show its output, and return its standard output. Raises `VmError`."""
+def run(*command: str, is_secret: bool = False) -> str:
+    """Run a command, show its output unless it is secret, and return its standard output. Raises `VmError`."""
     lines = []
     bounded_command = ["timeout", "--foreground", str(TIMEOUT_S), *command]
     with subprocess.Popen(bounded_command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         for line in process.stdout:
-            print(line, end="", flush=True)
+            if not is_secret:
+                print(line, end="", flush=True)
             lines.append(line)
     if process.returncode:
         raise VmError(f"exit status {process.returncode}: {shlex.join(command)}")
     return "".join(lines)
 
 
-def ssh(node: str, script: str) -> str:
+def ssh(node: str, script: str, *, is_secret: bool = False) -> str:
     """Run a script as the user of `vagrant ssh`."""
     print(f"{time.strftime('%T')} {node}$ {script}", flush=True)
     options = ("ControlMaster=auto", f"ControlPath={STATE_DIR}/%n.sock", "ControlPersist=60", "ServerAliveInterval=30")
-    return run("ssh", "-F", str(SSH_CONFIG), *(f"-o{option}" for option in options), node, f"set -e\n{script}")
+    command = ("ssh", "-F", str(SSH_CONFIG), *(f"-o{option}" for option in options), node, f"set -e\n{script}")
+    return run(*command, is_secret=is_secret)
 
 
 def expect_three_nodes() -> None:
@@ -109,29 +125,79 @@ def walkthrough() -> None:
         assert "Hello from Flynn" in run("curl", "-fsS", "--noproxy", "*", "-H", "Host: www.example.test", address)
 
 
+@contextmanager
+def database_session(node: str, gateway: str, url: str) -> Iterator[psycopg.Connection[Any]]:
+    """Connect to the address that the apps on a node use, through SSH. The session ends if the node does."""
+    port = free_port()
+    forward = f"-L127.0.0.1:{port}:{gateway}:{urlsplit(url).port}"
+    command = ["ssh", "-qF", str(SSH_CONFIG), "-oServerAliveInterval=20", forward, node, "echo; cat"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as tunnel:
+        assert tunnel.stdout is not None
+        tunnel.stdout.readline()
+        try:
+            with psycopg.connect(url, host="127.0.0.1", port=port, autocommit=True, connect_timeout=60) as session:
+                yield session
+        finally:
+            tunnel.kill()
+
+
+@contextmanager
+def checked_writes() -> Iterator[None]:
+    """Insert rows during the block, through the next node after an error. Then check that no commit was lost."""
+    url = ssh("node1", "flynn -a hello env get DATABASE_URL", is_secret=True).strip()
+    gateways = {node: ssh(node, "ip -4 -br address show hostd0").split()[2].partition("/")[0] for node in ADDRESSES}
+    commit_times_s: dict[int, float] = {}
+    stop, ids, nodes = threading.Event(), itertools.count(), itertools.cycle(gateways.items())
+
+    def write() -> None:
+        while not stop.wait(RECONNECT_DELAY_S):
+            with suppress(psycopg.Error), database_session(*next(nodes), url) as session:
+                while not stop.wait(LOAD_INTERVAL_S):
+                    id = next(ids)
+                    session.execute("INSERT INTO ledger VALUES (%s)", [id])
+                    commit_times_s[id] = time.monotonic()
+
+    with database_session("node1", gateways["node1"], url) as session:
+        session.execute("DROP TABLE IF EXISTS ledger; CREATE TABLE ledger (id bigint)")
+    threading.Thread(target=write, daemon=True).start()
+    try:
+        yield
+        count = len(commit_times_s)
+        wait_until("the database accepts writes", lambda: len(commit_times_s) > count, 300)
+    finally:
+        stop.set()
+    commits = commit_times_s.copy()
+    with database_session("node1", gateways["node1"], url) as session:
+        lost_ids = commits.keys() - {id for (id,) in session.execute("TABLE ledger")}
+    pause_s = max(later_s - earlier_s for earlier_s, later_s in itertools.pairwise(commits.values()))
+    print(f"{len(lost_ids)} of {len(commits)} commits were lost, and the longest pause took {pause_s:.0f} s")
+    assert not lost_ids
+
+
 def patch() -> None:
-    """Upgrade a library and reboot each node, while an app with two processes gets requests."""
-    ssh("node1", DEPLOY_SITE)
-    table = f"patch_{secrets.token_hex(4)}"
-    ssh("node1", f"flynn -a hello pg psql -- -c \"CREATE TABLE {table} AS SELECT 'committed'\"")
-    for node in ADDRESSES:
-        ssh(node, DOWNGRADE_LIBRARY)
+    """Upgrade a library and reboot each node, under requests and writes. The database is from the walkthrough."""
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(ssh, ["node1", *ADDRESSES], [DEPLOY_SITE] + [DOWNGRADE_LIBRARY] * len(ADDRESSES)))
     probes = [(node, script) for node in ADDRESSES for script in (SHOW_LIBRARY, "cat /proc/sys/kernel/random/boot_id")]
     before = {probe: ssh(*probe) for probe in probes}
-    with http_load("site", list(ADDRESSES.values()), has_fallback=True, interval_s=0.5) as results:
+    alerts: list[dict[str, Any]] = []
+    load = http_load("site", list(ADDRESSES.values()), has_fallback=True, interval_s=LOAD_INTERVAL_S)
+    with receiving(HOST_ADDRESS, alerts) as url, checked_writes(), load as results:
+        ssh("node1", f"flynn alert add hook-{secrets.token_hex(4)} {url}")
+        alerts.pop()  # the test message, which proves that alerts arrive
         ssh("node1", "sudo hostd patch --no-images --detach")
         try:
             ssh("node1", "sudo hostd patch status --follow")
         except VmError:  # node1 reboots last. If the run has failed instead, node2 reports that too.
             ssh("node2", "sudo hostd patch status --follow")
     failures = [result for result in results if result.failure]
-    print(f"{len(failures)} of {len(results)} requests failed")
+    print(f"{len(failures)} of {len(results)} requests failed, and {len(alerts)} alerts were sent")
     for probe in probes:
         assert ssh(*probe) != before[probe], probe
     expect_three_nodes()
-    assert "committed" in ssh("node1", f"flynn -a hello pg psql -- -c 'TABLE {table}'")
+    ssh("node1", "sudo hostd doctor")  # A silence only postpones the alert for a problem that remains.
     assert results
-    assert not failures, failures[:20]
+    assert (failures, alerts) == ([], []), (failures[:20], alerts)
 
 
 def down() -> None:
