@@ -81,7 +81,7 @@ test-vm: images ## Run the kernel tests in a VM with cgroup v2, systemd and a po
 	@$(PROVISION) packages vm
 	@$(VENV)/bin/python -m tests.vm $(if $(PART),--part $(PART)) $(if $(ARCH),--arch $(ARCH))
 
-test-vagrant: deps ## Run vagrant up, the README and hostd patch on three emulated machines (root, a release, over an hour; STAGE=up, walkthrough, patch or down)
+test-vagrant: deps ## Run vagrant up, the README and hostd patch on three emulated machines (root, a release, two hours; STAGE=up, walkthrough, patch or down)
 	@$(PROVISION) packages vagrant
 	@$(VENV)/bin/python -m tests.vm.lab $(STAGE)
 
