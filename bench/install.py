@@ -25,12 +25,14 @@ def install_s(directory: Path, command: str) -> float:
     with fresh_debian("bookworm") as sandbox, forward_interrupts():
         sh("cp", "-a", str(directory), str(sandbox.directory / "files/root/hostd"), timeout_s=TIMEOUT_S)
         sh("sync", timeout_s=TIMEOUT_S)
-        script = f"cd ~/hostd; {command} | sed -n '/ s  /p'; flynn apps"
+        script = f"cd ~/hostd; {command} | sed -n '/ s  /p'; flynn apps >/dev/null"
         started_s = time.monotonic()
-        sandbox.run(
+        result = sandbox.run(
             *debian_command(sandbox, "bash", "-eo", "pipefail", "-c", script, has_cache=False), timeout_s=TIMEOUT_S
         )
-        return time.monotonic() - started_s
+        duration_s = time.monotonic() - started_s
+        print(f"`{command}` took {duration_s:.0f} s:\n{result.out}", flush=True)
+        return duration_s
 
 
 def measure(rounds: int) -> list[Row]:

@@ -100,7 +100,7 @@ def fresh_debian(suite: str = SUITE, packages: tuple[str, ...] = PACKAGES) -> It
             yield sandbox
         finally:
             for path in reversed(cgroups()):  # the deepest first
-                if sandbox.name in path.parts:
+                if any(part.startswith(sandbox.name) for part in path.parts):  # on v1, CPU cgroups are not nested
                     path.rmdir()
 
 
