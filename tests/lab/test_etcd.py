@@ -97,6 +97,7 @@ def test_readme_commands_work_on_etcd(lab: Lab, etcd: TlsEtcdCluster) -> None:
     etcd.kill(killed_member := etcd.leader())
     assert "Hello from Flynn" in run_lines(first_node, later_commands, "/root/hello")
     etcd.start(killed_member)
+    first_node.run("hostd", "kit", "accept-risk")  # The README's commands have created a database.
 
     second_node = lab.add(is_empty=True)
     assert (

@@ -149,7 +149,7 @@ def test_doctor_reports_updates_and_reboots_until_they_are_done(cluster: Lab) ->
     a.run("touch", "/run/reboot-required")
     assert "security updates of lab-package" in a.try_run("hostd", "patch", "check").out
     (hint,) = wait_until("the doctor reports it", lambda: hints_of(b, "security-updates"), 90)
-    assert hints_of(b, "reboot-required") == [hint]
+    assert wait_until("the doctor reports the reboot", lambda: hints_of(b, "reboot-required"), 90) == [hint]
     b.run(*hint_command(hint, "patch"), "--no-images", "--detach")
     power_off_on_request(a)
     a.power_on()
