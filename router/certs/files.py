@@ -51,4 +51,4 @@ def write_crt_list(directory: Path, crt_list: Path, entries: Iterable[CrtListEnt
 def write_self_signed(path: Path) -> None:
     """Create the default certificate in a subprocess, which keeps `cryptography` out of the router's memory."""
     command = [sys.executable, "-P", "-m", "discovery.wire.tls.certificates", "no-such-app.invalid"]
-    write_private(path, subprocess.run(command, check=True, capture_output=True, text=True, timeout=30).stdout)
+    write_private(path, subprocess.check_output(command, text=True, timeout=30, start_new_session=True))

@@ -74,9 +74,8 @@ class FeedChecker:
 
 async def read_feed(url: str) -> ReleaseFeed:
     """Download and decode a feed. Raises `Unavailable`, with a reason that does not quote the server."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "controller.loops.release_feed.fetch", url, stdout=asyncio.subprocess.PIPE
-    )
+    command = (sys.executable, "-m", "controller.loops.release_feed.fetch", url)
+    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, start_new_session=True)
     try:
         async with asyncio.timeout(FETCH_TIMEOUT_S):
             output, _ = await process.communicate()

@@ -208,7 +208,7 @@ def _test_alert() -> Alert:
 async def _run_sender(request: bytes) -> bytes:
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "controller.state.alerts.send", stdin=pipe, stdout=pipe
+        sys.executable, "-m", "controller.state.alerts.send", stdin=pipe, stdout=pipe, start_new_session=True
     )
     try:
         async with asyncio.timeout(SEND_TIMEOUT_S):

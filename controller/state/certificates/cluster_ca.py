@@ -65,7 +65,7 @@ async def _run_signer(request: Mapping[str, object], into: type[T]) -> T:
     def run() -> bytes:
         command = [sys.executable, "-P", "-m", "controller.state.certificates.signer"]
         stdin = msgspec.json.encode(request)
-        return subprocess.run(command, input=stdin, stdout=subprocess.PIPE, check=True, timeout=SIGNER_TIMEOUT_S).stdout
+        return subprocess.check_output(command, input=stdin, timeout=SIGNER_TIMEOUT_S, start_new_session=True)
 
     try:
         return msgspec.json.decode(await asyncio.to_thread(run), type=into)

@@ -83,8 +83,9 @@ def _digests(directory: Path) -> dict[str, str]:
 @lru_cache(maxsize=1)
 def _public_key_pin(certificate_pem: str) -> str:
     """Return the pin for `curl --pinnedpubkey`. Importing `cryptography` instead would cost memory permanently."""
+    command = ["openssl", "x509", "-pubkey", "-noout"]
     key_pem = subprocess.check_output(
-        ["openssl", "x509", "-pubkey", "-noout"], input=certificate_pem, text=True, timeout=_OPENSSL_TIMEOUT_S
+        command, input=certificate_pem, text=True, timeout=_OPENSSL_TIMEOUT_S, start_new_session=True
     )
     key_der = base64.b64decode("".join(key_pem.splitlines()[1:-1]))
     return base64.b64encode(hashlib.sha256(key_der).digest()).decode()

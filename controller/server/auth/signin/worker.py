@@ -51,6 +51,7 @@ class SigninWorkers:
                 stdout=asyncio.subprocess.PIPE,
                 env=environment,
                 cwd=Path(__file__).parents[4],  # `-m` imports from the working directory.
+                start_new_session=True,  # A controller that is stopping still finishes its requests.
             )
             try:
                 output, _ = await process.communicate(msgspec.json.encode(arguments))
