@@ -228,6 +228,13 @@ def test_update_from_the_release_fails_no_request_and_loses_no_data(lab: Lab, wo
     expect_healthy(lab)
 
 
+@pytest.fixture
+def updated_cluster(lab: Lab, workload: InsertWorkload) -> None:
+    """Update the cluster unless the test above has done so. That test is in another tier than those below."""
+    if state_formats(lab) == {1}:
+        test_update_from_the_release_fails_no_request_and_loses_no_data(lab, workload)
+
+
 def assert_file_is_refused(lab: Lab, reason: str, *arguments: str) -> None:
     def snapshot() -> list[str]:
         script = "ls /opt/hostd/programs; cat /opt/hostd/release-key.pub; pgrep -f 'hostd.*[d]aemon$'; hostd image list"
@@ -241,7 +248,8 @@ def assert_file_is_refused(lab: Lab, reason: str, *arguments: str) -> None:
     assert snapshot() == before
 
 
-def test_bad_release_files_are_refused(lab: Lab, workload: InsertWorkload, tmp_path: Path) -> None:
+@pytest.mark.usefixtures("updated_cluster")
+def test_bad_release_files_are_refused(lab: Lab, tmp_path: Path) -> None:
     node, name = lab["b"], upload(lab["b"], release_file())
     flip_bit(node.root / "root" / name, release_file().stat().st_size // 2)
     assert_file_is_refused(lab, "damaged", name)
@@ -258,6 +266,7 @@ def update_as_the_feed_suggests(node: Machine, site_url: str) -> None:
     print(node.run(*hint_command(notice["hint"], "--to"), timeout_s=INSTALL_TIMEOUT_S))
 
 
+@pytest.mark.usefixtures("updated_cluster")
 def test_signed_update_works_from_a_node_that_never_had_a_release_file(lab: Lab, workload: InsertWorkload) -> None:
     node, path, old_releases = lab["b"], release_file(NEXT_RELEASE), member_releases(workload)
     with download_site(path.parent, lab.gateway) as url, assert_app_unaffected(lab.machines()):
