@@ -45,6 +45,12 @@ require_space() {
         die "the release needs $required_mib MiB in ${1%/*}, which has $free_mib MiB. Free some space, or set TMPDIR."
 }
 
+# SIGKILL and a power failure skip the trap. A directory is locked before it gets files, and until its run ends.
+remove_abandoned_work_dirs() {
+    find -H "${work_dir%/*}" -maxdepth 1 -name 'hostd-unpack-*' -type d -uid "$(id -u)" ! -empty \
+        -exec flock --nonblock {}/. rm -rf {} \; 2>/dev/null || true
+}
+
 select_key() {
     [ -n "$key_file" ] || [ ! -e "$pinned_key_file" ] || key_file=$pinned_key_file
     if [ -z "$key_file" ]; then
@@ -133,10 +139,13 @@ main() {
     fi
     [ -n "$unpack_dir" ] || [ "$(id -u)" = 0 ] || die "installing hostd requires root. Run the command again with sudo."
     [ -z "$unpack_dir" ] || [ -d "$unpack_dir" ] || die "$unpack_dir is not a directory. Create it first."
-    work_dir=$(mktemp -d "${TMPDIR:-/var/tmp}/hostd-release-XXXXXX") # /tmp may be in memory
+    work_dir=$(mktemp -d "${TMPDIR:-/var/tmp}/hostd-unpack-XXXXXX") # /tmp may be in memory
     copy=$work_dir/release
     trap 'rm -rf "$work_dir"' EXIT
     trap 'exit 130' HUP INT TERM
+    exec 9<"$work_dir"
+    flock 9
+    remove_abandoned_work_dirs
     require_command ssh-keygen openssh-client
     select_key
     fetch
@@ -144,7 +153,7 @@ main() {
     unpack "${unpack_dir:-$work_dir}"
     [ -z "$unpack_dir" ] || return 0
     [ -n "$allows_downgrade" ] || refuse_downgrade
-    bash "$work_dir/source/vagrant/provision.sh" $action
+    bash "$work_dir/source/vagrant/provision.sh" $action 9<&- # the daemons must not inherit the lock
 }
 
 # A truncated download runs nothing, and no step reads the rest of a piped script.

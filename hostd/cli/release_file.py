@@ -5,9 +5,12 @@ The installer of the running version checks the signature. Nothing from the file
 
 from __future__ import annotations
 
+import fcntl
 import os
 import subprocess
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from packaging.version import Version
@@ -29,7 +32,7 @@ def install(location: str, state_dir: Path, *, allows_downgrade: bool) -> str:
     environment = os.environ | {"HOSTD_PREFIX": str(self_update.INSTALL_PREFIX)}
     if location.startswith("-") or not location:
         location = f"./{location}"
-    with tempfile.TemporaryDirectory(prefix="hostd-release-", dir=os.environ.get("TMPDIR", "/var/tmp")) as directory:
+    with _work_directory() as directory:
         unpack_command = ["sh", str(self_update.SOURCE_DIR / "vagrant/install.sh"), "--unpack-to", directory, location]
         result = subprocess.run(unpack_command, env=environment, stderr=subprocess.PIPE, errors="replace", check=False)
         if result.returncode != 0:
@@ -39,6 +42,18 @@ def install(location: str, state_dir: Path, *, allows_downgrade: bool) -> str:
         if subprocess.run([*provision, "install"], env=environment, check=False).returncode != 0:
             raise Internal("cannot install the release", hint="fix the cause that is printed above, and try again")
         return subprocess.check_output([*provision, "version-id"], env=environment, text=True).strip()
+
+
+@contextmanager
+def _work_directory() -> Iterator[str]:
+    """Yield a locked temporary directory. If this process is killed, the next run of the installer removes it."""
+    with tempfile.TemporaryDirectory(prefix="hostd-unpack-", dir=os.environ.get("TMPDIR", "/var/tmp")) as directory:
+        lock_fd = os.open(directory, os.O_RDONLY)
+        try:
+            fcntl.flock(lock_fd, fcntl.LOCK_EX)
+            yield directory
+        finally:
+            os.close(lock_fd)
 
 
 def check_downgrade(release_dir: Path, state_dir: Path, *, allows_downgrade: bool) -> None:

@@ -38,7 +38,7 @@ flynn pg psql -- -c 'SELECT version()'
 hostd kit accept-risk
 hostd doctor
 [ -z "$(which cc gcc musl-gcc npm)" ]
-[ -z "$(find /var/cache/hostd /var/tmp -name '*.tar.zst' -o -name 'hostd-release-*')" ] # nothing was built or left
+[ -z "$(find /var/cache/hostd /var/tmp -name '*.tar.zst' -o -name 'hostd-unpack-*')" ] # nothing was built or left
 """
 
 

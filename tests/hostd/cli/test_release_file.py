@@ -181,6 +181,23 @@ sys.exit(main())
     assert await UPDATE_COMMAND.get(stand_in.store) is None
 
 
+@pytest.mark.needs_root
+def test_next_run_removes_the_files_of_a_killed_installer(site: ReleaseSite) -> None:
+    script, site.script = site.script, "kill -KILL $PPID"
+    assert subprocess.run(["sh", site.publish()]).returncode == -signal.SIGKILL
+    (abandoned_dir,) = (site.directory / "tmp").iterdir()
+    site.script = script
+    site.update(site.publish())
+    assert not abandoned_dir.exists()
+
+
+@pytest.mark.needs_root
+def test_concurrent_run_keeps_the_files_of_a_running_installer(site: ReleaseSite) -> None:
+    site.script += f'; sh {ROOT}/vagrant/install.sh /nonexistent; test -e "$0"'
+    site.update(site.publish())
+    subprocess.run(["sh", site.publish()], check=True)
+
+
 def test_guide_verifies_a_file_without_running_it(site: ReleaseSite) -> None:
     blocks = (ROOT / "docs/releases.md").read_text().split("```")
     script = next(block for block in blocks if "-Y verify" in block).removeprefix("sh")
