@@ -214,7 +214,7 @@ class Repositories:
             name = next(line.removeprefix("tag ") for line in tag.splitlines() if line.startswith("tag "))
             raise PushRefused(
                 f"{name} is an annotated tag, but a branch must point to a commit",
-                hint=f"push the tagged commit: git push flynn '{name}^{{commit}}:main'",
+                hint=f"push the tagged commit: git push flynn '{name}^{{commit}}:refs/heads/main'",
             )
         if shallow_file := quarantine.get("GIT_SHALLOW_FILE"):
             ids = {update.split(" ")[1] for update in updates} - {"0" * 40}

@@ -38,9 +38,9 @@ async def test_annotated_tag_is_refused_but_its_commit_is_accepted(server: GitTe
     result = await git("push", server.url("example"), "v2:refs/heads/main")
     assert result.status != 0
     assert server.controller.jobs == {}
-    hint = "git push flynn 'v2^{commit}:main'"
-    assert hint in result.text
-    result = await git("push", server.url("example"), "v2^{commit}:refs/heads/main")
+    refspec = "v2^{commit}:refs/heads/main"
+    assert f"git push flynn '{refspec}'" in result.text
+    result = await git("push", server.url("example"), refspec)
     assert result.status == 0, result.text
 
 
