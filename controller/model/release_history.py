@@ -50,14 +50,17 @@ def processes_for_code(
     return processes
 
 
-def process_notices(release: Release, current: Release | None) -> list[str]:
+def process_notices(app_name: str, release: Release, current: Release | None) -> list[str]:
     """Return lines about the process types that a release removes, and those that it adds without starting them."""
     old_types = current.processes.keys() if current and current.artifact_ids else set()
     removed = old_types - release.processes.keys() - {RELEASE_PROCESS}
     stopped = release.processes.keys() - old_types - initial_counts(release, current).keys() - {RELEASE_PROCESS}
     return [
         *(f" !     This release removes {type}. To keep it, declare it in the Procfile." for type in sorted(removed)),
-        *(f"       {type} is new and is not started. To start it: flynn scale {type}=1" for type in sorted(stopped)),
+        *(
+            f"       {type} is new and is not started. To start it: flynn scale {type}=1 -a {app_name}"
+            for type in sorted(stopped)
+        ),
     ]
 
 

@@ -121,7 +121,7 @@ class Releaser:
         current_release = await self.current_release(source.app)
         release = await self._create_release(source, current_release, build_output)
         if COMPOSE_PROJECT_META_KEY not in source.app.meta:  # `flynn compose up` adds the volumes itself.
-            notices = [] if source.staged_release_id else process_notices(release, current_release)
+            notices = [] if source.staged_release_id else process_notices(source.app.name, release, current_release)
             for line in notices + images.image_notices(source.app.name, release, build_output.slug.config):
                 await report(line)
         for line in images.hidden_code_notices(release, build_output.slug.config):

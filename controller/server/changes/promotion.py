@@ -80,7 +80,7 @@ async def _promote(run: ChangeRun, forks: ForkService) -> None:
             return
         base_id = run.recall(_BASE_KEY) or ""
         base = await api.store.release(app_id, base_id) if base_id else None
-        for line in release_history.process_notices(release, base):
+        for line in release_history.process_notices(run.change.app, release, base):
             run.print(line.lstrip(" !"), is_notice=True)
         app = await api.send(GET_APP(app_id))
         if run.input(NewPromotion).is_rehearsed or await needs_rehearsal(api.store, app, release):

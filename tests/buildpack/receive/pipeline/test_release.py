@@ -282,9 +282,9 @@ def test_removed_and_stopped_process_types_are_announced() -> None:
         Release(app_id="1", number=1, artifact_ids=("a",), processes=dict.fromkeys(types.split(), ProcessType()))
         for types in ("clock kept", "web worker release kept")
     )
-    removed, stopped = process_notices(new, old)
+    removed, stopped = process_notices("shop", new, old)
     assert "removes clock" in removed
-    assert stopped.endswith("flynn scale worker=1")
+    assert stopped.endswith("flynn scale worker=1 -a shop")
 
 
 def test_notices_ignore_the_release_command_and_types_with_their_own_check() -> None:

@@ -115,7 +115,7 @@ async def test_target_gets_the_shown_code_and_keeps_its_settings(
     assert {job.spec.args for job in host.running_jobs()} == {("serve",)}
     host.end(job_id, status="done", exit_status=0)
     output = await output_of(client, change)
-    assert "worker is new and is not started" in output
+    assert "worker is new and is not started. To start it: flynn scale worker=1 -a example" in output
     assert output.splitlines()[-1].startswith("Deployed v3")
     jobs = [(job.spec.args, job.spec.env["STAGE"], job.spec.env["FLYNN_COMMIT"]) for job in host.running_jobs()]
     assert jobs == [(("serve", "aaa"), "production", "aaa")] * 2
