@@ -29,7 +29,7 @@ from controller.admin.rotate import DATABASE_RESTART_TIMEOUT_S
 from controller.appliances.providers.registry import server_provider
 from controller.model.apps import is_system
 from controller.model.releases import Artifact, Release
-from controller.model.resources import Appliance
+from controller.model.resources import Appliance, ImageStatus
 from controller.state.dashboard import dashboard_app
 from controller.state.resources.images import ApplianceImages
 from controller.state.resources.inventory import InventoryStore
@@ -90,6 +90,7 @@ class ClusterRebase:
         for name in (await self._appliance_artifacts()).keys() & images.keys():
             if images[name].layers != old_images[name].layers:
                 await self._appliance_images.use(name, images[name].layers, images[name].config)
+        await self._forget_unused_builds(images["base"])
         await self._wait_for_appliances(healthy_counts)
         await self._begin_phase("[5/5] Moving apps onto the stack")
         unmoved_names = await self._move_apps()
@@ -152,6 +153,15 @@ class ClusterRebase:
         images = {name: ImageContent(layers=item.layers, config=item.config) for name, item in artifacts.items()}
         base = ImageContent(layers=images["system"].layers[:1], config=(await self._clients.host.image("base")).config)
         return {"base": base, **images}
+
+    async def _forget_unused_builds(self, base: ImageContent) -> None:
+        """Have each unused on-demand image with an older base built again at its next use."""
+        used_names = (await self._appliance_artifacts()).keys()
+        for name, status in (await tables.APPLIANCE_IMAGES.list(self._store)).readable.items():
+            if status.artifact_id and name not in used_names:
+                artifact = await tables.ARTIFACTS.get(self._store, status.artifact_id)
+                if artifact is None or artifact.layers[0].digest != base.layers[0].digest:
+                    await self._inventory.set_image(name, ImageStatus())
 
     async def _remove_old_images(self, previous_images: Iterable[ImageContent]) -> None:
         """Remove the replaced images that no release needs. `previous_images` stay, for work that is under way."""

@@ -25,12 +25,13 @@ from controller.model.errors import StepFailed
 from controller.model.releases import Artifact, ProcessType, Release
 from controller.state import rollout
 from controller.state.alerts.problems import failed_deploys
+from controller.state.resources.images import ApplianceImages
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, Unavailable
 from discovery.wire.http.server import Endpoint, RequestContext, send_events
 from hostd.client import NodeRecords
 from hostd.tables import PROBLEMS, SUSPENSIONS, UPDATE_LOCK, UPDATE_VERSION
-from hostd.types import HostImage, ImageSet, JobSpec, LayerList, LayerRef, Node
+from hostd.types import HostImage, ImageDefaults, ImageSet, JobSpec, LayerList, LayerRef, Node
 from router.routes import Routes
 from router.settings import update_policy
 from router.tables import SLEEP_STATES
@@ -177,6 +178,17 @@ async def test_healthy_apps_move_and_the_others_are_reported(
     await rebase_app(short_dir, hint_command(hint, "rebase")[-1])
     assert "fragile" in node.apps_on("stack")
     assert not await hints()
+
+
+async def test_next_server_of_an_unused_engine_does_not_get_an_older_base(
+    node: PatchingHost, store: ControllerStore, short_dir: Path
+) -> None:
+    images = ApplianceImages(store)
+    await images.use("valkey", (layer("older base"), layer("valkey")), ImageDefaults())
+    await images.use("mariadb", (layer("base"), layer("mariadb")), ImageDefaults())
+    await rebase(short_dir)
+    assert not await images.artifact_ids("valkey")
+    assert await images.artifact_ids("mariadb")
 
 
 async def test_only_the_stacks_of_pushes_and_of_the_last_move_are_kept(
