@@ -21,6 +21,7 @@ from hostd.cli import background
 from hostd.cli.options import json_option
 from hostd.cli.output import print_json
 from hostd.cli.target import DaemonTarget
+from hostd.node import updates
 from hostd.node.patching import packages, runs
 from hostd.tables import PATCH_RUN, PATCH_WINDOW
 from hostd.types import PatchOptions, PatchRun, PatchWindow
@@ -130,6 +131,9 @@ def start(target: DaemonTarget, /, detach: bool, **options: Any) -> None:
         print(f"Patching {', '.join(run.nodes)}. The run continues without this command.\n{_FOLLOW_HINT}.", flush=True)
         if len(run.nodes) < 3 and run.options.reboot != "never":
             print("With fewer than three nodes, a reboot causes downtime. See docs/patching.md.", file=sys.stderr)
+        for node in run.nodes:
+            if not await updates.host_lease(store, node):
+                print(f"Node {node} is down. The run waits up to {run.options.timeout_s} s for it.", file=sys.stderr)
         if not detach:
             await _show(run, store)
 

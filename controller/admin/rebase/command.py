@@ -114,7 +114,8 @@ class ClusterRebase:
                 async with self._clients.node(node.id) as host:
                     results.append(await action(host))
             except ServiceError as error:
-                raise type(error)(f"node {node.id}: {error.message}", hint=error.hint or _RETRY_HINT) from error
+                hint = error.hint or f"check with `hostd nodes` that every node is up, and then {_RETRY_HINT}"
+                raise type(error)(f"node {node.id}: {error.message}", hint=hint) from error
         return results
 
     async def _check_versions(self) -> None:

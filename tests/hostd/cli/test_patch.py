@@ -341,6 +341,12 @@ async def test_cancel_removes_an_unreadable_run(rig: PatchRig) -> None:
     await rig.start()
 
 
+async def test_start_names_a_node_that_is_down(rig: PatchRig) -> None:
+    await rig.node.register("a", ttl_s=60)
+    warnings = (await rig.node.hostd("patch --detach --reboot never")).stderr
+    assert warnings == "Node b is down. The run waits up to 1200 s for it.\n"
+
+
 async def test_another_node_stops_the_run_of_an_absent_one(rig: PatchRig) -> None:
     await rig.node.register("b", ttl_s=60)
     await rig.node.hostd("patch --detach --timeout 30")
