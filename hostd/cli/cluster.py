@@ -107,6 +107,7 @@ async def wait_for_handover(config: HostdConfig, node_id: str, database_ids: Col
 
     from discovery.client import Store
     from hostd.client import NodeRecords
+    from hostd.tables import NODES
 
     async with Store(f"unix://{config.discovery_socket}") as store:
         await wait_for_moves(store, node_id, database_ids)
@@ -115,8 +116,11 @@ async def wait_for_handover(config: HostdConfig, node_id: str, database_ids: Col
         deadline_s, has_announced = clock.monotonic_s() + HANDOVER_TIMEOUT_S, False
         records = NodeRecords(store)
         while True:
+            # A member on a removed node cannot take over.
+            node_keys = {item.key for item in (await store.range(NODES.prefix)).items}
+            volumes = [volume for volume in await records.all_volumes() if NODES.key(volume.host_id) in node_keys]
             pending_names, unreplicated_names = databases_without_handover(
-                node_id, database_ids, await records.volumes(node_id), await records.all_volumes()
+                node_id, database_ids, await records.volumes(node_id), volumes
             )
             if not pending_names:
                 break

@@ -30,6 +30,7 @@ async def test_drain_waits_until_the_member_on_the_node_is_a_standby(
     config = cast(HostdConfig, SimpleNamespace(discovery_socket=process.address.removeprefix("unix://")))
     try:
         async with Store(process.address) as store:
+            await NodeRecords(store).add(Node(id="b", address="192.0.2.2"))
             for number, (app, host_id) in enumerate([("postgres", "a"), ("postgres", "b"), ("redis", "a")]):
                 name, id = f"member-{number}", str(number) * 16
                 volume = VolumeRecord(app_id=app, app_name=app, name=name, id=id, host_id=host_id, state="ready")
@@ -55,6 +56,15 @@ async def test_drain_waits_until_the_member_on_the_node_is_a_standby(
             assert ("volume reset" in refusal.value.hint, "pg promote" in refusal.value.hint) == (True, False)
     finally:
         process.kill()
+
+
+async def test_drain_does_not_wait_for_a_member_on_a_removed_node(
+    stand_in: StandInNode, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await stand_in.records.add(Node(id="b", address="192.0.2.2"))
+    await stand_in.add_database("b", "removed")
+    await cluster.wait_for_handover(stand_in.config, "b", {"pg"})
+    assert capsys.readouterr().out.startswith("pg has no other member")
 
 
 async def test_drain_lists_the_jobs_that_stay_and_undrain_and_tag_change_only_their_field(
