@@ -129,6 +129,8 @@ class DebianInstaller:
             text = "\n  ".join(["failed to install Debian packages:", *output_tail])
             if any("No space left" in line for line in output_tail):
                 raise OutOfSpace(text, hint="free some disk space, then try again")
+            if output_tail[0].startswith("mount: "):
+                raise ImageBuildFailed(text, hint="set cache_dir to a directory on ext4, XFS or Btrfs")
             raise ImageBuildFailed(text, hint="check that this host reaches Debian's archive, or set image_mirror")
         return tree
 

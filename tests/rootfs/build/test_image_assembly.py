@@ -169,6 +169,13 @@ def test_failed_installation_stores_nothing(
     assert (ImageStore(tmp_path / "store").images(), list(tmp_path.glob("cache/base-*"))) == ((), [])
 
 
+def test_cache_that_cannot_hold_an_overlay_is_named(build: BuildImages, tools: FakeBuildTools) -> None:
+    tools.add("mount", "echo 'mount: /cache/root: wrong fs type, bad option, bad superblock on overlay' >&2; exit 32")
+    with pytest.raises(ImageBuildFailed) as raised:
+        build("base")
+    assert "cache_dir" in raised.value.hint
+
+
 def test_extra_layers_are_rebuilt_only_when_their_inputs_change(
     build: BuildImages, tools: FakeBuildTools, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
