@@ -27,6 +27,7 @@ from controller.model.apps import App, is_system
 from controller.state.dashboard import DASHBOARD, dashboard_app, dashboard_origins
 from controller.state.domains import PLACEHOLDER_DOMAINS, external_address, with_aliases
 from controller.state.store import ControllerStore
+from controller.state.webhooks.service import ROUTE_APP
 from discovery import clock
 from discovery.client import Store, compare_revision
 from discovery.kit.cli import CliGroup
@@ -39,7 +40,7 @@ from hostd.types import Node
 from router.certificates import Certificates, certificate_record
 from router.errors import InvalidCertificate
 from router.names import canonical_name, cluster_suffix
-from router.routes import find_other_owner, route_key, route_name
+from router.routes import Routes, find_other_owner, route_key, route_name
 from router.settings import read_settings, update_settings
 from router.tables import LAST_ADDED, ROUTES, SETTINGS
 from router.types import EdgeSettings, Route
@@ -85,6 +86,7 @@ async def forget_domain(store: Store, domain: str) -> None:
     if domain not in (await current_settings(store)).previous_domains:
         raise NotFound(f"{domain} is not an earlier domain of this cluster", hint="`hostd domain` lists them")
     await _move_default_routes(store)
+    await _remove_webhook_route(store, domain)
     nodes = await _all_nodes(store)
 
     def change(settings: EdgeSettings) -> EdgeSettings:
@@ -112,6 +114,14 @@ async def set_dashboard_domain(store: Store, name: str) -> None:
 
 async def _all_nodes(store: Store) -> list[Node]:
     return list((await NODES.list(store)).complete().values())
+
+
+async def _remove_webhook_route(store: Store, domain: str) -> None:
+    """Remove the route that the controller added under an earlier domain. No user can, since a system app owns it."""
+    routes, owner_id = Routes(store), await tables.APP_NAMES.get(store, ROUTE_APP)
+    for route in await routes.list():
+        if route.owner == owner_id and route.domain == f"{ROUTE_APP}.{domain}":
+            await routes.remove(route.id)
 
 
 async def _check_names(store: Store, settings: EdgeSettings) -> None:

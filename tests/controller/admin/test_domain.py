@@ -93,6 +93,22 @@ async def test_every_name_is_served_after_each_write_of_a_change(
 
 
 @pytest.mark.usefixtures("apps")
+async def test_webhooks_keep_their_old_name_until_it_is_forgotten(store: ControllerStore) -> None:
+    app = await store.create_app(validation.validate_app(NewApp(name="gitreceive"), 1, is_system=True))
+    routes = Routes(store.raw)
+    old, new = (
+        validation.build_route(NewRoute(domain=f"gitreceive.{suffix}", path="/webhooks/"), app, created_at)
+        for created_at, suffix in enumerate((DOMAIN, NEW_DOMAIN))
+    )
+    old = await routes.add(old, is_default=True)
+    await domain.set_domain(store.raw, NEW_DOMAIN)
+    new = await routes.add(new, is_default=True)
+    assert await routes.list(app.id) == [old, new]
+    await domain.forget_domain(store.raw, DOMAIN)
+    assert await routes.list(app.id) == [new]
+
+
+@pytest.mark.usefixtures("apps")
 async def test_name_of_another_app_prevents_a_change(raw_store: Store, client: FullControllerClient) -> None:
     for name in ("shop", "controller", "*"):
         route = await client.add_route("blog", NewRoute(domain=f"{name}.{NEW_DOMAIN}"))
