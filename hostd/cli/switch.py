@@ -449,7 +449,8 @@ async def _main(config: HostdConfig) -> None:
         await VersionSwitch(config, store).run()
 
 
-@click.command()
+# When a postponed update resumes, a newer hostd starts this program with all of its own settings.
+@click.command(context_settings={"ignore_unknown_options": True, "allow_extra_args": True})
 @setting_options(SETTINGS)
 def main(**settings: str | None) -> None:
     """Run the update that `hostd.node.updates.start` has recorded."""

@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 _HOST_INSTANCES_PREFIX = "/discoverd/instances/hostd/"
 _NEWER_SETTINGS = ("image_mirror", "election_timeout_s")
-"""The settings that the previous release refuses. It is still the boot version when a postponed update resumes."""
+"""The settings that release 0.3.0 refuses. It is still the boot version when a postponed update resumes."""
 PROBE_TIMEOUT_S = 3.0
 _POLL_INTERVAL_S, _RETRY_DELAY_S = 3.0, 60.0
 

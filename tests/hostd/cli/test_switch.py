@@ -333,3 +333,8 @@ async def test_downgrade_starts_only_if_it_is_safe(
     if not is_safe:
         assert (attempt.outcome, attempt.steps) == ("failed", ())
         assert "the downgrade is not safe" in attempt.error
+
+
+def test_settings_of_a_newer_release_are_ignored() -> None:
+    context = switch.main.make_context("switch", ["--newer-setting", "-1", "--host-id", "a", "--newest-setting", ""])
+    assert context.params["host_id"] == "a"
