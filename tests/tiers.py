@@ -35,6 +35,8 @@ COVERAGE_PART = "parallel"
 DEFAULT_MARKERS = "not cluster and not slow"
 SLOW_MARKERS = "slow and not cluster"
 """A file that is marked `slow` can contribute single tests to `make test-cluster`."""
+SLOW_STALL_TIMEOUT_S = 6000
+"""Longer than the timeout of any slow test. A part's last test runs alone, so no other test starts meanwhile."""
 
 
 @dataclass(frozen=True)
@@ -145,6 +147,8 @@ def pytest_command(part: TierPart, results_file: Path) -> list[str]:
     command += ["-n", str(part.worker_count), "--dist", "loadfile", "--no-loadscope-reorder"]
     # A replacement worker would run only the rest of a file, and could record the file as passed.
     command += ["--max-worker-restart=0"]
+    if part.markers == SLOW_MARKERS:
+        command += [f"--stall-timeout-s={SLOW_STALL_TIMEOUT_S}"]
     return [*command, "-p", "tests.support.watchdog", "-rfE", "-v" if part.lists_tests else "-q"]
 
 
