@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -11,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.lab.temporary import temporary_lab_dir
 from vagrant.lab.apps import set_up_user
 from vagrant.lab.registry import LabRegistry, open_registry
 from vagrant.lab.sandbox import Sandbox, open_sandbox, sh
@@ -43,7 +43,7 @@ def fair_cpu_for_builds() -> Iterator[None]:
 @pytest.fixture(scope="package")
 def installed_sandbox() -> Iterator[tuple[Sandbox, Path]]:
     """A sandbox with a stopped node, and a copy of its files after `make up`. The files contain their own paths."""
-    with open_sandbox() as sandbox, tempfile.TemporaryDirectory(dir="/var/tmp", prefix="hostd-e2e-") as saved_dir:
+    with open_sandbox() as sandbox, temporary_lab_dir() as saved_dir:
         set_up_user(sandbox)
         up_result = sandbox.make("up")
         assert up_result.status == 0, up_result.text

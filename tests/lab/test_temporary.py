@@ -1,4 +1,4 @@
-"""The lab of a test process that has died is removed, and no other."""
+"""The lab or sandbox of a test process that has died is removed, and no other."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from tests.lab.temporary import remove_abandoned_labs
-from vagrant.lab.cluster import Lab
 from vagrant.lab.sandbox import ROOT, sh
 
 pytestmark = pytest.mark.needs_root
@@ -18,21 +17,28 @@ import pathlib
 from tests.lab.temporary import temporary_lab_dir
 from vagrant.lab.cluster import Lab
 with temporary_lab_dir() as directory:
-    Lab(pathlib.Path(directory, "lab")).open_private()
-    print(directory, flush=True)
+    lab = Lab(pathlib.Path(directory, "lab"))
+    lab.open_private()
+    print(directory, lab.switch, flush=True)
+    input()
+"""
+OPEN_SANDBOX_SCRIPT = """
+from vagrant.lab.sandbox import open_sandbox
+with open_sandbox() as sandbox:
+    print(sandbox.directory, sandbox.name, flush=True)
     input()
 """
 
 
-def test_lab_is_removed_once_its_process_has_died() -> None:
-    command = [sys.executable, "-c", OPEN_LAB_SCRIPT]
+@pytest.mark.parametrize("script", [OPEN_LAB_SCRIPT, OPEN_SANDBOX_SCRIPT], ids=["lab", "sandbox"])
+def test_lab_is_removed_once_its_process_has_died(script: str) -> None:
+    command = [sys.executable, "-c", script]
     with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as owner:
         assert owner.stdout
-        directory = Path(owner.stdout.readline().strip())
-        switch = Lab(directory / "lab").switch
+        directory, netns = owner.stdout.readline().split()
         remove_abandoned_labs()
-        assert switch in sh("ip", "netns")
+        assert netns in sh("ip", "netns").split()
         owner.kill()
     remove_abandoned_labs()
-    assert switch not in sh("ip", "netns")
-    assert not directory.exists()
+    assert netns not in sh("ip", "netns").split()
+    assert not Path(directory).exists()

@@ -59,7 +59,7 @@ class Sandbox:
         self.gateway = f"198.18.{index}.1"
         self.index = index
         self.home = directory / "home"
-        self.home.mkdir()
+        self.home.mkdir(exist_ok=True)
         self.bin_dir = directory / "bin"
         self.state_dir = directory / "state"
         self.up_log = directory / "up.log"
@@ -124,6 +124,14 @@ class Sandbox:
 
     def make(self, target: str, **environment: str) -> ProcessResult:
         return self.try_run("make", "-C", str(ROOT), "--no-print-directory", target, environment=environment)
+
+    def stop(self) -> None:
+        """Stop the node, and remove everything but the network namespace and `directory`."""
+        if (self.bin_dir / "hostd").exists():
+            self.try_run("hostd", "down")
+        release_uplink(self.index)
+        shutil.rmtree(self.run_dir, ignore_errors=True)
+        Path(f"{self.run_dir}.lock").unlink(missing_ok=True)
 
     def curl(self, host: str, path: str = "/", *options: str) -> ProcessResult:
         url = f"http://{self.host_ip}{path}"
@@ -261,18 +269,13 @@ def open_sandbox(suffix: str = "") -> Iterator[Sandbox]:
     """Create a sandbox and remove it on exit. A second one in the same process needs a `suffix`."""
     name = f"hostd-e2e-{os.getpid()}{suffix}"
     sh("ip", "netns", "add", name)
-    directory = Path(tempfile.mkdtemp(prefix="hostd-e2e-", dir="/var/tmp"))
+    directory = Path(tempfile.mkdtemp(prefix=f"{name}-", dir="/var/tmp"))
     sandbox: Sandbox | None = None
     try:
         sandbox = Sandbox(name, connect_namespace(name), directory)
         yield sandbox
     finally:
         if sandbox is not None:
-            if (sandbox.bin_dir / "hostd").exists():
-                sandbox.try_run("hostd", "down")
-            release_uplink(sandbox.index)
+            sandbox.stop()
         sh("ip", "netns", "del", name, check=False)
         shutil.rmtree(directory, ignore_errors=True)
-        if sandbox is not None:
-            shutil.rmtree(sandbox.run_dir, ignore_errors=True)
-            Path(f"{sandbox.run_dir}.lock").unlink(missing_ok=True)
