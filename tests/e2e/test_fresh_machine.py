@@ -67,7 +67,7 @@ def test_readme_commands_work_on_debian_13() -> None:
         )
         assert "Hello from Flynn on port" in result.out
         assert network_state(sandbox.name) == before
-        assert not [path for path in cgroups() if sandbox.name in path.parts]
+        assert not [path for path in cgroups() if sandbox.name in str(path)]
 
 
 @pytest.mark.slow
