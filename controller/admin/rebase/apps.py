@@ -112,10 +112,13 @@ class StackMover:
 
     async def _check_first_attempt(self, app: App, release: Release) -> None:
         hint = f"to try again, run `hostd rebase --app {app.name}`"
-        for earlier in await self._records.history(app.id):
+        history = await self._records.history(app.id)
+        last_rollback_number = max((item.number for item in history if item.rollback_to), default=0)
+        for earlier in history:
             if earlier.id == release.id and earlier.outcome == "failed":
                 raise AppNotMoved(f"v{earlier.number} failed on this stack", hint=hint)
-            if earlier.artifact_ids == release.artifact_ids and earlier.outcome == "served":
+            has_served = earlier.artifact_ids == release.artifact_ids and earlier.outcome == "served"
+            if has_served and earlier.number < last_rollback_number:
                 raise AppNotMoved(f"it was rolled back from v{earlier.number}, which has this stack", hint=hint)
 
     async def _deploy(self, app: App, release: Release) -> Deployment:

@@ -53,6 +53,7 @@ class PatchingHost(InProcessControllerHost):
     failing_app = ""
     foreign_layer: LayerRef | None = None
     lost_layer: LayerRef | None = None
+    rebuilt_layer: LayerRef | None = None
 
     def endpoints(self) -> list[Endpoint]:
         rows = [
@@ -77,7 +78,7 @@ class PatchingHost(InProcessControllerHost):
         async def build() -> AsyncIterator[str]:
             for name in self.outdated:
                 base, top = self.images[name].layers
-                self.set_image(name, (base, layer(top.digest)))
+                self.set_image(name, (base, self.rebuilt_layer or layer(top.digest)))
                 yield name
             self.outdated = ()
 
@@ -211,6 +212,17 @@ async def test_only_the_stacks_of_pushes_and_of_the_last_move_are_kept(
     node.foreign_layer = stacks[2][-1]
     with pytest.raises(AppNotMoved, match="built for bookworm, and the stack has trixie"):
         await rebase_app(short_dir, "good")
+
+
+async def test_app_follows_the_cluster_back_to_an_earlier_stack(
+    node: PatchingHost, store: ControllerStore, short_dir: Path
+) -> None:
+    await push(store, "good")
+    node.outdated = ("stack",)
+    await rebase(short_dir)
+    node.outdated, node.rebuilt_layer = ("stack",), layer("stack")  # Debian has withdrawn the update.
+    await rebase(short_dir)
+    assert (await current(store, "good")).number == 3
 
 
 async def test_push_finishes_first_and_keeps_its_code(
