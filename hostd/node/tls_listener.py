@@ -18,6 +18,7 @@ from pathlib import Path
 from starlette.requests import HTTPConnection
 
 from discovery.kit.backoff import Backoff
+from discovery.kit.process import run_process
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Conflict, Forbidden, Unavailable
 from discovery.wire.http.server import Application, Authorize, listen_tcp, transport_of
@@ -96,26 +97,17 @@ async def run_ca(*args: str, stdin: bytes = b"") -> bytes:
         Conflict: the CA files are not in the state that a rotation step requires.
         Unavailable: the subprocess failed or timed out.
     """
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", "hostd.node.ca", *args),
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-    )
+    command = (sys.executable, "-P", "-m", "hostd.node.ca", *args)
     try:
-        async with asyncio.timeout(_CA_TIMEOUT_S):
-            stdout, stderr = await process.communicate(stdin)
+        process = await run_process(*command, timeout_s=_CA_TIMEOUT_S, stdin=stdin, stderr=asyncio.subprocess.PIPE)
     except TimeoutError:
         raise Unavailable(f"cannot issue a certificate: timed out after {_CA_TIMEOUT_S:g} s") from None
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
+    reason = process.stderr.decode(errors="replace").strip()
     if process.returncode == Conflict.exit_code:
-        raise Conflict(stderr.decode(errors="replace").strip())
+        raise Conflict(reason)
     if process.returncode != 0:
-        raise Unavailable(f"cannot issue a certificate: {stderr.decode(errors='replace').strip()[-500:]}")
-    return stdout
+        raise Unavailable(f"cannot issue a certificate: {reason[-500:]}")
+    return process.stdout
 
 
 async def ensure_certificate(config: HostdConfig) -> bool:

@@ -36,7 +36,7 @@ async def upload_and_read(
         return b""
     env = {"MEMBER": path, "MAX_BYTES": str(APP_JSON_MAX_BYTES + 1)}
     reader = await asyncio.create_subprocess_exec(
-        sys.executable, "-I", _READER_PATH, env=env, stdin=PIPE, stdout=PIPE, stderr=DEVNULL
+        sys.executable, "-I", _READER_PATH, env=env, stdin=PIPE, stdout=PIPE, stderr=DEVNULL, start_new_session=True
     )
     assert reader.stdin is not None
     try:

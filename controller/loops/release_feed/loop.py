@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import sys
 from contextlib import suppress
@@ -17,6 +16,7 @@ from discovery import clock
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
+from discovery.kit.process import run_process
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Unavailable
 from discovery.wire.fields import DECODE_ERRORS
@@ -75,21 +75,15 @@ class FeedChecker:
 async def read_feed(url: str) -> ReleaseFeed:
     """Download and decode a feed. Raises `Unavailable`, with a reason that does not quote the server."""
     command = (sys.executable, "-m", "controller.loops.release_feed.fetch", url)
-    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, start_new_session=True)
     try:
-        async with asyncio.timeout(FETCH_TIMEOUT_S):
-            output, _ = await process.communicate()
+        process = await run_process(*command, timeout_s=FETCH_TIMEOUT_S)
     except TimeoutError:
         raise Unavailable(f"the download took more than {FETCH_TIMEOUT_S:g} s") from None
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        await process.communicate()
     if process.returncode != 0:
-        reason = output.decode() if process.returncode == 1 else ""
+        reason = process.stdout.decode() if process.returncode == 1 else ""
         raise Unavailable(reason or f"the download exited with status {process.returncode}")
     try:
-        return msgspec.json.decode(output, type=ReleaseFeed)
+        return msgspec.json.decode(process.stdout, type=ReleaseFeed)
     except DECODE_ERRORS:
         raise Unavailable("the document is not a release feed") from None
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import re
 import secrets
@@ -30,6 +29,7 @@ from controller.state.store import ControllerStore, event_put, new_id
 from discovery import clock
 from discovery.client import compare_missing
 from discovery.errors import RecordUnreadable
+from discovery.kit.process import run_process
 from discovery.kit.table import Table, Transaction, transact
 from discovery.types import Delete, Put
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, ServiceError
@@ -206,14 +206,5 @@ def _test_alert() -> Alert:
 
 
 async def _run_sender(request: bytes) -> bytes:
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "controller.state.alerts.send", stdin=pipe, stdout=pipe, start_new_session=True
-    )
-    try:
-        async with asyncio.timeout(SEND_TIMEOUT_S):
-            return (await process.communicate(request))[0]
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
+    command = (sys.executable, "-m", "controller.state.alerts.send")
+    return (await run_process(*command, timeout_s=SEND_TIMEOUT_S, stdin=request)).stdout

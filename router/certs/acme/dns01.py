@@ -10,10 +10,8 @@ import asyncio
 import logging
 import os
 import re
-import signal
 import tempfile
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
@@ -27,6 +25,7 @@ import dns.tsig
 import dns.update
 
 from discovery import clock
+from discovery.kit.process import run_process
 from discovery.wire.errors import Unavailable
 from router import lookup
 from router.errors import DnsUpdateFailed, NameNotReady
@@ -152,20 +151,14 @@ async def _run_hook(hook: DnsHook, action: DnsAction, record: str, value: str) -
         script = Path(directory, "hook")
         script.write_text(hook.script)
         script.chmod(0o700)
+        command, env = (str(script), action, f"{record}.", value), inherited | hook.env
         try:
-            process = await asyncio.create_subprocess_exec(
-                script, action, f"{record}.", value, env=inherited | hook.env, cwd=directory, start_new_session=True
-            )
+            process = await run_process(*command, timeout_s=HOOK_TIMEOUT_S, stdout=None, env=env, cwd=directory)
+        except TimeoutError:
+            raise DnsUpdateFailed(f"the DNS hook did not finish within {HOOK_TIMEOUT_S:g} s") from None
         except OSError as error:
             hint = "its first line must name an interpreter in the system image, such as /bin/sh or /usr/bin/python3"
             raise DnsUpdateFailed(f"the DNS hook did not start: {error.strerror}", hint=hint) from error
-        try:
-            status = await asyncio.wait_for(process.wait(), HOOK_TIMEOUT_S)
-        except TimeoutError:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            await process.wait()
-            raise DnsUpdateFailed(f"the DNS hook did not finish within {HOOK_TIMEOUT_S:g} s") from None
-    if status:
+    if process.returncode:
         hint = "its output is in the log of the last `acme` job in `hostd ps -a`"
-        raise DnsUpdateFailed(f"the DNS hook exited with status {status}", hint=hint)
+        raise DnsUpdateFailed(f"the DNS hook exited with status {process.returncode}", hint=hint)

@@ -18,6 +18,7 @@ from typing import TypeVar, get_type_hints
 
 import msgspec
 
+from discovery.kit.process import run_process
 from discovery.wire.errors import ErrorBody, Internal, ServiceError, Unavailable
 
 T = TypeVar("T")
@@ -45,25 +46,18 @@ class SigninWorkers:
             if name.startswith("PYTHON") or name.lower().endswith("_proxy")
         }
         async with self._slot(function.partition(":")[0]):
-            process = await asyncio.create_subprocess_exec(
+            process = await run_process(
                 *(sys.executable, "-m", __name__, function),
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
+                timeout_s=TIMEOUT_S,
+                stdin=msgspec.json.encode(arguments),
                 env=environment,
                 cwd=Path(__file__).parents[4],  # `-m` imports from the working directory.
-                start_new_session=True,  # A controller that is stopping still finishes its requests.
             )
-            try:
-                output, _ = await process.communicate(msgspec.json.encode(arguments))
-            finally:
-                if process.returncode is None:
-                    process.kill()
-                    await process.wait()
         if process.returncode == _EXIT_SERVICE_ERROR:
-            raise ServiceError.from_body(msgspec.json.decode(output, type=ErrorBody))
+            raise ServiceError.from_body(msgspec.json.decode(process.stdout, type=ErrorBody))
         if process.returncode:
             raise Internal(f"{function} exited with status {process.returncode}", hint="see `flynn -a controller log`")
-        return msgspec.json.decode(output, type=into)
+        return msgspec.json.decode(process.stdout, type=into)
 
     @asynccontextmanager
     async def _slot(self, kind: str) -> AsyncIterator[None]:
