@@ -1,7 +1,6 @@
 """Send SIGKILL at each step of an import or an unpack. The state must stay consistent, and a retry must succeed."""
 
 import asyncio
-import os
 import signal
 import subprocess
 import sys
@@ -91,7 +90,8 @@ def test_killed_import_can_be_retried(tmp_path: Path) -> None:
 
 
 async def test_killed_unpack_can_be_retried(tmp_path: Path) -> None:
-    members = [directory("a", mode=0o750), file("a/b", os.urandom(2_500_000), uid=7), link("l", "a/b"), file("a/.wh.c")]
+    """The blob must compress well. A large one is unpacked by a subprocess, which has no kill points."""
+    members = [directory("a", mode=0o750), file("a/b", b"x" * 2_500_000, uid=7), link("l", "a/b"), file("a/.wh.c")]
     members += [link("a/h", "a/b", is_hard=True), file("a/d/.wh..wh..opq"), file("z", b"last")]
     blob, digest = save_blob(tmp_path, compress(tar_of(*members), "gzip"))
     kill_count = complete_count = 0
