@@ -34,7 +34,8 @@ SERVER_PACKAGE = '{"scripts": {"start": "node ."}}'
 
 def hinted_variables(text: str) -> dict[str, str]:
     """Return what the first `flynn env set` of an error sets."""
-    return dict(word.split("=", 1) for word in shlex.split(re.findall(r" ! .*flynn env set (.*)", text)[0]))
+    assignments, _, _ = re.findall(r" ! .*flynn env set (.*)", text)[0].partition(" && git push")
+    return dict(word.split("=", 1) for word in shlex.split(assignments))
 
 
 def test_only_a_variable_changes_the_builder(tools: FakeBuildTools) -> None:
