@@ -133,3 +133,16 @@ async def supervise(health: TaskHealth | None = None) -> AsyncIterator[Superviso
         supervisor.cancel()
     if block_error is not None:
         raise block_error
+
+
+async def run_all(*coroutines: Coroutine[None, None, None]) -> None:
+    """Run coroutines concurrently. If one fails, cancel and await the others, and raise its error without a group."""
+    if not coroutines:
+        return
+    try:
+        async with asyncio.TaskGroup() as group:
+            # Wait inside the block. In Python 3.11, a task that fails later leaves the caller marked as cancelled. In
+            # 3.11.2, each later `asyncio.timeout` of the caller then raises `CancelledError` instead of `TimeoutError`.
+            await asyncio.wait([group.create_task(coroutine) for coroutine in coroutines])
+    except ExceptionGroup as errors:  # not `except*`, which before Python 3.11.4 wraps the exception raised in it
+        raise errors.exceptions[0] from None

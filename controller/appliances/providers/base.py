@@ -30,7 +30,7 @@ from discovery.client import Store
 from discovery.kit.backoff import Backoff
 from discovery.kit.health import TaskHealth
 from discovery.kit.notifier import ChangeNotifier
-from discovery.kit.supervisor import Supervisor
+from discovery.kit.supervisor import Supervisor, run_all
 from discovery.types import Compare
 from discovery.wire.errors import Invalid
 from hostd.types import INTERNAL_ROUTER_HOST, MIB
@@ -240,12 +240,7 @@ async def pipe_between(write: Callable[[int], Awaitable[None]], read: Callable[[
             os.close(fd)
 
     read_fd, write_fd = os.pipe()
-    try:
-        async with asyncio.TaskGroup() as group:
-            group.create_task(run_and_close(write, write_fd))
-            group.create_task(run_and_close(read, read_fd))
-    except ExceptionGroup as errors:  # not `except*`, which before Python 3.11.4 wraps the exception raised in it
-        raise errors.exceptions[0] from None
+    await run_all(run_and_close(write, write_fd), run_and_close(read, read_fd))
 
 
 async def wait_for_exit(process: asyncio.subprocess.Process, name: str) -> NoReturn:

@@ -31,6 +31,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from discovery.kit.supervisor import run_all
 from discovery.wire.errors import ServiceError, Unavailable
 from hostd.admission import check_files, user_of
 from hostd.client import HostClient
@@ -233,12 +234,7 @@ class StorageStep:
             async with slots:
                 await self._ensure_layer(layer)
 
-        try:
-            async with asyncio.TaskGroup() as group:
-                for layer in missing.values():
-                    group.create_task(ensure(layer))
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from None
+        await run_all(*map(ensure, missing.values()))
         for layer in layers:
             self.layers.touch(layer.digest)
         return lower_dirs(self.layers.path_of(layer.digest) for layer in layers)

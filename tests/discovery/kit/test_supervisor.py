@@ -10,7 +10,7 @@ import pytest
 
 from discovery.errors import RecordUnreadable
 from discovery.kit.notifier import Subscribers
-from discovery.kit.supervisor import supervise
+from discovery.kit.supervisor import run_all, supervise
 from discovery.wire.errors import Unavailable
 
 
@@ -172,3 +172,22 @@ async def test_failing_handler_is_a_problem_until_it_succeeds_or_its_change_is_r
         assert (handled, supervisor.health.problems()) == (["b two", "a one"], [])
     subscribers.notify("late", 1)
     assert seen == list("aabb")
+
+
+async def test_failure_in_run_all_cancels_the_rest_and_keeps_the_timeouts_of_the_caller_working() -> None:
+    async def fail() -> None:
+        await asyncio.sleep(1)
+        raise Unavailable("no leader")
+
+    async def hold(lock: asyncio.Lock) -> None:
+        async with lock:
+            await asyncio.Event().wait()
+
+    lock = asyncio.Lock()
+    for other_coroutines in ([], [hold(lock)]):
+        with pytest.raises(Unavailable):
+            await run_all(fail(), *other_coroutines)
+    assert not lock.locked()
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(1):
+            await run_all(hold(lock))
