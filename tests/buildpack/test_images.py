@@ -213,7 +213,7 @@ iniconfig = "*"
     ],
     ids=lambda text: text if text.isalpha() else "",
 )
-async def test_python_lock_file_is_honored_and_outdated_one_is_refused(
+async def test_python_lock_file_is_honored_and_outdated_one_is_reported(
     image_chroot: ImageChroot, package_manager: str, project: str, text: str, lock_command: str
 ) -> None:
     script = f"""
@@ -234,7 +234,9 @@ async def test_python_lock_file_is_honored_and_outdated_one_is_refused(
     assert "itsdangerous==2.1.2" in first_output
     assert "iniconfig" not in stdout.decode()
     assert f"{package_manager} lock" in second_output  # the command that updates the lock file
-    assert second_output.endswith("REFUSED\n")
+    is_resolved_again = package_manager == "pipenv"
+    assert ("+ itsdangerous==2.2.0" in second_output) == is_resolved_again
+    assert second_output.endswith("REFUSED\n") != is_resolved_again
 
 
 async def test_unpackaged_python_app_starts_without_procfile(
