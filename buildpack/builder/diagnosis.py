@@ -57,9 +57,6 @@ _NEWEST_PYTHONS_BY_PATTERN = {
 _STALE_LOCK_PATTERNS = {
     "poetry.lock": r"pyproject\.toml changed significantly since poetry\.lock",
     "uv.lock": r"lockfile at `uv\.lock` needs to be updated",
-    "package-lock.json": r"package\.json and package-lock\.json .{0,40}are in sync",
-    "yarn.lock": r"Your lockfile needs to be updated|The lockfile would have been modified",
-    "pnpm-lock.yaml": r"ERR_PNPM_OUTDATED_LOCKFILE|ERR_PNPM_LOCKFILE_CONFIG_MISMATCH",
 }
 _ERROR_LINE_PATTERNS = (
     r"is not in this registry|Package not found|ERR_PNPM_FETCH_404|No matching (?:version|distribution) found"
@@ -81,7 +78,7 @@ def error_line(lines: Iterable[str]) -> str:
 
 
 def stale_lock_hint(lines: Iterable[str], variables: Mapping[str, str]) -> str:
-    """Return the remedy if a package manager has refused its lock file, or an empty string."""
+    """Return the remedy if Poetry or uv has refused its lock file, or an empty string."""
     text = "".join(lines)
     for name, pattern in _STALE_LOCK_PATTERNS.items():
         if re.search(pattern, text):

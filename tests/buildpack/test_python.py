@@ -16,13 +16,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(600)
 async def test_pin_without_wheel_gets_older_python_unless_app_forbids_it(
     image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
 ) -> None:
-    files = {"requirements.txt": "multidict==6.0.4", "Procfile": "web: pipenv run python"}
+    files = {"requirements.txt": "frozenlist==1.3.3", "Procfile": "web: pipenv run python"}
     status, text = await push(image_server, files)
     assert status == 0, text
-    assert "Using Python 3.11, the newest that multidict==6.0.4 was published for" in text
+    assert "Using Python 3.11, the newest that frozenlist==1.3.3 was published for" in text
     assert "Failed to build" not in text
     slug = unpack_slug(image_server, tmp_path / "slug")
-    script = "import multidict, sqlite3, ssl, sys; print(sys.version_info[:2])"
+    script = "import frozenlist, sqlite3, ssl, sys; print(sys.version_info[:2])"
     assert (await run_in_slug(image_chroot, slug, "pipenv", "run", "python", "-c", script))[1].endswith("(3, 11)\n")
     status, text = await push(image_server, files | {".python-version": "3.13"})
     assert status != 0

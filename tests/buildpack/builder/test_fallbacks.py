@@ -24,5 +24,5 @@ def test_script_that_starts_a_server_is_preferred(tmp_path: Path) -> None:
 
 
 def test_stale_lock_file_can_be_ignored() -> None:
-    hint = diagnosis.stale_lock_hint(["ERR_PNPM_OUTDATED_LOCKFILE"], {"SLUGIGNORE": "a"})
-    assert hint.endswith("SLUGIGNORE='a /pnpm-lock.yaml'")
+    hint = diagnosis.stale_lock_hint(["The lockfile at `uv.lock` needs to be updated"], {"SLUGIGNORE": "a"})
+    assert hint.endswith("SLUGIGNORE='a /uv.lock'")

@@ -39,6 +39,7 @@ _PRUNE_FAILED_MESSAGE = "Failed to prune devDependencies"
 _CACHE_FAILED_MESSAGE = "Failed to access the build cache"
 _OUTDATED_LOCK_PATTERN = (
     "are in sync|from lock file|lock file's|lockfile needs to be updated|YN0028|OUTDATED_LOCKFILE|lockfile had changes"
+    "|LOCKFILE_CONFIG_MISMATCH"
 )
 _NEXT_CACHE = Path(".next/cache")
 _INPUT_PATTERN = re.compile(r"\.(patch|prisma)$|^(\.puppeteerrc|puppeteer\.config|prisma\.config)\b")
