@@ -38,7 +38,8 @@ def components_page(monkeypatch: pytest.MonkeyPatch) -> None:
     async def show(request: PageRequest) -> Response:
         apps = await request.api.send(LIST_APPS())
         template = request.templates.from_string(TEMPLATE)
-        return HTMLResponse(template.render(request=request, me=True, app=None, notice="", apps=apps))
+        assert request.viewer is not None
+        return HTMLResponse(template.render(request=request, me=request.viewer.me, app=None, notice="", apps=apps))
 
     async def create(request: PageRequest) -> Response:
         app = await request.api.send(CREATE_APP(body=NewApp(name=request.text("name"))))
