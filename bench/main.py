@@ -195,13 +195,13 @@ def main() -> int:
                 print(f"bench: {benchmark} …", file=sys.stderr, flush=True)
                 started_s = time.monotonic()
                 rows += run_in_subprocess(benchmark, Path(name))
+                save_results(rows)  # so that an interruption loses only the current benchmark
                 print(f"bench: {benchmark} took {time.monotonic() - started_s:.0f} s", file=sys.stderr, flush=True)
             except KeyboardInterrupt:
                 return 130
             except (RuntimeError, subprocess.TimeoutExpired) as error:
                 print(f"bench: {error}", file=sys.stderr)
                 has_failed = True
-    save_results(rows)
     print(format_table(rows))
     print(f"\nSaved the results to {RESULTS_PATH.relative_to(ROOT)}. See bench/README.md for what they mean.")
     print("Run `bench/run --report` to update docs/benchmarks.md.")
