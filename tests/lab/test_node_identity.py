@@ -160,7 +160,9 @@ def test_old_majority_stops_its_jobs_after_force_new_cluster(lab: Lab) -> None:
 def test_purge_removes_volumes_program_and_bridge_from_a_joined_node(lab: Lab) -> None:
     b = lab["b"]
     b.run("mkdir", "-p", VOLUME_DIR)
-    result = b.try_run("hostd", "purge", "--yes")  # exits nonzero, because a lab mounts the layers read-only
-    assert "marker" in result.out
-    assert [path for path in (VOLUME_DIR, "/opt/hostd/venv") if (b.root / path[1:]).exists()] == [], result.text
+    failure = b.try_run("hostd", "purge", "--yes")  # A lab mounts the layers read-only.
+    assert (failure.status, "marker" in failure.out, "purge again" in failure.text) == (1, True, True)
+    b.run("sh", "-c", "umount /var/lib/hostd/images /var/lib/hostd/layers/*/")
+    b.run("hostd", "purge", "--yes")
+    assert [path for path in (VOLUME_DIR, "/opt/hostd/venv") if (b.root / path[1:]).exists()] == []
     assert "hostd0" not in b.run("ip", "link")
