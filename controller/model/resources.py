@@ -274,6 +274,7 @@ class Inventory(msgspec.Struct, kw_only=True):
 
     A name that is missing from the first three tables is absent only if it is not listed as unreadable. A resource is
     also unreadable if its appliance is. `routed_ports` has the port of each unreadable appliance that has a route.
+    During an update, it also has the ports that a restore has reserved.
     """
 
     resources: dict[str, Resource] = {}

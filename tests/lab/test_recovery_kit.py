@@ -218,7 +218,7 @@ def kit_cluster(lab: Lab, directory: Path, engine: S3Engine) -> Iterator[KitClus
         try:
             yield KitCluster(lab, s3)
         except Exception:
-            script = "hostd doctor; flynn resource list --all; tail -n 25 /var/lib/hostd/logs/[cmpr]*/*.data"
+            script = "hostd doctor; flynn resource list --all; tail -n 25 /var/lib/hostd/logs/[bcmpr]*/*.data"
             for machine in lab.machines():
                 print(machine.try_run("sh", "-c", script).text)
             raise

@@ -85,6 +85,8 @@ async def add_in_batches(store: InventoryStore, added: Inventory) -> None:
     """
     if added.appliances and (await store.read()).appliances:
         raise Conflict("a resource was added during the restore", hint=_RETRY_HINT)
+    for appliance in added.appliances.values():  # The controller adds a backup store after the first server.
+        await store.reserve_port(appliance)
     remaining = dict(added.resources)
 
     async def add(batch: Inventory, names: Iterable[str]) -> None:

@@ -110,7 +110,8 @@ class ResourcePlanner:
         await self._desired.wait_synced()
         await self._informers.wait_synced(tables.VOLUME_BACKUPS, CLUSTER_VERSION, *INVENTORY_TABLES)
         before, elapsed_s = cached_inventory(self._informers), self._take_elapsed_s()
-        await self._inventory.load_routed_ports(before)
+        if before.unreadable_appliances:
+            await self._inventory.load_routed_ports(before)
         after, observed = copy_inventory(before), await self._observe(before)
         planning.plan(after, dataclasses.replace(observed, elapsed_s=elapsed_s))
         names = changed_names(before.appliances, after.appliances)

@@ -147,6 +147,10 @@ def is_applied(resource: Resource, status: ApplianceStatus) -> bool:
     return status.databases.get(resource.database.name, DatabaseStatus()).digest == database_digest(resource.database)
 
 
+def _decode(items: Sequence[KeyValue]) -> Inventory:
+    return _assemble(*(table.decode_all(items) for table in INVENTORY_TABLES))
+
+
 class InventoryStore:
     """The resource records of one cluster. Methods raise `Unavailable` if the store is unreachable."""
 
@@ -155,19 +159,20 @@ class InventoryStore:
 
     async def read(self) -> Inventory:
         """Return all records, as of one revision."""
-        return await self._decode((await self._store.range(INVENTORY_PREFIX)).items)
-
-    async def _decode(self, items: Sequence[KeyValue]) -> Inventory:
-        inventory = _assemble(*(table.decode_all(items) for table in INVENTORY_TABLES))
-        await self.load_routed_ports(inventory)
+        inventory = _decode((await self._store.range(INVENTORY_PREFIX)).items)
+        if inventory.unreadable_appliances:
+            await self.load_routed_ports(inventory)
         return inventory
 
     async def load_routed_ports(self, inventory: Inventory) -> None:
-        """Look up the ports of the unreadable appliances."""
-        if inventory.unreadable_appliances:
-            for port, name in (await INTERNAL_ROUTES.list(self._store)).readable.items():
-                if name in inventory.unreadable_appliances and port.isdecimal():
-                    inventory.routed_ports[name] = int(port)
+        """Look up the ports of the appliances that have a route, but no readable record."""
+        for port, name in (await INTERNAL_ROUTES.list(self._store)).readable.items():
+            if name not in inventory.appliances and port.isdecimal():
+                inventory.routed_ports[name] = int(port)
+
+    async def reserve_port(self, appliance: Appliance) -> None:
+        """Keep later updates from assigning the port of an appliance whose record is yet to be added."""
+        await INTERNAL_ROUTES.put(self._store, str(appliance.port), appliance.name)
 
     async def update(self, change: Callable[[Inventory], T]) -> T:
         """Let `change` modify a copy of all records, store the changes atomically and return its result.
@@ -189,7 +194,8 @@ class InventoryStore:
         """Add the writes of `update_async` to a transaction that also changes other records."""
         items, version_key = (await self._store.range(INVENTORY_PREFIX)).items, tables.INVENTORY_VERSION.key()
         version = next((item.mod_revision for item in items if item.key == version_key), 0)
-        before = await self._decode(items)
+        before = _decode(items)
+        await self.load_routed_ports(before)
         after = copy_inventory(before)
         result = await change(after)
         added_names = after.appliances.keys() - before.appliances.keys()

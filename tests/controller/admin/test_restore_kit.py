@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,7 +25,14 @@ from controller.model.errors import KitPartial, WrongRecoveryKey
 from controller.model.forks import ForkSettings
 from controller.model.formations import Formation
 from controller.model.releases import ProcessType, Release
-from controller.model.resources import BackupHistory, Inventory, NewResource, StoredBackup, VolumeBackupPolicy
+from controller.model.resources import (
+    BACKUP_PROVIDER,
+    BackupHistory,
+    Inventory,
+    NewResource,
+    StoredBackup,
+    VolumeBackupPolicy,
+)
 from controller.model.volume_backups import VolumeBackupState
 from controller.state.recovery_kit.coverage import kit_parts
 from controller.state.recovery_kit.keys import RecoveryKey
@@ -328,6 +335,22 @@ async def test_more_databases_than_fit_in_a_transaction_are_added(stand_ins: Sta
         add_resource(inventory, App(id=f"{number:032}", name=f"app{number}"), NewResource(provider="postgres"), (), 9)
     await add_in_batches(InventoryStore(stand_ins.store), inventory)
     assert await InventoryStore(stand_ins.store).read() == inventory
+
+
+async def test_server_that_is_added_between_batches_takes_no_port_of_a_restored_one(stand_ins: StandInCluster) -> None:
+    controller = InventoryStore(stand_ins.store)
+
+    class InterleavedInventoryStore(InventoryStore):
+        async def update(self, change: Callable[[Inventory], Any]) -> Any:
+            await super().update(change)
+            await controller.update(lambda inventory: records.add_appliance(inventory, BACKUP_PROVIDER))
+
+    saved = Inventory()
+    for provider in ("postgres", "redis"):
+        add_resource(saved, SHOP, NewResource(provider=provider), (), 9)
+    await add_in_batches(InterleavedInventoryStore(stand_ins.store), saved)
+    ports = [appliance.port for appliance in (await controller.read()).appliances.values()]
+    assert len(set(ports)) == len(ports) == 4
 
 
 def test_drill_keeps_only_servers_and_nothing_that_contacts_the_outside() -> None:

@@ -147,7 +147,7 @@ async def test_only_relevant_jobs_start_a_pass_which_does_not_read_the_inventory
     await servers.store.raw.put(store_keys.config_key(appliance.id), encode(await published_config(servers, appliance)))
     assert await is_idle()
     assert servers.pass_count == count
-    monkeypatch.delattr(InventoryStore, "_decode")
+    monkeypatch.delattr("controller.state.resources.inventory._decode")
     servers.host.end(servers.jobs(appliance)["member-1"].spec.id)
     await async_wait_until("the member's exit starts a pass", lambda: servers.pass_count > count)
     await async_wait_until("the manager is idle", is_idle)
