@@ -16,7 +16,8 @@ async def run_process(
     """Run a command, and return its exit status and output. `options` are those of `subprocess.Popen`.
 
     The child gets its own session (setsid(2)), because a job's SIGTERM goes to its whole process group, and a daemon
-    that is stopping still finishes its requests. A timeout or cancellation kills the child's process group.
+    that is stopping still finishes its requests. A timeout or cancellation kills the child's process group. If the
+    cancellation comes while asyncio is still connecting the pipes, only the child itself is killed.
 
     Raises:
         TimeoutError: The command did not finish within `timeout_s`.

@@ -46,7 +46,8 @@ async def test_timeout_ends_a_child_that_keeps_writing() -> None:
 
 
 async def test_cancellation_also_kills_the_children_of_the_child(tmp_path: Path) -> None:
-    command = ("flock", "lock", "sh", "-c", "touch started; sleep 600")  # each of these processes holds the lock
+    # Each of these processes holds the lock. `cat` waits until asyncio has finished starting the child.
+    command = ("flock", "lock", "sh", "-c", "cat; touch started; sleep 600")
     task = asyncio.ensure_future(run_process(*command, timeout_s=600, stdout=None, cwd=tmp_path))
     with real_time():
         await async_wait_until("the child has started", (tmp_path / "started").exists)
