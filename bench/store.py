@@ -29,6 +29,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from bench.measure import Row, interleave, pss_mib, row
 from bench.support.interrupts import raise_if_interrupted
 from bench.support.wrk import WrkResult, free_ports, wrk
+from discovery.keyring import KEY_FILE, Keyring
 from discovery.wire.errors import ServiceError, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.node.ca import CertificateAuthority
@@ -126,6 +127,9 @@ class DiscoveryCluster(StoreCluster):
         for number in range(MEMBER_COUNT):
             (self.directory / str(number)).mkdir()
             (self.directory / str(number) / "tls.pem").write_bytes(ca.issue_member(str(number)))
+            key_file = self.directory / str(number) / KEY_FILE  # Every real node encrypts its store.
+            key_file.parent.mkdir(mode=0o700)
+            key_file.write_bytes(Keyring().with_new_key())
 
     def command(self, number: int) -> list[str]:
         members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in enumerate(self.peer_ports))

@@ -15,7 +15,8 @@ from bench.support.wrk import free_ports
 from controller.appliances.providers.postgres.client import BIN_DIR
 from controller.model.resources import JOB_UID
 from discovery.wire.http.sync_client import SyncHttpClient
-from hostd.types import Job, JobSpec, LayerRef
+from hostd.runtime.cgroup.classes import IO_WEIGHT_MAX, SERVER_CPU_WEIGHT
+from hostd.types import Job, JobSpec, LayerRef, Resources
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import connect_from
 from vagrant.lab.machine import Machine
@@ -24,6 +25,8 @@ API_PORT = 8008
 REQUEST_TIMEOUT_S = 60.0
 CLUSTER_SETTINGS = {"ttl": 20, "loop_wait": 1, "retry_timeout": 3, "synchronous_mode": "quorum"}
 """Patroni raises a lower `ttl`, `loop_wait` or `retry_timeout` to these values."""
+JOB_RESOURCES = Resources(cpu_weight=SERVER_CPU_WEIGHT, io_weight=IO_WEIGHT_MAX)
+"""The weights of our own members. hostd gives lower ones to a job that declares no port."""
 
 
 def start_job(machine: Machine, layers: tuple[LayerRef, ...], *args: str, **options: Any) -> str:
@@ -72,7 +75,7 @@ class StockPatroni:
         }
         env = {"PATRONI_CONFIGURATION": json.dumps(config)}
         self._job_ids[machine] = start_job(
-            machine, self._layers, "python3", "-m", "patroni", env=env, has_host_network=True
+            machine, self._layers, "python3", "-m", "patroni", env=env, has_host_network=True, resources=JOB_RESOURCES
         )
 
     def member_pid(self, machine: Machine) -> int:
