@@ -325,8 +325,8 @@ class NftNat:
             subnet=self._config.subnet,
             gateway_ports=", ".join(map(str, self._config.gateway_ports)),
             table=table,
-            grants=_grant_rules(rules.grants, "th dport"),
-            forward_grants=_grant_rules(rules.forward_grants, "meta l4proto tcp ct original proto-dst"),
+            grants=_grant_rules(rules.grants),
+            forward_grants=_forward_grant_rules(rules.forward_grants),
             forward_ports=_port_range(self._config.forward_ports),
             bridge=self._config.bridge,
             members=", ".join(map(str, rules.members)),
@@ -420,10 +420,24 @@ def _delete_table_commands(table: str) -> str:
     return f"add table ip {table}\ndelete table ip {table}\n"
 
 
-def _grant_rules(grants: Iterable[PortGrant], selector: str) -> str:
+def _grant_rules(grants: Iterable[PortGrant]) -> str:
     return "\n".join(
-        f"ip saddr {{ {', '.join(map(str, grant.addresses))} }} {selector} {{ {_port_list(grant.ports)} }} accept"
+        f"ip saddr {{ {', '.join(map(str, grant.addresses))} }} th dport {{ {_port_list(grant.ports)} }} accept"
         for grant in grants
+    )
+
+
+def _forward_grant_rules(grants: Iterable[PortGrant]) -> str:
+    """Return one rule for each range of ports.
+
+    nftables 1.0.6 lists a set of `ct` ports in a form that it cannot parse, so a saved ruleset would not load at boot
+    (findings/nft-lists-ct-port-set-as-invalid-type.sh).
+    """
+    return "\n".join(
+        f"ip saddr {{ {', '.join(map(str, grant.addresses))} }} "
+        f"meta l4proto tcp ct original proto-dst {_port_list([ports])} accept"
+        for grant in grants
+        for ports in grant.ports
     )
 
 

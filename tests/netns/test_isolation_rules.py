@@ -25,6 +25,7 @@ from netns.nat_backends import open_nat
 from tests.netns import namespaces, test_nat, topology
 from tests.netns.test_nat import CONFIG, GATEWAY_IP, BridgedJobs, list_rules
 from tests.netns.topology import MEMBER_IP, NODE_IP, NON_MEMBER_IP, ExternalNetwork
+from vagrant.lab.sandbox import sh
 
 pytestmark = pytest.mark.needs_root
 backend, external_network, jobs = test_nat.backend, test_nat.external_network, test_nat.jobs
@@ -169,3 +170,16 @@ async def test_other_nodes_jobs_cannot_use_a_secondary_address(
     await nat.set_isolation(CLOSED)
     assert not is_reachable(*peers, "192.0.2.9", PORT, source_port=JOB_SOURCE_PORTS[1])
     assert is_reachable(*peers, NODE_IP, PORT, source_port=JOB_SOURCE_PORTS[2])
+
+
+async def test_saved_ruleset_can_be_loaded(nat: Nat, backend: NatBackend, jobs: BridgedJobs) -> None:
+    """An operator's saved firewall includes these rules. If one is refused, the host boots without a firewall."""
+    await nat.publish([PortMapping(job_id="b", port=PORT, protocol="tcp", address=SERVER_IP)])
+    await nat.set_forwards({DATABASE_PORT: (SERVER_IP, PORT)})
+    confined = replace(OPEN, internal_addresses=(CLIENT_IP,), outbound_addresses=(SERVER_IP,))
+    await nat.set_isolation(replace(confined, forward_grants=OPEN.grants))
+    script = {
+        "nft": "nft list ruleset | unshare --net sh -c 'nft -f - && nft list ruleset'",
+        "legacy": "iptables-legacy-save | unshare --net sh -c 'iptables-legacy-restore && iptables-legacy-save'",
+    }
+    assert str(DATABASE_PORT) in sh("sh", "-c", script[backend])
