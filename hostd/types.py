@@ -1338,6 +1338,8 @@ class NodeStatus(Node, frozen=True, kw_only=True):
     raft_role: str = ""
 
 
+DATABASE_RESTART_NOTICE = "Each database that restarts or moves will be unavailable briefly, and closes its sessions."
+"""Printed by the commands that interrupt databases."""
 DRILL_NOTICE = (
     "This cluster is a drill. It was restored without workers, schedules, alert channels, log drains, webhooks, "
     "ACME and access to a bucket."

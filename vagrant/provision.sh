@@ -581,6 +581,8 @@ up() {
     acquire_lock up
     local is_upgrade= status display=(show_progress "$up_log")
     [ ! -x "$boot_venv/bin/hostd" ] || is_upgrade=yes
+    [ -z "$is_upgrade" ] || ! is_daemon_running ||
+        echo "If this is another version, the databases on this node will be unavailable briefly, and close their sessions."
     [ -z "${VERBOSE:-}" ] || display=(tee -a "$up_log")
     install -D -m 600 /dev/null "$up_log"
     # `|| status=$?` would disable `set -e` inside the steps. The display ignores Ctrl-C, so that an interrupted step can

@@ -62,7 +62,7 @@ from hostd import cluster_version
 from hostd.client import HostClient
 from hostd.silences import planned_work
 from hostd.tables import PROBLEMS
-from hostd.types import Condition, JobSpec, NewCa, NodeStatus
+from hostd.types import DATABASE_RESTART_NOTICE, Condition, JobSpec, NewCa, NodeStatus
 
 T = TypeVar("T")
 
@@ -135,6 +135,7 @@ class KeyRotation:
         """Replace and verify everything. Raises `ServiceError`."""
         if any(node.raft_role == "external" for node in self._nodes):
             print_line(_EXTERNAL_STORE_WARNING)
+        print_line(DATABASE_RESTART_NOTICE)
         message = "A key rotation is running or was interrupted, so old keys may still be valid."
         condition = Condition("rotation", message, "If `hostd rotate` is not running, run it again.")
         await self._write_under_lock(Put(ROTATION_UNFINISHED_KEY, PROBLEMS.encode([condition])))

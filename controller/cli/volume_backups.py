@@ -218,6 +218,7 @@ def restore(session: Session, name: str, backup_id: str | None, is_confirmed: bo
     """
     if backup_id == "":  # An unset variable in a script must not select the newest backup.
         raise Invalid("the value of --backup is empty", hint="pass an ID, or omit the option")
+    output.print_notice("The processes that use the volume will be unavailable while they restart on the restored one.")
     if not is_confirmed and not output.confirm(f"Replace volume {name} of {session.app} with a backup?"):
         raise CommandFailed("cancelled; the volume was not restored")
     session.send(REQUEST_VOLUME_RESTORE(session.app, name, body=NewVolumeRestore(backup_id=backup_id or "")))

@@ -21,7 +21,7 @@ from hostd.cli.output import print_table
 from hostd.cli.target import DaemonTarget
 from hostd.config import HostdConfig
 from hostd.diagnosis import is_database_member, moves_in_drain, pin_reason
-from hostd.types import Job, Node, NodeStatus, VolumeRecord
+from hostd.types import DATABASE_RESTART_NOTICE, Job, Node, NodeStatus, VolumeRecord
 
 if TYPE_CHECKING:
     from discovery.client import Store
@@ -84,6 +84,8 @@ def drain(target: DaemonTarget, node_id: str) -> None:
     import asyncio
 
     database_ids = {job.spec.labels["app"] for job in jobs if is_database_member(job.spec)}
+    if database_ids:
+        print(DATABASE_RESTART_NOTICE, flush=True)
     asyncio.run(wait_for_handover(config, node_id, database_ids))
     if rows := [(job.spec.id, reason) for job in jobs if (reason := pin_reason(job.spec))]:
         print_table(("REMAINING JOB", "REASON"), rows)

@@ -24,7 +24,7 @@ from hostd.cli.target import DaemonTarget
 from hostd.node import updates
 from hostd.node.patching import packages, runs
 from hostd.tables import PATCH_RUN, PATCH_WINDOW
-from hostd.types import PatchOptions, PatchRun, PatchWindow
+from hostd.types import DATABASE_RESTART_NOTICE, PatchOptions, PatchRun, PatchWindow
 
 T = TypeVar("T")
 _DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
@@ -128,6 +128,7 @@ def start(target: DaemonTarget, /, detach: bool, **options: Any) -> None:
 
     async def begin(store: Store) -> None:
         run = await transact(store, partial(runs.begin, store, local_id, PatchOptions(**options)))
+        print(DATABASE_RESTART_NOTICE, file=sys.stderr)
         print(f"Patching {', '.join(run.nodes)}. The run continues without this command.\n{_FOLLOW_HINT}.", flush=True)
         if len(run.nodes) < 3 and run.options.reboot != "never":
             print("With fewer than three nodes, a reboot causes downtime. See docs/patching.md.", file=sys.stderr)

@@ -32,6 +32,7 @@ from hostd.node.patching.runs import excluding_patches
 from hostd.node.updates import UpdateAttempt, UpdateRequest, UpdateStatus
 from hostd.silences import planned_work
 from hostd.tables import PENDING_UPDATES, UPDATE_VERSION
+from hostd.types import DATABASE_RESTART_NOTICE
 
 STORE_TIMEOUT_S = 30.0
 _UNREACHABLE_TIMEOUT_S = 75.0
@@ -73,6 +74,8 @@ class ClusterUpdate:
         await self._wait_for_store()
         local_status = await self._get_status(self._local_id)
         target_version, old_version = version_id or local_status.running_version, await self._rolled_out_version()
+        if target_version != old_version:
+            _print_progress(DATABASE_RESTART_NOTICE)
         try:
             for node_id in (self._local_id, *(peer for peer in self._peer_ids if peer in (node_ids or self._peer_ids))):
                 await self._update_node(node_id, target_version)

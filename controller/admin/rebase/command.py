@@ -40,7 +40,7 @@ from discovery.wire.errors import Conflict, NotFound, ServiceError, Unavailable
 from hostd.client import HostClient
 from hostd.silences import planned_work
 from hostd.tables import NODES, REBASE_OWNER_PREFIX, UPDATE_LOCK, UPDATE_VERSION
-from hostd.types import ImageContent, JobSpec, LayerRef
+from hostd.types import DATABASE_RESTART_NOTICE, ImageContent, JobSpec, LayerRef
 
 T = TypeVar("T")
 _BUILDER_APP = "gitreceive"
@@ -87,6 +87,8 @@ class ClusterRebase:
         await self._begin_phase("[3/5] Updating the platform's apps")
         await self._update_platform()
         await self._begin_phase("[4/5] Updating database servers")
+        if appliances:
+            print_line(f"      {DATABASE_RESTART_NOTICE}")
         for name in (await self._appliance_artifacts()).keys() & images.keys():
             if images[name].layers != old_images[name].layers:
                 await self._appliance_images.use(name, images[name].layers, images[name].config)

@@ -38,6 +38,7 @@ from controller.model.resources import RETENTION_S, ApplianceResize, NewAttachme
 from discovery import clock
 from discovery.kit.cli import CliGroup, CommandFailed, WholeNumber
 from discovery.wire.errors import Conflict, Invalid, ServiceError
+from hostd.types import DATABASE_RESTART_NOTICE
 
 RESTART_TIMEOUT_S = 900.0
 _REFERENCE_HELP = "Name, variable or provider of the resource."
@@ -207,6 +208,7 @@ def resize_resource(session: Session, old: ResourceInfo, memory_bytes: int, volu
     new = session.send(RESIZE_RESOURCE(old.name, body=body))
     if (new.memory_bytes, new.volume_bytes) != (old.memory_bytes, old.volume_bytes):
         output.print_notice(f"Restarting {new.appliance}. This continues if the command is interrupted.")
+        output.print_notice(DATABASE_RESTART_NOTICE)
         _wait_for_restart(session, new.name, jobs)
     wait_until_ready(session, request_with_retry(session, GET_RESOURCE(new.name)))
     print(f"{new.name} has memory {format_size(new.memory_bytes)} and disk {format_size(new.volume_bytes)}")
@@ -225,6 +227,7 @@ def restart(session: Session, reference: str | None) -> None:
     jobs = session.send(LIST_SERVER_JOBS(name))
     session.send(RESTART_SERVER(name))
     output.print_notice(f"Restarting the server of {name}. This continues if the command is interrupted.")
+    output.print_notice(DATABASE_RESTART_NOTICE)
     _wait_for_restart(session, name, jobs)
     wait_until_ready(session, request_with_retry(session, GET_RESOURCE(name)))
     print(f"Restarted the server of {name}")
@@ -321,3 +324,4 @@ def update(session: Session, provider: str) -> None:
     if status.error:
         raise CommandFailed(f"cannot build the {provider} image: {status.error}", "the servers keep their image")
     print(f"The {provider} image is up to date. Servers with an older image now restart, one member at a time.")
+    output.print_notice(DATABASE_RESTART_NOTICE)
