@@ -1,8 +1,9 @@
 #!/bin/sh
-# PID 1 of a lab machine, in new namespaces. It mounts the disk and writes its PID to a file. It then starts hostd if
-# hostd was running before. When this process dies, the kernel kills all other processes of the machine at once.
+# PID 1 of a lab machine, in new namespaces. It mounts the disk and writes its PID to a file. It then becomes systemd,
+# or else a minimal init that starts hostd if hostd was running before. When this process dies, the kernel kills all
+# other processes of the machine at once.
 set -eu
-machine_dir=$1 machine_name=$2 cgroup_name=$3 checkout_dir=$4
+machine_dir=$1 machine_name=$2 cgroup_name=$3 checkout_dir=$4 init=$5
 read -r pid _ </proc/self/stat  # /proc is still the host's, so this is the host PID
 cgroup_hierarchies=$(awk '$3 ~ /^cgroup/ { print $2 }' /proc/mounts)
 exec 3>"$machine_dir/pid"
@@ -43,11 +44,19 @@ mount -t proc proc proc
 mount --bind "$machine_dir/boot_id" proc/sys/kernel/random/boot_id
 mount -t tmpfs -o mode=755 tmpfs run
 mount -t tmpfs -o mode=1777 tmpfs tmp
+if [ "$init" = systemd ]; then  # hide the host's units and terminals
+    mkdir -p ../disk/systemd/system
+    mount --bind ../disk/systemd etc/systemd
+    for device in dev/console dev/kmsg dev/tty0; do
+        [ ! -e $device ] || mount --bind /dev/null $device
+    done
+fi
 pivot_root . mnt
 umount -l /mnt
 cd /
 
 echo "$pid" >&3
 exec 3>&-
+[ "$init" != systemd ] || . "$checkout_dir/vagrant/lab/systemd.sh"
 # This file exists from `hostd up` until `hostd down`.
 exec tini -- sh -c '[ ! -e /var/lib/hostd/supervisor.pid ] || hostd up; exec sleep infinity'

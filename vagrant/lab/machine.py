@@ -65,9 +65,15 @@ class Machine:
         """Return the machine's root directory as seen from outside, while it is on."""
         return Path(f"/proc/{self.pid}/root")
 
-    def create_disk(self, base_image: Path) -> None:
-        """Create an empty disk that overlays `base_image`."""
+    @property
+    def has_systemd(self) -> bool:
+        return (self.directory / "systemd").exists()
+
+    def create_disk(self, base_image: Path, *, has_systemd: bool = False) -> None:
+        """Create an empty disk that overlays `base_image`. With `has_systemd`, systemd is the machine's PID 1."""
         self.directory.mkdir()
+        if has_systemd:
+            (self.directory / "systemd").touch()
         _link_or_copy(base_image, self.directory / "base.img")  # unaffected if the cache is replaced later
         sh("truncate", "-s", "32G", str(self.directory / "disk.img"))
         sh("mkfs.ext4", "-q", "-J", "size=64", str(self.directory / "disk.img"))
@@ -102,12 +108,15 @@ class Machine:
             *NAMESPACE_OPTIONS,
             "--fork",
         )
+        init = "systemd" if self.has_systemd else "tini"
         with (self.directory / "console.log").open("ab") as console:
             subprocess.run(
-                [*launcher, "sh", BOOT_SCRIPT, self.directory, self.name, self.link, ROOT],
+                [*launcher, "sh", BOOT_SCRIPT, self.directory, self.name, self.link, ROOT, init],
                 stdin=subprocess.DEVNULL, stdout=console, stderr=console, env=self.environment(), check=True,
             )  # fmt: skip
         wait_until(f"{self.name} boots; see {self.directory}/console.log", lambda: self.pid)
+        if self.has_systemd:
+            wait_until(f"systemd responds on {self.name}", lambda: self.run("systemctl", "is-active", "basic.target"))
 
     @property
     def pid(self) -> int:
