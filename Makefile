@@ -108,7 +108,7 @@ failover: deps ## Measure how long writes are unavailable after the store's lead
 	@$(VENV)/bin/python -m tests.discovery.failover --runs $(or $(RUNS),50)
 
 crash-test: deps ## Check linearizability under kills, power cuts and packet loss (root, 45 minutes; ROUNDS=500 SEED=1)
-	@$(VENV)/bin/python -m tests.discovery.crash --rounds $(or $(ROUNDS),500) --seed $(or $(SEED),1) --core $(or $(CORE),daemon)
+	@$(VENV)/bin/python -m tests.discovery.crash --rounds $(or $(ROUNDS),500) --seed $(or $(SEED),1)
 
 corruption-test: deps ## Start a store member on corrupt files and failing disks (45 minutes; FLIPS=1000 SEED=1)
 	@$(VENV)/bin/python -m tests.discovery.crash.corruption --flips $(or $(FLIPS),1000) --seed $(or $(SEED),1)

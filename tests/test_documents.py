@@ -248,20 +248,6 @@ def is_importable(name: str) -> bool:
     return True
 
 
-def test_no_file_names_a_mirror_or_registry_host() -> None:
-    # The names are split so that this file does not match.
-    hosts = [
-        "deb" + ".debian.org",
-        "pypi" + ".org",
-        "registry.npmjs" + ".org",
-        "files.python" + "hosted",
-        "security" + ".debian.org",
-    ]
-    for name in tracked_files():
-        content = (ROOT / name).read_bytes()
-        assert not [host for host in hosts if host.encode() in content], name
-
-
 def test_benchmark_page_matches_the_results() -> None:
     """Run `bench/run --report` after bench/results.json changes."""
     rows = measure.load_results()

@@ -1,7 +1,7 @@
 """The adapter to pysyncobj. No other module imports the library or uses its private names.
 
-pysyncobj's public API runs a whole cluster. It opens ports, trusts every client and unpickles received data. Most of
-its message handlers also violate Raft's safety rules, as `tests/discovery/raft/test_core.py` demonstrates.
+pysyncobj's public API runs a whole cluster, with its own ports, encoding and journal. The store needs mutual TLS, a
+synced log, and message handlers that follow the rules in `tests/discovery/raft/test_core.py`.
 `core.RaftCore` therefore handles messages, membership and applying entries. The library only starts elections, advances
 the leader's commit index, and deposes a leader that has lost its quorum.
 
@@ -243,5 +243,5 @@ class Consensus(SyncObj):
         pass
 
     def _SyncObj__applyLogEntries(self) -> None:
-        # The original unpickles log entries, which executes code, and blocks forever on an entry that raises.
+        # The original expects entries in its own encoding, and blocks forever on an entry that raises.
         pass

@@ -156,12 +156,12 @@ def network_state(netns: str = "") -> dict[str, str]:
 
 
 def cgroups() -> list[Path]:
-    """Return all cgroups except those under `process_api`. Unlike `glob`, this tolerates concurrent removal."""
-    return [Path(path) for path, _, _ in os.walk("/sys/fs/cgroup") if "process_api" not in path]
+    """Return all cgroups. Unlike `glob`, this tolerates concurrent removal."""
+    return [Path(path) for path, _, _ in os.walk("/sys/fs/cgroup")]
 
 
 def host_state(markers: Sequence[str]) -> dict[str, str]:
-    """Return the host's named network namespaces, mounts and cgroups, and the processes that match `markers`."""
+    """Return the host's network namespaces and mounts, hostd's cgroups, and the processes that match `markers`."""
 
     def without_other_labs(text: str) -> str:
         """Drop the lines of other tests and labs, which start and stop at any time on a shared host."""
@@ -172,6 +172,7 @@ def host_state(markers: Sequence[str]) -> dict[str, str]:
 
         return "\n".join(sorted(line for line in text.splitlines() if is_relevant(line)))
 
+    own_cgroups = [path for path in map(str, cgroups()) if any(name in path for name in ("hostd", *markers))]
     processes = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and int(entry.name) != os.getpid():
@@ -184,7 +185,7 @@ def host_state(markers: Sequence[str]) -> dict[str, str]:
     return {
         "netns": without_other_labs("\n".join(line.split()[0] for line in sh("ip", "netns").splitlines())),
         "mounts": without_other_labs(Path("/proc/mounts").read_text()),
-        "cgroups": without_other_labs("\n".join(map(str, cgroups()))),
+        "cgroups": without_other_labs("\n".join(own_cgroups)),
         "processes": "\n".join(sorted(processes)),
     }
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.discovery.crash import faults, rounds
 from tests.discovery.crash.bugs import BUGS
-from tests.discovery.crash.targets import CrashTestTarget, DiscoveryTarget, StockTarget
+from tests.discovery.crash.targets import DiscoveryTarget
 
 
 def main() -> int:
@@ -29,20 +29,15 @@ def main() -> int:
     parser.add_argument(
         "--scenario", choices=list(faults.SCENARIOS), default="", help="use this scenario in every round"
     )
-    parser.add_argument(
-        "--core", choices=["daemon", "stock"], default="daemon", help="test the discovery daemon or stock pysyncobj"
-    )
     parser.add_argument("--bug", choices=["", *BUGS], default="", help="inject this bug into all members")
-    parser.add_argument("--reads", choices=["log", "leader"], default="log", help="how stock pysyncobj serves reads")
     parser.add_argument("--out", type=Path, default=Path("/tmp/crash-test"), help="where to save failed rounds")
     args = parser.parse_args()
     if os.geteuid() != 0:
         sys.exit("the crash test creates network namespaces; run it as root")
-    target: CrashTestTarget = StockTarget(args.reads) if args.core == "stock" else DiscoveryTarget(bug=args.bug)
-    return asyncio.run(_run(target, args))
+    return asyncio.run(_run(DiscoveryTarget(bug=args.bug), args))
 
 
-async def _run(target: CrashTestTarget, args: argparse.Namespace) -> int:
+async def _run(target: DiscoveryTarget, args: argparse.Namespace) -> int:
     """Run the rounds. On a signal, clean up and print the results so far."""
     report = rounds.CrashTestReport()
     loop = asyncio.get_running_loop()

@@ -75,7 +75,7 @@ class FaultInjector:
         """
         power_cut_rng = random.Random(self.rng.random()) if self.rng.random() < power_cut_rate else None
         discard_all_unsynced = self.rng.random() < 0.5
-        armed_members = [member for member in members if self.rng.random() < mid_io_rate and member.supports_power_cuts]
+        armed_members = [member for member in members if self.rng.random() < mid_io_rate]
         for member in armed_members:
             member.arm_crash()
         if armed_members:
@@ -85,7 +85,7 @@ class FaultInjector:
         for member in members:
             member.kill(power_cut_rng, discard_all_unsynced=discard_all_unsynced)
         names = ",".join(member.name + "!" * (member in armed_members) for member in members)
-        self.events.append(f"{'power' if power_cut_rng and members[0].supports_power_cuts else 'kill'} {names}")
+        self.events.append(f"{'power' if power_cut_rng else 'kill'} {names}")
 
     async def drop_packets(self, source: MemberProcess, target: MemberProcess, fraction: float = 1.0) -> None:
         await self._network.drop_packets(source.name, target.name, fraction)

@@ -184,7 +184,6 @@ async def run(duration_s: float, idle_count: int, kinds: Sequence[str] = ATTACKS
     lines = []
     async with rounds.running_cluster(DiscoveryTarget(sync_s=0.0, compact_entries=20_000)) as cluster:
         tls = cluster.work_dir / "tls"
-        assert cluster.ca is not None
         _write_certificates(tls, cluster.ca)
         victim = cluster.members[0]
         for kind in kinds:

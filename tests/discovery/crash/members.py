@@ -18,7 +18,7 @@ from tests.discovery.crash.disk.powercut import DiskModel
 from tests.discovery.crash.network import BridgedNetwork
 from tests.discovery.crash.targets import (
     REPO_ROOT,
-    CrashTestTarget,
+    DiscoveryTarget,
     member_environment,
     socket_path,
     state_directory,
@@ -43,7 +43,7 @@ READY_TIMEOUT_S = 60.0
 class MemberProcess:
     """A member process and its disk. `problems` records unexpected exits and failures to recover."""
 
-    def __init__(self, target: CrashTestTarget, work_dir: Path, network: BridgedNetwork, name: str) -> None:
+    def __init__(self, target: DiscoveryTarget, work_dir: Path, network: BridgedNetwork, name: str) -> None:
         self.name = name
         self._target = target
         self._work_dir = work_dir
@@ -71,10 +71,6 @@ class MemberProcess:
     @property
     def log(self) -> Path:
         return self._work_dir / self.name / "log"
-
-    @property
-    def supports_power_cuts(self) -> bool:
-        return self._target.is_traced
 
     @property
     def is_up(self) -> bool:
@@ -105,23 +101,22 @@ class MemberProcess:
             self._process.kill()
             self._process.wait()
             self._process = None
-        if self._target.is_traced:
-            self.disk_model.replay(trace_path(self._work_dir, self.name))
-            if power_cut_rng is None:
-                self.disk_model.reconcile()
-            else:
-                self.disk_model.cut_power(power_cut_rng, discard_all_unsynced=discard_all_unsynced)
-                self.power_cut_count += 1
+        self.disk_model.replay(trace_path(self._work_dir, self.name))
+        if power_cut_rng is None:
+            self.disk_model.reconcile()
+        else:
+            self.disk_model.cut_power(power_cut_rng, discard_all_unsynced=discard_all_unsynced)
+            self.power_cut_count += 1
 
     def arm_crash(self) -> None:
-        """Arrange for the process to crash during one of its next disk operations, if supported. Call `kill` next."""
-        if self._process is not None and self._target.is_traced:
+        """Arrange for the process to crash during one of its next disk operations. Call `kill` next."""
+        if self._process is not None:
             self._is_crash_armed = True
             os.kill(self._process.pid, signal.SIGUSR1)
 
     def slow_down_disk(self) -> None:
         """Slow down the disk until the next restart."""
-        if self._process is not None and self._target.is_traced:
+        if self._process is not None:
             os.kill(self._process.pid, signal.SIGUSR2)
 
     def pause(self) -> None:
@@ -139,9 +134,8 @@ class MemberProcess:
                 f"{self.name} exited unexpectedly with status {self._process.returncode}: {self.log_tail()}"
             )
             self._process = None
-            if self._target.is_traced:
-                self.disk_model.replay(trace_path(self._work_dir, self.name))
-                self.disk_model.reconcile()
+            self.disk_model.replay(trace_path(self._work_dir, self.name))
+            self.disk_model.reconcile()
 
     def read_log(self) -> list[str]:
         """Count the events logged since the last call, and return any error lines."""

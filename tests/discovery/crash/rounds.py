@@ -38,7 +38,7 @@ from tests.discovery.crash.client import GatewayClient, RequestFailed
 from tests.discovery.crash.faults import FaultInjector
 from tests.discovery.crash.members import MemberProcess
 from tests.discovery.crash.network import BridgedNetwork, network
-from tests.discovery.crash.targets import CrashTestTarget
+from tests.discovery.crash.targets import DiscoveryTarget
 from tests.discovery.crash.workload import ClientWorkload, WriteLedger
 
 T = TypeVar("T")
@@ -77,10 +77,9 @@ class CrashTestVerdict:
 class CrashTestCluster:
     """Three members on a test network, and the expected state of their keys."""
 
-    def __init__(self, target: CrashTestTarget, work_dir: Path, net: BridgedNetwork) -> None:
+    def __init__(self, target: DiscoveryTarget, work_dir: Path, net: BridgedNetwork) -> None:
         self.network = net
         self.work_dir = work_dir
-        self.has_watches = target.has_watches
         self.ca = target.prepare(work_dir, net)
         self.members = [MemberProcess(target, work_dir, net, name) for name in net.members]
         self.stores = {member.name: GatewayClient(member.socket) for member in self.members}
@@ -146,7 +145,7 @@ class CrashTestCluster:
 
 
 @asynccontextmanager
-async def running_cluster(target: CrashTestTarget) -> AsyncIterator[CrashTestCluster]:
+async def running_cluster(target: DiscoveryTarget) -> AsyncIterator[CrashTestCluster]:
     with tempfile.TemporaryDirectory(prefix="crash-") as work_dir, network(MEMBER_NAMES) as net:
         cluster = CrashTestCluster(target, Path(work_dir), net)
         try:
@@ -176,8 +175,6 @@ class CrashTestRound:
 
     async def _start_watchers_and_holders(self, tasks: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
         """Start the watchers and, in about a third of the rounds, the lease holders."""
-        if not self._cluster.has_watches:
-            return []
         stores = self._cluster.stores
         first = await self._cluster.revision() + 1
         self.watchers = [
@@ -281,7 +278,7 @@ class CrashTestReport:
 
 
 async def run(
-    target: CrashTestTarget,
+    target: DiscoveryTarget,
     round_count: int,
     seed: int,
     out: Path,

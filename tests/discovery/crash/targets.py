@@ -1,4 +1,4 @@
-"""The implementations that the crash test can run: the discovery daemon and stock pysyncobj."""
+"""The command and the files of a store member in the crash test."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import os
 import sys
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
 
 from hostd.node.ca import CertificateAuthority
 from tests.discovery.crash.certificates import issue_member_certificates
@@ -14,24 +13,6 @@ from tests.discovery.crash.network import BridgedNetwork
 
 REPO_ROOT = Path(__file__).parents[3]
 RAFT_PORT = 4001
-
-
-class CrashTestTarget(Protocol):
-    """An implementation of a store member."""
-
-    @property
-    def is_traced(self) -> bool:
-        """Return whether disk I/O is traced, which is required to simulate power cuts."""
-
-    @property
-    def has_watches(self) -> bool:
-        """Return whether watches and leases are supported."""
-
-    def prepare(self, work_dir: Path, network: BridgedNetwork) -> CertificateAuthority | None:
-        """Create the files that all members share, and return their CA if they use TLS."""
-
-    def command(self, work_dir: Path, network: BridgedNetwork, member: str) -> list[str]:
-        """Return the command that runs a member, with its files in `work_dir`/`member`."""
 
 
 def state_directory(work_dir: Path, member: str) -> Path:
@@ -51,33 +32,9 @@ def member_environment() -> dict[str, str]:
 
 
 @dataclass(frozen=True)
-class StockTarget:
-    """Unmodified pysyncobj, with its own journal, dump files, transport and pickle encoding."""
-
-    reads: str = "log"
-    compact_entries: int = 100
-    is_traced: bool = False
-    has_watches: bool = False
-
-    def prepare(self, work_dir: Path, network: BridgedNetwork) -> None:
-        del work_dir, network
-
-    def command(self, work_dir: Path, network: BridgedNetwork, member: str) -> list[str]:
-        peers = ",".join(f"{network.address(other)}:{RAFT_PORT}" for other in network.members if other != member)
-        return [
-            sys.executable, "-m", "tests.discovery.crash.stock_member",
-            "--socket", str(socket_path(work_dir, member)), "--directory", str(state_directory(work_dir, member)),
-            "--address", f"{network.address(member)}:{RAFT_PORT}", "--peers", peers, "--reads", self.reads,
-            "--compact-entries", str(self.compact_entries),
-        ]  # fmt: skip
-
-
-@dataclass(frozen=True)
 class DiscoveryTarget:
     """The discovery daemon, with frequent compaction and traced disk I/O."""
 
-    is_traced: bool = True
-    has_watches: bool = True
     compact_entries: int = 150
     sync_s: float = 0.01
     bug: str = ""

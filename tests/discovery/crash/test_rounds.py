@@ -1,4 +1,4 @@
-"""A short run of `make crash-test`. The crash test must also detect stock pysyncobj and injected bugs."""
+"""A short run of `make crash-test`. The crash test must also detect injected bugs."""
 
 from __future__ import annotations
 
@@ -8,17 +8,9 @@ import pytest
 
 from tests.discovery.crash import rounds
 from tests.discovery.crash.rounds import CrashTestReport
-from tests.discovery.crash.targets import DiscoveryTarget, StockTarget
+from tests.discovery.crash.targets import DiscoveryTarget
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_root]
-
-
-async def test_stock_pysyncobj_fails_the_crash_test(tmp_path: Path) -> None:
-    report = await rounds.run(
-        StockTarget(), 40, 1, tmp_path, CrashTestReport(), max_failed_rounds=1, scenario="kill all"
-    )
-    assert report.verdict.lost_writes or report.verdict.violations, report.summary()
-    assert (tmp_path / f"seed-1-round-{report.failed_rounds[0]}" / "history.jsonl").exists()
 
 
 async def test_cluster_stays_consistent_and_recovers_from_faults(tmp_path: Path) -> None:
@@ -35,3 +27,4 @@ async def test_injected_bug_is_detected(tmp_path: Path, bug: str, scenario: str)
         DiscoveryTarget(bug=bug), 20, 1, tmp_path / "out", CrashTestReport(), max_failed_rounds=1, scenario=scenario
     )
     assert not report.verdict.passed
+    assert (tmp_path / "out" / f"seed-1-round-{report.failed_rounds[0]}" / "history.jsonl").exists()

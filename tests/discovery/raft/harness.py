@@ -1,14 +1,9 @@
-"""Harnesses that drive unmodified pysyncobj and `RaftCore` one message at a time, with a fake clock."""
+"""A harness that drives `RaftCore` one message at a time, with a fake clock."""
 
 from __future__ import annotations
 
-import importlib
-import pickle
-import socket
-import sys
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 from discovery.raft.core import RaftCore
@@ -20,101 +15,12 @@ RAFT_TIMEOUTS = RaftTimeouts(heartbeat_interval_s=0.1, election_timeout_s=0.5)
 CLUSTER_ID = 7
 
 
-def _import_upstream() -> ModuleType:
-    """Import a second copy of pysyncobj, which is unaffected by the adapter."""
-    saved_modules = {name: module for name, module in sys.modules.items() if name.split(".")[0] == "pysyncobj"}
-    inet_functions = socket.inet_pton, socket.inet_ntop
-    for name in saved_modules:
-        del sys.modules[name]
-    try:
-        return importlib.import_module("pysyncobj.syncobj")
-    finally:
-        socket.inet_pton, socket.inet_ntop = inet_functions
-        for name in [name for name in sys.modules if name.split(".")[0] == "pysyncobj"]:
-            del sys.modules[name]
-        sys.modules.update(saved_modules)
-
-
-library: Any = _import_upstream()
-
-
 @dataclass
 class FakeClock:
     now_s: float = 1000.0
 
     def __call__(self) -> float:
         return self.now_s
-
-
-@dataclass
-class UpstreamNode:
-    """An unmodified pysyncobj node whose transport records messages instead of sending them."""
-
-    id: str
-    other_ids: list[str]
-    clock: FakeClock
-    sent_messages: list[tuple[str, dict[str, Any]]] = field(default_factory=list)
-    applied_commands: list[Any] = field(default_factory=list)
-
-    def __post_init__(self) -> None:
-        library.monotonicTime = self.clock
-        member = self
-
-        class RecordingTransport(library.Transport):  # type: ignore[misc]  # The library is untyped.
-            def send(self, node: Any, message: Any) -> bool:
-                member.sent_messages.append((node.id, message))
-                return True
-
-        class ReplicatedList(library.SyncObj):  # type: ignore[misc]
-            @library.replicated  # type: ignore[untyped-decorator]
-            def put(self, value: Any) -> None:
-                if value == "raise":
-                    raise ValueError(value)
-                member.applied_commands.append(value)
-
-        self.nodes = {id: library.Node(id) for id in self.other_ids}
-        conf = library.SyncObjConf(autoTick=False, dynamicMembershipChange=True)
-        self.core = ReplicatedList(
-            library.Node(self.id),
-            list(self.nodes.values()),
-            conf,
-            transport=RecordingTransport(None, None, []),
-            nodeClass=library.Node,
-        )
-        for node in self.nodes.values():
-            self.core._SyncObj__onNodeConnected(node)
-
-    def private_attribute(self, name: str) -> Any:
-        return getattr(self.core, f"_SyncObj__{name}")
-
-    def receive(self, sender: str, **message: Any) -> None:
-        self.core._SyncObj__onMessageReceived(self.nodes[sender], message)
-
-    def tick(self) -> None:
-        self.core._onTick(0.0)
-
-    def campaign(self) -> None:
-        """Let the election timeout pass."""
-        self.clock.now_s += 2.0
-        self.tick()
-
-    def become_leader(self) -> None:
-        self.campaign()
-        for id in self.other_ids:
-            self.receive(id, type="response_vote", term=self.core.raftCurrentTerm)
-        assert self.core._isLeader()
-
-    def put(self, value: Any) -> None:
-        self.core.put(value)
-        self.tick()
-
-    def command(self, value: Any) -> bytes:
-        return b"\x00" + pickle.dumps((self.core._methodToID["put_v0"], (value,)))
-
-    def take_sent(self, kind: str) -> list[dict[str, Any]]:
-        messages = [message for _, message in self.sent_messages if message["type"] == kind]
-        self.sent_messages.clear()
-        return messages
 
 
 @dataclass

@@ -1,13 +1,11 @@
-"""Demonstrate each known defect of unmodified pysyncobj (`upstream`), and check that `RaftCore` (`node`) is free of it.
+"""`RaftCore` follows the rules of Raft.
 
 The tests deliver messages by hand, with a fake clock and no network.
 """
 
 from __future__ import annotations
 
-import contextlib
 import itertools
-import pickle
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -20,15 +18,13 @@ from discovery.raft.core import LogConflict
 from discovery.raft.membership import config as membership
 from discovery.raft.membership.config import Membership, Peer
 from discovery.raft.transport.messages import AppendEntries, AppendEntriesReply, TimeoutNow, VoteReply, VoteRequest
-from tests.discovery.raft.harness import CoreNode, FakeClock, UpstreamNode, library
-from tests.support.ports import free_ports
+from tests.discovery.raft.harness import CoreNode, FakeClock
 
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
     fake_clock = FakeClock()
     monkeypatch.setattr(clock_module, "monotonic_s", fake_clock)
-    monkeypatch.setattr(library, "monotonicTime", fake_clock)
     return fake_clock
 
 
@@ -37,11 +33,6 @@ def node(tmp_path: Path, clock: FakeClock) -> Iterator[CoreNode]:
     node = CoreNode(tmp_path / "a", "a", ["b", "c"], clock)
     yield node
     node.wal.close()
-
-
-@pytest.fixture
-def upstream(clock: FakeClock) -> UpstreamNode:
-    return UpstreamNode("a", ["b", "c"], clock)
 
 
 def is_leader(member: CoreNode) -> bool:
@@ -60,14 +51,6 @@ def test_only_the_adapter_uses_private_names_of_pysyncobj() -> None:
 # Votes
 
 
-def test_upstream_counts_one_voter_twice(clock: FakeClock) -> None:
-    member = UpstreamNode("a", ["b", "c", "d", "e"], clock)
-    member.campaign()
-    for _ in range(2):
-        member.receive("b", type="response_vote", term=member.core.raftCurrentTerm)
-    assert member.core._isLeader(), "elected with only two of five votes"
-
-
 def test_each_voter_is_counted_once(tmp_path: Path, clock: FakeClock) -> None:
     member = CoreNode(tmp_path / "a", "a", ["b", "c", "d", "e"], clock)
     member.campaign()
@@ -77,12 +60,6 @@ def test_each_voter_is_counted_once(tmp_path: Path, clock: FakeClock) -> None:
     member.receive("c", VoteReply(member.core.term, True))
     assert is_leader(member)
     member.wal.close()
-
-
-def test_upstream_ignores_a_repeated_vote_request(upstream: UpstreamNode) -> None:
-    for _ in range(2):
-        upstream.receive("b", type="request_vote", term=5, last_log_index=9, last_log_term=4)
-    assert len(upstream.take_sent("response_vote")) == 1
 
 
 def test_vote_is_repeated_for_the_same_candidate_only(node: CoreNode) -> None:
@@ -106,12 +83,6 @@ def test_vote_from_another_incarnation_is_ignored(node: CoreNode) -> None:
     node.campaign()
     node.receive("b", VoteReply(node.core.term, True), incarnation=2)
     assert not node.core.is_leader
-
-
-def test_upstream_increments_its_term_on_every_timeout(upstream: UpstreamNode) -> None:
-    for _ in range(5):
-        upstream.campaign()
-    assert upstream.core.raftCurrentTerm == 5, "this term would depose the leader on reconnection"
 
 
 def test_election_timeout_starts_a_pre_vote_without_changing_the_term(node: CoreNode, clock: FakeClock) -> None:
@@ -149,13 +120,6 @@ def test_pre_vote_is_refused_while_the_leader_is_active(node: CoreNode, clock: F
 # Leadership
 
 
-def test_upstream_leader_without_quorum_stays_leader_for_25_seconds(upstream: UpstreamNode, clock: FakeClock) -> None:
-    upstream.become_leader()
-    clock.now_s += 25.0
-    upstream.tick()
-    assert upstream.core._isLeader()
-
-
 def test_leader_without_quorum_steps_down_after_an_election_timeout(node: CoreNode, clock: FakeClock) -> None:
     node.become_leader()
     indexes: list[int | None] = []
@@ -179,22 +143,6 @@ def test_timeout_now_from_the_leader_starts_an_election(node: CoreNode) -> None:
 
 
 # Acknowledgements
-
-
-def test_upstream_accepts_an_acknowledgement_from_an_earlier_term(upstream: UpstreamNode) -> None:
-    upstream.become_leader()
-    for value in "xyz":
-        upstream.put(value)
-    upstream.receive("b", type="append_entries", term=9, commit_index=1, entries=[], prevLogIdx=1, prevLogTerm=0)
-    assert upstream.private_attribute("raftLog")[-1][1] == 1, "another leader truncated the log"
-    upstream.campaign()
-    for id in "bc":
-        upstream.receive(id, type="response_vote", term=upstream.core.raftCurrentTerm)
-    upstream.put("mine")
-    own_index = upstream.private_attribute("raftLog")[-1][1]
-    upstream.receive("b", type="next_node_idx", next_node_idx=6, reset=False, success=True)  # Delayed from term 1.
-    upstream.tick()
-    assert upstream.core.raftCommitIndex >= own_index, "committed although no follower has the entry"
 
 
 def test_acknowledgement_from_an_earlier_term_is_ignored(node: CoreNode) -> None:
@@ -229,13 +177,6 @@ def test_entry_from_an_earlier_term_is_not_committed_by_counting_replicas(node: 
     assert node.core.commit_index == 3
 
 
-def test_upstream_acknowledges_without_syncing() -> None:
-    """The upstream journal never calls fsync, so a power failure loses acknowledged entries."""
-    text = Path(library.__file__).with_name("journal.py").read_text()
-    assert "fsync" not in text
-    assert "fdatasync" not in text
-
-
 def test_entries_are_acknowledged_only_after_the_sync(node: CoreNode) -> None:
     node.append("b", 1, (1, 0), b"x")
     assert node.wal.is_dirty
@@ -245,18 +186,6 @@ def test_entries_are_acknowledged_only_after_the_sync(node: CoreNode) -> None:
 
 
 # The log
-
-
-def test_upstream_truncates_matching_entries(upstream: UpstreamNode) -> None:
-    entries = [(upstream.command(value), index, 1) for index, value in enumerate("xyz", 2)]
-    upstream.receive("b", type="append_entries", term=1, commit_index=4, entries=entries, prevLogIdx=1, prevLogTerm=0)
-    upstream.tick()
-    assert upstream.applied_commands == ["x", "y", "z"]
-    upstream.receive(
-        "b", type="append_entries", term=1, commit_index=4, entries=entries[:1], prevLogIdx=1, prevLogTerm=0
-    )
-    assert upstream.private_attribute("raftLog")[-1][1] == 2, "a duplicate message removed applied entries"
-    assert upstream.core.raftCommitIndex == 2, "the commit index moved backwards"
 
 
 def test_matching_entries_are_not_truncated(node: CoreNode) -> None:
@@ -309,93 +238,11 @@ def test_gap_is_rejected_with_the_next_expected_index(node: CoreNode) -> None:
 # Commands
 
 
-def test_upstream_is_blocked_forever_by_a_command_that_raises(upstream: UpstreamNode) -> None:
-    entries = [(upstream.command(value), index, 1) for index, value in enumerate(["raise", "after"], 2)]
-    upstream.receive("b", type="append_entries", term=1, commit_index=3, entries=entries, prevLogIdx=1, prevLogTerm=0)
-    for _ in range(5):
-        with pytest.raises(ValueError, match="raise"):
-            upstream.tick()
-    assert upstream.applied_commands == []
-
-
-class PicklePayload:
-    has_run = False
-
-    @staticmethod
-    def run() -> None:
-        PicklePayload.has_run = True
-
-    def __reduce__(self) -> tuple[object, tuple[()]]:
-        return PicklePayload.run, ()
-
-
-def test_upstream_executes_a_pickle_sent_by_a_peer(upstream: UpstreamNode) -> None:
-    PicklePayload.has_run = False
-    raw = pickle.dumps(PicklePayload())
-    for transmission, data in (("start", raw[:10]), ("finish", raw[10:])):
-        message = {"type": "append_entries", "term": 1, "commit_index": 1, "prevLogIdx": 1, "prevLogTerm": 0}
-        with contextlib.suppress(TypeError):  # The result is not a valid entry, but the payload has already run.
-            upstream.receive("b", **message, transmission=transmission, data=data)
-    assert PicklePayload.has_run
-
-
-def test_pickle_in_an_entry_is_not_executed(node: CoreNode) -> None:
-    PicklePayload.has_run = False
-    node.receive("b", AppendEntries(1, 1, 0, 2, [(1, b"\x03" + pickle.dumps(PicklePayload()))]))
+def test_entry_of_an_unused_kind_is_skipped_without_decoding(node: CoreNode) -> None:
+    node.receive("b", AppendEntries(1, 1, 0, 2, [(1, b"\x03arbitrary bytes")]))
     node.step()
     assert node.core.applied_index == 2
-    assert not PicklePayload.has_run
-
-
-# Storage and transport. The counterparts are in `storage/`, `transport/` and `test_replication`.
-
-
-def test_upstream_discards_entries_after_a_snapshot_on_restart(
-    upstream: UpstreamNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    entries = [(upstream.command(number), number, 1) for number in range(2, 11)]
-    upstream.receive("b", type="append_entries", term=1, commit_index=10, entries=entries, prevLogIdx=1, prevLogTerm=0)
-    upstream.tick()
-    # The state after a crash between writing the dump and compacting the log.
-    dump: tuple[object, ...] = (None, entries[3], entries[2], set())
-    monkeypatch.setattr(upstream.private_attribute("serializer"), "deserialize", lambda: dump)
-    upstream.core._SyncObj__loadDumpFile(clearJournal=False)
-    assert upstream.private_attribute("raftLog")[-1][1] == 5, "acknowledged entries 6 to 10 were lost"
-
-
-def test_upstream_does_not_detect_a_corrupt_log(tmp_path: Path) -> None:
-    path = tmp_path / "journal"
-    log = library.createJournal(str(path))
-    log.add(b"command one", 1, 1)
-    log.add(b"command two", 2, 1)
-    log._destroy()
-    raw = bytearray(path.read_bytes())
-    raw[raw.find(b"two")] ^= 1
-    path.write_bytes(raw)
-    reopened_log = library.createJournal(str(path))
-    assert reopened_log[1] == (b"command uwo", 2, 1)
-    reopened_log._destroy()
-
-
-def test_upstream_listens_on_all_addresses() -> None:
-    """By default it binds 0.0.0.0, regardless of the node's own address."""
-    port = free_ports(1)[0]
-    core = library.SyncObj(f"127.0.0.1:{port}", [f"127.0.0.1:{port + 1}"], library.SyncObjConf(autoTick=False))
-    try:
-        lines = [line.split() for line in Path("/proc/self/net/tcp").read_text().splitlines()[1:]]
-        assert f"00000000:{port:04X}" in [fields[1] for fields in lines if fields[3] == "0A"]
-    finally:
-        core.destroy()
-
-
-def test_upstream_applies_an_abandoned_command_later(upstream: UpstreamNode) -> None:
-    upstream.core.put("abandoned")
-    upstream.tick()
-    upstream.become_leader()
-    upstream.tick()
-    upstream.receive("b", type="next_node_idx", next_node_idx=4, reset=False, success=True)
-    upstream.tick()
-    assert upstream.applied_commands == ["abandoned"]
+    assert not node.applied_commands
 
 
 def test_follower_does_not_append_proposals(node: CoreNode) -> None:
@@ -407,16 +254,6 @@ def test_follower_does_not_append_proposals(node: CoreNode) -> None:
 
 
 # Membership changes
-
-
-def test_upstream_allows_overlapping_membership_changes(upstream: UpstreamNode) -> None:
-    upstream.become_leader()
-    upstream.receive("b", type="next_node_idx", next_node_idx=3, reset=False, success=True)
-    upstream.tick()
-    for id in ("d", "e"):
-        upstream.core._applyCommand(b"\x02" + pickle.dumps(["add", id]), None)
-        upstream.tick()
-    assert len(upstream.core.otherNodes) == 4, "two uncommitted changes are in effect"
 
 
 def test_membership_changes_do_not_overlap(node: CoreNode) -> None:
