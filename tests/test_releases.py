@@ -22,15 +22,16 @@ from vagrant.lab.sandbox import ROOT
 
 def test_every_earlier_release_has_its_commit(tmp_path: Path) -> None:
     releases = set(re.findall(r"^## ([\d.]+) ", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE))
-    assert releases - {VERSION} <= RELEASE_COMMITS.keys() <= releases  # A commit cannot contain its own hash.
+    supported = {release for release in releases if not release.startswith("0.")}
+    assert supported - {VERSION} <= RELEASE_COMMITS.keys() <= releases  # A commit cannot contain its own hash.
     for release in RELEASE_COMMITS:
         export_release(release, tmp_path, "discovery/wire/version.py")
         assert f'VERSION = "{release}"' in (tmp_path / "discovery/wire/version.py").read_text()
 
 
-def test_every_type_survives_a_round_trip_from_release_0_3_0(tmp_path: Path) -> None:
+def test_every_type_survives_a_round_trip_from_release_1_0_0(tmp_path: Path) -> None:
     """If this fails for a new field, give the field the default `msgspec.UNSET`."""
-    export_release("0.3.0", tmp_path, *PACKAGES)
+    export_release("1.0.0", tmp_path, *PACKAGES)
 
     def run_in_release(action: str, documents: dict[str, str]) -> dict[str, str]:
         command = [sys.executable, wire_types.__file__, action]
@@ -38,7 +39,6 @@ def test_every_type_survives_a_round_trip_from_release_0_3_0(tmp_path: Path) -> 
         return msgspec.json.decode(output, type=dict[str, str])
 
     types, samples = wire_types.wire_types(ROOT), run_in_release("samples", {})
-    del samples["ComposeProject"]  # It is never stored or sent. It only decodes the output of Compose.
     shared_names = sorted(types.keys() & samples.keys())
     assert {"App", "ApplianceConfig", "Instance", "JobSpec", "Release", "Route", "UpdateRequest"} <= set(shared_names)
     rewritten, errors = {}, {}
@@ -47,23 +47,21 @@ def test_every_type_survives_a_round_trip_from_release_0_3_0(tmp_path: Path) -> 
             rewritten[name] = msgspec.json.encode(decode_strict(samples[name], types[name])).decode()
         except msgspec.ValidationError as error:
             errors[name] = str(error)
-    assert errors == {}, "this code cannot read what 0.3.0 writes"
-    assert run_in_release("check", rewritten) == {}, "0.3.0 cannot read what this code writes"
+    assert errors == {}, "this code cannot read what 1.0.0 writes"
+    assert run_in_release("check", rewritten) == {}, "1.0.0 cannot read what this code writes"
     with_new_field = json.dumps(json.loads(rewritten["App"]) | {"new_field": 1})
     assert "unknown field" in run_in_release("check", {"App": with_new_field})["App"]
 
 
-def test_appliance_programs_exist_in_this_code_and_in_release_0_3_0(tmp_path: Path) -> None:
+def test_appliance_programs_exist_in_this_code_and_in_release_1_0_0(tmp_path: Path) -> None:
     """During an update or a rollback, the leader of either version starts them in the code layer of the other."""
-    export_release("0.3.0", tmp_path, "controller")
+    export_release("1.0.0", tmp_path, "controller")
 
     def programs(root: Path) -> set[str]:
         source = "".join(path.read_text() for path in (root / "controller").rglob("*.py"))
         return set(re.findall(r'"python3", "-m", "(controller\.[\w.]+)"', source))
 
-    assert len(programs(tmp_path)) == 3
-    # The compose and catalog jobs are started only from cluster version 2 on.
-    new_programs = {"controller.server.changes.compose.job", "controller.server.changes.catalog.job"}
-    assert programs(ROOT) == programs(tmp_path) | new_programs
+    assert len(programs(tmp_path)) == 5
+    assert programs(ROOT) == programs(tmp_path)
     for name in programs(ROOT):
         assert 'if __name__ == "__main__":' in inspect.getsource(importlib.import_module(name))

@@ -393,8 +393,16 @@ remove_unused_versions() {
     done
 }
 
+# Releases before 1.0.0 state no cluster version.
+refuse_old_release() {
+    local version_file=$boot_venv/source/discovery/wire/version.py
+    [ ! -e "$version_file" ] || grep -q '^MAX_CLUSTER_VERSION = ' "$version_file" ||
+        die "this node has a release before 1.0.0. Nothing was changed. Update to 1.0.0 first."
+}
+
 # The arguments are options for `hostd image preload`.
 install_all() {
+    refuse_old_release
     install_packages
     require_capabilities
     identify_version
@@ -405,6 +413,7 @@ install_all() {
     log_step "Running preflight checks"
     # Refuse unsupported state before anything is stopped, activated or removed.
     "$version_dir/bin/python" -I -m hostd.node.state_format
+    [ ! -x "$boot_venv/bin/hostd" ] || "$version_dir/bin/python" -I -m hostd.node.compatibility
     remove_unused_versions
     # A node that got the source from another node copies the layers once hostd runs.
     if is_release && [ -d "$source_dir/../layers" ]; then
@@ -474,14 +483,7 @@ start_stopped_node() {
 platform() {
     identify_version
     "$version_dir/bin/hostd" image build
-    "$version_dir/bin/hostd-bootstrap" --hide-key --default-domain "$domain" && return
-    # Release 0.3.0 rolls the node back before the apps, but its hostd reaches databases only through its own router.
-    local old_id
-    old_id=$("$version_dir/bin/hostd" discovery get /update/version)
-    if [[ $old_id =~ ^[0-9a-f]{12}$ && $old_id != "$version_id" ]]; then
-        bash "$install_prefix/programs/$old_id/source/vagrant/provision.sh" platform
-    fi
-    return 1
+    "$version_dir/bin/hostd-bootstrap" --hide-key --default-domain "$domain"
 }
 
 # Concurrent runs would overwrite each other's files. --close keeps hostd from inheriting the lock.
@@ -597,7 +599,6 @@ up() {
     fi
     print_next_steps
     echo
-    # A controller of 0.3.0 has no installer, and runs until `hostd update`.
     "$boot_venv/bin/flynn" cluster installer --cluster default 2>>"$up_log" && echo
     # The link is a secret, so it is printed outside the logged steps. A cluster without a dashboard is still up.
     "$boot_venv/bin/hostd-signin" link --if-first || true

@@ -178,7 +178,8 @@ class VersionSwitch:
         await _run_command(
             f"cannot import version {self._target_version}", python, "-I", "-c", _IMPORT_CHECK, timeout_s=60
         )
-        await compatibility.check_switch(self._config, self._store, self._target_version)
+        source_dir = self_update.version_dir(self._target_version) / "source"
+        compatibility.check_source(source_dir, self._target_version, self._config.state_dir)
 
     async def _download(self, path: Path) -> None:
         reasons = []

@@ -75,6 +75,7 @@ class ClusterUpdate:
         local_status = await self._get_status(self._local_id)
         target_version, old_version = version_id or local_status.running_version, await self._rolled_out_version()
         if target_version != old_version:
+            await compatibility.check_cluster_can_update(self._store)
             _print_progress(DATABASE_RESTART_NOTICE)
         try:
             for node_id in (self._local_id, *(peer for peer in self._peer_ids if peer in (node_ids or self._peer_ids))):
@@ -99,6 +100,8 @@ class ClusterUpdate:
         await self._wait_for_store()
         await self._set_pending(self._local_id, target_version if attempt and attempt.outcome == "postponed" else "")
         old_version = await self._rolled_out_version()
+        if target_version != old_version:
+            await compatibility.check_cluster_can_update(self._store)
         try:
             await self._finish_rollout(target_version, is_rerun=target_version == old_version)
         except ServiceError as error:
@@ -279,7 +282,7 @@ class ClusterUpdate:
         _print_progress(f"{error.message.splitlines()[0]}\nRolling the cluster back to version {old_version}.")
         problems = []
         if self._is_platform_changed:
-            # The new apps may need the new nodes: a 0.3.0 node reaches databases only through a 0.3.0 router.
+            # The new apps may need the new nodes, so the apps return first.
             with contextlib.suppress(ServiceError):  # If the new nodes are the cause, the second attempt succeeds.
                 await self._deploy_platform(old_version)
                 self._is_platform_changed = False

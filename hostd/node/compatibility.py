@@ -10,11 +10,15 @@ The invariant is that every member can read the cluster version, now and after a
 4. The cluster version rises to the lowest report of all members. A member without a report counts as `BASELINE`.
 
 A node admits no machine that supports less than it does, so joining preserves the invariant.
+
+`python -m hostd.node.compatibility` checks that the configured node can be updated to this code.
 """
 
 from __future__ import annotations
 
+import asyncio
 import re
+import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -22,11 +26,11 @@ from discovery import clock
 from discovery.client import Store
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
-from discovery.wire.errors import Conflict
+from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd import cluster_version
 from hostd.client import NodeRecords
-from hostd.config import HostdConfig
+from hostd.config import HostdConfig, load
 from hostd.node import self_update, state_format, updates
 from hostd.node.identity import node_uuid
 from hostd.problems import report_conditions
@@ -44,15 +48,15 @@ _POLL_INTERVAL_S = 2.0
 
 
 def max_cluster_version(version_source: bytes) -> int:
-    """Return the highest cluster version that other code can read, given its `VERSION_FILE`. It is 0 before 0.3.0."""
+    """Return the highest cluster version that other code can read, given its `VERSION_FILE`."""
     if match := re.search(rb"^MAX_CLUSTER_VERSION = (\d+)$", version_source, re.MULTILINE):
         return int(match[1])
-    return cluster_version.BASELINE if b'VERSION = "0.3.' in version_source else 0
+    return cluster_version.BASELINE
 
 
 def check_source(source_dir: Path, version: str, state_dir: Path) -> None:
     """Raise `Conflict` unless the code in `source_dir`, which the message calls `version`, can read a node's data."""
-    required = state_format.check(state_dir) or cluster_version.BASELINE
+    required = max(state_format.check(state_dir) or 0, cluster_version.OLDEST_SUPPORTED)
     if max_cluster_version((source_dir / VERSION_FILE).read_bytes()) < required:
         raise Conflict(
             f"the downgrade is not safe: version {version} cannot read the data of cluster version {required}, "
@@ -61,18 +65,38 @@ def check_source(source_dir: Path, version: str, state_dir: Path) -> None:
         )
 
 
-async def check_switch(config: HostdConfig, store: Store, version_id: str) -> None:
-    """Raise `Conflict` unless this node can safely switch to an installed version."""
+async def check_node_can_update(config: HostdConfig) -> None:
+    """Raise `Conflict` if code from before release 1.0.0 may still run on this node or in its cluster."""
+    if state_format.check(config.state_dir) == cluster_version.BASELINE:
+        # A new node has this format too, but no old version to which it could return.
+        for path in self_update.INSTALL_PREFIX.glob(f"programs/*/source/{VERSION_FILE}"):
+            if max_cluster_version(path.read_bytes()) < cluster_version.OLDEST_SUPPORTED:
+                raise _unfinished_update_error("this node")
+    if config.discovery_socket.exists():
+        async with updates.open_store(config) as store:
+            await check_cluster_can_update(store)
+
+
+async def check_cluster_can_update(store: Store) -> None:
+    """Raise `Conflict` if code from before release 1.0.0 may still run on another node."""
     try:
-        check_source(self_update.version_dir(version_id) / "source", version_id, config.state_dir)
-    except Conflict:
-        is_baseline = (state_format.check(config.state_dir) or cluster_version.BASELINE) == cluster_version.BASELINE
-        if not is_baseline or await UPDATE_VERSION.get(store) != version_id:  # An update from 0.2.0 may roll back.
-            raise
+        number = await cluster_version.current(store)
+        members = (await NodeRecords(store).roster()).members
+    except ServiceError:
+        return  # The update may be what repairs the store.
+    if number < cluster_version.OLDEST_SUPPORTED and len(members) > 1:
+        raise _unfinished_update_error("the cluster")
+
+
+def _unfinished_update_error(subject: str) -> Conflict:
+    return Conflict(
+        f"{subject} may still run code from before release 1.0.0",
+        hint="update to 1.0.0 first: run its `hostd update` until that prints `The cluster version is 2`",
+    )
 
 
 def check_joining_node(supported: str) -> None:
-    """Raise `Conflict` unless a machine that claims to support this cluster version may join. 0.3.0 claims none."""
+    """Raise `Conflict` unless a machine that claims to support this cluster version may join."""
     if not re.fullmatch(r"[0-9]{1,6}", supported) or int(supported) < MAX_CLUSTER_VERSION:
         raise Conflict(
             f"this machine runs an older hostd, which does not support cluster version {MAX_CLUSTER_VERSION}",
@@ -177,3 +201,17 @@ class VersionReporter:
             return True  # Its code is unknown until the image is unpacked.
         source = lookup.read(directories, IMAGE_VERSION_FILE)
         return bool(source) and max_cluster_version(source) < MAX_CLUSTER_VERSION
+
+
+def main() -> int:
+    """Check the configured node, and return an exit status."""
+    try:
+        asyncio.run(check_node_can_update(load({})))
+    except ServiceError as error:
+        sys.stderr.write(f"hostd: {error.message}\n  hint: {error.hint}\n")
+        return error.exit_code
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -12,7 +12,7 @@ keeps receiving writes. Each round injects one of `FAULTS`, mostly on the primar
 The reported times count only commits through the URL, as an app would see them. The time to the next commit runs from
 the start of the injection to the first commit that began after the injection was complete. A full disk takes effect
 later, so the longest pause between two commits is reported too. The longest wait is that of any one session on a node
-without the fault. `--release 0.3.0` measures the same rounds on that release.
+without the fault. `--release 1.0.0` measures the same rounds on that release.
 """
 
 from __future__ import annotations

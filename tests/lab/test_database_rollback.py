@@ -1,4 +1,4 @@
-"""A job that release 0.3.0 started keeps reaching its database while `make up` fails and rolls its only node back."""
+"""A job that release 1.0.0 started keeps reaching its database while `make up` fails and rolls its only node back."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.
 
 
 def test_old_router_returns_before_the_old_hostd(lab: Lab) -> None:
-    node = failover.install_release(lab, "0.3.0")
+    node = failover.install_release(lab, "1.0.0")
     old_version, app = versions(node)[0], DatabaseApp.create(node, "shop")
     failover.start_client_job(node)
     copy_checkout(node)

@@ -1,4 +1,4 @@
-"""Three nodes that run release 0.3.0 with apps, teams, PostgreSQL and cron are updated to this code under traffic."""
+"""Three nodes that run release 1.0.0 with apps, teams, PostgreSQL and cron are updated to this code under traffic."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from hostd.types import Job
 from tests.lab import database_failover as failover
 from tests.lab.database_failover import RELEASE_DIR
 from tests.lab.database_sessions import InsertWorkload
-from tests.lab.planted_secrets import DUMP_STORE_COMMAND, current_key_id, state_files
+from tests.lab.planted_secrets import DUMP_STORE_COMMAND, state_files
 from tests.lab.snapshots import DEPLOY_HELLO_SCRIPT, is_serving, up_jobs, wait_for_platform
 from tests.lab.test_database_update import member_releases
 from tests.lab.test_doctor import doctor_findings, expect_healthy
@@ -64,7 +64,7 @@ git push flynn main
 @pytest.fixture(scope="module")
 def workload(lab: Lab) -> Iterator[InsertWorkload]:
     """Install the release with its own code, and write to its database constantly."""
-    node = failover.install_release(lab, "0.3.0")
+    node = failover.install_release(lab, "1.0.0")
     for _ in range(2):
         lab.add_node()  # The join command installs the cluster's version.
     wait_for_platform(lab)
@@ -75,6 +75,7 @@ def workload(lab: Lab) -> Iterator[InsertWorkload]:
         workload.start()
         failover.wait_until_rejoined(workload)
         wait_until("every node serves hello", lambda: all(map(is_serving, lab.machines())), 120)
+        node.run("hostd", "kit", "accept-risk")
         yield workload
     finally:
         workload.stop.set()
@@ -105,10 +106,6 @@ def create_apps(node: Machine) -> None:
     node.run("flynn", "-a", "rival", "cron", "add", "tick", "* * * * *", "true")
 
 
-def state_formats(lab: Lab) -> set[int]:
-    return {int(machine.run("cat", "/var/lib/hostd/format")) for machine in lab.machines()}
-
-
 def assert_teams_are_isolated(lab: Lab, workload: InsertWorkload) -> None:
     def probe(app: str, jobs: list[Job]) -> set[str]:
         return results(lab["a"], app, "exec", "web", "--", *PROBE, *(f"{job.host_ip}/{job.ports[0]}" for job in jobs))
@@ -130,20 +127,6 @@ def database_password(node: Machine) -> str:
 def has_cron_run_since(node: Machine, since: float) -> bool:
     runs = json.loads(node.run("flynn", "-a", "rival", "cron", "history", "tick", "--json"))
     return any(run["state"] == "done" and run["due_at"] > since for run in runs)
-
-
-def assert_downgrade_is_refused(lab: Lab, old_version: str) -> None:
-    node = lab["a"]
-    new_version, store_pid = versions(node)[0], node.run("pgrep", "-f", "discovery[.]daemon")
-    for command, reason in (
-        (("make", "up"), f"has state format {MAX_CLUSTER_VERSION}"),  # from the old code
-        (("hostd", "update", "--local", old_version), "the downgrade is not safe"),  # from the new code
-    ):
-        result = node.try_run(*command, cwd=RELEASE_DIR)
-        assert result.status != 0, result.text
-        assert reason in result.err
-    assert node.run("pgrep", "-f", "discovery[.]daemon") == store_pid
-    assert_cluster_runs(lab.machines(), new_version)
 
 
 def test_node_returns_to_the_release_while_the_update_is_incomplete(lab: Lab, workload: InsertWorkload) -> None:
@@ -174,7 +157,6 @@ def test_cluster_returns_to_the_release_after_the_new_controllers_have_run(lab: 
         assert "The new controller reports the drain." in result.out
         assert f"The cluster was rolled back to version {old_version}." in result.err
     assert_cluster_runs(lab.machines(), old_version)
-    assert state_formats(lab) == {1}
     (drain,) = json.loads(node.run("flynn", "-a", "hello", "drain", "list", "--json"))
     node.run("flynn", "-a", "hello", "drain", "remove", drain["id"])
     wait_until("the databases run the release", lambda: member_releases(workload) == old_releases, 600)
@@ -197,11 +179,6 @@ def test_update_from_the_release_fails_no_request_and_loses_no_data(lab: Lab, wo
         new_version = versions(node)[0]
         assert new_version != old_version
         assert_teams_are_isolated(lab, workload)
-        assert state_formats(lab) == {1}, "the update can no longer roll back"
-        secrets = [up_jobs(node, "controller")[0].spec.env["CONTROLLER_KEY"], database_password(node)]
-        assert not any(map(current_key_id, lab.machines()))
-        files = state_files(node)
-        assert all(find_secrets(files, [secret]) for secret in secrets), "the release could not read its files"
 
         output = node.run("hostd", "update", timeout_s=INSTALL_TIMEOUT_S)
         print(output)
@@ -209,29 +186,25 @@ def test_update_from_the_release_fails_no_request_and_loses_no_data(lab: Lab, wo
         assert f"The cluster runs version {new_version}." in output
         assert_cluster_runs(lab.machines(), new_version)
 
-        announcement = f"The cluster version is {MAX_CLUSTER_VERSION}."
-        wait_until("the cluster version rises", lambda: announcement in node.run("hostd", "update"), 600)
-        assert not member_releases(workload) & old_releases, "the cluster version did not wait for the databases"
-        assert state_formats(lab) == {MAX_CLUSTER_VERSION}
-        assert_downgrade_is_refused(lab, old_version)
+        assert f"The cluster version is {MAX_CLUSTER_VERSION}." in output
+        wait_until("the databases run the new code", lambda: not member_releases(workload) & old_releases, 600)
         failover.wait_until_rejoined(workload)
         assert_teams_are_isolated(lab, workload)
     failover.check_history(workload)
+    secrets = [up_jobs(node, "controller")[0].spec.env["CONTROLLER_KEY"], database_password(node)]
     for machine in lab.machines():
         assert find_secrets(state_files(machine), secrets) == []
     node.run("bash", "-ec", PUSH_SCRIPT, cwd="/root/hello")
     get_page = ("curl", "-s", "-H", "Host: hello.flynn.test", "http://127.0.0.1")
     wait_until("the push is served", lambda: all(machine.run(*get_page) == "Updated\n" for machine in lab.machines()))
     wait_until("the new controller runs the schedule", lambda: has_cron_run_since(node, updated_at), 150)
-    wait_until("doctor asks for a recovery kit", lambda: "accept-risk" in node.try_run("hostd", "doctor").text)
-    node.run("hostd", "kit", "accept-risk")
     expect_healthy(lab)
 
 
 @pytest.fixture
 def updated_cluster(lab: Lab, workload: InsertWorkload) -> None:
     """Update the cluster unless the test above has done so. That test is in another tier than those below."""
-    if state_formats(lab) == {1}:
+    if not (lab["a"].root / "opt/hostd/release-key.pub").exists():
         test_update_from_the_release_fails_no_request_and_loses_no_data(lab, workload)
 
 

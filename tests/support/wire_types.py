@@ -24,10 +24,13 @@ MODULE_PATTERNS = (
 VALIDATED_FIELDS = {
     "address": "192.0.2.1",
     "certificate": "-----BEGIN CERTIFICATE-----\nAA\n-----END CERTIFICATE-----\n",
+    "marker": "0" * 16,
     "mesh_key": "A" * 43 + "=",
     "secret": "0" * 32,
     "token": "0" * 32,
+    "url": "https://a.test/a",
     "uuid": "0" * 32,
+    "version": "1.0.0",
 }
 
 
@@ -65,7 +68,7 @@ def sample(info: inspect.Type, name: str = "") -> Any:
         case inspect.StrType() | inspect.AnyType():
             return VALIDATED_FIELDS.get(name, "a")
         case inspect.BytesType():
-            return b"a"
+            return b"a" * (info.min_length or 1)
         case inspect.BoolType():
             return True
         case inspect.IntType() | inspect.FloatType():
@@ -79,9 +82,11 @@ def main(action: str) -> None:
     if action == "samples":
         output = {name: msgspec.json.encode(sample(inspect.type_info(cls))).decode() for name, cls in types.items()}
     else:
+        from discovery.wire.fields import decode_strict  # of the working directory, as for a request
+
         for name, document in json.load(sys.stdin).items():
             try:
-                msgspec.json.decode(document, type=types[name])
+                decode_strict(document, types[name])
             except msgspec.ValidationError as error:
                 output[name] = str(error)
     json.dump(output, sys.stdout)

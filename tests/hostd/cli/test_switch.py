@@ -19,10 +19,9 @@ from hostd.cli import background, switch
 from hostd.node import ca, compatibility, discovery_process, self_update, state_format, updates
 from hostd.node.cluster import roster as rosters
 from hostd.node.updates import UpdateAttempt
-from hostd.tables import UPDATE_LOCK, UPDATE_VERSION
+from hostd.tables import UPDATE_LOCK
 from hostd.types import HostStatus, Node, Roster
 from tests.hostd.stand_in import HOST_STATUS, NEW, OLD, StandInNode, write_script
-from vagrant.lab.releases import export_release
 
 SUCCESSFUL_EVENTS = ["import new", "run old", "up new", "store new", "run new", "activate new"]
 
@@ -317,17 +316,14 @@ async def test_program_gives_its_commands_a_clean_environment(
     assert output == [*map(str, range(14, 21)), f"0022 /root {stand_in.directory}"]
 
 
-@pytest.mark.parametrize(
-    ("release", "format_number", "rolled_out_version", "is_safe"),
-    [("0.3.0", 2, OLD, False), ("0.3.0", 2, NEW, False), ("0.3.0", 1, OLD, True),
-     ("0.2.0", 1, OLD, False), ("0.2.0", 1, NEW, True)],
-)  # fmt: skip
+@pytest.mark.parametrize(("supported", "format_number", "is_safe"), [(2, 3, False), (2, 2, True), (1, 1, False)])
 async def test_downgrade_starts_only_if_it_is_safe(
-    rig: SwitchRig, release: str, format_number: int, rolled_out_version: str, is_safe: bool
+    rig: SwitchRig, monkeypatch: pytest.MonkeyPatch, supported: int, format_number: int, is_safe: bool
 ) -> None:
-    export_release(release, self_update.version_dir(NEW) / "source", compatibility.VERSION_FILE)
+    monkeypatch.setattr(state_format, "MAX_CLUSTER_VERSION", 3)
+    version_file = self_update.version_dir(NEW) / "source" / compatibility.VERSION_FILE
+    version_file.write_text(f"MAX_CLUSTER_VERSION = {supported}")
     state_format.advance(rig.node.config.state_dir, format_number)
-    await UPDATE_VERSION.put(rig.node.store, "", rolled_out_version)
     attempt = await rig.run()
     assert rig.versions() == (NEW if is_safe else OLD,) * 3
     if not is_safe:

@@ -1,11 +1,10 @@
-"""The cluster version rises only when no older code can run, and older releases then refuse to start."""
+"""The cluster version rises only when no older code can run, and a cluster from before 1.0.0 is not updated."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -17,17 +16,16 @@ from discovery.wire.errors import Conflict
 from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd import cluster_version
 from hostd.cli.update import ClusterUpdate
-from hostd.node import compatibility, state_format
+from hostd.node import compatibility, self_update, state_format, updates
 from hostd.node.identity import node_uuid
 from hostd.tables import NODE_VERSIONS, NODES, PROBLEMS, UPDATE_VERSION
 from hostd.types import JobSpec, LayerRef, Node, NodeVersion
 from rootfs.layers.cache import LayerCache
-from tests.hostd.stand_in import NEW, OLD, StandInNode
-from tests.support.checkout import PACKAGES
-from vagrant.lab.releases import export_release
+from tests.hostd.stand_in import NEW, OLD, StandInNode, write_script
 from vagrant.lab.sandbox import ROOT
 
 UNCHANGED, RAISED = (1, 1), (MAX_CLUSTER_VERSION, MAX_CLUSTER_VERSION)
+OLD_VERSION_SOURCE = 'VERSION = "0.3.0"'
 
 
 class ReporterRig:
@@ -111,7 +109,8 @@ async def test_version_waits_for_old_system_jobs_but_not_for_a_tenants_copy_of_t
     agent = JobSpec(id="agent", layers=(old_layer,), args=("agent",), store_prefixes=("/appliances/",))
     rig.specs = [agent]
     assert await rig.settle() == UNCHANGED
-    export_release("0.3.0", rig.layers.path_of(old_layer.digest) / "opt/hostd/code", compatibility.VERSION_FILE)
+    old_file = rig.layers.path_of(old_layer.digest) / "opt/hostd/code" / compatibility.VERSION_FILE
+    write_script(old_file, f"MAX_CLUSTER_VERSION = {MAX_CLUSTER_VERSION - 1}")
     assert await rig.settle() == UNCHANGED
     assert "job agent" in (await compatibility.member_versions(rig.store))["a"].waiting_for
     new_file = rig.layers.path_of(new_layer.digest) / "opt/hostd/code" / compatibility.VERSION_FILE
@@ -131,18 +130,41 @@ async def test_new_node_adopts_the_cluster_version_which_never_falls(rig: Report
         await rig.reporter.reconcile()
 
 
-@pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
-def test_preflight_check_of_an_old_release_refuses_a_node_after_its_promise(tmp_path: Path, release: str) -> None:
-    source_dir, state_dir = export_release(release, tmp_path / "source", *PACKAGES), tmp_path / "state"
+@pytest.mark.needs_root
+def test_installer_refuses_a_node_with_a_release_before_1_0_0(tmp_path: Path) -> None:
+    """The `hostd update` of every release runs this step of the new version, and `make up` begins with it."""
+    prefix = tmp_path / "opt"
+    write_script(prefix / "venv/source" / compatibility.VERSION_FILE, OLD_VERSION_SOURCE)
+    env = os.environ | {f"HOSTD_{name}_DIR": str(tmp_path / name) for name in ("RUN", "STATE", "CACHE")}
+    command = ["env", f"HOSTD_PREFIX={prefix}", "bash", f"{ROOT}/vagrant/provision.sh", "install"]
+    result = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    assert result.returncode != 0
+    assert "Update to 1.0.0 first" in result.stderr
+    assert list(prefix.iterdir()) == [prefix / "venv"]
 
-    def preflight() -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-m", "hostd.node.state_format"]
-        env = os.environ | {"HOSTD_STATE_DIR": str(state_dir), "HOSTD_RUN_DIR": "/run/unused"}
-        return subprocess.run(command, cwd=source_dir, env=env, capture_output=True, text=True, check=False)
 
-    state_format.initialize(state_dir)
-    assert preflight().returncode == 0
-    state_format.advance(state_dir, MAX_CLUSTER_VERSION)
-    refusal = preflight()
-    assert refusal.returncode == Conflict.exit_code
-    assert "install the version that last ran on this node" in refusal.stderr
+async def test_node_is_not_updated_while_it_can_return_to_a_release_before_1_0_0(rig: ReporterRig) -> None:
+    await compatibility.check_node_can_update(rig.node.config)  # A new node is at version 1 too.
+    write_script(self_update.version_dir(OLD) / "source" / compatibility.VERSION_FILE, OLD_VERSION_SOURCE)
+    with pytest.raises(Conflict, match="this node may still run") as refusal:
+        await compatibility.check_node_can_update(rig.node.config)
+    assert "update to 1.0.0 first" in refusal.value.hint
+    assert await rig.settle() == RAISED
+    await compatibility.check_node_can_update(rig.node.config)
+    rig.node.set_quorum(False)
+    await compatibility.check_node_can_update(rig.node.config)
+
+
+async def test_cluster_is_not_updated_until_every_node_has_finished_the_update_to_1_0_0(rig: ReporterRig) -> None:
+    config = rig.node.config
+    await rig.node.records.add(Node(id="b", uuid="uuid-b", address="192.0.2.2"))
+    await rig.settle()
+    with pytest.raises(Conflict, match="the cluster may still run"):
+        await compatibility.check_node_can_update(config)
+    rig.node.api.responses["GET /update"] = await updates.status(config)
+    with pytest.raises(Conflict, match="the cluster may still run"):
+        await ClusterUpdate(config, rig.store).update_cluster((), "c" * 12)
+    assert rig.node.api.changes() == []
+    await NODE_VERSIONS.put(rig.store, "uuid-b", NodeVersion(number=MAX_CLUSTER_VERSION))
+    assert await rig.settle() == RAISED
+    await compatibility.check_node_can_update(config)

@@ -32,7 +32,7 @@ REPO_ROOT = Path(__file__).parents[3]
 
 
 def assert_previous_release_accepts(python_arguments: list[str], directory: Path) -> None:
-    export_release("0.3.0", directory, "hostd", "discovery", "netns", "rootfs")
+    export_release("1.0.0", directory, "hostd", "discovery", "netns", "rootfs")
     result = subprocess.run([sys.executable, *python_arguments, "--help"], cwd=directory, capture_output=True)
     assert result.returncode == 0, result.stderr
 
