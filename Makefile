@@ -39,8 +39,8 @@ APPLIANCE_IMAGES := mariadb postgres restic valkey
 test: APPLIANCE_IMAGES := postgres
 images: deps # fills the shared image cache, so that no test waits for mmdebstrap
 ifeq ($(shell id -u),0)
-	@HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build
-	@HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build $(APPLIANCE_IMAGES)
+	@HOSTD_CONFIG=/dev/null HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build
+	@HOSTD_CONFIG=/dev/null HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build $(APPLIANCE_IMAGES)
 endif
 
 # The three tiers are defined in tests/tiers.py. ARGS holds further options for pytest.

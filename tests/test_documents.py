@@ -22,6 +22,7 @@ from hostd.config import SETTINGS
 from tests import store_keys
 from tests.e2e import readme
 from tests.hostd.cli.reference import command_tree
+from tests.support.checkout import checkout_files
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("netns", "rootfs", "discovery", "hostd", "router", "controller", "buildpack")
@@ -40,14 +41,8 @@ def read_tracked_file(name: str) -> str:
     return (ROOT / name).read_text()
 
 
-def tracked_files(*patterns: str) -> list[str]:
-    """Return the tracked files that match these git pathspecs, in which `*` also matches `/`."""
-    output = subprocess.check_output(["git", "ls-files", "-z", "--", *patterns], cwd=ROOT, text=True)
-    return [name for name in output.split("\0") if (ROOT / name).is_file()]
-
-
 def guides() -> list[str]:
-    return [name for name in tracked_files(*GUIDE_PATTERNS) if name not in NON_GUIDE_PAGES]
+    return [name for name in checkout_files(*GUIDE_PATTERNS) if name not in NON_GUIDE_PAGES]
 
 
 def anchors(page: Path) -> set[str]:
@@ -108,7 +103,7 @@ def usage_error(argv: list[str]) -> str | None:
 
 
 def test_relative_links_and_anchors_resolve() -> None:
-    assert not [f"{name}: {link}" for name in tracked_files("*.md") for link in broken_links(ROOT / name)]
+    assert not [f"{name}: {link}" for name in checkout_files("*.md") for link in broken_links(ROOT / name)]
 
 
 def test_link_check_finds_missing_files_and_anchors(tmp_path: Path) -> None:
@@ -126,7 +121,7 @@ def test_index_links_to_every_guide() -> None:
 
 
 def test_pages_mentioned_in_the_code_exist() -> None:
-    sources = tracked_files(*PACKAGES, "vagrant", "bench", "Makefile", "*.md")
+    sources = checkout_files(*PACKAGES, "vagrant", "bench", "Makefile", "*.md")
     mentions = {
         (name, page)
         for name in sources

@@ -18,6 +18,7 @@ from vagrant.lab.sandbox import ROOT
 SAMPLE_TESTS = """
 import os, unittest, pytest
 from tests.support import machine
+from vagrant.lab.releases import export_release
 
 PRESENT, ABSENT = machine.MachineFact("needs air", lambda: True), machine.MachineFact("needs a tape", lambda: False)
 
@@ -47,6 +48,14 @@ def test_marker(): pass
 def test_condition(): pass
 @pytest.mark.parametrize("value", [])
 def test_no_parameters(value): pass
+
+@pytest.fixture
+def release(): export_release("no-such-commit", None)
+def test_get_history(): machine.GIT_HISTORY = PRESENT
+def test_release_with_history(release): pass
+def test_lose_history(): machine.GIT_HISTORY = ABSENT
+def test_release_in_fixture(release): pass
+def test_release_in_call(): export_release("no-such-commit", None)
 
 def test_become_root(): os.geteuid = lambda: 0
 @pytest.mark.needs_root
@@ -92,6 +101,11 @@ def test_absent_fact_skips_with_its_reason(outcomes: SampleOutcomes) -> None:
 
 def test_error_in_a_probe_fails_the_test(outcomes: SampleOutcomes) -> None:
     assert outcomes["test_broken_probe"][0] == "failed"
+
+
+def test_missing_release_skips_only_without_history(outcomes: SampleOutcomes) -> None:
+    assert outcomes["test_release_with_history"][0] == "failed"
+    assert outcomes["test_release_in_fixture"] == outcomes["test_release_in_call"] == ("skipped", "needs a tape")
 
 
 def test_needs_root_skips_only_without_root(outcomes: SampleOutcomes) -> None:

@@ -6,6 +6,7 @@ import ast
 import functools
 import hashlib
 import re
+import tempfile
 from pathlib import Path
 
 from vagrant.lab.sandbox import ROOT, sh
@@ -13,13 +14,23 @@ from vagrant.lab.sandbox import ROOT, sh
 PACKAGES = ("buildpack", "controller", "discovery", "hostd", "netns", "rootfs", "router")
 
 
+def checkout_files(*pathspecs: str) -> list[str]:
+    """Return the files that match git pathspecs, in which `*` also matches `/`, except those that .gitignore names.
+
+    An empty repository lists them as untracked, so a clone and an unpacked archive give the same result.
+    """
+    with tempfile.TemporaryDirectory() as git_dir:
+        git = ("git", "-C", str(ROOT), f"--git-dir={git_dir}", "--work-tree=.")
+        sh(*git, "init")
+        listing = sh(*git, "ls-files", "-z", "--others", "--exclude-standard", "--", *pathspecs)
+    return sorted(name for name in listing.split("\0") if (ROOT / name).is_file())
+
+
 def content_digest(*pathspecs: str) -> str:
     """Return a short digest of the files that match git pathspecs, including uncommitted changes and new files."""
-    listing = sh("git", "-C", str(ROOT), "ls-files", "-z", "--cached", "--others", "--exclude-standard", *pathspecs)
     digest = hashlib.sha256()
-    for name in sorted(listing.split("\0")):
-        if (ROOT / name).is_file():
-            digest.update(f"{name}\0".encode() + hashlib.sha256((ROOT / name).read_bytes()).digest())
+    for name in checkout_files(*pathspecs):
+        digest.update(f"{name}\0".encode() + hashlib.sha256((ROOT / name).read_bytes()).digest())
     return digest.hexdigest()[:12]
 
 

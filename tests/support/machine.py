@@ -112,6 +112,12 @@ def _can_unprivileged_user_enter_venv() -> bool:
     return all(directory.stat().st_mode & stat.S_IXOTH for directory in directories)
 
 
+def _has_git_history() -> bool:
+    git_dir = Path(__file__).parents[2] / ".git"
+    command = ["git", f"--git-dir={git_dir}", "rev-parse", "--is-shallow-repository"]
+    return git_dir.exists() and subprocess.check_output(command, text=True).strip() == "false"
+
+
 def cgroup_controller(version: int, name: str) -> MachineFact:
     """A controller in this version's hierarchy. Use v2's name (`io`), or `swap` for the accounting of swap."""
     return MachineFact(
@@ -160,6 +166,9 @@ HAPROXY_DETECTS_DISCONNECT = MachineFact(
 PUBLIC_VENV = MachineFact(
     "needs a virtual environment that is not below a private directory, to run it as an unprivileged user",
     _can_unprivileged_user_enter_venv,
+)
+GIT_HISTORY = MachineFact(
+    "needs an earlier release from git's history: use a full clone, or run git fetch --unshallow", _has_git_history
 )
 
 VM_FIRST_BOOT = MachineFact(

@@ -21,7 +21,7 @@ from discovery.wire.version import VERSION
 from hostd.node.compatibility import VERSION_FILE
 from rootfs.build.images import CACHE_DIR
 from rootfs.prebuilt import MANIFEST_PATH, PrebuiltManifest
-from tests.support.checkout import PACKAGES, content_digest
+from tests.support.checkout import PACKAGES, checkout_files, content_digest
 from vagrant.lab.sandbox import ROOT, sh
 from vagrant.release import archive
 
@@ -35,8 +35,8 @@ INPUT_PATHS = (*PACKAGES, "vagrant", "examples", "requirements.lock", "pyproject
 def checkout_copy(version: str = VERSION) -> Iterator[Path]:
     """Yield a new git repository with this checkout's product, under the given release number."""
     with tempfile.TemporaryDirectory(prefix="hostd-checkout-") as directory:
-        script = 'git ls-files -z "$@" | xargs -0 cp -P --parents -t "$0" && cd "$0" && git init -q && git add -f .'
-        subprocess.run(["sh", "-c", script, directory, *INPUT_PATHS, "Makefile"], cwd=ROOT, check=True)
+        script = 'cp -P --parents -t "$0" "$@" && cd "$0" && git init -q && git add -f .'
+        subprocess.run(["sh", "-c", script, directory, *checkout_files(*INPUT_PATHS, "Makefile")], cwd=ROOT, check=True)
         Path(directory, "CHANGELOG.md").write_text(f"# Changelog\n## {version} - 2030-01-01\n### Security\n")
         version_file = Path(directory, VERSION_FILE)
         version_file.write_text(version_file.read_text().replace(f'"{VERSION}"', f'"{version}"'))

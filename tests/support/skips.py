@@ -10,6 +10,7 @@ from collections.abc import Generator
 import pytest
 
 from tests.support import machine
+from vagrant.lab.releases import ReleaseNotInHistory
 
 ADVICE = """\
 A test may be skipped only because of a fact about the machine.
@@ -26,6 +27,22 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         machine.require(machine.ROOT)
     for marker in item.iter_markers("needs"):
         machine.require(*marker.args)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, None, None]:
+    """Skip a test that exports an earlier release, if the checkout has no history. In a full clone, it fails."""
+    try:
+        yield
+    except ReleaseNotInHistory:
+        machine.require(machine.GIT_HISTORY)
+        raise
+
+
+@pytest.hookimpl(wrapper=True, specname="pytest_runtest_setup")
+def pytest_runtest_setup_with_history() -> Generator[None, None, None]:
+    """Do the same if a fixture exports the release."""
+    yield from pytest_runtest_call()
 
 
 @pytest.hookimpl(wrapper=True)

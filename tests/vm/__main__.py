@@ -33,6 +33,7 @@ from rootfs.build import layer_tar, python_layers, recipes, sources
 from rootfs.build.images import build_images
 from rootfs.oci.documents import ARCHITECTURE as HOST_ARCH
 from rootfs.oci.store import ImageStore
+from tests.support.checkout import checkout_files
 
 ROOT = Path(__file__).parents[2]
 VM_CACHE_DIR = Path("/var/cache/hostd/vm")
@@ -213,14 +214,9 @@ def create_payload_disk(directory: Path, arch: str, command: str, cuts_power: bo
     """Create the disk that holds the checkout, its virtual environment, and the images that the tests use."""
     tree = directory / "payload"
     root = tree / "root"
-    file_list = subprocess.run(
-        ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
-        cwd=ROOT, check=True, capture_output=True, text=True,
-    ).stdout  # fmt: skip
-    for name in filter(None, file_list.split("\0")):
-        if (ROOT / name).is_file():
-            (root / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy2(ROOT / name, root / name)
+    for name in checkout_files():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy2(ROOT / name, root / name)
     # Compile the bytecode on the host. The emulated machine would otherwise spend most of its time compiling.
     run_tool(sys.executable, "-m", "compileall", "-q", "-j", "2", str(root))
     ignore = shutil.ignore_patterns("mypy", "mypy-*", "ruff*", "state", "npm", "libexec", "playwright", "botocore")

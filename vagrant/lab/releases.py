@@ -11,14 +11,18 @@ from vagrant.lab.sandbox import ROOT
 RELEASE_COMMITS: dict[str, str] = tomllib.loads((ROOT / "releases.toml").read_text())
 
 
+class ReleaseNotInHistory(Exception):
+    """git cannot export a release from this checkout."""
+
+
 def export_release(release: str, directory: Path, *paths: str) -> Path:
     """Write the files of a release (`0.3.0`) or commit, or only those under `paths`, into `directory` and return it."""
     commit = RELEASE_COMMITS.get(release, release)
     command = ["git", "-C", str(ROOT), "-c", "tar.umask=022", "archive", commit, *paths]
     archive = subprocess.run(command, capture_output=True, check=False)
-    assert archive.returncode == 0, (
-        f"cannot export release {release}: {archive.stderr.decode()}In a shallow clone, run `git fetch --unshallow`."
-    )
+    if archive.returncode:
+        hint = "This needs a clone with its history. In a shallow one, run `git fetch --unshallow`."
+        raise ReleaseNotInHistory(f"cannot export release {release}: {archive.stderr.decode()}{hint}")
     directory.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
     return directory

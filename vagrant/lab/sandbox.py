@@ -69,6 +69,7 @@ class Sandbox:
             "HOME": str(self.home),
             "LANG": "C.UTF-8",
             "TERM": "xterm",
+            "HOSTD_CONFIG": str(directory / "hostd.toml"),
             "HOSTD_PREFIX": str(directory / "opt"),
             "HOSTD_BIN_DIR": str(self.bin_dir),
             "HOSTD_UP_LOG": str(self.up_log),

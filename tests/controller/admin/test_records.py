@@ -42,7 +42,7 @@ async def test_commands_of_the_guide_repair_a_record(
     section = GUIDE.read_text().partition("## Repair an unreadable record")[2]
     script = 'vi() { echo "}" >> "$1"; }\n' + section.split("```")[1].removeprefix("sh")
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    env = {"PATH": path, "KEY": KEY, "HOSTD_RUN_DIR": str(discovery.directory)}
+    env = os.environ | {"PATH": path, "KEY": KEY, "HOSTD_RUN_DIR": str(discovery.directory)}
     result = await asyncio.to_thread(
         subprocess.run, ["sh", "-ec", script], env=env, cwd=tmp_path, capture_output=True, text=True, timeout=120
     )

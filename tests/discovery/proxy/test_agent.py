@@ -522,6 +522,7 @@ async def test_daemon_in_agent_mode_serves_dns_and_snapshots_but_not_membership_
         "members": f" {address}/",
         "member_id": "host-9",
         "socket": socket,
+        "state_dir": tmp_path / "state",
         "dns_address": f"127.0.0.1:{dns_port}",
     }
     defaults = {setting.name: setting.default for setting in discovery_daemon.SETTINGS}

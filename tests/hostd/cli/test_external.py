@@ -32,7 +32,7 @@ def test_executable_beside_the_real_hostd_takes_precedence_over_the_path(
 def test_only_an_admin_command_gets_the_run_dir_of_the_settings_file(tmp_path: Path, name: str, output: str) -> None:
     (tmp_path / "hostd.toml").write_text('run_dir = "/run/other"')
     path = write_program(tmp_path / f"hostd-{name}", "echo $HOSTD_RUN_DIR")
-    assert run_hostd("--config", str(tmp_path / "hostd.toml"), name, PATH=path).stdout == output
+    assert run_hostd("--config", str(tmp_path / "hostd.toml"), name, PATH=path, HOSTD_HOST_ID="a").stdout == output
 
 
 def test_completion_does_not_run_other_programs(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ CONTEXTS = {ctx.command_path: ctx for ctx in walk_commands(COMMAND_TREE)}
 
 
 def run_hostd(*args: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    env = {"PATH": os.environ["PATH"], "HOSTD_CONFIG": "/nonexistent", **environment}
+    env = {"PATH": os.environ["PATH"], "HOSTD_CONFIG": os.environ["HOSTD_CONFIG"], **environment}
     return subprocess.run([sys.executable, "-m", "hostd.cli", *args], capture_output=True, text=True, env=env)
 
 
