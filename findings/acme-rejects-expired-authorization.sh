@@ -7,6 +7,7 @@
 #
 # Observed with acme 5.12.1: "Could not decode 'status' ('expired'): Deserialization error: Status not recognized".
 set -euo pipefail
+[ $# = 0 ] || exec sed -n '2,/^set /s/^# \?//p' "$0" # any argument asks for help
 
 workdir=$(mktemp -d)
 trap 'rm -rf "$workdir"' EXIT

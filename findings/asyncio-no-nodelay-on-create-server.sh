@@ -7,6 +7,7 @@
 #
 # Observed with Python 3.11 and uvicorn 0.58.0: over 40 ms per request, or under 1 ms with TCP_NODELAY on the listener.
 set -euo pipefail
+[ $# = 0 ] || exec sed -n '2,/^set /s/^# \?//p' "$0" # any argument asks for help
 
 workdir=$(mktemp -d)
 trap 'rm -rf "$workdir"' EXIT

@@ -8,6 +8,7 @@
 # Observed with Python 3.11 (standard library only): the client is lost if the cancellation comes one or two loop
 # iterations after the connect, and stays in the backlog if it comes immediately.
 set -euo pipefail
+[ $# = 0 ] || exec sed -n '2,/^set /s/^# \?//p' "$0" # any argument asks for help
 
 python3 - <<'PYTHON'
 import asyncio, socket, sys

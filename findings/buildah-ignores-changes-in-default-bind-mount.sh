@@ -5,6 +5,7 @@
 # The image silently keeps the old code. Requires root and micromamba.
 # Observed with conda-forge's buildah 1.43.0: "type=bind,target=/src: new" and "target=/src: old".
 set -euo pipefail
+[ $# = 0 ] || exec sed -n '2,/^set /s/^# \?//p' "$0" # any argument asks for help
 
 workdir=$(mktemp -d -p /var/tmp)
 trap 'rm -rf "$workdir"' EXIT

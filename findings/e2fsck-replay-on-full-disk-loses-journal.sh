@@ -10,6 +10,7 @@
 #
 # Requires root, loop devices and Debian 12's package sources.
 set -euo pipefail
+[ $# = 0 ] || exec sed -n '2,/^set /s/^# \?//p' "$0" # any argument asks for help
 [ -n "${HAS_MOUNT_NAMESPACE:-}" ] || exec env HAS_MOUNT_NAMESPACE=1 unshare --mount "$0"
 
 workdir=$(mktemp -d)

@@ -12,6 +12,7 @@
 #
 # Requires qemu-system-x86_64, e2fsprogs and Debian 12's package sources on amd64.
 set -euo pipefail
+[ $# = 0 ] || exec sed -n '2,/^set /s/^# \?//p' "$0" # any argument asks for help
 kernel=6.1.0-59-cloud-amd64
 workdir=$(mktemp -d)
 trap 'rm -rf "$workdir"' EXIT

@@ -5,6 +5,7 @@
 # Observed with conda-forge's Gitea 1.25.5, for one pending and two successful statuses:
 # "pending 3" with limit=3, and "success 2" with limit=2.
 set -euo pipefail
+[ $# = 0 ] || exec sed -n '2,/^set /s/^# \?//p' "$0" # any argument asks for help
 
 workdir=$(mktemp -d)
 trap 'kill -9 $(jobs -p) 2>/dev/null; rm -rf "$workdir"' EXIT

@@ -9,6 +9,7 @@
 #
 # Requires root (to create a network namespace) and python3 with venv.
 set -euo pipefail
+[ $# = 0 ] || exec sed -n '2,/^set /s/^# \?//p' "$0" # any argument asks for help
 
 workdir=$(mktemp -d)
 trap 'rm -rf "$workdir"' EXIT

@@ -8,6 +8,7 @@
 #
 # Workaround: save socket.inet_ntop before the import and restore it afterwards.
 set -euo pipefail
+[ $# = 0 ] || exec sed -n '2,/^set /s/^# \?//p' "$0" # any argument asks for help
 
 workdir=$(mktemp -d)
 trap 'rm -rf "$workdir"' EXIT

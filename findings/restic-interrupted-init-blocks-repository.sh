@@ -7,6 +7,7 @@
 #
 # Observed with restic 0.18.1: `snapshots` exits with 10, and `init` prints "repository already contains keys".
 set -euo pipefail
+[ $# = 0 ] || exec sed -n '2,/^set /s/^# \?//p' "$0" # any argument asks for help
 
 workdir=$(mktemp -d)
 trap 'rm -rf "$workdir"' EXIT

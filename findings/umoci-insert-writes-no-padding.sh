@@ -4,6 +4,7 @@
 # umoci can unpack the layer, because Go's tar reader accepts it. Python's tarfile raises "unexpected end of data".
 # Observed with Debian 12's umoci 0.4.7 and Python 3.11: a 6-byte file produces a 518-byte layer.
 set -euo pipefail
+[ $# = 0 ] || exec sed -n '2,/^set /s/^# \?//p' "$0" # any argument asks for help
 
 workdir=$(mktemp -d)
 trap 'rm -rf "$workdir"' EXIT

@@ -8,6 +8,7 @@
 #
 # Requires node, npm, python3, and a registry that npm's configuration can reach without a proxy.
 set -euo pipefail
+[ $# = 0 ] || exec sed -n '2,/^set /s/^# \?//p' "$0" # any argument asks for help
 
 workdir=$(mktemp -d)
 trap 'rm -rf "$workdir"; kill %1 2>/dev/null || true' EXIT

@@ -678,6 +678,13 @@ purge() {
     log_step "Removed the data and the installed code. The Debian packages remain, as do the cluster's entries in ~/.flynnrc and ~/.ssh/known_hosts."
 }
 
+print_usage() { sed -n '2,/^set /s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; }
+
+if [[ " $* " =~ \ (-h|--help)\  ]]; then
+    print_usage
+    exit
+fi
+
 case "${1:-}" in
 preflight) require_root; preflight; echo "Nothing that hostd needs is missing." ;;
 packages) refuse_if_missing "$(missing_software)"; install_packages "${2:-}" ;;
@@ -687,7 +694,7 @@ venv) skips_image_build=yes ensure_venv "${2:?directory}" "${3:-}" ;;
 install) install_for_update ;;
 up | join | activate | platform | down | purge) "$1" ;;
 *)
-    sed -n '2,/^set /s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"
+    print_usage
     exit 64
     ;;
 esac

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import fcntl
 import shutil
 import sys
@@ -46,6 +47,7 @@ def _cached(key: str, fill: Callable[[Path], object]) -> Path:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     assets_dir()
     tools_dir()
     node_program()

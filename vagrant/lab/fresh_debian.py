@@ -7,6 +7,7 @@ when the command exits.
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import shutil
 import sys
@@ -41,6 +42,7 @@ mount -t proc proc proc
 mount -t tmpfs -o mode=755 run run
 [ -z "$cache" ] || mount --bind "$cache" "./$cache"
 mount -t overlay -o "lowerdir=$checkout,upperdir=$directory/upper,workdir=$directory/work" checkout "./$checkout"
+mkdir -p "./$checkout/.venv"
 mount --bind "$directory/venv" "./$checkout/.venv"
 pivot_root . mnt
 umount -l /mnt
@@ -71,6 +73,8 @@ def rootfs_archive(packages: tuple[str, ...] = PACKAGES, suite: str = SUITE) -> 
 def fresh_debian(suite: str = SUITE, packages: tuple[str, ...] = PACKAGES) -> Iterator[Sandbox]:
     """Create a sandbox with a minimal Debian root, and remove it on exit. Run commands in it with `debian_command`."""
     with open_sandbox("-fresh") as sandbox:
+        # Reserve the uplink's number, so that a sandbox inside this one selects another subnet.
+        sh("ip", "-n", sandbox.name, "link", "add", f"hte{sandbox.index}o", "type", "bridge")
         rootfs_dir = sandbox.directory / "files"
         for directory in (
             rootfs_dir,
@@ -112,5 +116,8 @@ def debian_command(sandbox: Sandbox, *command: str, has_cache: bool = True) -> t
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(prog="python -m vagrant.lab.fresh_debian", description=__doc__)
+    parser.add_argument("command", nargs=argparse.REMAINDER, help="default: bash")
+    command = parser.parse_args().command or ["bash"]
     with fresh_debian() as debian_sandbox:
-        sys.exit(debian_sandbox.start(*debian_command(debian_sandbox, *(sys.argv[1:] or ["bash"]))).wait())
+        sys.exit(debian_sandbox.start(*debian_command(debian_sandbox, *command)).wait())
