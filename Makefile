@@ -5,7 +5,7 @@ VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
 TIER := $(VENV)/bin/python -m tests.tiers
 
-.PHONY: help images up down purge release deps check test test-cluster test-all test-fast test-vm test-vagrant lab fault-injection-test database-failover-test hostile-deployer-test wake-test soak-test partition-test fuzz properties simulation growth scale crash-recovery-test crash-test corruption-test hostile-clients bench failover apps
+.PHONY: help images up down purge release deps check test test-cluster test-all test-vm test-vagrant lab fault-injection-test database-failover-test hostile-deployer-test wake-test soak-test partition-test fuzz properties simulation growth scale crash-recovery-test crash-test corruption-test hostile-clients bench failover apps
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-22s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -29,14 +29,11 @@ deps: ## Install the test dependencies
 	@$(PROVISION) venv $(VENV) test,legacy
 	@$(VENV)/bin/python -m tests.support.npm
 
-check: deps ## Check lint, types, imports and documents (part of make test)
+check: deps ## Check lint, types, imports and documents
 	@$(PYTEST) -q tests/test_static_checks.py tests/test_style.py tests/test_documents.py
 
-test-fast: deps ## Run the tests that do not need root
-	@$(PYTEST) -q -m "not needs_root and not cluster and not slow"
-
 APPLIANCE_IMAGES := mariadb postgres restic valkey
-test: APPLIANCE_IMAGES := postgres
+test: APPLIANCE_IMAGES :=
 images: deps # fills the shared image cache, so that no test waits for mmdebstrap
 ifeq ($(shell id -u),0)
 	@HOSTD_CONFIG=/dev/null HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build
@@ -44,10 +41,10 @@ ifeq ($(shell id -u),0)
 endif
 
 # The three tiers are defined in tests/tiers.py. ARGS holds further options for pytest.
-test: images ## Install the test dependencies and run the first tier (twenty minutes on two cores the first time; without root, only a part)
+test: images ## Install the test dependencies, and run the logic tests and (as root) the README's commands
 	@$(TIER) test $(ARGS)
 
-test-cluster: images ## Test the operations that can lose data or take a cluster down (root, ten minutes)
+test-cluster: images ## Test isolation, and the operations that can lose data or take a cluster down (root)
 	@$(TIER) test-cluster $(ARGS)
 
 test-all: images ## Run all other tests, and resume after an interruption (root, hours; PART=NAME)

@@ -26,6 +26,9 @@ hypothesis.settings.load_profile("untimed")
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+# With the default threshold, the garbage collector takes a tenth of the suite's CPU time.
+gc.set_threshold(50_000)
+
 # Debian installs HAProxy and other servers there, and leaves these directories out of a normal user's PATH.
 os.environ["PATH"] += ":/usr/sbin:/sbin"
 
@@ -62,11 +65,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Start the longest files first unless the files are shuffled, and check the `flaky` markers."""
+    """Start the files with complete nodes first unless the files are shuffled, and check the `flaky` markers."""
     if seed := config.option.shuffle_files:
         items.sort(key=lambda item: random.Random(f"{seed} {item.nodeid.partition('::')[0]}").random())
     else:
-        items.sort(key=lambda item: not item.get_closest_marker("e2e") and item.path.name != "test_static_checks.py")
+        items.sort(key=lambda item: not item.get_closest_marker("e2e"))
     flaky_markers = {item: marker for item in items if (marker := item.get_closest_marker("flaky"))}
     if len(flaky_markers) > MAX_FLAKY_TESTS:
         raise pytest.UsageError(f"{len(flaky_markers)} tests are marked flaky; the limit is {MAX_FLAKY_TESTS}")

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import fnmatch
+import itertools
+import json
 import re
 from collections import Counter
 from collections.abc import Callable
@@ -11,6 +14,7 @@ import pytest
 
 from tests import tiers
 from tests.support.checkout import import_digest
+from tests.support.selection import INTEGRATION_FILES, README_WALK
 from tests.tiers import TIERS, TierPart, part_files, run_tier
 from vagrant.lab.sandbox import ROOT
 
@@ -27,14 +31,24 @@ def test_it(broken): pass
 RunSampleTier = Callable[[], tuple[bool, str]]
 
 
-def test_every_file_belongs_to_one_part_of_test_all() -> None:
-    counts = Counter(name for part in TIERS["test-all"] for name in part_files("test-all", part))
-    assert counts == {str(path.relative_to(ROOT)): 1 for path in ROOT.glob("tests/**/test_*.py")}
+def test_no_test_falls_between_the_tiers() -> None:
+    """Each file is in exactly one part of `test-all` or the part `cluster`, for every combination of markers."""
+    parts = [(tier, part) for tier in TIERS for part in TIERS[tier] if tier == "test-all" or part.name == "cluster"]
+    files = {part: part_files(tier, part) for tier, part in parts}
+    sources = {str(path.relative_to(ROOT)): path.read_text() for path in ROOT.glob("tests/**/test_*.py")}
+    cluster_files = [name for name, source in sources.items() if re.search(r"mark\.cluster\b", source)]
+    for values in itertools.product((False, True), repeat=4):
+        markers = dict(zip(("cluster", "integration", "slow", "timing"), values, strict=True))
+        # A marker expression is also a Python expression.
+        counts = Counter(name for part in files if eval(part.markers, {}, markers) for name in files[part])
+        assert not [name for name in (cluster_files if markers["cluster"] else sources) if counts[name] != 1], markers
 
 
 def test_every_pattern_matches_a_file() -> None:
     patterns = {pattern for parts in TIERS.values() for part in parts for pattern in part.patterns}
-    assert not [pattern for pattern in patterns if not list(ROOT.glob(f"tests/{pattern}"))]
+    names = [str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py")]
+    assert not [pattern for pattern in (*patterns, *INTEGRATION_FILES) if not fnmatch.filter(names, f"tests/{pattern}")]
+    assert README_WALK in names
 
 
 @pytest.fixture
@@ -62,6 +76,18 @@ def test_second_run_repeats_only_the_file_that_failed(tmp_path: Path, run_sample
     assert has_passed
     assert re.match(r"make test-all passed in .*: 2 passed, 0 failed, 0 skipped", summary)
     assert (tmp_path / "tests/test_good.py.runs").read_text() == "."
+
+
+@pytest.mark.usefixtures("run_samples")
+def test_longest_file_starts_first_and_durations_are_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tiers, "DURATIONS_DIR", tmp_path)
+    new, long, short = names = ["tests/test_c.py", "tests/test_b.py", "tests/test_a.py"]
+    for name in names:
+        (tmp_path / name).write_text(PASSING_TEST)
+    (tmp_path / "sample.json").write_text(json.dumps({short: 1, long: 9}))
+    assert run_tier("test-all", [PART], [], records_durations=True)
+    assert [result.path for result in tiers.latest_results(tmp_path / "results/sample-unchanged.jsonl")] == names
+    assert new in json.loads((tmp_path / "sample.json").read_text())
 
 
 def test_passed_file_runs_again_after_a_change_to_a_file_that_it_imports(

@@ -1,4 +1,4 @@
-"""Run one tier of the test suite: `python -m tests.tiers TIER [--part NAME]... [--coverage] [PYTEST_OPTION]...`.
+"""Run one tier of the test suite: `python -m tests.tiers TIER [--part NAME]... [OPTION]... [PYTEST_OPTION]...`.
 
 A tier consists of parts, which run one after another. The tier `test-all` resumes: it omits the files that have already
 passed on the same code. The result and the durations of each file are kept in build/test-results.
@@ -27,16 +27,26 @@ from tests.support.results import FileResult, describe_slowest, read_results
 from vagrant.lab.sandbox import ROOT
 
 RESULTS_DIR = ROOT / "build/test-results"
-SHARED_INPUTS = (".", ":!*.md", ":(exclude,glob)tests/**/test_*.py")
+DURATIONS_DIR = ROOT / "tests/durations"
+"""The seconds that each file of a part took when they were last recorded. The longest files start first."""
+SHARED_INPUTS = (".", ":!*.md", ":!tests/durations", ":(exclude,glob)tests/**/test_*.py")
 """The pathspecs of what any result depends on. A test file or document affects only the files that use it."""
 COVERAGE_FLOOR_PERCENT = 88
-COVERAGE_PART = "parallel"
-"""The part whose coverage `--coverage` measures. That doubles the CPU time of in-process tests, so only CI does it."""
+COVERAGE_PART = "packages"
+"""The part whose coverage `--coverage` measures. That doubles its CPU time, so it is done only for a release."""
 DEFAULT_MARKERS = "not cluster and not slow"
 SLOW_MARKERS = "slow and not cluster"
 """A file that is marked `slow` can contribute single tests to `make test-cluster`."""
 SLOW_STALL_TIMEOUT_S = 6000
 """Longer than the timeout of any slow test. A part's last test runs alone, so no other test starts meanwhile."""
+VM_TIMEOUT_S = 4 * 3600
+ISOLATION_FILES = (
+    "controller/server/api/test_access_matrix.py",
+    "hostd/escape/*",
+    "hostd/runtime/security/*",
+    "hostd/test_default_job.py",
+    "netns/test_isolation_rules.py",
+)
 
 
 @dataclass(frozen=True)
@@ -49,6 +59,7 @@ class TierPart:
     worker_count: int = 2
     lists_tests: bool = True
     """Whether the progress display has a line for each test, instead of a dot."""
+    slow_stall_timeout_s: int = SLOW_STALL_TIMEOUT_S
 
 
 def lab_files(names: str) -> tuple[str, ...]:
@@ -56,13 +67,22 @@ def lab_files(names: str) -> tuple[str, ...]:
 
 
 TIERS = {
-    # Most of these tests wait for a process, so there are more workers than cores.
-    "test": (
-        TierPart("parallel", f"{DEFAULT_MARKERS} and not timing", worker_count=5, lists_tests=False),
-        TierPart("timing", f"{DEFAULT_MARKERS} and timing", worker_count=1, lists_tests=False),
+    # Many of these tests wait for a timer or a process, so there are more workers than cores.
+    "test": (TierPart("logic", f"{DEFAULT_MARKERS} and not integration", worker_count=4, lists_tests=False),),
+    "test-cluster": (
+        TierPart(
+            "isolation",
+            f"{DEFAULT_MARKERS} and integration and not timing",
+            ISOLATION_FILES,
+            worker_count=3,
+            lists_tests=False,
+        ),
+        TierPart("cluster", "cluster", ("lab/*",)),
     ),
-    "test-cluster": (TierPart("cluster", "cluster", ("lab/*",)),),
     "test-all": (
+        # This repeats the logic tests, so that one run measures the coverage of both kinds.
+        TierPart("packages", f"{DEFAULT_MARKERS} and not timing", worker_count=5, lists_tests=False),
+        TierPart("timing", f"{DEFAULT_MARKERS} and timing", worker_count=1, lists_tests=False),
         TierPart("single-node", SLOW_MARKERS, ("e2e/*",)),
         TierPart("databases", SLOW_MARKERS, ("lab/test_database*", "lab/test_volume*")),
         TierPart(
@@ -76,10 +96,11 @@ TIERS = {
             ),
         ),
         TierPart("faults", SLOW_MARKERS, ("lab/*",)),
+        TierPart("vm", SLOW_MARKERS, ("vm/*",), worker_count=1, slow_stall_timeout_s=VM_TIMEOUT_S + 600),
         TierPart("components", SLOW_MARKERS, worker_count=3),
     ),
 }
-"""In `test-all`, a file belongs to the first part that matches it."""
+"""Among a tier's parts with the same markers, a file belongs to the first that matches it."""
 
 
 def part_files(tier: str, part: TierPart) -> list[str]:
@@ -88,7 +109,7 @@ def part_files(tier: str, part: TierPart) -> list[str]:
     def matches(name: str, candidate: TierPart) -> bool:
         return any(fnmatch(name, f"tests/{pattern}") for pattern in candidate.patterns)
 
-    earlier_parts = TIERS[tier][: TIERS[tier].index(part)] if tier == "test-all" else ()
+    earlier_parts = [other for other in TIERS[tier][: TIERS[tier].index(part)] if other.markers == part.markers]
     names = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py"))
     return [name for name in names if matches(name, part) and not any(matches(name, other) for other in earlier_parts)]
 
@@ -145,15 +166,22 @@ def run_to_end(command: Sequence[str]) -> int:
 def pytest_command(part: TierPart, results_file: Path) -> list[str]:
     command = [sys.executable, "-m", "pytest", "-m", part.markers, "--results-file", str(results_file)]
     command += ["-n", str(part.worker_count), "--dist", "loadfile", "--no-loadscope-reorder"]
+    command += [f"--durations-file={DURATIONS_DIR / part.name}.json"]
     # A replacement worker would run only the rest of a file, and could record the file as passed.
     command += ["--max-worker-restart=0"]
     if part.markers == SLOW_MARKERS:
-        command += [f"--stall-timeout-s={SLOW_STALL_TIMEOUT_S}"]
+        command += [f"--stall-timeout-s={part.slow_stall_timeout_s}"]
     return [*command, "-p", "tests.support.watchdog", "-rfE", "-v" if part.lists_tests else "-q"]
 
 
 def latest_results(results_file: Path) -> list[FileResult]:
     return list({result.path: result for result in read_results(results_file)}.values())
+
+
+def record_durations(part: TierPart, results: Sequence[FileResult]) -> None:
+    longest_first = sorted(results, key=lambda result: result.duration_s, reverse=True)
+    durations_s = {result.path: round(result.duration_s, 1) for result in longest_first}
+    (DURATIONS_DIR / f"{part.name}.json").write_text(json.dumps(durations_s, indent=0) + "\n")
 
 
 def coverage_percent() -> float:
@@ -167,7 +195,12 @@ def describe_skips(results: Sequence[FileResult]) -> str:
 
 
 def run_tier(
-    tier: str, parts: Sequence[TierPart], pytest_options: Sequence[str], *, has_coverage: bool = False
+    tier: str,
+    parts: Sequence[TierPart],
+    pytest_options: Sequence[str],
+    *,
+    has_coverage: bool = False,
+    records_durations: bool = False,
 ) -> bool:
     """Run the parts, even after one has failed. Print a report that ends in a summary line. Return the verdict."""
     started_s = time.monotonic()
@@ -177,6 +210,8 @@ def run_tier(
         coverage_options = ("--cov", "--cov-report=") if has_coverage and part.name == COVERAGE_PART else ()
         part_results, has_passed = run_part(tier, part, [*coverage_options, *pytest_options])
         results += part_results
+        if records_durations:
+            record_durations(part, part_results)
         if not has_passed:
             problems.append(f"the part {part.name} failed")
     counts = Counter(outcome for result in results for outcome in result.outcomes.values())
@@ -184,7 +219,7 @@ def run_tier(
         problems.append("no test ran")
     facts = [f"{counts['passed']} passed, {counts['failed']} failed, {counts['skipped']} skipped"]
     if os.geteuid() != 0:
-        facts.append("run it as root to include the kernel and cluster tests")
+        facts.append("run it as root to include the README's commands")
     if has_coverage and not problems:
         percent = coverage_percent()
         facts.append(f"line coverage {percent}%")
@@ -204,6 +239,7 @@ def main() -> int:
     parser.add_argument("tier", choices=TIERS)
     parser.add_argument("--part", action="append", default=[], help="run only this part; may be repeated")
     parser.add_argument("--coverage", action="store_true", help="measure line coverage, and fail below the floor")
+    parser.add_argument("--record", action="store_true", help="write the duration of each file to tests/durations")
     arguments, pytest_options = parser.parse_known_args()
     parts = {part.name: part for part in TIERS[arguments.tier]}
     if unknown_names := [name for name in arguments.part if name not in parts]:
@@ -214,12 +250,19 @@ def main() -> int:
         parser.error(f"cannot write to {unwritable_dirs[0]}. After a run as root, run: sudo chown -R $USER {ROOT}")
     selected_parts = [parts[name] for name in arguments.part or parts]
     if arguments.coverage and COVERAGE_PART not in (part.name for part in selected_parts):
-        parser.error(f"--coverage measures only the part {COVERAGE_PART} of make test")
+        parser.error(f"--coverage measures only the part {COVERAGE_PART} of make test-all")
     try:
-        return 0 if run_tier(arguments.tier, selected_parts, pytest_options, has_coverage=arguments.coverage) else 1
+        has_passed = run_tier(
+            arguments.tier,
+            selected_parts,
+            pytest_options,
+            has_coverage=arguments.coverage,
+            records_durations=arguments.record,
+        )
     except KeyboardInterrupt:
         print(f"make {arguments.tier} was interrupted", file=sys.stderr)
         return 130
+    return 0 if has_passed else 1
 
 
 if __name__ == "__main__":

@@ -25,7 +25,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.cluster, pytest.mark.timeout(3000)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3000)]
 
 HOME = "/home/alice"
 AS_ALICE = (

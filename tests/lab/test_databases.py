@@ -149,14 +149,12 @@ def expect_failed_verification(app: DatabaseApp) -> str:
     return error
 
 
-@pytest.mark.cluster
 def test_readme_commands_add_and_use_a_database(node: Machine, readme_output: str) -> None:
     for text in ("DATABASE_URL", "One member", "SAME DISK", "PostgreSQL 17", "Restorable"):
         assert text in readme_output
     wait_until("the app serves", lambda: is_serving(node), 30)
 
 
-@pytest.mark.cluster
 def test_apps_cannot_use_each_others_databases(hello: DatabaseApp, shop: DatabaseApp) -> None:
     url, shop_url = hello.url(), urlsplit(shop.url())
     assert urlsplit(url).port == shop_url.port
@@ -214,7 +212,6 @@ def test_memory_settings_and_shared_memory_follow_the_limit(shop: DatabaseApp) -
     assert int(usage[1]) * 1024 > 64 * MIB, plan
 
 
-@pytest.mark.cluster
 def test_dump_is_restored_into_another_app(hello: DatabaseApp, shop: DatabaseApp) -> None:
     hello.node.run("bash", "-c", "set -o pipefail; flynn -a shop pg dump | flynn -a hello pg restore")
     rows = shop.query(ITEMS_SQL)

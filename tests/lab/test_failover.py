@@ -22,7 +22,7 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import connect_from
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")
@@ -37,6 +37,7 @@ def workload(lab: Lab, three_nodes: list[Machine]) -> Iterator[InsertWorkload]:
         failover.print_member_logs(workload)
 
 
+@pytest.mark.cluster
 def test_cluster_recovers_from_a_power_cut_and_loses_no_commit(lab: Lab, workload: InsertWorkload) -> None:
     failover.run_round(lab, workload, failover.FailoverPlan("power-all", rank=0, is_outbound=False, hold_s=0))
     wait_until("every node serves the app", lambda: all(map(is_serving, lab.machines())))
@@ -49,7 +50,6 @@ def test_standby_takes_over_from_a_failed_primary(lab: Lab, workload: InsertWork
     assert result.has_new_primary
 
 
-@pytest.mark.cluster
 def test_open_transactions_survive_a_router_update_and_a_restart_of_hostd(lab: Lab, workload: InsertWorkload) -> None:
     def router_ids() -> set[str]:
         jobs = (job for node in lab.machines() for job in node.request("api/hostd.sock", "/jobs?active", list[Job]))
@@ -73,7 +73,6 @@ def test_open_transactions_survive_a_router_update_and_a_restart_of_hostd(lab: L
             assert session.execute("SELECT * FROM pending; COMMIT").fetchall() == [(1,)]
 
 
-@pytest.mark.cluster
 def test_read_only_url_leads_to_a_standby_and_refuses_writes_on_the_primary(workload: InsertWorkload) -> None:
     url = expand_references({"URL": "${{DATABASE_URL.read_url}}"}, {"DATABASE_URL": workload.url})["URL"]
 

@@ -6,6 +6,8 @@ files that were running.
 
 from __future__ import annotations
 
+import json
+import math
 import os
 import time
 from collections import Counter
@@ -61,6 +63,15 @@ def describe_slowest(results: Iterable[FileResult]) -> str:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--results-file", type=Path, help="append the outcome and durations of each test file")
+    parser.addoption("--durations-file", type=Path, help="order the test files by the durations in it, if it exists")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Start the longest files first, so that the workers finish together. A file without a record may be long."""
+    file = config.option.durations_file
+    if file and file.exists() and not config.getoption("shuffle_files", None):
+        durations_s = json.loads(file.read_text())
+        items.sort(key=lambda item: -durations_s.get(item.nodeid.partition("::")[0], math.inf))
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -1,0 +1,41 @@
+"""A pytest plugin that sets the marker `integration`, which keeps a test out of `make test`."""
+
+from __future__ import annotations
+
+from fnmatch import fnmatch
+
+import pytest
+
+README_WALK = "tests/e2e/test_readme.py"
+MACHINE_MARKERS = {"needs_root", "real_time", "timing"}
+SERVER_FIXTURES = {"etcd", "haproxy", "host_key"}
+"""`host_key` belongs to git-receive, whose tests run git, ssh and builds."""
+INTEGRATION_FILES = (
+    # These run other programs: mypy, builds, or several members of the store.
+    "test_static_checks.py",
+    "controller/cli/test_portability.py",
+    "controller/cli/test_catalog.py",
+    "controller/cli/test_compose.py",
+    "discovery/raft/test_cluster.py",
+    # These repeat one check for every table, task, endpoint or page, or for many random inputs.
+    "*/test_unreadable*.py",
+    "*/test_task_faults.py",
+    "controller/server/api/test_access_matrix.py",
+    "controller/web/test_roles.py",
+    "controller/simulation/*",
+    "controller/state/admission/test_hostile_deployer.py",
+    "discovery/crash/*",
+    "fuzz/*",
+)
+"""Patterns relative to tests/."""
+
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    path = item.nodeid.partition("::")[0]
+    if path != README_WALK and (
+        MACHINE_MARKERS.intersection(marker.name for marker in item.iter_markers())
+        or SERVER_FIXTURES.intersection(item.fixturenames)
+        or hasattr(item.module, "export_release")  # which needs git's history
+        or any(fnmatch(path, f"tests/{pattern}") for pattern in INTEGRATION_FILES)
+    ):
+        item.add_marker("integration")
