@@ -103,7 +103,6 @@ RELEASE_OUTCOMES = CATALOG.add(
 REHEARSALS = CATALOG.add(Table("/controller/rehearsals/", RehearsalReport, owner=Owner.APP, backup=INCLUDE))
 """By `APP_ID/RELEASE_ID`."""
 REHEARSAL_RULES = CATALOG.add(Table("/controller/rehearsal_rules/", RehearsalRule, owner=Owner.APP, backup=INCLUDE))
-"""They need cluster version 2, because an older controller would ignore them."""
 RESTORE_POINTS = CATALOG.add(Table("/controller/restore_points/", RestorePoint, owner=Owner.APP, backup=OMIT))
 """By `APP_ID/RELEASE_ID`. A point is removed with its release. It is useless for the servers of a restored cluster."""
 DEPLOYMENT_LOCKS = CATALOG.add(
@@ -124,10 +123,6 @@ WAITING_REASONS = CATALOG.add(
     Table("/controller/waiting/", dict[str, str], owner=Owner.APP, backup=OMIT, is_derived=True)
 )
 """Why an app's jobs cannot start, by process type. The records end with the leader's lease."""
-SHARED_WAITING_REASONS = CATALOG.add(
-    Table("/controller/waiting", dict[str, dict[str, str]], owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
-)
-"""The reasons of all apps, as version 0.3.0 writes them. A newer leader deletes the record."""
 PORT_RESERVATIONS = CATALOG.add(Table("/ports/", PortReservation, owner=Owner.CLUSTER, backup=OMIT))
 """By first port. They describe the routers of this cluster only."""
 REGISTRIES = CATALOG.add(
@@ -138,7 +133,7 @@ CLUSTER_CA = CATALOG.add(Table("/controller/cluster_ca", ClusterCa, owner=Owner.
 INSTALLED_TEMPLATES = CATALOG.add(Table("/controller/templates/", InstalledTemplate, owner=Owner.APP, backup=INCLUDE))
 """Each app of a project has a copy, so that the generated passwords last as long as any data that needs them."""
 FORKS = CATALOG.add(Table("/controller/forks/", StoredFork, owner=Owner.APP, backup=OMIT))
-"""By the ID of the fork's first app. They need cluster version 2."""
+"""By the ID of the fork's first app."""
 
 # Changes, by ID. A change can concern several apps, or one that does not exist yet.
 CHANGES = CATALOG.add(Table("/controller/changes/records/", StoredChange, owner=Owner.CLUSTER, backup=OMIT))
@@ -299,7 +294,7 @@ BACKUP_WINDOWS = CATALOG.add(
         is_derived=True,
     )
 )
-"""`BackupHistory.earlier_windows`, which release 0.3.0 would refuse as a field."""
+"""`BackupHistory.earlier_windows`, which are stored apart from that record."""
 BACKUP_COPIES = CATALOG.add(
     Table("/appliances/", CopySet, owner=Owner.APPLIANCE, backup=OMIT, name_pattern=r"[^/]+/copies")
 )
@@ -384,7 +379,7 @@ BOOTSTRAP_OUTPUTS = CATALOG.add(
 BUCKET = CATALOG.add(Table("/bootstrap/bucket", dict[str, str], owner=Owner.CLUSTER, backup=OMIT, check=bucket_of))
 """`access` is empty or a `BucketAccess` in JSON. Two clusters that shared it would delete each other's blobs."""
 BLOB_KEYS = CATALOG.add(Table("/blobstore/keys/", BlobKey, owner=Owner.CLUSTER, backup=INCLUDE))
-"""By random ID, so that a restore adds keys and replaces none. They need cluster version 2, and are never deleted."""
+"""By random ID, so that a restore adds keys and replaces none. They are never deleted."""
 CLUSTER_RESTORE = CATALOG.add(
     Table(
         "/bootstrap/restoring", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True
@@ -422,7 +417,7 @@ KIT_BARRIER = CATALOG.add(Table("/controller/kit/barrier", bytes, owner=Owner.CL
 KIT_RISK_ACCEPTED = CATALOG.add(Table("/controller/kit/risk_accepted", float, owner=Owner.CLUSTER, backup=INCLUDE))
 """When an administrator accepted that the kit is missing, old or incomplete."""
 
-# Quotas. They need cluster version 2, because an older controller would ignore them.
+# Quotas
 QUOTAS = CATALOG.add(Table("/controller/quotas/", Quota, owner=Owner.TEAM, backup=INCLUDE))
 QUOTA_LOCKS = CATALOG.add(Table("/controller/quota_locks/", bytes, owner=Owner.TEAM, backup=OMIT, is_json=False))
 """A record exists, under a lease, while a change of the team's usage is checked and made."""

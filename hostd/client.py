@@ -21,7 +21,7 @@ from discovery.types import Range
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 from discovery.wire.http.client import HttpClient
 from hostd.errors import NodeHasVolumes
-from hostd.tables import ALL_REDUNDANT_VOLUMES, NODES, REDUNDANT_VOLUMES, ROSTER, VOLUMES
+from hostd.tables import NODES, REDUNDANT_VOLUMES, ROSTER, VOLUMES
 from hostd.types import (
     API_VERSION,
     SNAPSHOT_OUTCOME_HEADER,
@@ -197,8 +197,8 @@ class HostClient:
     ) -> AsyncGenerator[LogLine, None]:
         """Yield the logs of all jobs that have all `labels`, merged by time. Following includes new jobs.
 
-        Lines that do not start with `prefix` are skipped, except by hostd 0.2.0. With `buffer_bytes`, lines are split
-        so that one of each job fits into that size, except by hostd 0.3.0.
+        Lines that do not start with `prefix` are skipped. With `buffer_bytes`, lines are split
+        so that one of each job fits into that size.
         """
         prefix_query = urlencode({"prefix": prefix}) if prefix else ""
         path = _path("/log", labels_query(labels), _log_query(follow, lines), prefix_query, _buffer_query(buffer_bytes))
@@ -272,7 +272,7 @@ class HostClient:
         await self._http.request("POST", f"/authority/{step}", body=new_ca, timeout_s=_ROTATION_TIMEOUT_S)
 
     async def rotate_encryption_key(self) -> None:
-        """Rewrite the host's store and job database with a new key. Raises `Conflict` during an update from 0.3.0."""
+        """Rewrite the host's store and job database with a new key."""
         await self._http.request("POST", "/encryption-key", timeout_s=_ROTATION_TIMEOUT_S)
 
     async def configure_cli(self) -> None:
@@ -399,10 +399,7 @@ class HostClient:
     async def back_up_volume(
         self, name: str, pause_max_s: int
     ) -> AsyncIterator[tuple[SnapshotOutcome | None, AsyncIterator[bytes]]]:
-        """Like `export_volume`, but read the files in use if no snapshot is possible within the limit.
-
-        Release 0.3.0 ignores the limit, always takes a snapshot, and reports no outcome.
-        """
+        """Like `export_volume`, but read the files in use if no snapshot is possible within the limit."""
         headers: dict[bytes, bytes] = {}
         path, query = _volume_path(name) + "/content", {"pause_max_s": str(pause_max_s)}
         async with self._http.stream("POST", path, query=query, on_headers=headers.update) as content:
@@ -520,9 +517,7 @@ class NodeRecords:
 
     async def volumes(self, id: str) -> Sequence[VolumeRecord]:
         """Return the app volumes whose data is on a node, whether it is up or not, except those of standbys."""
-        items = (await self._store.range(ALL_REDUNDANT_VOLUMES.key())).items
-        combined = ALL_REDUNDANT_VOLUMES.decode_all(items)
-        lists = combined if combined.readable or combined.unreadable else REDUNDANT_VOLUMES.decode_all(items)
+        lists = await REDUNDANT_VOLUMES.list(self._store)
         redundant_ids = {volume_id for ids in lists.readable.values() for volume_id in ids}
         return [
             volume

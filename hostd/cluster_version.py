@@ -15,8 +15,6 @@ from hostd.types import ClusterVersion
 
 BASELINE = 1
 """No version is stored: the cluster is seconds old, or has not finished its update to release 1.0.0."""
-TOLERANT_RECORDS = 2
-"""Release 1.0. Every reader tolerates unknown fields, and knows the tables that this release added."""
 OLDEST_SUPPORTED = 2
 """Release 1.0.0. This code never runs beside older code, so the data of this version needs no `require`."""
 

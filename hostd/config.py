@@ -10,7 +10,7 @@ import ipaddress
 import os
 import re
 import socket
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -403,12 +403,10 @@ class HostdConfig(msgspec.Struct, frozen=True, kw_only=True):
         """The name of the mesh's WireGuard device."""
         return f"{self.bridge}wg"
 
-    def flags(self, omitted_names: Collection[str] = ()) -> list[str]:
+    def flags(self) -> list[str]:
         """Return command-line flags that reproduce these settings in another process."""
         flags = []
         for setting in SETTINGS:
-            if setting.name in omitted_names:
-                continue
             value = getattr(self, setting.name)
             flags += [setting.flag, str(value).lower() if isinstance(value, bool) else str(value)]
         return flags

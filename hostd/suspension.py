@@ -14,7 +14,6 @@ from discovery.errors import RecordUnreadable
 from discovery.kit.table import INCLUDE, Owner, Table, Transaction, transact
 from discovery.wire.errors import Forbidden, NotFound, ServiceError
 from discovery.wire.tls.services import PLATFORM_SERVICES
-from hostd import cluster_version
 from hostd.client import HostClient
 from hostd.tables import NODES, SUSPENSIONS
 from hostd.types import Condition, Job, Suspension
@@ -40,9 +39,7 @@ async def suspend(store: Store, sockets_dir: Path, name_or_id: str, *, stops_job
     Raises:
         NotFound: No app has this name or ID.
         Forbidden: It is a system app.
-        Conflict: A controller may still be too old to obey.
     """
-    await cluster_version.require(store, cluster_version.TOLERANT_RECORDS, "`hostd suspend`")
     app_id = await _APP_NAMES.get(store, name_or_id) or name_or_id
 
     async def record(transaction: Transaction) -> None:

@@ -145,10 +145,6 @@ REDUNDANT_VOLUMES = CATALOG.add(
     Table("/controller/redundant_volumes/", list[str], owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
 )
 """By appliance name, the IDs of the volumes whose data is also on another member, which is the primary."""
-ALL_REDUNDANT_VOLUMES = CATALOG.add(
-    Table("/controller/redundant_volumes", list[str], owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
-)
-"""The same IDs in the form of cluster version 1. It takes precedence while it exists."""
 APP_LOG_DRAINS = CATALOG.add(Table("/controller/log_drains/apps/", list[LogDrain], owner=Owner.APP, backup=INCLUDE))
 CLUSTER_LOG_DRAINS = CATALOG.add(
     Table("/controller/log_drains/cluster", list[LogDrain], owner=Owner.CLUSTER, backup=INCLUDE)

@@ -38,7 +38,7 @@ PLATFORM_SERVICES = {
 }
 """The platform's services, each with the consequence of having no instance."""
 INTERNAL_ROUTES_META_KEY = "has_internal_routes"
-"""Marks the service instance of a hostd that translates the addresses of databases."""
+"""Marks hostd's service instance. Without it, a leader of release 1.0.0 gives the node a router of 0.3.0."""
 ROUTER_STATS_SOCKET = "/tmp/route-stats.sock"
 """The path, in the router's job, of a Unix socket that sends each client a JSON list of `RouteStats`."""
 ROUTER_WITHDRAWAL_SOCKET = "/tmp/withdrawals.sock"
@@ -65,7 +65,7 @@ READ_PORT_OFFSET = 4000
 """The distance from a route's port to its read-only port, which leads to a standby."""
 ROUTE_PORTS = range(INTERNAL_ROUTER_PORTS.start, INTERNAL_ROUTER_PORTS.stop + READ_PORT_OFFSET)
 PROXY_PORTS = range(15700, 15956)
-"""The internal routes that a router of release 0.3.0 listens for. No job or public route can use these ports."""
+"""The first internal routes, which `NetworkPolicy.open_ports` covers. No job or public route can use these ports."""
 MIB = 1024 * 1024
 MEMORY_SCALED_APPS = ("controller", "router")
 """The system apps whose memory limit is at least `platform_memory_bytes`, because they grow with the cluster."""
@@ -223,7 +223,7 @@ class JobLink(msgspec.Struct, frozen=True, kw_only=True):
 
 
 OWN_PORT_LABEL = "own_port_variable"
-"""The label of a job whose own `PORT` variable is not replaced with its first port. Release 0.3.0 ignores it."""
+"""The label of a job whose own `PORT` variable is not replaced with its first port."""
 TASK_TYPE_LABEL = "task_type"
 """The label of a one-off job that runs with the settings of this process type. Its label `type` is empty."""
 CONFINEMENT_LABEL, CONFINED_JOB, CONFINED_BUILD = "confinement", "job", "build"
@@ -822,7 +822,7 @@ class RouteStats(msgspec.Struct, frozen=True, kw_only=True):
 
     A connection on a TCP route counts as a request. `response_counts` are by status class, such as `5xx`.
     `error_counts` are by the stage that failed, `connect` or `response`. `response_time_s` is the moving average of the
-    time until the response's headers, over about 1024 requests. Release 0.3.0 has no `latency_counts`.
+    time until the response's headers, over about 1024 requests.
     """
 
     app: str

@@ -338,7 +338,7 @@ class NftNat:
         self._nft.run(f"add table ip {table}\nflush table ip {table}\n{ruleset}")
 
     async def set_forwards(self, servers: Mapping[int, SocketAddress]) -> None:
-        """Replace the map of forwards in one transaction. The base rules of release 0.3.0 ignore that map."""
+        """Replace the map of forwards in one transaction."""
         elements = [f"{port} : {address} . {server_port}" for port, (address, server_port) in servers.items()]
         self._replace_sets({"forwards": elements}, kind="map")
 

@@ -51,7 +51,7 @@ LOAD_REPORTS = CATALOG.add(Table("/router/load/", LoadReport, owner=Owner.CLUSTE
 ROUTE_PROBLEMS = CATALOG.add(
     Table("/router/problems/", dict[str, str], owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
 )
-"""By `ROUTER/APP_ID` and under a lease, the problems by route ID. A 0.3.0 router has one record for all apps."""
+"""By `ROUTER/APP_ID` and under a lease, the problems by route ID."""
 PORTS_REQUEST = CATALOG.add(
     Table(
         "/router/ports_request", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True

@@ -15,7 +15,6 @@ UNTESTED_KINDS = {
     "backup-test-blocked": "it ends by itself once a node has room",
     "cluster-version": "it needs two installed releases",
     "dashboard": "it needs a failed or interrupted installation",
-    "internal-route": "only a router of release 0.3.0 reports it, during an update",
     "leader": "its hint names a log, because the cause is unknown",
     "memory": "lab machines share the memory of the test machine",
     "mtu": "the remedy is in the operator's network",

@@ -24,7 +24,6 @@ from discovery.errors import RecordUnreadable
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, Unavailable
 from discovery.wire.version import VERSION
-from hostd import cluster_version
 
 _CHECK_TIMEOUT_S = 75.0  # The leader may first have to finish a download from the previous URL.
 _POLL_INTERVAL_S = 0.25
@@ -35,7 +34,6 @@ async def set_feed(store: Store, url: str) -> FeedStatus:
     if not re.match(FEED_URL_PATTERN, url):  # The message does not repeat the URL, which may have a password.
         hint = "use https://HOST/PATH/releases.json, without credentials or a query, because alerts show the URL"
         raise Invalid("the feed's URL is invalid", hint=hint)
-    await cluster_version.require(store, cluster_version.TOLERANT_RECORDS, "a release feed")
     await refuse_in_drill(store, "read a release feed")
     settings = FeedSettings(url=url, check_id=secrets.token_hex(8))
     await FEED_SETTINGS.put(store, "", settings)

@@ -35,7 +35,6 @@ from discovery import clock
 from discovery.client import Store
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Conflict, NotFound, Unavailable
-from hostd import cluster_version
 
 T = TypeVar("T")
 _COVERAGE_POLL_S = 3.0
@@ -201,7 +200,6 @@ def set_up(run_dir: Path, url: str | None, region: str, ca_file: Path | None, wa
     async def run(clients: RootClients) -> None:
         store = clients.store
         await refuse_in_drill(store, "write a recovery kit")
-        await cluster_version.require(store, cluster_version.TOLERANT_RECORDS, "a recovery kit")
         previous = await tables.RECOVERY_KIT.get(store)
         if previous and previous.is_verified:
             raise Conflict(

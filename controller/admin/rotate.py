@@ -58,7 +58,6 @@ from discovery.kit.cli import CliCommand
 from discovery.types import Put
 from discovery.wire.errors import Conflict, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
-from hostd import cluster_version
 from hostd.client import HostClient
 from hostd.silences import planned_work
 from hostd.tables import PROBLEMS
@@ -128,7 +127,6 @@ class KeyRotation:
         self._outputs["cluster"] = await cluster_outputs(self._bootstrapper)
         self._nodes = await self._clients.host.nodes()
         await self._on_nodes(lambda host: host.status())
-        await cluster_version.require(self._store, cluster_version.TOLERANT_RECORDS, "key rotation")
         (await InventoryStore(self._store).read()).complete()
 
     async def run(self) -> None:

@@ -53,7 +53,7 @@ async def _forbid_symlinks(path: Path) -> None:
 
 
 def _snapshot_outcome(path: Path) -> SnapshotOutcome:
-    """Return what hostd has mounted at `path`. Release 0.3.0 always mounts the volume itself, and writes no file."""
+    """Return what hostd has mounted at `path`. Without the file, it is the volume itself."""
     file = Path("/etc", SNAPSHOT_OUTCOMES_FILE)
     if not file.exists():
         return SnapshotOutcome()

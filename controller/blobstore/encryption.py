@@ -13,7 +13,7 @@ from controller.blobstore.errors import BlobCorrupt
 from controller.model.cluster import BlobKey
 
 BlobKeySource = Callable[[], Awaitable[Mapping[str, BlobKey]]]
-"""Returns the cluster's keys by ID. There are none while an older version may have to read the bucket."""
+"""Returns the cluster's keys by ID."""
 
 _HEADER_BYTES, _CHUNK_BYTES, _TAG_BYTES = 56, 16 * 1024, 16
 

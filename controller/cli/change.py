@@ -92,8 +92,6 @@ def _read_events(session: Session, id: str, spinner: output.Spinner | None) -> C
                     for line in event.lines:
                         prefix = f"{output.format_time_of_day(line.timestamp)} ==> " if line.timestamp else ""
                         spinner.print_line(prefix + line.text, is_notice=line.is_notice)
-                elif not event.number:  # A cancellation waits for the same reason.
-                    output.print_notice("\n".join(line.text for line in event.lines))
                 number, deadline_s = event.number, math.inf
                 if event.outcome:
                     return event.outcome

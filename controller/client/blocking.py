@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 TransportT = TypeVar("TransportT", bound=SyncHttpClient)
 _UNKNOWN_REQUEST_HINT = "see /openapi.json"
-"""Begins the hint for an unknown path, method or field. Release 0.3.0 has no error code for these."""
+"""Begins the hint for an unknown path, method or field. These have no error code of their own."""
 
 
 class SyncControllerClient(Generic[TransportT]):

@@ -7,16 +7,14 @@ from controller.state.bucket import ensure_blob_key, read_bucket
 from discovery.client import Store
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
-from hostd.tables import CLUSTER_VERSION
 
 
 def maintain_blob_key(supervisor: Supervisor, informers: Informers, store: Store) -> None:
-    """Create the key once there is a bucket and the cluster version permits it."""
+    """Create the key once there is a bucket."""
 
     async def reconcile() -> None:
         if await read_bucket(store):
             await ensure_blob_key(store)
 
     queue = supervisor.loop("blob key", reconcile)
-    informers.of(CLUSTER_VERSION).subscribe(queue.wake)
     informers.of(tables.BUCKET).subscribe(queue.wake)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from controller import tables
 from controller.model.logs import LogDrainInfo
 from controller.state.fleet.hosts import HostTracker
-from controller.state.leader import publish_tenant_problems
 from controller.state.log_drains import with_progress
 from controller.state.store import ControllerStore
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
+from hostd.problems import publish_problems
 from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS, PROBLEMS
 from hostd.types import Condition
 
@@ -40,7 +40,7 @@ def report_failures(supervisor: Supervisor, informers: Informers, store: Control
                 elif hosts.by_id.keys() & infos[drain.id].missing_nodes:  # The silent node may be the failing one.
                     problems += [problem for problem in before if problem.subject == drain.id]
             if problems != before or source in published.unreadable:
-                await publish_tenant_problems(store.raw, source, problems)
+                await publish_problems(store.raw, source, problems)
         return _REPORT_INTERVAL_S if drains else None
 
     loop = supervisor.loop("log drains", report)

@@ -37,8 +37,7 @@ from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table
-from hostd import cluster_version
-from hostd.tables import APP_NETWORKS, CLUSTER_VERSION, EXTRA_APP_PORTS, NETWORK_POLICY
+from hostd.tables import APP_NETWORKS, EXTRA_APP_PORTS, NETWORK_POLICY
 from hostd.types import (
     BACKUP_CLIENT,
     OTHER_TYPES,
@@ -51,7 +50,7 @@ from hostd.types import (
 )
 
 _UNREADABLE_RETRY_DELAY_S = 60.0
-_SWITCH_TABLES: tuple[Table[Any], ...] = (tables.TEAMS, CLUSTER_VERSION, NETWORK_POLICY, APP_NETWORKS, EXTRA_APP_PORTS)
+_SWITCH_TABLES: tuple[Table[Any], ...] = (tables.TEAMS, NETWORK_POLICY, APP_NETWORKS, EXTRA_APP_PORTS)
 
 
 def _is_appliance(app: App) -> bool:
@@ -116,8 +115,7 @@ def _restores_from_bucket(inventory: Inventory, appliance: Appliance) -> bool:
 class NetworkPolicyPublisher:
     """Keeps the stored policy current. It runs in the leader.
 
-    The policy is enabled once a team, a network or a fork exists. Before cluster version 2, `NETWORK_POLICY` also holds
-    the rules of all apps. One write of that key switches the nodes between the forms, after every app has had its pass.
+    The policy is enabled once a team, a network or a fork exists, and every app has had its pass.
     """
 
     def __init__(self, store: ControllerStore, informers: Informers, desired: DesiredState, hosts: HostTracker) -> None:
@@ -189,15 +187,12 @@ class NetworkPolicyPublisher:
             for app_id in sorted(self._unvisited_ids):
                 self._queue.add(app_id)
         if is_enabled and not self._unvisited_ids:
-            await NETWORK_POLICY.put(self._store.raw, "", await self._enabled_policy())
+            await NETWORK_POLICY.put(self._store.raw, "", self._enabled_policy())
 
-    async def _enabled_policy(self) -> NetworkPolicy:
-        version = cluster_version.number_of(self._informers.of(CLUSTER_VERSION).last_known.get(""))
-        if version >= cluster_version.TOLERANT_RECORDS:
-            extension = self._informers.of(EXTRA_APP_PORTS)
-            extra_ports = extension.last_known.get("", ExtraPorts()) if extension.revisions else UNSET
-            return NetworkPolicy(is_enabled=True, has_app_records=True, extra_ports=extra_ports)
-        return NetworkPolicy.of_apps((await APP_NETWORKS.list(self._store.raw)).complete())
+    def _enabled_policy(self) -> NetworkPolicy:
+        extension = self._informers.of(EXTRA_APP_PORTS)
+        extra_ports = extension.last_known.get("", ExtraPorts()) if extension.revisions else UNSET
+        return NetworkPolicy(is_enabled=True, has_app_records=True, extra_ports=extra_ports)
 
     async def _reconcile_app(self, app_id: str) -> None:
         if self._is_enabled is None:

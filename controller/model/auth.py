@@ -164,5 +164,5 @@ class CallerInfo(msgspec.Struct, frozen=True, kw_only=True):
     grants: tuple[GrantInfo, ...]
     token: TokenInfo | None
     permissions: tuple[str, ...]
-    is_drill: bool | msgspec.UnsetType = msgspec.UNSET
+    is_drill: bool = False
     """Set if the cluster is a copy that `hostd restore --drill` created."""

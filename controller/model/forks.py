@@ -34,7 +34,7 @@ class ForkAllowance(StrEnum):
 
 
 class ForkSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """What makes an app a fork. It needs cluster version 2. The app's parent is the app that it copies.
+    """What makes an app a fork. The app's parent is the app that it copies.
 
     Attributes:
         id: The ID of the fork's first app. The apps of a forked compose project share it, and form one network.

@@ -43,7 +43,7 @@ class AppJob(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     detected_port: int | msgspec.UnsetType = msgspec.UNSET
     """See `hostd.types.Job`."""
-    notices: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    notices: tuple[str, ...] = ()
     """Lines for the user, such as on a release command's restore point. Only the response to its start has them."""
 
 

@@ -62,6 +62,6 @@ class MetricSeries(msgspec.Struct, frozen=True, kw_only=True):
     latency_ms: list[float | None]
     cpu_cores: list[float | None]
     memory_bytes: list[float | None]
-    latency_percentiles: dict[str, PercentileSeries] | msgspec.UnsetType = msgspec.UNSET
+    latency_percentiles: dict[str, PercentileSeries] = {}
     deploys: tuple[DeployMark, ...] = ()
     missing_nodes: tuple[str, ...] = ()

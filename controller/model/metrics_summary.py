@@ -32,8 +32,6 @@ def summarize(series: MetricSeries) -> list[MetricSummary]:
 
 
 def _latencies(series: MetricSeries) -> list[MetricSummary]:
-    if not series.latency_percentiles:  # The cluster runs release 0.3.0.
-        return [_summary("Latency", "mean", " ms", series.latency_ms, None)]
     return [
         _summary("Latency", name, " ms", percentile.values_ms, percentile.overall_ms)
         for name, percentile in series.latency_percentiles.items()

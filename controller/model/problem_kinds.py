@@ -34,7 +34,6 @@ PROBLEM_KINDS: dict[str, ProblemSeverity] = {
     "deploy-failed": "warning",
     "disk": "warning",
     "images-unpatched": "warning",
-    "internal-route": "critical",
     "kit-incomplete": "warning",
     "kit-missing": "warning",
     "kit-old": "warning",

@@ -239,13 +239,6 @@ def _read_only_parts(url: SplitResult) -> dict[str, str]:
     return {"read_url": read_url.geturl(), "read_port": str(port)}
 
 
-def has_read_only_reference(release: Release) -> bool:
-    """Return whether a variable refers to a resource's standbys, which needs cluster version 2."""
-    values = (value for env in release.all_envs for value in env.values())
-    parts = {match[2] for value in values for match in RESOURCE_REFERENCE.finditer(value)}
-    return not parts.isdisjoint(("read_url", "read_port"))
-
-
 def team_references(envs: Iterable[Mapping[str, str]]) -> list[str]:
     """Return the text between the braces of each `TEAM_REFERENCE`, with repetitions."""
     return [key for env in envs for value in env.values() for key in TEAM_REFERENCE.findall(value)]

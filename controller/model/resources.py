@@ -89,7 +89,7 @@ class WalPosition(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RollbackCopy(msgspec.Struct, frozen=True, kw_only=True):
-    """The change that restores a copy, and the place in its source's backups. It needs cluster version 2."""
+    """The change that restores a copy, and the place in its source's backups."""
 
     change_id: str
     repository: str
@@ -183,7 +183,7 @@ class RecoveryWindow(msgspec.Struct, frozen=True):
 
 
 class ApplianceSeed(msgspec.Struct, frozen=True, kw_only=True):
-    """The backups from which a new PostgreSQL appliance is restored physically. It needs cluster version 2.
+    """The backups from which a new PostgreSQL appliance is restored physically.
 
     Attributes:
         repository: The name of the repository to read. If it is the appliance's own, its history continues on a new
@@ -216,7 +216,7 @@ class Appliance(msgspec.Struct, frozen=True, kw_only=True):
         backup_request, verification_request, restart_request: Random tokens. Changing one triggers that action.
         waiting_reason: A sentence on why healthy members are not restarted with their new settings yet.
         seed: Set until the first member has restored it. The server does not start before that.
-        is_disposable: Set for the server of a fork, which has one member and no backups. It needs cluster version 2.
+        is_disposable: Set for the server of a fork, which has one member and no backups.
     """
 
     id: str
@@ -396,7 +396,7 @@ class ApplianceConfig(msgspec.Struct, frozen=True, kw_only=True):
     `members` maps member numbers to the IP addresses of their nodes. A primary in `leaving_members` switches over
     to another member. `needs_full_backup` is set while the last test restore has failed. `is_repository_retired` is set
     for a restore from a repository that receives no more backups. The stored `databases` of an appliance with several
-    tenants are empty from cluster version 2 on, because each has its own record.
+    tenants are empty, because each has its own record.
     """
 
     id: str
@@ -417,7 +417,7 @@ class ApplianceConfig(msgspec.Struct, frozen=True, kw_only=True):
     is_spare: bool | msgspec.UnsetType = msgspec.UNSET
     """Set while a dedicated server is being filled or is only a spare copy. It must then run no scheduled work."""
     has_owner_logins: bool | msgspec.UnsetType = msgspec.UNSET
-    """Set from cluster version 2 on. A PostgreSQL login then owns its database, which 0.3.0 could not rotate."""
+    """Set for PostgreSQL, where a login then owns its database. An agent of release 1.0.0 waits for it."""
     seed: SeedConfig | msgspec.UnsetType = msgspec.UNSET
     is_disposable: bool | msgspec.UnsetType = msgspec.UNSET
 
@@ -463,7 +463,7 @@ class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
     requires_standby: bool = False
     """Whether commits wait while no standby is available."""
     failing_tasks: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
-    """The agent's tasks that keep failing. Unset if there are none, because 0.3.0 compares encoded reports."""
+    """The agent's tasks that keep failing. Unset if there are none."""
     write_failures: tuple[WriteFailure, ...] | msgspec.UnsetType = msgspec.UNSET
     """The result of a primary's last write probe. Unset if it succeeded."""
     session_usage: tuple[SessionUsage, ...] | msgspec.UnsetType = msgspec.UNSET
@@ -691,7 +691,7 @@ class ResourceInfo(msgspec.Struct, frozen=True, kw_only=True):
     volume_bytes: int
     connections_max: int = 0
     is_rotating: bool = False
-    write_error: str | msgspec.UnsetType = msgspec.UNSET
+    write_error: str = ""
     """Why its running server accepts no writes. It is still `ready`, because a dump or a console may work."""
     expires_in_s: float = 0
     created_at: float = 0
@@ -714,7 +714,7 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     verified_at: float = 0
     verification_error: str = ""
     verification_start_error: str = ""
-    dump_error: str | msgspec.UnsetType = msgspec.UNSET
+    dump_error: str = ""
     """Why the test restore could not load this database's dump. In a shared server, it is the verification error."""
     is_backup_pending: bool = False
     is_verification_pending: bool = False

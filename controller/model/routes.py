@@ -96,7 +96,7 @@ class AppProbe(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     stopped_type: str = ""
     is_asleep: bool = False
-    obstacle: str | msgspec.UnsetType = msgspec.UNSET
+    obstacle: str = ""
     """What keeps visitors from this release: endless redirects, or a setting and the command that changes it."""
 
     @property

@@ -16,7 +16,6 @@ from controller.model.builds import StoredUpload, UploadInfo, upload_not_found
 from controller.model.errors import BudgetExceeded
 from controller.state.builds import BuildClient
 from discovery.client import Store
-from hostd import cluster_version
 
 LIFETIME_S = 7200
 UPLOADS_PER_OWNER_MAX = 200
@@ -31,7 +30,6 @@ async def add_upload(
     store: Store, builds: BuildClient, principal: Principal, info: UploadInfo, archive: AsyncIterator[bytes]
 ) -> str:
     """Store an archive durably, and return its ID. Raises `ServiceError`."""
-    await cluster_version.require(store, cluster_version.TOLERANT_RECORDS, "stored uploads")
     owner, id = owner_of(principal), secrets.token_hex(16)
     lease = await store.lease_grant(LIFETIME_S)
     async with AsyncExitStack() as undo:

@@ -32,7 +32,6 @@ from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, Invalid, NotFound
-from hostd import cluster_version
 from hostd.tables import VOLUMES
 from hostd.types import PAUSE_LIMIT_MAX_S
 
@@ -110,9 +109,6 @@ class VolumeBackupService:
             raise VolumeNotFound(f"{app.name} has no volume {name[:80]!r}", hint=hint)
         if reason := unsupported_reason(app.id, name, processes):
             raise Invalid(reason)
-        is_exclusive = any(mount.is_exclusive for item in processes for mount in item.volumes if mount.name == key)
-        if is_exclusive or new.pause_max_s is not UNSET:
-            await cluster_version.require(self._store.raw, cluster_version.TOLERANT_RECORDS, "snapshots of volumes")
 
         def change(inventory: Inventory) -> None:
             default = VolumeBackupPolicy(app_id=app.id, name=name, interval_s=DEFAULT_INTERVAL_S)

@@ -8,7 +8,6 @@ from controller import tables
 from controller.model.cluster import BlobKey, BucketAccess, bucket_of
 from discovery.client import Store
 from discovery.kit.table import Transaction, transact
-from hostd import cluster_version
 from hostd.tables import ROSTER
 
 NEXT_PREFIX, FORMER_PREFIX = "next_prefix", "former_prefix"
@@ -52,11 +51,9 @@ async def claim_prefix(store: Store) -> bool:
 
 
 async def ensure_blob_key(store: Store) -> None:
-    """Create a key for the blobs in the bucket, unless there is one or an older version may have to read them.
+    """Create a key for the blobs in the bucket, unless there is one.
 
     Concurrent calls may create one each, which is harmless. Raises `ServiceError`.
     """
-    if await cluster_version.current(store) < cluster_version.TOLERANT_RECORDS:
-        return
     if not (await tables.BLOB_KEYS.list(store)).names():
         await tables.BLOB_KEYS.put(store, secrets.token_hex(8), BlobKey(secret=secrets.token_bytes(32)))

@@ -48,7 +48,6 @@ from controller.state.store import ControllerStore, add_app, event_put, outcome_
 from discovery import clock
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict
-from hostd import cluster_version
 from router.routes import Routes
 from router.settings import update_policy
 from router.types import Route
@@ -169,7 +168,6 @@ class ForkService:
 
     async def check(self, copies: Sequence[AppCopy], new: NewFork, *, is_counted: bool = True) -> None:
         """Raise the error of a name, a limit, the quota, a database or the disk space. Changes nothing."""
-        await cluster_version.require(self.store.raw, cluster_version.TOLERANT_RECORDS, "a fork")
         if is_counted:
             await self._check_count(copies[0].original)
         self.jobs.admission.check_team_bytes(copies[0].app.team_id or "", is_listed=True)

@@ -24,17 +24,14 @@ from dataclasses import dataclass, field
 
 from discovery import clock
 from discovery.client import Store, compare_exists, compare_lease
-from discovery.errors import LeaseNotFound, RecordUnreadable, TransactionFailed
+from discovery.errors import LeaseNotFound, TransactionFailed
 from discovery.kit.backoff import Backoff
 from discovery.kit.informer import Informers
 from discovery.kit.notifier import ChangeNotifier
 from discovery.types import Compare, Delete, Put, TransactionResult, WriteOperation
 from discovery.wire.errors import ServiceError, Unavailable
-from hostd import cluster_version
 from hostd.errors import StaleLeader
-from hostd.problems import publish_problems
 from hostd.tables import CONTROLLER_LEADER
-from hostd.types import Condition
 
 log = logging.getLogger(__name__)
 LEASE_TTL_S, LEASE_TTL_MAX_S = 10, 60
@@ -90,18 +87,6 @@ def fencing_token() -> int:
     if not term.is_valid():
         raise StaleLeader("this controller is no longer the leader")
     return term.lease
-
-
-async def publish_tenant_problems(store: Store, source: str, conditions: Sequence[Condition]) -> None:
-    """Like `publish_problems`, for a source of the leader that release 0.3.0 would display but never clear.
-
-    While the cluster can still return to that release, the record ends with the term.
-    """
-    lease = fencing_token()
-    with contextlib.suppress(RecordUnreadable):
-        if conditions and await cluster_version.current(store) >= cluster_version.TOLERANT_RECORDS:
-            lease = 0
-    await publish_problems(store, source, conditions, lease=lease)
 
 
 class FencedStore(Store):

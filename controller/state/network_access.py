@@ -11,7 +11,6 @@ from controller.model.names import parse_process_type
 from controller.state.ownership import service_owner
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, Invalid
-from hostd import cluster_version
 from hostd.types import OTHER_TYPES
 
 MEMBERSHIPS_MAX = 128
@@ -69,13 +68,12 @@ def admitted_clients(app: App) -> set[str]:
     return {process_client(app) if app.networks else _group_client(app), *allowed_clients}
 
 
-async def check_networks(store: ControllerStore, networks: Mapping[str, ProcessNetworks]) -> None:
-    """Raise `ServiceError` if networks are invalid, or if a node may still run code that would ignore them."""
+def check_networks(networks: Mapping[str, ProcessNetworks]) -> None:
+    """Raise `ServiceError` if networks are invalid."""
     for type in networks:
         parse_process_type(type)
     if sum(len(item.names) for item in networks.values()) > MEMBERSHIPS_MAX:
         raise Invalid(f"the process types join more than {MEMBERSHIPS_MAX} networks in total", hint="merge some")
-    await cluster_version.require(store.raw, cluster_version.TOLERANT_RECORDS, "networks")
 
 
 def _can_link(app: App, target: App) -> bool:

@@ -19,7 +19,6 @@ from controller.tables import APP_NAMES, FORKS
 from discovery import clock
 from discovery.client import compare_exists
 from discovery.kit.table import Transaction, transact
-from hostd import cluster_version
 from router.errors import RouteExists
 from router.names import canonical_name, covers_alias_domain
 from router.routes import Routes, placeholder_route
@@ -70,7 +69,6 @@ class AppProvisioner:
 
         It is ready at once, because it runs nothing before its first deploy. Its workers are up to the branch.
         """
-        await cluster_version.require(self._store.raw, cluster_version.TOLERANT_RECORDS, "a review app with data")
         app, password = validation.validate_app(new, clock.now_s()), secrets.token_urlsafe(18)
         settings = ForkSettings(id=app.id, allowed=(ForkAllowance.WORKERS.value,), is_ready=True)
         app, domain = replace(app, team_id=parent.team_id, fork=settings), (await self.edge_settings()).domain

@@ -20,7 +20,6 @@ from controller.state.store import ControllerStore, require_app
 from discovery.client import Store
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import ServiceError
-from hostd import cluster_version
 
 ANSWER_TIMEOUT_S = 5.0
 _ERROR_CHARS_MAX = 200
@@ -56,7 +55,6 @@ async def _record(store: ControllerStore, app: App, release_id: str) -> RestoreP
     resources = [item for item in records.used_by(inventory, app.id) if find_provider(item.provider).has_wal_positions]
     if not resources:
         return None
-    await cluster_version.require(store.raw, cluster_version.TOLERANT_RECORDS, "a restore point")
     release = await store.release(app.id, release_id)
     databases = await asyncio.gather(*(_database_point(store.raw, inventory, item, app.id) for item in resources))
     point = RestorePoint(release_id=release.id, number=release.number, base_id=app.release_id, databases=(*databases,))

@@ -32,7 +32,7 @@ from controller.model.errors import (
 from controller.model.events import Event
 from controller.model.formations import Formation
 from controller.model.names import service_name
-from controller.model.releases import Artifact, Release, has_read_only_reference
+from controller.model.releases import Artifact, Release
 from controller.model.ssh_keys import SshKey
 from controller.state import ownership
 from controller.state.owned_records import owned_deletes
@@ -43,7 +43,6 @@ from discovery.kit.table import Owner, Table, Transaction, transact
 from discovery.tables import SERVICES
 from discovery.types import Delete, Put, WriteOperation
 from discovery.wire.errors import Conflict, Invalid
-from hostd import cluster_version
 from hostd.tables import VOLUMES
 from hostd.types import MIB, VolumeMount, VolumeRecord
 from router.tables import SLEEP_STATES
@@ -446,16 +445,6 @@ class ControllerStore:
     async def create_release(self, release: Release) -> Release:
         """Create a release with the app's next number. Repeating the call with the same ID returns the same release."""
         name = f"{release.app_id}/{release.id}"
-        if release.referenced_values:
-            await cluster_version.require(self.raw, cluster_version.TOLERANT_RECORDS, "a shared variable or URL")
-        if has_read_only_reference(release):
-            await cluster_version.require(self.raw, cluster_version.TOLERANT_RECORDS, "a read-only database URL")
-        if any(process.image for process in release.processes.values()):
-            await cluster_version.require(self.raw, cluster_version.TOLERANT_RECORDS, "an image for one process type")
-        if any(
-            file.is_writable is not msgspec.UNSET for item in release.processes.values() for file in item.files or ()
-        ):
-            await cluster_version.require(self.raw, cluster_version.TOLERANT_RECORDS, "a writable file")
 
         async def create(transaction: Transaction) -> Release:
             if existing := await transaction.get(tables.RELEASES, name):

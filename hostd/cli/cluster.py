@@ -148,7 +148,6 @@ async def wait_for_moves(store: Store, node_id: str, database_ids: Collection[st
     import asyncio
 
     from discovery.client import Services
-    from hostd import cluster_version
     from hostd.tables import NODES, VOLUMES
 
     pending = {
@@ -158,7 +157,7 @@ async def wait_for_moves(store: Store, node_id: str, database_ids: Collection[st
         if volume.app_id in database_ids or volume.move
     }
     has_target = any(not node.is_draining for node in (await NODES.list(store)).readable.values())
-    if not pending or not has_target or await cluster_version.current(store) < cluster_version.TOLERANT_RECORDS:
+    if not pending or not has_target:
         return
     print(f"Moving {', '.join(sorted(volume.app_name for volume in pending.values()))}", flush=True)
     failures, deadline_s = [], clock.monotonic_s() + HANDOVER_TIMEOUT_S

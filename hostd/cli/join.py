@@ -159,7 +159,6 @@ def join(target: DaemonTarget, url: str, ca_file: Path) -> None:
     # The new identity is staged in its own directory, so that a refused join keeps the current one.
     staging_config = msgspec.structs.replace(config, state_dir=config.state_dir / "joining" / token_hash)
     client = SyncHttpClient(f"https://{join_url.netloc}", key=token, tls=tls)
-    # 0.3.0 would refuse these in the body.
     query = {"cluster_version": str(MAX_CLUSTER_VERSION), "architecture": os.uname().machine}
     response = client.request(
         "POST", join_url.path, into=JoinResponse, body=_join_request(config, staging_config), query=query

@@ -16,7 +16,6 @@ from discovery.client import Store
 from discovery.kit.cli import CliGroup, require_socket_access
 from discovery.kit.table import transact
 from discovery.wire.errors import Conflict, DeadlineExceeded, Internal, Invalid, Unavailable
-from hostd import cluster_version
 from hostd.cli import background
 from hostd.cli.options import json_option
 from hostd.cli.output import print_json
@@ -205,7 +204,6 @@ def set_window(target: DaemonTarget, /, day: str, time: datetime, hours: int, **
         if day == "off":
             await PATCH_WINDOW.delete(store)
             return None
-        await cluster_version.require(store, cluster_version.TOLERANT_RECORDS, "`hostd patch`")
         offset_s = _DAYS.index(day) * 86400 + time.hour * 3600 + time.minute * 60
         window = PatchWindow(offset_s=offset_s, duration_s=hours * 3600, options=PatchOptions(**options))
         await PATCH_WINDOW.put(store, "", window)

@@ -1,8 +1,7 @@
 """Create and replace this node's key for encryption at rest, and rewrite its files with the current key.
 
-Each node has its own keys (`discovery.keyring`), which no other node needs. The first key waits for the state format
-that rules out a rollback to code that cannot decrypt. Rewriting is safe to repeat, and is checked after every start,
-which completes a rotation that a crash interrupted.
+Each node has its own keys (`discovery.keyring`), which no other node needs. Rewriting is safe to repeat, and is
+checked after every start, which completes a rotation that a crash interrupted.
 """
 
 from __future__ import annotations
@@ -13,12 +12,10 @@ import logging
 
 from discovery.errors import KeyUnavailable
 from discovery.keyring import KEY_FILE
-from discovery.wire.errors import Conflict, Unavailable
+from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
-from hostd import cluster_version
 from hostd.config import HostdConfig
 from hostd.jobs.store import JobStore
-from hostd.node import state_format
 from rootfs.files import sync_dir, write_durably
 
 log = logging.getLogger(__name__)
@@ -36,19 +33,14 @@ class NodeEncryption:
         self._lock = asyncio.Lock()
 
     async def reconcile(self) -> None:
-        """Encrypt whatever is plaintext or has an older key, if the state format permits it."""
-        if self._is_permitted():
-            async with self._lock:
-                if self._keyring.current is None:
-                    await asyncio.to_thread(self._add_key)
-                await self._rewrite()
+        """Encrypt whatever is plaintext or has an older key."""
+        async with self._lock:
+            if self._keyring.current is None:
+                await asyncio.to_thread(self._add_key)
+            await self._rewrite()
 
     async def rotate(self) -> None:
         """Add a key, and return once neither the job database nor the store uses an older one."""
-        if not self._is_permitted():
-            raise Conflict(
-                "this node does not encrypt its state until its update is complete", hint="run `hostd update`"
-            )
         async with self._lock:
             await asyncio.to_thread(self._add_key)
             await self._rewrite()
@@ -63,9 +55,6 @@ class NodeEncryption:
             f"this node's key is no longer in {path}, so a restart would lose its state. "
             "Put the file back, or run `hostd rotate`"
         )
-
-    def _is_permitted(self) -> bool:
-        return (state_format.check(self._config.state_dir) or 0) >= cluster_version.TOLERANT_RECORDS
 
     def _add_key(self) -> None:
         path = (self._config.state_dir / KEY_FILE).resolve()

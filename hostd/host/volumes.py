@@ -139,7 +139,7 @@ class VolumeService:
                 self.store.release(reader_id)
                 directory = self.store.reader_path(reader_id, name).parent
                 return await tarstream.send(request, directory, DATA_DIR, *_TAR_OPTIONS, headers=headers)
-            if "pause_max_s" not in request.query:  # Release 0.3.0 takes every archive for a snapshot.
+            if "pause_max_s" not in request.query:  # This caller takes every archive for a snapshot.
                 raise Unavailable(f"volume {name}: {outcome.error}")
             return await self._send_files_in_use(request, name, headers)
         finally:

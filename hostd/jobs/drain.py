@@ -17,7 +17,7 @@ from pathlib import Path
 from discovery import clock
 
 MIN_DRAIN_S = 0.3
-"""Time for the watchers that do not confirm a deregistration: links, DNS, UDP routes and routers of release 0.3.0."""
+"""Time for the watchers that do not confirm a deregistration: links, DNS and UDP routes."""
 _POLL_INTERVAL_S = 0.05
 _POLL_DELAY_PER_CONNECTION_S = 0.0001
 """Keeps the share of time that hostd spends counting small, even for a job with thousands of WebSockets."""

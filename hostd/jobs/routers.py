@@ -44,7 +44,7 @@ class ClusterRouters:
     async def wait_withdrawn(self, ports: Collection[int]) -> None:
         """Wait until no router uses these deregistered TCP ports of this node, for at most `WITHDRAWAL_TIMEOUT_S`.
 
-        A router that cannot be asked, such as one of release 0.3.0, is logged and skipped. Concurrent callers share a
+        A router that cannot be asked is logged and skipped. Concurrent callers share a
         round of requests, so that stopping many jobs needs only one connection to each node at a time.
         """
         if not ports:

@@ -71,7 +71,7 @@ def _member_flags(config: HostdConfig) -> tuple[str, ...]:
     if config.store:
         return (f"--members={config.store}", f"--tls-ca={config.store_ca}", f"--tls-cert={config.store_cert}")
     flags = (f"--tls-ca={config.tls_dir / 'ca.pem'}", f"--tls-cert={config.member_pem}")
-    if config.election_timeout_s == DEFAULT_ELECTION_TIMEOUT_S:  # A store of release 0.3.0 lacks the option.
+    if config.election_timeout_s == DEFAULT_ELECTION_TIMEOUT_S:  # Another command would restart the store.
         return flags
     return (*flags, f"--election-timeout-s={config.election_timeout_s}")
 

@@ -31,8 +31,6 @@ from rootfs.files import try_lock, write_durably
 log = logging.getLogger(__name__)
 
 _HOST_INSTANCES_PREFIX = "/discoverd/instances/hostd/"
-_NEWER_SETTINGS = ("image_mirror", "election_timeout_s")
-"""The settings that release 0.3.0 refuses. It is still the boot version when a postponed update resumes."""
 PROBE_TIMEOUT_S = 3.0
 _POLL_INTERVAL_S, _RETRY_DELAY_S = 3.0, 60.0
 
@@ -120,7 +118,7 @@ async def start(config: HostdConfig, request: UpdateRequest) -> None:
             raise Conflict(f"node {config.host_id} is already being updated", hint=f"see {log_path(config)} there")
         save_attempt(config, UpdateAttempt(id=request.id, version_id=request.version_id, outcome="running"))
         python = self_update.version_dir(self_update.boot_version()) / "bin/python3"
-        flags = config.flags(_NEWER_SETTINGS)
+        flags = config.flags()
         with log_path(config).open("wb") as output:
             await asyncio.to_thread(
                 subprocess.run, ["setsid", "--fork", str(python), "-I", "-m", "hostd.cli.switch", *flags],

@@ -38,7 +38,6 @@ from discovery.types import Instance
 from discovery.wire.attach import frames
 from discovery.wire.errors import Invalid
 from discovery.wire.http import server
-from hostd import cluster_version
 from hostd.types import JobSpec
 from tests.controller.fake_host import DIGEST, LAYERS, FakeHost
 from tests.support.compose import install_compose
@@ -100,7 +99,6 @@ async def host(
     discovery: MemoryDiscovery, store: ControllerStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[ComposeHost]:
     install_compose(tmp_path, monkeypatch)
-    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
     app = await store.create_app(App(id="id-dashboard", name="dashboard", meta={"system": "true"}))
     await store.create_artifact(Artifact(id="dashboard", kind="image", layers=LAYERS))
     env = {"DASHBOARD_KEY": "leaked"}

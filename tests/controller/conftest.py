@@ -25,6 +25,8 @@ from controller.state.certificates import cluster_ca, signer
 from controller.state.leader import FencedStore
 from controller.state.store import ControllerStore
 from discovery.client import Services, Store
+from discovery.wire.version import MAX_CLUSTER_VERSION
+from hostd import cluster_version
 from hostd.types import LayerRef
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost
@@ -106,6 +108,8 @@ def short_dir() -> Iterator[Path]:
 @pytest.fixture
 async def discovery(short_dir: Path) -> AsyncIterator[MemoryDiscovery]:
     async with memory_discovery(short_dir) as daemon:
+        async with Store(daemon.address) as store:
+            await cluster_version.advance(store, MAX_CLUSTER_VERSION)
         yield daemon
 
 

@@ -709,12 +709,12 @@ class FakeHost:
             await fence.close()
 
     @asynccontextmanager
-    async def register(self, *, is_legacy: bool = False) -> AsyncIterator[None]:
-        """Keep the host registered during the block. With `is_legacy`, register as hostd 0.3.0 does."""
+    async def register(self) -> AsyncIterator[None]:
+        """Keep the host registered during the block."""
         async with Services(self.discoverd) as services, Store(self.discoverd) as store:
             self._services = services
             self.lease = await store.lease_grant(LEASE_TTL_S)
-            meta = {"url": f"unix://{self.socket}"} | ({} if is_legacy else {INTERNAL_ROUTES_META_KEY: "true"})
+            meta = {"url": f"unix://{self.socket}", INTERNAL_ROUTES_META_KEY: "true"}
             instance = Instance(id=self.id, service="hostd", host="127.0.0.1", port=1113, meta=meta)
             await services.register(instance, lease=self.lease)
             self._is_registered = True

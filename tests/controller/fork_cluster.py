@@ -24,7 +24,6 @@ from controller.model.resources import ImageStatus, MemberReport, NewResource
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery.wire.errors import ServiceError
-from hostd import cluster_version
 from hostd.types import VolumeMount
 from router.tables import PORTS_REQUEST
 from tests.controller.client import FullControllerClient
@@ -73,7 +72,6 @@ class FakeAgents:
 
 @pytest.fixture
 async def agents(store: ControllerStore, host: FakeHost) -> AsyncIterator[FakeAgents]:
-    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
     await store.raw.put(tables.BUCKET.key(), encode({"access": encode(BUCKET).decode()}))
     await store.create_app(App(id="platform", name="controller", release_id="platform", meta={"system": "true"}))
     await store.create_artifact(Artifact(id="platform", kind="image", layers=LAYERS))

@@ -23,8 +23,8 @@ from discovery.wire.errors import ServiceError
 from discovery.wire.http.client import HttpClient
 from hostd.diagnosis import diagnose
 from hostd.host.report import _store_view
-from hostd.tables import CLUSTER_VERSION, NODES
-from hostd.types import ClusterReport, ClusterVersion, Node, NodeReport, VolumeMount
+from hostd.tables import NODES
+from hostd.types import ClusterReport, Node, NodeReport, VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import LAYERS, FakeHost
@@ -78,7 +78,6 @@ class PopulatedCluster:
 
     async def populate(self) -> None:
         await NODES.put(self.store, self.host.id, self._node)
-        await CLUSTER_VERSION.put(self.store, "", ClusterVersion(number=2))
         await tables.BUCKET.put(self.store, "", {"access": msgspec.json.encode(BUCKET).decode()})
         self.bystander = await running_app(self.client, self.host, 1, "bystander")
         self.shop = await self.client.create_app(NewApp(name="shop"))

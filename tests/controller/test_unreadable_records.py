@@ -18,7 +18,7 @@ from discovery.client import Store
 from discovery.kit.table import Owner, Table
 from discovery.tables import INSTANCES
 from discovery.types import KeyValue
-from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS, PROBLEMS, SUSPENSIONS, VOLUMES
+from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS, CLUSTER_VERSION, PROBLEMS, SUSPENSIONS, VOLUMES
 from router.tables import POLICIES, ROUTES
 from tests.controller.fake_host import FakeHost
 from tests.controller.populated_cluster import PopulatedCluster
@@ -223,4 +223,8 @@ async def test_deleting_an_app_removes_its_records_from_every_table(store: Contr
         )
     await store.delete_app(App(id="a", name="shop"), is_trashed=True)
     remaining = {key for key in await values(store.raw) if not tables.EVENTS.name_of(key)}
-    assert remaining == {tables.TOMBSTONES.key("a"), *(table.key("ab") for table in owned_tables)}
+    assert remaining == {
+        CLUSTER_VERSION.key(),
+        tables.TOMBSTONES.key("a"),
+        *(table.key("ab") for table in owned_tables),
+    }

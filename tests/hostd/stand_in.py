@@ -30,7 +30,7 @@ from hostd.config import HostdConfig, load, with_host_ip
 from hostd.node import ca, rotation, self_update, state_format, tls_listener
 from hostd.node.cluster import join
 from hostd.node.identity import ensure_key, node_uuid
-from hostd.tables import ALL_REDUNDANT_VOLUMES, VOLUMES
+from hostd.tables import REDUNDANT_VOLUMES, VOLUMES
 from hostd.types import API_VERSION, HOST_SERVICE, HostStatus, Job, JobSpec, Node, VolumeRecord
 from tests.support.memory_store import MemoryMember
 from tests.support.ports import free_port
@@ -199,7 +199,7 @@ class StandInNode:
                 app_id="pg", app_name="pg", name=f"member-{number}", id=node_id, host_id=node_id, state="ready"
             )
             await self.store.put(f"{VOLUMES.prefix}pg.{volume.name}", msgspec.json.encode(volume))
-        await self.store.put(ALL_REDUNDANT_VOLUMES.key(), msgspec.json.encode(node_ids[1:]))
+        await self.store.put(REDUNDANT_VOLUMES.key("pg"), msgspec.json.encode(node_ids[1:]))
 
     async def hostd(self, command: str) -> HostdResult:
         """Run the `hostd` command in a thread. Virtual time stands still meanwhile."""

@@ -35,7 +35,7 @@ from controller.model.builds import BUILD_COMMAND, build_variables
 from controller.model.endpoints.artifacts import CREATE_ARTIFACT
 from controller.model.jobs import AppJob, NewJob
 from controller.model.releases import APP_ENV_MAX_BYTES, Artifact, NewArtifact, Release
-from discovery.wire.errors import Forbidden, ServiceError
+from discovery.wire.errors import ServiceError
 from hostd.types import ImageDefaults, LayerRef, Resources, VolumeMount
 
 SLUG_MAX_BYTES = 1024**3
@@ -216,10 +216,7 @@ class Builder:
             env={**request.env, "DEPENDENCY_LAYERS": msgspec.json.encode(described).decode()},
         )
         output = _BuildOutputRelay(source, report)
-        try:
-            job = await self.jobs.run(source.app, request, output)
-        except Forbidden:  # by a controller of version 0.3.0
-            return False
+        job = await self.jobs.run(source.app, request, output)
         if job.state == "failed":
             await report(f"-----> Not reusing the dependencies, because the build could not start: {job.error}")
             return False

@@ -1,7 +1,7 @@
 """Run the jobs of a deploy through the controller, and relay their output.
 
 The controller tracks each of them as a stored task, which ends it at its deadline even if this process has died. This
-client has the same deadline, because a controller of version 0.3.0 has none.
+client has the same deadline.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class JobRunner:
         job = await self._controller.send(RUN_JOB(app.id, body=request))
         finished_job: AppJob | None = None
         try:
-            for line in job.notices or ():
+            for line in job.notices:
                 await report(f"       {line}")
             async with asyncio.timeout(self._timeout_s):
                 finished_job = await self._follow_job(app, job, report)

@@ -18,7 +18,7 @@ from controller.client.asynchronous import ControllerClient
 from controller.model.endpoints.artifacts import GET_ARTIFACT
 from controller.model.releases import Artifact, Release
 from discovery.errors import RecordUnreadable
-from discovery.wire.errors import Forbidden, NotFound
+from discovery.wire.errors import NotFound
 from hostd.types import MIB, LayerRef
 
 _DEPENDENCIES_META_KEY = "build.dependencies"
@@ -52,7 +52,7 @@ async def slug_of(controller: ControllerClient, release: Release | None) -> Arti
         return None
     try:
         return await controller.send(GET_ARTIFACT(release.artifact_ids[-1]))
-    except (RecordUnreadable, NotFound, Forbidden):  # A controller of version 0.3.0 forbids the request.
+    except (RecordUnreadable, NotFound):
         return None
 
 

@@ -29,13 +29,9 @@ from controller.admin.backup.encryption import decrypting
 from discovery import clock
 from discovery.wire.errors import Invalid
 from discovery.wire.version import VERSION
-from hostd.cluster_version import BASELINE
 
 FORMAT_VERSION = 4
 """Format 4 holds the data of cluster version 2 or partial entries, which an older version would ignore or misread."""
-_FORMAT_WITH_DATABASES = 3
-"""Format 3 adds databases. An older version would restore the apps without them, so it must refuse the file."""
-_FORMAT_WITHOUT_DATABASES = 2
 _OLDEST_FORMAT_VERSION = 2
 """Format 1 was written by development versions before the first release."""
 CHUNK_BYTES = 16 * 1024 * 1024
@@ -118,11 +114,10 @@ class BackupWriter:
         self._tar.addfile(member, io.BytesIO(chunk))
         self._chunks.append(ArchiveChunk(name, len(chunk), hashlib.sha256(chunk).hexdigest()))
 
-    def finish(self, *, has_databases: bool = False, cluster_version: int = BASELINE) -> BackupIndex:
+    def finish(self) -> BackupIndex:
         """Write the index, close the archive, and return the index."""
-        baseline_format = _FORMAT_WITH_DATABASES if has_databases else _FORMAT_WITHOUT_DATABASES
         index = BackupIndex(
-            format=FORMAT_VERSION if cluster_version > BASELINE or self._partial_names else baseline_format,
+            format=FORMAT_VERSION,
             created_at=clock.now_s(),
             missing=tuple(self._missing_descriptions),
             chunks=self._chunks,

@@ -30,7 +30,6 @@ from controller.state.resources.service import add_resource
 from controller.state.store import ControllerStore
 from discovery.types import Delete
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
-from hostd import cluster_version
 from hostd.tables import INTERNAL_PREFIX
 from hostd.types import Resources
 
@@ -254,7 +253,6 @@ class AppResourceRestore:
         Raises `Conflict` if one of the resources was removed in the meantime.
         """
         app = self._app
-        is_updated = await cluster_version.current(self._store) >= cluster_version.TOLERANT_RECORDS
 
         def switch(inventory: Inventory) -> dict[str, str]:
             for name in variables:
@@ -264,7 +262,7 @@ class AppResourceRestore:
                 if policy.app_id == app.id:
                     inventory.volume_policies.setdefault(key, policy)
             moved = switch_variables(inventory, app.id, variables)
-            for name in moved if is_updated else ():
+            for name in moved:
                 mark_spare(inventory, name, app.id, is_spare=True)
             return moved
 

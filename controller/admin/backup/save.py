@@ -37,8 +37,7 @@ from controller.state.resources.records import is_visible
 from controller.state.store import ControllerStore
 from discovery.kit.cli import CliCommand, WriteFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
-from hostd.cluster_version import TOLERANT_RECORDS, number_of
-from hostd.tables import CLUSTER_VERSION, NODES
+from hostd.tables import NODES
 from hostd.types import MIB, SnapshotOutcome, VolumeRecord
 
 DEFAULT_PAUSE_MAX_S = 60
@@ -168,8 +167,6 @@ async def save(run_dir: Path, file: IO[bytes], pause_max_s: int = DEFAULT_PAUSE_
             click.echo(f"Deleted apps are not included: {', '.join(names)}.", err=True)
         if names := sorted(app.name for app in tables.APPS.decode_all(items).readable.values() if app.fork):
             click.echo(f"Forks are not included: {', '.join(names)}.", err=True)
-        versions = CLUSTER_VERSION.decode_all(items)
-        version = TOLERANT_RECORDS if versions.unreadable else number_of(versions.readable.get(""))
         await archive.add("store", _encode_lines(records))
         for error in filter(None, map(tables.CATALOG.error_of, records)):
             archive.add_missing(
@@ -179,7 +176,7 @@ async def save(run_dir: Path, file: IO[bytes], pause_max_s: int = DEFAULT_PAUSE_
         await _save_databases(clients, inventory, archive)
         await _save_volumes(clients, records, archive, pause_max_s)
         await _save_blobs(clients, records, archive)
-    return archive.finish(has_databases=bool(inventory.resources), cluster_version=version)
+    return archive.finish()
 
 
 def _save_to_file(run_dir: Path, path: Path, recipients: Sequence[str], pause_max_s: int) -> BackupIndex:

@@ -331,7 +331,7 @@ def _sql_for_name(command: str, name: str) -> str:
 
 async def _configure_events(member: LocalMember) -> None:
     """Every server starts with its event scheduler off. Only one that an app relies on turns it on."""
-    is_in_use = member.config.is_spare is False  # That is unknown until an update from release 0.3.0 has finished.
+    is_in_use = member.config.is_spare is False
     state = "ON" if is_in_use and not member.config.is_drill else "OFF"
     await MariadbCli.for_socket(member.run_dir).query(f"SET GLOBAL event_scheduler = {state}")
 

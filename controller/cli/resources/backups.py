@@ -92,7 +92,7 @@ def list_backups(session: Session, engine: DatabaseEngine, reference: str | None
             "In progress": ", ".join(name for name, is_pending in pending.items() if is_pending),
             "Backup error": report.error,
             "Test restore error": report.verification_error,
-            "Dump and fork error": "" if report.verification_error else report.dump_error or "",
+            "Dump and fork error": "" if report.verification_error else report.dump_error,
             "Test restore blocked": report.verification_start_error,
         }
     )

@@ -19,10 +19,8 @@ from controller.state.volume_backups import DEFAULT_INTERVAL_S, unsupported_reas
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table
-from hostd import cluster_version
-from hostd.tables import CLUSTER_VERSION
 
-_SETTING_TABLES: tuple[Table[Any], ...] = (CLUSTER_VERSION, tables.CLUSTER_RESTORE, tables.RECOVERY_KIT)
+_SETTING_TABLES: tuple[Table[Any], ...] = (tables.CLUSTER_RESTORE, tables.RECOVERY_KIT)
 
 
 class DefaultPolicies:
@@ -49,9 +47,7 @@ class DefaultPolicies:
             self._queue.add(volume.app_id)
 
     def _is_covered(self, app: App) -> bool:
-        version = cluster_version.number_of(self._informers.of(CLUSTER_VERSION).last_known.get(""))
-        # Release 0.3.0 stores no opt-out, and a restore brings its own policies.
-        if version < cluster_version.TOLERANT_RECORDS or self._informers.of(tables.CLUSTER_RESTORE).revisions:
+        if self._informers.of(tables.CLUSTER_RESTORE).revisions:  # A restore brings its own policies.
             return False
         has_kit = bool(self._informers.of(tables.RECOVERY_KIT).revisions)
         return not is_system(app) and not app.fork and (has_kit or COMPOSE_PROJECT_META_KEY in app.meta)

@@ -45,7 +45,6 @@ from controller.state.resources.inventory import InventoryStore, is_applied
 from controller.state.store import ControllerStore
 from discovery.kit.stored_task import Attempt, AttemptEnded, AttemptMissing, AttemptRunning, PreparedAttempt, StoredTask
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
-from hostd import cluster_version
 from hostd.client import HostClient
 from hostd.errors import HostFull
 from hostd.types import MIB, Job, JobSpec, Resources, SecretFile, VolumeMount, VolumeName
@@ -92,9 +91,6 @@ class VolumeRuns(JobExecutor):
         if reason := planning.backup_blocked_reason(observed, name):
             raise VolumeUnavailable(reason)
         volume, repository = observed.volumes[name], observed.policies[name].repository
-        exclusive = {mount.name for process in observed.processes for mount in process.volumes if mount.is_exclusive}
-        if f"{volume.app_id}.{name}" in exclusive and not await self._has_snapshots():
-            raise VolumeUnavailable(f"volume {name} is exclusive, so it has no backups until every node is updated")
         client = self._client(volume.host_id)
         inventory = await self._inventory.read()
         resource = inventory.resources.get(repository)
@@ -184,12 +180,8 @@ class VolumeRuns(JobExecutor):
 
         return PreparedAttempt(Attempt(run.job_id, run.host_id), start)
 
-    async def _has_snapshots(self) -> bool:
-        """Return whether all nodes can mount snapshots. Release 0.3.0 would refuse the job."""
-        return await cluster_version.current(self._store.raw) >= cluster_version.TOLERANT_RECORDS
-
     async def _pause_max_s(self, app_id: str, run: VolumeRun) -> float | msgspec.UnsetType:
-        if run.kind != "backup" or not await self._has_snapshots():
+        if run.kind != "backup":
             return msgspec.UNSET
         policy = await tables.VOLUME_POLICIES.get(self._store.raw, f"{app_id}.{run.items[0].name}")
         return DEFAULT_PAUSE_MAX_S if policy is None or policy.pause_max_s is msgspec.UNSET else policy.pause_max_s

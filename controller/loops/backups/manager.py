@@ -31,7 +31,6 @@ from controller.state import volume_backups
 from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
-from controller.state.leader import publish_tenant_problems
 from controller.state.resources.images import ApplianceImages
 from controller.state.store import ControllerStore, event_put
 from controller.state.volume_backups import has_elapsed
@@ -42,7 +41,6 @@ from discovery.kit.stored_task import StoredTask, TaskRunner
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, NotFound, ServiceError
-from hostd import cluster_version
 from hostd.errors import ImageNotFound
 from hostd.problems import publish_problems
 from hostd.tables import PROBLEMS, VOLUMES
@@ -97,8 +95,6 @@ class VolumeBackupManager:
         self._desired.subscribe(self._on_app_change)
         self._hosts.subscribe_hosts(supervisor, self._add_all)
         self._tasks.register(TASK_KIND, self._runs, lambda task: self._queue.add(task.owner))
-        # Version 0.3.0 stores the problems of all apps in one record.
-        supervisor.loop("old volume backup problems", lambda: publish_problems(self._store.raw, _PROBLEM_SOURCE, []))
 
     def _add_all(self, _: str) -> None:
         self._track_lost_nodes()
@@ -221,8 +217,7 @@ class VolumeBackupManager:
                 overdue = f"job {run.job_id} did not finish within {timeout_s / 3600:.0f} hours and was stopped"
                 result = replace(result, error=overdue if task.state == "timed_out" else task.error or "it failed")
                 log.warning("%s failed: %s", run.job_id, result.error)
-            is_updated = await cluster_version.current(self._store.raw) >= cluster_version.TOLERANT_RECORDS
-            outcome = planning.with_result(state, result, observed.volumes, observed.now_s, keeps_former=is_updated)
+            outcome = planning.with_result(state, result, observed.volumes, observed.now_s)
             await self._commit(app_id, state, *outcome)
             await self._tasks.remove(name)
 
@@ -303,7 +298,7 @@ class VolumeBackupManager:
             }
             state = state.with_status(name, replaced_copies=copies)
         problems = volume_backups.find_conditions(app.name, state, is_stuck=is_stuck) if app else []
-        await publish_tenant_problems(self._store.raw, f"{_PROBLEM_SOURCE}/{app_id}", problems)
+        await publish_problems(self._store.raw, f"{_PROBLEM_SOURCE}/{app_id}", problems)
 
 
 async def _swap_volume(

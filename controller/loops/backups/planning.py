@@ -275,7 +275,6 @@ def _with_new_backup(
     item: VolumeRunItem,
     backup: StoredBackup,
     remaining_ids: Sequence[str],
-    keeps_former: bool,
 ) -> VolumeBackupState:
     status = state.status(item.name)
     if item.repository != status.repository:  # Earlier backups and test restores were those of another repository.
@@ -285,7 +284,7 @@ def _with_new_backup(
     former = {
         earlier.id: status.repository_of(earlier)
         for earlier in status.backups
-        if keeps_former and status.repository_of(earlier) != item.repository and earlier.finished_at >= cutoff_at
+        if status.repository_of(earlier) != item.repository and earlier.finished_at >= cutoff_at
     }
     kept = [earlier for earlier in status.backups if earlier.id in remaining_ids or earlier.id in former]
     return state.with_status(
@@ -304,18 +303,13 @@ def with_result(
     result: VolumeJobResult,
     volumes: Mapping[str, VolumeRecord],
     now_s: float,
-    *,
-    keeps_former: bool = True,
 ) -> tuple[VolumeBackupState, list[tuple[VolumeRecord, VolumeRecord]]]:
-    """End the run. Return the new state, and the volume records to replace in the same transaction.
-
-    `keeps_former` lists the backups in former repositories too, which release 0.3.0 cannot read.
-    """
+    """End the run. Return the new state, and the volume records to replace in the same transaction."""
     run = state.run
     assert run is not None
     for item in run.items:
         if result.new_backup:
-            state = _with_new_backup(state, item, result.new_backup, result.remaining_ids, keeps_former)
+            state = _with_new_backup(state, item, result.new_backup, result.remaining_ids)
         if run.kind == "verify":
             state = state.with_status(item.name, needs_repair=bool(result.error))
         state = with_error(state, run.kind, item.name, result.error, now_s)

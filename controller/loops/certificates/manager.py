@@ -39,7 +39,6 @@ CLOCK_POLL_INTERVAL_S = 60.0
 PROBLEMS_SOURCE = "certificates"
 """It has the warnings about shared certificates. Each app has its own record below it."""
 PROBLEMS_TTL_S = 180
-"""The apps' warnings have a lease, because a 0.3.0 leader would never remove them after a rollback."""
 BATCH_SIZE = 200
 
 

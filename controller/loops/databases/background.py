@@ -43,7 +43,6 @@ from discovery.kit.informer import Informers
 from discovery.kit.stored_task import TaskRunner
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Unavailable
-from hostd import cluster_version
 from hostd.errors import ImageNotFound
 from hostd.types import MIB
 
@@ -177,7 +176,7 @@ class BackgroundWork:
             return START_RETRY_DELAY_S
         log.info("test restore of backup %s of %s: %s", work.backup_id, name, error or "succeeded")
         database_errors = {}
-        if error and await cluster_version.current(self._store.raw) >= cluster_version.TOLERANT_RECORDS:
+        if error:
             database_errors = await self._verify_tasks.database_errors(work)
         error = "" if database_errors else error
         verification = Verification(

@@ -24,10 +24,9 @@ from controller.state.store import ControllerStore
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import ServiceError, Unavailable
-from hostd import cluster_version
 from hostd.diagnosis import moves_in_drain
 from hostd.errors import HostFull
-from hostd.tables import CLUSTER_VERSION, VOLUMES
+from hostd.tables import VOLUMES
 from hostd.types import MIB, Resources, VolumeRecord
 
 HOST_TIMEOUT_S = 10.0
@@ -49,7 +48,6 @@ class ServerEvacuator:
         self._appliances = informers.of(tables.APPLIANCES)
         loop = supervisor.loop("database evacuation", self._reconcile)
         informers.of(VOLUMES).subscribe(loop.wake)
-        informers.of(CLUSTER_VERSION).subscribe(loop.wake)
         self._hosts.subscribe_hosts(supervisor, loop.wake)
 
     def _is_draining(self, host_id: str) -> bool:
@@ -67,7 +65,7 @@ class ServerEvacuator:
             if moves_in_drain(name) and self._is_draining(volume.host_id)
             if volume.state == "ready" and not volume.error
         ]
-        if not remaining or await cluster_version.current(self._store.raw) < cluster_version.TOLERANT_RECORDS:
+        if not remaining:
             return None
         movable = [(appliance, volume) for appliance, volume in remaining if not self._desired.is_held(appliance.id)]
         if movable and not any(volume.move for _, volume in movable):

@@ -41,8 +41,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.stored_task import TaskRunner
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table, Transaction, transact
-from hostd import cluster_version
-from hostd.tables import ALL_REDUNDANT_VOLUMES, CLUSTER_VERSION, INTERNAL_ROUTES, REDUNDANT_VOLUMES, UPDATE_LOCK
+from hostd.tables import INTERNAL_ROUTES, REDUNDANT_VOLUMES, UPDATE_LOCK
 from hostd.types import TERMINAL_JOB_STATUSES, Condition
 
 log = logging.getLogger(__name__)
@@ -52,7 +51,7 @@ FAILOVER_GRACE_S = 30.0
 _Databases = dict[str, Database | None]
 """By database name. `None` stands for an unreadable one."""
 _DROPPED_RECORDS_MAX = 100
-_SETTING_TABLES: tuple[Table[Any], ...] = (tables.APPLIANCE_IMAGES, tables.BUCKET, UPDATE_LOCK, CLUSTER_VERSION)
+_SETTING_TABLES: tuple[Table[Any], ...] = (tables.APPLIANCE_IMAGES, tables.BUCKET, UPDATE_LOCK)
 _CONFIG_TABLES: tuple[Table[Any], ...] = (tables.APPLIANCE_CONFIGS, tables.DATABASE_CONFIGS)
 _REPORT_TABLES: tuple[Table[Any], ...] = (
     tables.MEMBER_REPORTS,
@@ -111,9 +110,6 @@ class ResourceManager:
         self._desired.subscribe(self._add_by_id)
         self._hosts.subscribe_apps(supervisor, self._add_by_id)
         self._hosts.subscribe_hosts(supervisor, self._add_all)
-        combined = supervisor.loop("redundant volumes", self._combine_redundant_volumes)
-        informers.of(REDUNDANT_VOLUMES).subscribe(combined.wake)
-        informers.of(CLUSTER_VERSION).subscribe(combined.wake)
 
     def _add_all(self, _: str) -> None:
         for name in self._names_by_id.values():
@@ -140,15 +136,10 @@ class ResourceManager:
             self._names_by_resource[name] = resource.appliance
             self._queue.add(resource.appliance)
 
-    def _splits_records(self) -> bool:
-        """Return whether all readers know the records for single tenants. If in doubt, the old form always works."""
-        version = self._informers.of(CLUSTER_VERSION).last_known.get("")
-        return cluster_version.number_of(version) >= cluster_version.TOLERANT_RECORDS
-
     async def _reconcile(self, name: str) -> float | None:
         await self._hosts.wait_reported()
         await self._desired.wait_synced()
-        await self._informers.wait_synced(CLUSTER_VERSION, UPDATE_LOCK, *INVENTORY_TABLES)
+        await self._informers.wait_synced(UPDATE_LOCK, *INVENTORY_TABLES)
         inventory = cached_inventory(self._informers)
         if (appliance := inventory.appliances.get(name)) is None:
             await self._withdraw_reports(name)
@@ -266,11 +257,11 @@ class ResourceManager:
             stored = await tables.APPLIANCE_CONFIGS.get(self._store, config_name)
             config = appliance_config(inventory, replace(appliance, repository=""), None, addresses, leaving)
             config = replace(config, repository=stored.repository if stored else None)
-        if appliance.provider == "postgres" and self._splits_records():
+        if appliance.provider == "postgres":
             config = replace(config, has_owner_logins=True)
         if await is_drill(self._store):
             config = replace(config, is_drill=True)
-        if appliance.provider == "mysql" and self._splits_records():
+        if appliance.provider == "mysql":
             config = replace(config, is_spare=records.is_spare(inventory, appliance))
         databases = {
             prefix + database.name: database for database in (*config.databases, *unrecorded.values()) if database
@@ -278,7 +269,7 @@ class ResourceManager:
         is_partial = records.may_hold_unreadable(inventory, appliance)
         if is_partial and (stored := await tables.APPLIANCE_CONFIGS.get(self._store, config_name)):
             databases = {prefix + database.name: database for database in stored.databases} | databases
-        if appliance.has_several_tenants and self._splits_records():
+        if appliance.has_several_tenants:
             published = await tables.DATABASE_CONFIGS.list(self._store, prefix)
             for name in (*changed_names(published.readable, databases), *published.unreadable):
                 if name in databases:
@@ -296,14 +287,6 @@ class ResourceManager:
             volumes += [self._desired.volumes[name] for name in names if name in self._desired.volumes]
         return sorted(volume.id for volume in volumes)
 
-    async def _combine_redundant_volumes(self) -> None:
-        await self._informers.wait_synced(CLUSTER_VERSION, REDUNDANT_VOLUMES)
-        lists = self._informers.of(REDUNDANT_VOLUMES).readable.values()
-        if lists and not self._splits_records():
-            await ALL_REDUNDANT_VOLUMES.put(self._store, "", sorted(id for ids in lists for id in ids))
-        else:
-            await ALL_REDUNDANT_VOLUMES.delete(self._store)
-
     async def _report_problems(
         self,
         inventory: Inventory,
@@ -319,7 +302,7 @@ class ResourceManager:
         is_given_up = is_given_up and all(member.is_lost for member in members)
         if should_run(inventory, appliance) and not is_given_up and not backup_stores.is_lost(appliance, members):
             if appliance.provider == BACKUP_PROVIDER:
-                can_mirror = len(self._hosts.by_id) + len(self._hosts.down_nodes()) > 1 and self._splits_records()
+                can_mirror = len(self._hosts.by_id) + len(self._hosts.down_nodes()) > 1
                 problems += backup_stores.availability_problems(appliance, members, can_mirror=can_mirror)
             described = [await self._with_start_error(appliance, member) for member in members]
             problems += appliance_problems(appliance, described, status, self._named_resources(inventory, appliance))

@@ -29,9 +29,8 @@ from discovery.clock import AgeTracker
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
-from hostd import cluster_version
 from hostd.problems import publish_problems
-from hostd.tables import CLUSTER_VERSION, VOLUMES
+from hostd.tables import VOLUMES
 from hostd.types import Condition
 
 REPLACE_AFTER_S = 600.0
@@ -67,7 +66,7 @@ class ResourcePlanner:
     def start(self, supervisor: Supervisor) -> None:
         """Start the loop."""
         self._loop = supervisor.loop("resource planning", self._reconcile)
-        for table in (*INVENTORY_TABLES, tables.BUCKET, tables.VOLUME_BACKUPS, CLUSTER_VERSION, VOLUMES):
+        for table in (*INVENTORY_TABLES, tables.BUCKET, tables.VOLUME_BACKUPS, VOLUMES):
             self._informers.of(table).subscribe(self._loop.wake)
         self._hosts.subscribe_hosts(supervisor, self._loop.wake)
         self._desired.subscribe(self._on_app_change)
@@ -108,7 +107,7 @@ class ResourcePlanner:
     async def _reconcile(self) -> float:
         await self._hosts.wait_reported()
         await self._desired.wait_synced()
-        await self._informers.wait_synced(tables.VOLUME_BACKUPS, CLUSTER_VERSION, *INVENTORY_TABLES)
+        await self._informers.wait_synced(tables.VOLUME_BACKUPS, *INVENTORY_TABLES)
         before, elapsed_s = cached_inventory(self._informers), self._take_elapsed_s()
         if before.unreadable_appliances:
             await self._inventory.load_routed_ports(before)
@@ -159,7 +158,6 @@ class ResourcePlanner:
             if name in self._statuses and not self.is_frozen(inventory, item, self._statuses[name])
         }
         reachable_hosts = [host for host in self._hosts.fleet.hosts_by_load() if host.info.is_reachable]
-        version = cluster_version.number_of(self._informers.of(CLUSTER_VERSION).last_known.get(""))
         return PlanningInput(
             members=members,
             frozen_appliances=inventory.appliances.keys() - members.keys(),
@@ -176,7 +174,6 @@ class ResourcePlanner:
             retained_repositories=self._retained_repositories(inventory),
             has_bucket=has_bucket,
             now_s=clock.now_s(),
-            is_updated=version >= cluster_version.TOLERANT_RECORDS,
         )
 
     def _retained_repositories(self, inventory: Inventory) -> set[str] | None:

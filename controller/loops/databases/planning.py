@@ -46,7 +46,6 @@ class PlanningInput:
         has_bucket: Whether new backups go to S3, or `None` if that is unknown.
         deleted_app_ids: The apps that records refer to and that no longer exist.
         elapsed_s: The time to subtract from the retention of removed resources.
-        is_updated: Whether the cluster version rules out that release 0.3.0 runs again.
     """
 
     members: Mapping[str, Sequence[ObservedMember]] = field(default_factory=dict)
@@ -60,7 +59,6 @@ class PlanningInput:
     has_bucket: bool | None = False
     elapsed_s: float = 0
     now_s: float = 0
-    is_updated: bool = False
     frozen_appliances: Collection[str] = ()
     scope: Collection[str] | None = None
 
@@ -90,8 +88,8 @@ def plan_members(appliance: Appliance, members: Sequence[ObservedMember], observ
     """
     members_max = 1 if appliance.is_disposable else server_provider(appliance.provider).members_max
     has_copy_set = observed.statuses.get(appliance.name, ApplianceStatus()).copies is not None
-    if appliance.provider == BACKUP_PROVIDER and not (has_copy_set and observed.is_updated):
-        members_max = 1  # In release 0.3.0, every member of a store acts as its primary.
+    if appliance.provider == BACKUP_PROVIDER and not has_copy_set:
+        members_max = 1  # Only a sole member can create the copy set.
     has_primary = any(member.role == "primary" and not member.is_lost for member in members)  # Reports outlive nodes.
     retained_members = [
         member for member in members if not member.is_draining and member.host_id not in observed.abandoned_hosts
@@ -240,7 +238,7 @@ def _with_repository(
     # A healthy primary archives its WAL up to now before it switches.
     until_at = min(observed.now_s, history.restorable_until_at + UNCONFIRMED_WAL_S) if history.error else observed.now_s
     ended = windows_in(history, until_at)
-    if ended and observed.is_updated:
+    if ended:
         windows = recovery_windows(appliance, BackupHistory()) + ended
         appliance = replace(appliance, former_windows=tuple(windows[-_FORMER_WINDOWS_MAX:]))
     former = appliance.repository if ended or not appliance.former_repository else appliance.former_repository

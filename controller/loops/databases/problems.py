@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 
 from controller.model.resources import Appliance, ApplianceStatus
 from controller.state.desired import DesiredState
-from controller.state.leader import publish_tenant_problems
 from controller.state.resources.observed import ObservedMember
 from discovery import clock
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
+from hostd.problems import publish_problems
 from hostd.silences import put_silence
 from hostd.tables import PROBLEMS, SILENCES
 from hostd.types import Condition, Silence, restart_cause
@@ -67,7 +67,7 @@ class ApplianceProblems:
     async def withdraw(self, name: str) -> None:
         """Remove the problems of an appliance that is deleted or unreadable."""
         self._histories.pop(name, None)
-        await publish_tenant_problems(self._store, f"resources/{name}", [])
+        await publish_problems(self._store, f"resources/{name}", [])
 
     async def publish(
         self, appliance: Appliance, members: Sequence[ObservedMember], status: ApplianceStatus, found: list[Condition]
@@ -89,7 +89,7 @@ class ApplianceProblems:
                 return item.subject not in waits_s
             return item.kind in persistent or item.kind not in _TRANSIENT_KINDS
 
-        await publish_tenant_problems(self._store, source, list(filter(is_due, found)))
+        await publish_problems(self._store, source, list(filter(is_due, found)))
         return min(waits_s.values(), default=math.inf)
 
     async def _inherit(self, source: str) -> _ServerHistory:

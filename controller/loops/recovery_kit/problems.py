@@ -19,9 +19,8 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table
 from discovery.wire.errors import Unavailable
-from hostd import cluster_version
 from hostd.problems import publish_problems
-from hostd.tables import CLUSTER_VERSION, DRILL, PROBLEMS, VOLUMES
+from hostd.tables import DRILL, PROBLEMS, VOLUMES
 from hostd.types import Condition
 
 PROBLEM_SOURCE = "recovery-kit"
@@ -36,7 +35,6 @@ _SETTINGS: tuple[Table[Any], ...] = (
     tables.CLUSTER_RESTORE,
     tables.RECOVERY_KIT,
     tables.KIT_STATUS,
-    CLUSTER_VERSION,
 )
 _DATA: tuple[Table[Any], ...] = (tables.APPS, tables.RESOURCES, VOLUMES)
 _MISSING = Condition(
@@ -90,7 +88,7 @@ class KitProblems:
         return min([max(0.0, self._coverage_due_s - now_s), *(wait_s for wait_s in waits_s.values() if wait_s > 0)])
 
     async def _needs_kit(self) -> bool:
-        """Return whether the cluster has data, and is bootstrapped and updated, so that it can have a kit."""
+        """Return whether the cluster has data, and is bootstrapped, so that it can have a kit."""
         of = self._informers.of
         if of(tables.CLUSTER_RESTORE).revisions:
             return False
@@ -98,8 +96,7 @@ class KitProblems:
         has_data = coverage.app_databases(of(tables.RESOURCES).last_known, apps) or coverage.app_volumes(
             of(VOLUMES).last_known, apps
         )
-        version = cluster_version.number_of(of(CLUSTER_VERSION).last_known.get(""))
-        return bool(has_data and version >= cluster_version.TOLERANT_RECORDS and await read_blobstore_key(self._store))
+        return bool(has_data and await read_blobstore_key(self._store))
 
     async def _find(self, settings: KitSettings, published: Sequence[Condition]) -> list[Condition]:
         status = self._informers.of(tables.KIT_STATUS).last_known.get("", KitStatus())

@@ -65,7 +65,6 @@ class SchedulerControl(Protocol):
     def waiting_reasons(self) -> Mapping[str, Mapping[JobGroup, str]]: ...
     def is_asleep(self, app_id: str, type: str) -> bool: ...
     def is_held(self, app_id: str) -> bool: ...
-    def exempt_host_ids(self, app_id: str) -> set[str]: ...
     def reset_backoff(self, group: JobGroup) -> None: ...
     def replacing(self, job: Job) -> AbstractContextManager[None]: ...
 
@@ -204,8 +203,7 @@ class Rollout:
 
     def _jobs(self, release_id: str, type: str) -> list[Job]:
         group = JobGroup(self._deployment.app_id, release_id, type)
-        jobs, exempt_host_ids = self._hosts.jobs_of(group.app_id), self._scheduler.exempt_host_ids(group.app_id)
-        return [job for job in jobs if group_of(job) == group and job.host_id not in exempt_host_ids]
+        return [job for job in self._hosts.jobs_of(group.app_id) if group_of(job) == group]
 
     async def _wait_up(self, release_id: str, type: str, count: int) -> None:
         """Wait until `count` jobs are up (for a global type, one per node) and the first is stable.
@@ -216,8 +214,7 @@ class Rollout:
         def is_healthy() -> bool:
             required_count = count
             if count and type in self._global_types and release_id == self._deployment.new_release_id:
-                host_ids = set(self._hosts.fleet.with_tags(self._global_types[type], only_reachable=True))
-                required_count = len(host_ids - self._scheduler.exempt_host_ids(self._deployment.app_id))
+                required_count = len(self._hosts.fleet.with_tags(self._global_types[type], only_reachable=True))
             are_up = sum(map(_is_up, self._jobs(release_id, type))) >= required_count
             return are_up and self._first_failure(release_id, type) is None
 

@@ -230,7 +230,7 @@ class GarbageCollector:
     # Routes and ports
 
     async def _collect_routes(self) -> float | None:
-        """Remove the routes that stay without an app. Version 0.3.0 creates a default route before its app."""
+        """Remove the routes that stay without an app."""
         await self._routes.synced.wait()
         await self._desired.wait_synced()
         orphans = {

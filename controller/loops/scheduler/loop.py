@@ -15,11 +15,11 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from controller import tables
-from controller.loops.scheduler import legacy_router
 from controller.loops.scheduler.balance import Balancer, constraints_of
 from controller.loops.scheduler.commands import JobCommands, JobStart
 from controller.loops.scheduler.events import JobEventWriter
 from controller.loops.scheduler.volume_manager import VolumeManager
+from controller.model.apps import is_system
 from controller.model.jobs import ROOT_TRANSFER_PURPOSE
 from controller.model.names import is_web
 from controller.model.releases import Artifact, ProcessType, Release
@@ -72,8 +72,14 @@ class AppSchedule:
     crashes: dict[JobGroup, CrashHistory] = field(default_factory=dict)
     budget_refilled_s: float = 0.0
     """The monotonic time at which the app can start `START_BURST` jobs again."""
-    legacy_group: JobGroup | None = None
-    """The group that legacy nodes run instead of the desired ones. See `legacy_router`."""
+
+
+def _safe_router_stops(stops: Sequence[StopAction], jobs: Collection[ObservedJob]) -> tuple[StopAction, ...]:
+    """Postpone the stop of each router that is up, until its replacement on the same node is up."""
+    stopped_ids = {stop.job_id for stop in stops}
+    up_hosts_by_job = {job.id: job.host_id for job in jobs if job.state == "up"}
+    served_host_ids = {host_id for id, host_id in up_hosts_by_job.items() if id not in stopped_ids}
+    return tuple(stop for stop in stops if stop.job_id not in up_hosts_by_job or stop.host_id in served_host_ids)
 
 
 class Scheduler:
@@ -144,10 +150,6 @@ class Scheduler:
         """Return whether an app's jobs are left as they are, because it is frozen or suspended."""
         return self._desired.is_held(app_id)
 
-    def exempt_host_ids(self, app_id: str) -> set[str]:
-        """Return the hosts that run an older release of the app, whichever one is deployed."""
-        return self._fleet.legacy_host_ids() if app_id in self._apps and self._apps[app_id].legacy_group else set()
-
     # Triggers
 
     async def _resync(self) -> None:
@@ -209,11 +211,9 @@ class Scheduler:
         return [job for job in jobs if purposes.get(job.id) != ROOT_TRANSFER_PURPOSE]
 
     async def _converge(self, app_id: str) -> None:
-        desired_counts, schedule = self._desired.counts(app_id), self._apps.setdefault(app_id, AppSchedule())
+        counts, schedule = self._desired.counts(app_id), self._apps.setdefault(app_id, AppSchedule())
         if self._desired.is_held(app_id):
             self._commands.set_stops(app_id, ())
-        schedule.legacy_group = await self._legacy_group(app_id, desired_counts)
-        counts = desired_counts | ({schedule.legacy_group: 1} if schedule.legacy_group else {})
         await self._load_processes(app_id, counts)
         plan = self._plan(app_id, counts)
         templates: dict[str, JobTemplate | str] = {}
@@ -221,7 +221,7 @@ class Scheduler:
             # Stops need the templates too. A job that moves or goes to sleep must be able to start again.
             templates = await self._load_templates(app_id)
             is_cache_behind = app_id not in self._desired.apps and await tables.APPS.get(self._store.raw, app_id)
-            if is_cache_behind or self._desired.counts(app_id) != desired_counts or not self._desired.is_current:
+            if is_cache_behind or self._desired.counts(app_id) != counts or not self._desired.is_current:
                 self._queue.add_after(app_id, RECHECK_DELAY_S)
                 return
             plan = self._plan(app_id, counts)
@@ -234,11 +234,6 @@ class Scheduler:
         self._stop(app_id, plan.stops)
         if not counts and schedule.budget_refilled_s <= clock.monotonic_s():
             del self._apps[app_id]
-
-    async def _legacy_group(self, app_id: str, desired_groups: Collection[JobGroup]) -> JobGroup | None:
-        if legacy_router.is_router(self._desired.apps.get(app_id)) and self._fleet.legacy_host_ids():
-            return await legacy_router.find_legacy_group(self._store, app_id, desired_groups)
-        return None
 
     def _has_too_many_stopping_jobs(self, app_id: str, counts: Mapping[JobGroup, int]) -> bool:
         """Replacing a job needs no quota, so jobs that ignore their stop signal could otherwise fill the nodes."""
@@ -270,16 +265,15 @@ class Scheduler:
     async def _load_templates(self, app_id: str) -> dict[str, JobTemplate | str]:
         """Return, by ID, the template of each release that is scaled up, or the reason why it cannot start."""
         templates: dict[str, JobTemplate | str] = {}
-        release_ids = [formation.release_id for formation in self._desired.formations_of(app_id) if formation.processes]
-        if legacy_group := self._apps[app_id].legacy_group:
-            release_ids.append(legacy_group.release_id)
-        for release_id in release_ids:
+        for formation in self._desired.formations_of(app_id):
+            if not formation.processes:
+                continue
             try:
-                release = await self._store.release(app_id, release_id)
+                release = await self._store.release(app_id, formation.release_id)
                 artifacts = await startable_artifacts(self._store, release)
-                templates[release_id] = JobTemplate(release, artifacts, ownership.per_node_volumes(release))
+                templates[formation.release_id] = JobTemplate(release, artifacts, ownership.per_node_volumes(release))
             except (NotFound, Invalid) as error:
-                templates[release_id] = error.message
+                templates[formation.release_id] = error.message
                 if isinstance(error, NotFound):
                     self._queue.add_after(app_id, MISSING_RECORD_DELAY_S)
         return templates
@@ -310,8 +304,9 @@ class Scheduler:
         if self._desired.is_held(app_id):
             startable = self._desired.startable_while_held(app_id)
             return ReconcilePlan(tuple(start for start in plan.starts if start.group in startable), (), plan.missing)
-        if counts and legacy_router.is_router(self._desired.apps.get(app_id)):
-            return ReconcilePlan(plan.starts, legacy_router.safe_stops(plan.stops, jobs), plan.missing)
+        app = self._desired.apps.get(app_id)
+        if counts and app is not None and app.name == "router" and is_system(app):
+            return ReconcilePlan(plan.starts, _safe_router_stops(plan.stops, jobs), plan.missing)
         return plan
 
     def _backoff_delays_s(self, app_id: str, counts: Mapping[JobGroup, int]) -> dict[JobGroup, float]:
@@ -328,13 +323,10 @@ class Scheduler:
     def _global_hosts(self, group: JobGroup, process: ProcessType, jobs: Sequence[ObservedJob]) -> set[str]:
         """Return the hosts that must run a global group. A host whose tags are unknown keeps its job."""
         current_hosts = [self._fleet.hosts[job.host_id] for job in jobs if job.group == group]
-        host_ids = {
+        return {
             *self._fleet.with_tags(process.tags),
             *(host.id for host in current_hosts if host.info.has_unknown_tags),
         }
-        if group != self._apps[group.app_id].legacy_group:
-            return host_ids - self.exempt_host_ids(group.app_id)
-        return host_ids if group in self._desired.counts(group.app_id) else self.exempt_host_ids(group.app_id)
 
     # Starting and stopping jobs
 

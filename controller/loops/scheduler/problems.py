@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 
-from controller import tables
 from controller.model.apps import APPLIANCE_META_KEY, App, is_system
 from controller.state.desired import DesiredState
 from controller.state.fleet.diff import JobGroup, ObservedJob
@@ -57,17 +56,12 @@ class AppProblems:
 
     def start(self, supervisor: Supervisor) -> None:
         self._queue = supervisor.queue("app problems", self._publish)
-        supervisor.start("app problems", self._remove_shared_records, key="records of version 0.3.0")
         self._desired.subscribe(self.check)
         self._hosts.subscribe_apps(supervisor, self.check)
 
     def check(self, app_id: str) -> None:
         """Check an app, once a burst of changes has ended."""
         self._queue.add_after(app_id, CHECK_DELAY_S)
-
-    async def _remove_shared_records(self) -> None:
-        await publish_problems(self._store.raw, PROBLEMS_SOURCE, ())
-        await tables.SHARED_WAITING_REASONS.delete(self._store.raw)
 
     async def _publish(self, app_id: str) -> float | None:
         await self._desired.wait_synced()

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from starlette.responses import PlainTextResponse, Response
 
-from controller.model.api_version import API_VERSION, API_VERSION_HEADER, FIRST_API_VERSION, SERVER_VERSION_HEADER
+from controller.model.api_version import API_VERSION, API_VERSION_HEADER, SERVER_VERSION_HEADER
 from controller.model.auth import Principal, PrincipalKind
 from controller.model.client_limits import network_of
 from controller.model.endpoints.meta import GET_OPENAPI_DOCUMENT, PING
@@ -58,7 +58,6 @@ from controller.server.api.endpoints.operations import alerts, deletion, metrics
 from controller.server.api.endpoints.operations import audit as audit_log
 from controller.server.api.fairness import RequestFlow
 from controller.server.api.masking import MaskingApplication, call_masked
-from controller.server.api.old_clients import without_newer_fields
 from controller.server.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
 from controller.server.api.targets import resolve_target
 from controller.server.auth.authenticator import Authenticator
@@ -172,7 +171,7 @@ async def _dispatch(
         if endpoint.body_type:
             await check_target(endpoint, request)
             raw_body = await _read_body(request)
-        return await _call_for_client(endpoint, await _authorize(authenticator, endpoint, request, raw_body))
+        return await call_endpoint(endpoint, await _authorize(authenticator, endpoint, request, raw_body))
 
 
 def flow_name(principal: Principal) -> str:
@@ -199,19 +198,13 @@ async def _serve_in_flow(
     async with flow.seat():
         request = await _authorize(authenticator, endpoint, request, raw_body)
         if endpoint.kind == "json":
-            response = await _call_for_client(endpoint, request)
+            response = await call_endpoint(endpoint, request)
             if response is not None and not isinstance(response, Response):
                 response = json_response(response)
                 flow.charge_message(len(response.body))
             return response
     paced_http = replace(request.http, send=flow.paced(request.http.send))
     return await call_endpoint(endpoint, replace(request, http=paced_http, flow=flow))
-
-
-async def _call_for_client(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> object:
-    is_old = request.http.raw.headers.get(API_VERSION_HEADER) in (None, str(FIRST_API_VERSION))
-    result = await call_endpoint(endpoint, replace(request, is_from_old_client=is_old))
-    return without_newer_fields(result) if is_old else result
 
 
 async def call_endpoint(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> object:

@@ -177,8 +177,6 @@ class ApiRequest(Generic[BodyT]):
     """For a stream, the share of its caller. Cluster admins and git-receive have none."""
     on_event: Callable[[Any], object] | None = None
     """For a stream within this process, the receiver of its events."""
-    is_from_old_client: bool = False
-    """Whether the client has API version 1, whose responses lack newer fields."""
 
     @property
     def submitter(self) -> Submitter:

@@ -175,7 +175,7 @@ async def run_release_command(run: ChangeRun, release: Release) -> None:
         await run.remember(key, _STARTING)
         job = await run.api.start_release_command(release)
         job_id = job.id
-        for line in job.notices or ():
+        for line in job.notices:
             run.print(line)
     elif job_id == _STARTING:
         job_id = await _find_release_command(run, release)
@@ -334,7 +334,7 @@ async def serving_warning(api: CallerApi, app: str, probe: AppProbe) -> str:
         diagnosis = await diagnose(api, app, status=probe.status)
         if probe.problem or diagnosis.hint:
             return diagnosis.advice(probe.problem or probe.answer)
-    return probe.obstacle or ""
+    return probe.obstacle
 
 
 async def not_serving(api: CallerApi, app_name: str, problem: str, status: int) -> ChangeFailed:

@@ -6,7 +6,6 @@ therefore holds what counts against that account's budget, and no other account 
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing
@@ -21,7 +20,6 @@ from controller.model.changes import (
     Change,
     ChangeEvent,
     ChangeJournal,
-    ChangeLine,
     ChangeOutcome,
     StoredChange,
     Submitter,
@@ -35,7 +33,6 @@ from discovery.kit.stored_task import StoredTask, with_cancellation
 from discovery.kit.table import Transaction, transact
 from discovery.types import Delete, Put
 from discovery.wire.errors import ErrorBody, Invalid
-from hostd import cluster_version
 from hostd.types import MIB
 
 TASK_KIND = "change"
@@ -43,13 +40,6 @@ INPUT_MAX_BYTES = 900 * 1024
 ACCOUNT_RUNNING_MAX, ACCOUNT_CHANGES_MAX, ACCOUNT_MAX_BYTES = 100, 500, 16 * MIB
 ATTEMPT_TIMEOUT_S = 6 * 3600
 ATTEMPTS_MAX = 8
-UPDATE_INPUT_TTL_S = 3600
-"""Release 0.3.0 runs no changes. If the cluster returns to it, an update weeks later must not apply one."""
-_UPDATE_NOTICE_DELAY_S = 3.0
-_UPDATE_NOTICE = (
-    "Waiting for an updated controller to lead, because release 0.3.0 runs no changes. "
-    "Finish the update with `hostd update`. The change expires an hour after it was submitted"
-)
 _ACCOUNT_CHARS = 10
 _SUMMARY_CHARS_MAX = 200
 _REPORTED_STEPS_MAX = 100
@@ -144,10 +134,9 @@ async def store_change(
     task = StoredTask(inputs={"change": id}, timeout_s=ATTEMPT_TIMEOUT_S, attempts_max=ATTEMPTS_MAX)
     step = step_label(change.app, new.summary)
     journal = ChangeJournal(active=step, pending={change.app: (step,)}) if new.is_one_step else ChangeJournal()
-    is_updating = await cluster_version.current(store) < cluster_version.TOLERANT_RECORDS
     writes = [
         Put(tables.CHANGES.key(id), tables.CHANGES.encode(record)),
-        Put(tables.CHANGE_INPUTS.key(id), content, await store.lease_grant(UPDATE_INPUT_TTL_S) if is_updating else 0),
+        Put(tables.CHANGE_INPUTS.key(id), content),
         Put(tables.CHANGE_JOURNALS.key(id), tables.CHANGE_JOURNALS.encode(journal)),
         Put(tables.TASKS.key(task_name(id)), tables.TASKS.encode(task)),
     ]
@@ -177,12 +166,7 @@ async def cancel_change(store: Store, id: str) -> None:
 
 
 async def watch_events(store: Store, id: str, after: int) -> AsyncIterator[ChangeEvent]:
-    """Yield the events with a higher number than `after`, and always the outcome.
-
-    An event with the number 0 is not stored. It says why the change has not started.
-    """
-    if not after and await _waits_for_update(store, id):
-        yield ChangeEvent(number=0, lines=(ChangeLine(_UPDATE_NOTICE, is_notice=True),))
+    """Yield the events with a higher number than `after`, and always the outcome."""
     table = tables.CHANGE_EVENTS
     async with aclosing(store.watch(table.key(f"{id}/"))) as writes:
         async for write in writes:
@@ -195,20 +179,6 @@ async def watch_events(store: Store, id: str, after: int) -> AsyncIterator[Chang
                 yield event
             if event.outcome:
                 return
-
-
-async def _waits_for_update(store: Store, id: str) -> bool:
-    """The leader's key has no version, but an updated leader starts an attempt at once, even for a queued change."""
-    if await cluster_version.current(store) >= cluster_version.TOLERANT_RECORDS:
-        return False
-    name = task_name(id)
-    try:
-        async with asyncio.timeout(_UPDATE_NOTICE_DELAY_S), aclosing(store.watch(tables.TASKS.key(name))) as writes:
-            while (task := await tables.TASKS.get(store, name)) and not task.attempt.id:
-                await anext(writes)
-    except TimeoutError:
-        return True
-    return False
 
 
 async def event_sizes(store: Store, id: str) -> dict[int, int]:

@@ -23,7 +23,6 @@ from controller.state.admission.references import references_in
 from controller.state.provisioning import AppProvisioner
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Forbidden, Invalid, NotFound, ServiceError
-from hostd import cluster_version
 
 _APPS_KEY = "apps"
 _DEPLOY_STEP = "deploy the new values"
@@ -44,7 +43,6 @@ def describe(edit: SharedEnvEdit) -> str:
 
 async def prepare_edit(team_id: str, edit: SharedEnvEdit, api: CallerApi) -> NewChange:
     """Check an edit against the variables and the apps as they are now."""
-    await cluster_version.require(api.store.raw, cluster_version.TOLERANT_RECORDS, "a shared variable")
     validation.check_env(edit.values)
     for name, value in edit.values.items():
         check_value(name, value)

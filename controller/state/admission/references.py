@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterable, Mapping
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App
 from controller.model.releases import (
     APP_ENV_MAX_BYTES,
-    RESOURCE_REFERENCE,
     NewRelease,
     Release,
     expand_references,
@@ -16,7 +15,6 @@ from controller.model.releases import (
 )
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Invalid
-from hostd import cluster_version
 
 _INTENDED_REFERENCE = re.compile(
     r"\$\{\{ {0,9}(?:(?P<team>(?:shared|apps)\.[\w.-]{0,300})"
@@ -82,8 +80,6 @@ async def check_references(
             )
             raise Invalid(f"{name} contains {text}, for which {app.name} has no value", hint=hint)
         raise Invalid(f"{name} contains {text}, which no resource of {app.name} provides", hint=_hint(text, urls))
-    if any(match and match[2] is None for match in map(RESOURCE_REFERENCE.fullmatch, texts)):
-        await cluster_version.require(store.raw, cluster_version.TOLERANT_RECORDS, "a reference to a whole URL")
 
 
 def _hint(text: str, urls: Mapping[str, str]) -> str:

@@ -29,16 +29,7 @@ from discovery.types import Instance, InstanceEvent
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
 from hostd.client import HostClient
 from hostd.tables import NODES
-from hostd.types import (
-    HOST_SERVICE,
-    INTERNAL_ROUTES_META_KEY,
-    TERMINAL_JOB_STATUSES,
-    Condition,
-    Job,
-    JobSpec,
-    Node,
-    serious_conditions,
-)
+from hostd.types import HOST_SERVICE, TERMINAL_JOB_STATUSES, Condition, Job, JobSpec, Node, serious_conditions
 
 log = logging.getLogger(__name__)
 _RECONNECT_BACKOFF = Backoff(min_s=0.1, max_s=2.0)
@@ -115,7 +106,6 @@ class TrackedHost:
             is_reachable=self.is_current,
             is_unhealthy=any(condition.blocks_placement for condition in self.conditions),
             has_unknown_tags=is_member and node is None,
-            has_internal_routes=INTERNAL_ROUTES_META_KEY in meta,
         )
 
 

@@ -62,8 +62,6 @@ class HostInfo:
     """Set if the host reports a condition that blocks placement."""
     has_unknown_tags: bool = False
     """Set if the node's record is unreadable, and no earlier version of it is known."""
-    has_internal_routes: bool = False
-    """Set if hostd itself leads jobs to their databases, which release 0.3.0 does not."""
 
 
 @dataclass
@@ -151,10 +149,6 @@ class Fleet:
             for id, info in infos.items()
             if tags.items() <= info.tags.items() and info.is_reachable >= only_reachable
         ]
-
-    def legacy_host_ids(self) -> set[str]:
-        """Return the IDs of the hosts that need a router with a database proxy."""
-        return {host.id for host in self.hosts.values() if not host.info.has_internal_routes}
 
     # Updates
 

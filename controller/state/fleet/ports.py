@@ -22,7 +22,6 @@ import secrets
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 
 import msgspec
 
@@ -33,7 +32,6 @@ from discovery.client import Store
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict
-from hostd import cluster_version
 from hostd.tables import EXTRA_APP_PORTS
 from hostd.types import APP_PORTS, EXTENSION_PORTS, ExtraPorts, JobSpec, Port
 from router.routes import Routes, backend_ports, request_backend_ports
@@ -42,8 +40,8 @@ from router.tables import LAST_ADDED
 log = logging.getLogger(__name__)
 
 PORTS_PER_BLOCK = 2
-BASELINE_PORTS_PER_BLOCK = 8
-"""The size at cluster version 1. Release 0.3.0 assumes that every block has it."""
+OLD_PORTS_PER_BLOCK = 8
+"""The size of the blocks that were reserved before cluster version 2, which apps still hold."""
 APP_PORTS_MAX = 1024
 """An app's limit. It is above the budget at admission, because blocks are released only some minutes after use."""
 SMALL_APP_PORTS_MAX = 128
@@ -66,30 +64,22 @@ def _size(blocks: Iterable[PortReservation]) -> int:
 
 def _possible_numbers(first: int) -> range:
     """Return the ports that an unreadable reservation may hold."""
-    is_aligned = first % BASELINE_PORTS_PER_BLOCK == 0
-    return range(first, first + (BASELINE_PORTS_PER_BLOCK if is_aligned else PORTS_PER_BLOCK))
+    is_aligned = first % OLD_PORTS_PER_BLOCK == 0
+    return range(first, first + (OLD_PORTS_PER_BLOCK if is_aligned else PORTS_PER_BLOCK))
 
 
-@dataclass(frozen=True)
-class _PortLayout:
-    """The size of new blocks, and the ports beyond `APP_PORTS`."""
-
-    block_size: int = BASELINE_PORTS_PER_BLOCK
-    extra_ports: range = range(0)
-
-    def blocks(self) -> list[range]:
-        """Return all blocks in order of preference. Each starts at a multiple of its size."""
-        return [
-            range(first, first + self.block_size)
-            for ports in (APP_PORTS, self.extra_ports)
-            for first in range(ports.start, ports.stop - self.block_size + 1)
-            if first % self.block_size == 0
-        ]
+def _all_blocks(extra_ports: range) -> list[range]:
+    """Return all blocks in order of preference. Each starts at a multiple of its size."""
+    return [
+        range(first, first + PORTS_PER_BLOCK)
+        for ports in (APP_PORTS, extra_ports)
+        for first in range(ports.start, ports.stop - PORTS_PER_BLOCK + 1)
+        if first % PORTS_PER_BLOCK == 0
+    ]
 
 
 async def extend_app_ports(store: Store, extra: ExtraPorts) -> None:
     """Add a range to the ports of apps. Raises `Conflict` if it has a routed or fixed port, or omits added ones."""
-    await cluster_version.require(store, cluster_version.TOLERANT_RECORDS, "extra ports")
 
     async def extend(transaction: Transaction) -> None:
         old = await transaction.get(EXTRA_APP_PORTS)
@@ -131,7 +121,7 @@ class PortReservations:
         self._request_id = ""
         self._release_candidates: dict[int, PortReservation] = {}
         self._blocks_by_app: defaultdict[str, list[PortReservation]] = defaultdict(list)
-        self._layout = _PortLayout()
+        self._extra_ports = range(0)
         self._free_starts: list[int] = []
         """The first ports of the free blocks, with the preferred one last."""
         self._is_loaded = False
@@ -139,12 +129,12 @@ class PortReservations:
     @property
     def total_count(self) -> int:
         """The number of automatic ports."""
-        return len(APP_PORTS) + len(self._layout.extra_ports)
+        return len(APP_PORTS) + len(self._extra_ports)
 
     @property
     def free_count(self) -> int:
         """The number of ports in free blocks."""
-        return len(self._free_starts) * self._layout.block_size if self._is_loaded else self.total_count
+        return len(self._free_starts) * PORTS_PER_BLOCK if self._is_loaded else self.total_count
 
     @property
     def is_scarce(self) -> bool:
@@ -152,7 +142,7 @@ class PortReservations:
         return self.free_count < self.total_count // 2
 
     async def refresh(self) -> None:
-        """Read the reservations, unless they are cached and the layout is unchanged. Raises `Unavailable`."""
+        """Read the reservations, unless they are cached and the extra ports are unchanged. Raises `Unavailable`."""
         async with self._lock:
             await self._refresh()
 
@@ -268,9 +258,7 @@ class PortReservations:
                 hint="scale unused apps to 0; their ports are released after two minutes, if every node is up",
             )
         first = self._free_starts[-1]
-        await self._reserve(
-            PortReservation(first=first, last=first + self._layout.block_size - 1, app_id=app_id, type=type)
-        )
+        await self._reserve(PortReservation(first=first, last=first + PORTS_PER_BLOCK - 1, app_id=app_id, type=type))
 
     def _team_port_count(self, app_id: str) -> int:
         app = self._apps.get(app_id)
@@ -307,30 +295,26 @@ class PortReservations:
             await self._load()
 
     async def _refresh(self) -> None:
-        if not self._is_loaded or await self._read_layout() != self._layout:
+        if not self._is_loaded or await self._read_extra_ports() != self._extra_ports:
             await self._load()
 
-    async def _read_layout(self) -> _PortLayout:
-        """Return the current layout. A part whose record is unreadable stays as it was."""
-        block_size, extra_ports = self._layout.block_size, self._layout.extra_ports
-        with suppress(RecordUnreadable):
-            if block_size != PORTS_PER_BLOCK and await cluster_version.current(self._store) > cluster_version.BASELINE:
-                block_size = PORTS_PER_BLOCK
+    async def _read_extra_ports(self) -> range:
+        """Return the ports beyond `APP_PORTS`. They stay as they were if their record is unreadable."""
         with suppress(RecordUnreadable):
             extra = await EXTRA_APP_PORTS.get(self._store)
-            extra_ports = extra.numbers if extra else range(0)
-        return _PortLayout(block_size, extra_ports)
+            return extra.numbers if extra else range(0)
+        return self._extra_ports
 
     async def _load(self) -> None:
-        layout = await self._read_layout()
+        extra_ports = await self._read_extra_ports()
         listing = await tables.PORT_RESERVATIONS.list(self._store)
         self._cache = {int(name): item for name, item in listing.readable.items() if name.isdecimal()}
         self._unreadable = listing.unreadable
         self._blocks_by_app.clear()
         taken = {number for name in self._unreadable if name.isdecimal() for number in _possible_numbers(int(name))}
         for first, item in self._cache.items():
-            taken.update([first], _numbers(item)[:BASELINE_PORTS_PER_BLOCK])
+            taken.update([first], _numbers(item)[:OLD_PORTS_PER_BLOCK])
             if item.type:
                 self._blocks_by_app[item.app_id].append(item)
-        self._free_starts = [block.start for block in reversed(layout.blocks()) if taken.isdisjoint(block)]
-        self._layout, self._is_loaded = layout, True
+        self._free_starts = [block.start for block in reversed(_all_blocks(extra_ports)) if taken.isdisjoint(block)]
+        self._extra_ports, self._is_loaded = extra_ports, True

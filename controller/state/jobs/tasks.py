@@ -1,7 +1,7 @@
 """Run stored tasks (`discovery.kit.stored_task`) whose attempts are jobs.
 
 A job's spec holds secrets, so it is never stored. A task's submitter also keeps its own record of the work, from
-which a leader of version 0.3.0 can continue, and from which the task is submitted again if it is missing.
+which the task is submitted again if it is missing.
 """
 
 from __future__ import annotations

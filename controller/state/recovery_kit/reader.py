@@ -20,7 +20,7 @@ from controller.state.recovery_kit.layout import KitVersion
 from discovery.types import KeyValue
 from discovery.wire.errors import Conflict
 from discovery.wire.version import MAX_CLUSTER_VERSION
-from hostd.cluster_version import TOLERANT_RECORDS
+from hostd.cluster_version import OLDEST_SUPPORTED
 from hostd.tables import CLUSTER_VERSION
 
 _UPGRADE_HINT = "install the version of hostd that wrote it, or a newer one"
@@ -42,7 +42,7 @@ class RecoveryKit:
     @property
     def cluster_version(self) -> int:
         record = CLUSTER_VERSION.decode_all(self.items).readable.get("")
-        return record.number if record else TOLERANT_RECORDS
+        return record.number if record else OLDEST_SUPPORTED
 
     def successor_settings(self) -> KitSettings:
         """Return the settings with which a restored cluster continues the kit, under the same recovery key."""

@@ -37,9 +37,7 @@ from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
 from discovery.kit.table import Listing, Table, Transaction, transact
 from discovery.types import KeyValue, Put
-from hostd import cluster_version
 from hostd.tables import INTERNAL_ROUTES
-from hostd.types import PROXY_PORTS, ROUTE_PORTS
 
 T = TypeVar("T")
 INVENTORY_TABLES: tuple[Table[Any], ...] = (tables.RESOURCES, tables.APPLIANCES, tables.VOLUME_POLICIES)
@@ -198,10 +196,6 @@ class InventoryStore:
         await self.load_routed_ports(before)
         after = copy_inventory(before)
         result = await change(after)
-        added_names = after.appliances.keys() - before.appliances.keys()
-        if any(PROXY_PORTS.stop <= after.appliances[name].port < ROUTE_PORTS.stop for name in added_names):
-            feature = f"more than {len(PROXY_PORTS)} database servers"
-            await cluster_version.require(self._store, cluster_version.TOLERANT_RECORDS, feature)
         if after != before:
             transaction.require(compare_revision(version_key, version))
             transaction.add(Put(version_key, b""))

@@ -92,7 +92,7 @@ def _looks_spare(resource: Resource, app_id: str) -> bool:
 
 
 def mark_spare(inventory: Inventory, name: str, app_id: str, *, is_spare: bool) -> None:
-    """Record whether the platform, and not the user, chose an attachment's variable. It needs cluster version 2."""
+    """Record whether the platform, and not the user, chose an attachment's variable."""
     resource = inventory.resources[name]
     marks = (resource.is_spare_for or {}) | {app_id: is_spare}
     needed = {

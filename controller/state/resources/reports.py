@@ -286,7 +286,7 @@ def resource_info(
         volume_bytes=appliance.volume_bytes,
         connections_max=resource.database.connections_max,
         is_rotating=len(resource.database.logins) > 1,
-        write_error=_describe_failure(failure) if failure else msgspec.UNSET,
+        write_error=_describe_failure(failure) if failure else "",
         expires_in_s=resource.expires_in_s,
         created_at=resource.created_at,
     )

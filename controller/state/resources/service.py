@@ -9,7 +9,6 @@ import secrets
 from collections.abc import Callable, Collection
 from typing import TypeVar
 
-import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -56,7 +55,6 @@ from controller.state.store import ControllerStore, event_put
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Conflict, Invalid
-from hostd import cluster_version
 from hostd.tables import PROBLEMS, VOLUMES
 from hostd.types import Resources
 
@@ -219,7 +217,6 @@ class ResourceService:
             records.check_name(new.name)
         records.check_limits(new.memory_bytes, new.volume_bytes)
         if app.fork:
-            await cluster_version.require(self._store.raw, cluster_version.TOLERANT_RECORDS, "a fork's database")
             new = replace(new, is_dedicated=True)
         if seed := await self._seed_for(provider, new, is_for_fork=bool(app.fork)):
             new = replace(new, is_dedicated=True)
@@ -237,7 +234,6 @@ class ResourceService:
         new = _with_room_for_source(inventory, provider, new)
         await self._check_memory(new.memory_bytes)
         team_app_ids = await self._jobs.admission.team_app_ids(app, forecast)
-        is_updated = await self._is_updated()
         origin = inventory.appliances.get(seed.origin or "") if seed else None
         memory_bytes = new.memory_bytes or provider.default_memory_bytes
         host_id = await ServerCloner(self._store, self._hosts).find_host(origin, memory_bytes) if origin else ""
@@ -247,15 +243,11 @@ class ResourceService:
             added_name = add_resource(current, app, replace(new, variable=variable), lost_names, attachments_max)
             if seed and added_name not in before.resources:
                 records.seed_resource(current, added_name, seed, host_id)
-            if is_updated:
-                records.mark_spare(current, added_name, app.id, is_spare=not variable)
+            records.mark_spare(current, added_name, app.id, is_spare=not variable)
             check_database_ports(before, current, team_app_ids)
             return added_name
 
         return add_within_share
-
-    async def _is_updated(self) -> bool:
-        return await cluster_version.current(self._store.raw) >= cluster_version.TOLERANT_RECORDS
 
     async def _seed_for(self, provider: Provider, new: NewResource, *, is_for_fork: bool) -> ApplianceSeed | None:
         """Return the seed for a restore from or into a dedicated server, or for a fork's live copy of one.
@@ -270,7 +262,7 @@ class ResourceService:
         if not new.source.is_from_backup:
             live_seed = ApplianceSeed(repository="", origin=server.name, database=source.database.name)
             return None if server.is_shared else live_seed
-        if not await self._is_updated() or (server.is_shared and not new.is_dedicated):
+        if server.is_shared and not new.is_dedicated:
             return None
         history = reports.current_history(server, await self.inventory.status(server.id))
         repository = reports.repository_for(server, history, new.source.target_at)
@@ -362,7 +354,6 @@ class ResourceService:
         provider = find_provider(find_resource(current, name).provider)
         variable = new.variable or provider.variable
         await self._check_variable(app, variable)
-        is_updated = await self._is_updated()
 
         def attach(inventory: Inventory) -> None:
             resource, holder = find_resource(inventory, name), records.attached_as(inventory, app.id, variable)
@@ -385,9 +376,8 @@ class ResourceService:
             database = replace(resource.database, state="active")
             attachments = resource.attachments | {app.id: variable}
             inventory.resources[name] = replace(resource, attachments=attachments, database=database, expires_in_s=0)
-            if is_updated:
-                for changed in (resource, holder) if holder else (resource,):
-                    records.mark_spare(inventory, changed.name, app.id, is_spare=changed.name != name)
+            for changed in (resource, holder) if holder else (resource,):
+                records.mark_spare(inventory, changed.name, app.id, is_spare=changed.name != name)
 
         return attach
 
@@ -491,7 +481,6 @@ class ResourceService:
 
         Repeating this changes nothing unless the recovery has failed. Raises `Conflict` if the data may still exist.
         """
-        await cluster_version.require(self._store.raw, cluster_version.TOLERANT_RECORDS, "recovery in place")
 
         async def begin(inventory: Inventory) -> None:
             resource = find_resource(inventory, name)
@@ -577,7 +566,7 @@ class ResourceService:
             error=history.error,
             verified_at=0 if location.loss or own_error else reports.verified_at(appliance, history),
             verification_error=appliance.verification.error or own_error,
-            dump_error=dump_error or msgspec.UNSET,
+            dump_error=dump_error,
             verification_start_error=appliance.verification.start_error,
             is_backup_pending=history.request != appliance.backup_request or not (history.backups or history.error),
             is_verification_pending=reports.is_verification_due(appliance, history),

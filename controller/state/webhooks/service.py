@@ -41,7 +41,6 @@ from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction, transact
 from discovery.types import Delete, Put, WriteOperation
 from discovery.wire.errors import Conflict, DeadlineExceeded, Invalid, NotFound
-from hostd import cluster_version
 from router.errors import RouteExists
 from router.routes import Routes
 from router.tables import ROUTES
@@ -79,9 +78,6 @@ class WebhookService:
         check_git_branch(git)
         if new.options:
             _check_options(new.options, git)
-            await cluster_version.require(
-                self._store.raw, cluster_version.TOLERANT_RECORDS, "commit statuses, checks or tags"
-            )
         await self.ensure_route()
 
         async def put(transaction: Transaction) -> Webhook:

@@ -4,8 +4,7 @@ A slot holds the sums of one period, and is emptied when another period needs it
 that jumps forward overwrites only the slots that are written while it is wrong. A clock that jumps back adds to periods
 that already have sums. Their durations are summed too, so the averages remain correct.
 
-Histograms have their own table, because release 0.3.0 cannot write to `points` if it has another column. That release
-leaves `latencies` as it is, and a row's period shows whether it is outdated.
+Histograms have their own table, `latencies`, where a row's period shows whether it is outdated.
 """
 
 from __future__ import annotations

@@ -20,7 +20,6 @@ from discovery.kit.leased import LeasedRecords
 from discovery.kit.supervisor import supervise
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, NotFound, ServiceError
-from hostd import cluster_version
 from hostd.client import NodeRecords
 from hostd.silences import COMMAND_TTL_S, silence_drain
 from hostd.tables import PATCH_RUN, PROBLEMS, UPDATE_COMMAND, UPDATE_LOCK
@@ -71,7 +70,6 @@ async def begin(
     The local node is last, so that the operator can watch for as long as possible. If the previous run stopped while
     it had a node out of service, that node is first, and must pass the same checks.
     """
-    await cluster_version.require(store, cluster_version.TOLERANT_RECORDS, "`hostd patch`")
     previous = await transaction.get(PATCH_RUN)
     if previous and previous.is_active:
         raise busy_error()

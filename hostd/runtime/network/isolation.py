@@ -55,7 +55,7 @@ _BACKUP_JOBS = "/volume-backups"
 
 
 class _CachedPolicy(NetworkPolicy, frozen=True, kw_only=True):
-    """The combined policy, which version 0.3.0 can read too, and the records that it was made of."""
+    """The combined policy, and the records that it was made of."""
 
     apps: dict[str, AppNetwork] = {}
 
@@ -101,8 +101,6 @@ def isolation_rules(
         elif rights_key in internal_keys or address in confined:
             internal_addresses.append(address)
     open_ports = policy.open_ports | {PLATFORM_CLIENT: ((1, 65535),)}
-    # The policy of a 0.3.0 controller does not say which internal routes are backup stores.
-    open_ports.setdefault(BACKUP_CLIENT, ((PROXY_PORTS[0], PROXY_PORTS[-1]),))
     extra_ports = [(policy.extra_ports.first, policy.extra_ports.last)] if policy.extra_ports else []
     return IsolationRules(
         members=members,

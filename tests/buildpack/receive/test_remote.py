@@ -27,7 +27,6 @@ from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.errors import Invalid, NotFound, Unauthorized
 from discovery.wire.http.client import HttpClient
-from hostd import cluster_version
 from tests.buildpack.conftest import TIMEOUT_S, GitTestCluster, GitTestServer
 from tests.buildpack.fakes import SLOW_BUILD_COMMAND
 from tests.buildpack.receive.test_daemon import STATIC_SITE_FILES
@@ -119,7 +118,6 @@ async def test_stored_upload_is_private_limited_and_built_until_its_blob_is_gone
     info = UploadInfo(has_dockerfile=False)
     ann, bob = (Principal(kind=PrincipalKind.USER, name=name, user_id=name) for name in ("ann", "bob"))
     async with Store(cluster.store_url) as store:
-        await cluster_version.advance(store, cluster_version.TOLERANT_RECORDS)
         with pytest.raises(Invalid, match="no body"):
             await add(ann, b"")
         id = await add(ann, site)

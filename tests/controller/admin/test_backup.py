@@ -122,6 +122,14 @@ def test_entries_are_chunked_and_read_back_in_order(backup: Path) -> None:
         assert [(name, b"".join(chunks)) for name, chunks in entries] == [("store", b"abcdefghi"), ("blobs/1", b"")]
 
 
+@pytest.mark.parametrize("number", [2, 3])
+def test_backup_format_from_before_1_0_0_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
+    with monkeypatch.context() as patch, (tmp_path / "backup").open("wb") as file:
+        patch.setattr(archive, "FORMAT_VERSION", number)
+        archive.BackupWriter(file).finish()
+    assert archive.verify(tmp_path / "backup").format == number
+
+
 @pytest.mark.parametrize(
     ("fields", "message"),
     [({}, "pre-release"), ({"format": 1}, "pre-release"), ({"format": 99, "new_field": 1}, "has backup format 99")],

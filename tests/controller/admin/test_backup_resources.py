@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 from collections.abc import AsyncIterator
 
 import pytest
@@ -10,7 +9,6 @@ from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
-from controller.admin.backup import archive
 from controller.admin.backup.dumps import completion_entry
 from controller.admin.backup.inventory import inventory_values, restorable_inventory, switch_variables
 from controller.admin.backup.restore import ClusterRestore
@@ -27,7 +25,7 @@ from controller.state.store import ControllerStore
 from discovery.client import Services, Store
 from discovery.wire.errors import Conflict
 from hostd.client import HostClient
-from hostd.tables import ALL_REDUNDANT_VOLUMES, INTERNAL_ROUTES, VOLUMES
+from hostd.tables import INTERNAL_ROUTES, REDUNDANT_VOLUMES, VOLUMES
 from router.tables import POLICIES, ROUTES_PREFIX, SETTINGS, SLEEP_STATES
 from tests.controller.admin.test_backup import APP_ID, DELETED_APP_ID, key_value
 from tests.controller.client import FullControllerClient
@@ -73,7 +71,7 @@ def test_backup_keeps_active_databases_without_members_or_repositories() -> None
         VOLUMES.key(f"{appliance.id}.member-3"),
         tables.RESOURCE_ENV.key(APP_ID),
         INTERNAL_ROUTES.key(str(appliance.port)),
-        ALL_REDUNDANT_VOLUMES.key(),
+        REDUNDANT_VOLUMES.key(appliance.name),
     ]
     values = dict.fromkeys([tables.APPS.key(APP_ID), *excluded_keys], b"{}") | inventory_values(inventory)
 
@@ -85,12 +83,6 @@ def test_backup_keeps_active_databases_without_members_or_repositories() -> None
     assert (saved.appliances, list(saved.volume_policies.values())) == ({appliance.name: appliance}, [policy])
     restored = restorable_inventory(saved, ["main"], lambda: "new")
     assert restored.appliances == {appliance.name: replace(appliance, id="new")}
-
-
-def test_only_backups_with_databases_need_the_new_format() -> None:
-    assert archive.BackupWriter(io.BytesIO()).finish(cluster_version=2).format == 4
-    formats = [archive.BackupWriter(io.BytesIO()).finish(has_databases=flag).format for flag in (False, True)]
-    assert formats == [2, 3]
 
 
 def test_restored_resources_never_share_a_variable_with_the_replaced_ones() -> None:

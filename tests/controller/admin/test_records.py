@@ -15,6 +15,7 @@ from controller.admin import records
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App
 from discovery.client import Store
+from hostd.tables import CLUSTER_VERSION
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
 
@@ -31,7 +32,7 @@ async def run(discovery: MemoryDiscovery, *arguments: str, value: bytes | None =
 
 
 async def values(store: Store) -> dict[str, bytes]:
-    return {item.key: item.value for item in (await store.range("/")).items}
+    return {item.key: item.value for item in (await store.range("/")).items if item.key != CLUSTER_VERSION.key()}
 
 
 @pytest.mark.real_time
@@ -100,6 +101,7 @@ async def test_listing_marks_unreadable_keys_and_omits_values(
         ("ok", KEY),
         ("unreadable", KEY + "2"),
         ("unknown", r"/other\x1b"),
+        ("ok", CLUSTER_VERSION.key()),
     ]
 
 

@@ -33,7 +33,6 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
 from discovery.types import Put, WatchEvent
 from discovery.wire.errors import Unavailable
-from hostd import cluster_version
 from hostd.tables import PROBLEMS
 from hostd.types import Condition
 from tests.controller.admin.stand_ins import StandInCluster
@@ -118,7 +117,6 @@ async def kit(
     await stand_ins.add_host("one")
     await stand_ins.add_service("controller", "one")
     await stand_ins.add_blob_store("one")
-    await cluster_version.advance(store, cluster_version.TOLERANT_RECORDS)
     await tables.APPS.put(store, SHOP.id, SHOP)
     async with supervise() as supervisor:
         informers = Informers(store, supervisor)
@@ -198,7 +196,7 @@ async def test_late_upload_of_a_deposed_leader_is_not_the_newest(
     monkeypatch.setattr(Bucket, "put_object", put_late)
     with pytest.raises(Unavailable):  # The new leader has deleted its base.
         await lead(b"old")
-    assert [item.value for item in (await open_kit(access, key)).items] == [b"new"]
+    assert [item.value for item in (await open_kit(access, key)).items if item.key == "/value"] == [b"new"]
 
 
 @pytest.mark.parametrize("last_step_s", [0, -(10**8), 10**8])

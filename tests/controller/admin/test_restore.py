@@ -67,7 +67,7 @@ async def write_backup(path: Path, inventory: Inventory, entries: Sequence[str] 
         await writer.add("store", as_request_body(lines))
         for entry in entries:
             writer.add_empty(entry)
-        writer.finish(has_databases=bool(inventory.resources))
+        writer.finish()
     return path
 
 

@@ -43,7 +43,6 @@ from controller.state.resources.service import add_resource
 from discovery import clock
 from discovery.kit.table import Table
 from discovery.wire.errors import Conflict, Invalid, Unavailable
-from hostd import cluster_version
 from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS, DRILL, PROBLEMS, SUSPENSIONS, VOLUMES
 from hostd.types import Port, VolumeMount, VolumeRecord
 from router.tables import ACME_SETTINGS
@@ -126,7 +125,6 @@ async def kit(stand_ins: StandInCluster, s3: S3Server, monkeypatch: pytest.Monke
 
     for step in ("restart_platform", "install_dashboard"):  # These need a node.
         monkeypatch.setattr(restore.ClusterRestore, step, skip_step)
-    await cluster_version.advance(stand_ins.store, cluster_version.TOLERANT_RECORDS)
     await stand_ins.add_blob_store("one")
     await stand_ins.add_service("controller", "one", ResourceApi(InventoryStore(stand_ins.store)).rows())
     inventory, items = Inventory(), [*app_records(SHOP, web=ProcessType()), *app_records(BLOG, web=ProcessType())]

@@ -33,7 +33,6 @@ from controller.state.resources.inventory import InventoryStore
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Unauthorized, Unavailable
 from discovery.wire.http import server
-from hostd import cluster_version
 from hostd.types import Job, JobSpec, NewCa, NodeStatus
 from router.routes import Routes
 from router.settings import read_settings
@@ -130,7 +129,6 @@ async def send_after_deployment(client: ControllerClient, call: JsonCall[Any], *
 async def host(
     discovery: MemoryDiscovery, raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[RotatingHost]:
-    await cluster_version.advance(raw_store, cluster_version.TOLERANT_RECORDS)
     host, connect = RotatingHost(discovery, raw_store), socket.create_connection
     router = server.application("router", "1", as_endpoints([("GET", "/cluster", host.route_request, None)]))
     async with (

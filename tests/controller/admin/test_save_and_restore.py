@@ -106,7 +106,7 @@ async def shop(stand_ins: StandInCluster, tmp_path: Path, monkeypatch: pytest.Mo
 async def test_cluster_is_restored_with_its_database_volumes_and_blobs(shop: ShopCluster) -> None:
     await shop.add_volume("logs", "one", b"lines")
     assert await shop.back_up() == 0
-    assert (shop.path.stat().st_mode & 0o777, archive.verify(shop.path).format) == (0o600, 3)
+    assert (shop.path.stat().st_mode & 0o777, archive.verify(shop.path).format) == (0o600, 4)
     assert [*shop.path.parent.iterdir()] == [shop.path]
     assert await shop.back_up() == 75
     await shop.stand_ins.add_host("two")

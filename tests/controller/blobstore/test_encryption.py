@@ -21,7 +21,6 @@ from discovery.client import Store
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
-from hostd import cluster_version
 from tests.controller.blobstore.cluster import BlobStoreCluster, store_blob
 from tests.controller.blobstore.test_daemon import truncating_proxy
 from tests.controller.blobstore.test_s3 import CONTENT, DIGEST, encode_access
@@ -55,16 +54,15 @@ async def read(bucket: Bucket, content: bytes) -> bytes:
     return b"".join([chunk async for chunk in chunks])
 
 
-async def test_plaintext_is_converted_once_the_cluster_version_rises(
+async def test_plaintext_is_converted_once_there_is_a_key(
     blobs: BlobClient, s3: S3Server, raw_store: Store, tmp_path: Path
 ) -> None:
     await tables.BUCKET.put(raw_store, "", {"access": encode_access(s3.access())})
     async with supervise() as supervisor:
-        maintain_blob_key(supervisor, Informers(raw_store, supervisor), raw_store)
         digest = await store_blob(blobs.address, SLUG)
         (plaintext_name,) = s3.objects()
         assert scan(s3)
-        await cluster_version.advance(raw_store, cluster_version.TOLERANT_RECORDS)
+        maintain_blob_key(supervisor, Informers(raw_store, supervisor), raw_store)
         await async_wait_until("the plaintext is deleted", lambda: plaintext_name not in s3.objects())
     await store_blob(blobs.address, SECRET)
     assert scan(s3) == []

@@ -19,7 +19,6 @@ from controller.model.formations import Scale
 from controller.model.jobs import NewJob
 from controller.model.releases import NewArtifact, ProcessType, ReleaseRef
 from discovery.wire.tls.certificates import create_self_signed
-from hostd import cluster_version
 from hostd.types import LayerRef, Resources, VolumeMount
 from tests.controller.cli.conftest import CommandResult, FlynnRunner
 from tests.controller.client import FullControllerClient
@@ -327,7 +326,6 @@ async def test_ci_token_changes_an_app_without_reading_its_secrets(
 async def test_fork_is_created_opened_and_deleted(
     flynn: AsyncFlynnRunner, real_controller: ControllerDaemon, host: FakeHost
 ) -> None:
-    await cluster_version.advance(real_controller.store.raw, cluster_version.TOLERANT_RECORDS)
     async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         await running_app(client, host, 1)
     assert "nothing was forked" in (await flynn("fork", "copy", "--mask", "", code=1)).err

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -17,7 +16,6 @@ from starlette.responses import JSONResponse, Response
 
 from controller.model.api_version import API_VERSION, API_VERSION_HEADER, UPDATE_CLIENT_HINT
 from controller.server.api import app as api
-from controller.server.api.old_clients import NEWER_FIELDS
 from discovery.client import Store
 from discovery.wire.errors import NotFound
 from discovery.wire.http.server import error_response
@@ -28,15 +26,15 @@ from tests.controller.populated_cluster import PopulatedCluster
 from tests.support.checkout import PACKAGES
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.virtual_time import real_time
-from tests.support.waiting import async_wait_until
 from tests.support.web import serving
 from vagrant.lab.releases import export_release
 
 RUN_COMMANDS = """
-import contextlib, json, shlex, sys, tempfile
-import controller.types  # Only the release has this module.
+import contextlib, json, os, shlex, sys, tempfile
+import controller
 from controller.cli.main import main
 
+assert controller.__file__.startswith(os.environ["PYTHONPATH"])
 results = []
 for line in sys.argv[1:]:
     with tempfile.TemporaryFile("w+") as file, contextlib.redirect_stdout(file), contextlib.redirect_stderr(file):
@@ -117,7 +115,7 @@ OLD_COMMANDS = {
 
 @pytest.fixture(scope="module")
 def release_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return export_release("0.3.0", tmp_path_factory.mktemp("release"), *PACKAGES)
+    return export_release("1.0.0", tmp_path_factory.mktemp("release"), *PACKAGES)
 
 
 def response_shapes(document: dict[str, Any]) -> dict[str, object]:
@@ -144,21 +142,24 @@ def response_shapes(document: dict[str, Any]) -> dict[str, object]:
     }
 
 
-def test_responses_of_release_0_3_0_have_no_new_field_or_value(release_dir: Path) -> None:
-    """Its CLI reports either as an internal error. Use a new endpoint, or list the field in `NEWER_FIELDS`."""
-    script = "from controller.api.app import _openapi_document; print(_openapi_document().decode())"
+def without_additions(new: Any, old: Any) -> Any:
+    """Return the parts of a shape that an older one has too."""
+    if isinstance(new, dict) and isinstance(old, dict):
+        return {name: without_additions(value, old[name]) for name, value in new.items() if name in old}
+    if isinstance(new, list) and isinstance(old, list):
+        return [item for item in old if any(without_additions(other, item) == item for other in new)]
+    return new
+
+
+def test_responses_of_release_1_0_0_keep_their_fields_and_values(release_dir: Path) -> None:
+    script = "from controller.server.api.app import _openapi_document; print(_openapi_document().decode())"
     old = response_shapes(json.loads(subprocess.check_output([sys.executable, "-c", script], cwd=release_dir)))
-    document = json.loads(api._openapi_document())
-    for struct, names in NEWER_FIELDS.items():
-        for name in names:
-            del document["components"]["schemas"][struct.__name__]["properties"][name]
-    new = response_shapes(document)
     assert "release_id" in str(old["get /apps/{app}"])
-    assert {name: new.get(name, "removed") for name in old} == old
+    assert without_additions(response_shapes(json.loads(api._openapi_document())), old) == old
 
 
 @pytest.mark.usefixtures("short_min_uptime")
-async def test_cli_of_release_0_3_0_works_while_new_features_are_in_use(
+async def test_cli_of_release_1_0_0_works_while_new_features_are_in_use(
     discovery: MemoryDiscovery, host: FakeHost, raw_store: Store, unconfigured_flynn: FlynnRunner, release_dir: Path
 ) -> None:
     def run_old(*lines: str) -> list[tuple[int, str]]:
@@ -173,7 +174,7 @@ async def test_cli_of_release_0_3_0_works_while_new_features_are_in_use(
         for line in NEW_COMMANDS:
             unconfigured_flynn.ok(*line.split())
         (refusal_status, refusal), (_, problems), *results = run_old("scale web=90", "problems", *OLD_COMMANDS)
-        assert (refusal_status, "quota" in refusal) == (75, True), refusal  # The release lacks this error class.
+        assert (refusal_status, "quota" in refusal) == (75, True), refusal
         assert "The backup of volume data" in problems  # The fake host cannot build the image for backups.
         failures = [
             f"flynn {line}: exit status {status}: {text}"
@@ -192,33 +193,18 @@ async def test_cli_of_release_0_3_0_works_while_new_features_are_in_use(
 
 
 @pytest.mark.real_time
-async def test_cli_says_when_the_controller_of_release_0_3_0_is_too_old(
-    discovery: MemoryDiscovery, host: FakeHost, unconfigured_flynn: FlynnRunner, release_dir: Path
+async def test_cli_says_when_the_controller_is_too_old(
+    unconfigured_flynn: FlynnRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as unused:
-        port = unused.getsockname()[1]
-    env = {"CONTROLLER_KEY": KEY, "DISCOVERD": discovery.address, "PORT": str(port), "BIND_ADDRESS": "127.0.0.1"}
+    async def respond(request: Request) -> Response:
+        return error_response(NotFound("not found", hint="see /openapi.json" if request.url.path == "/teams" else ""))
 
-    def is_listening() -> bool:
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
-    def run_commands() -> None:
-        unconfigured_flynn.ok("cluster", "add", "default", f"http://127.0.0.1:{port}", KEY)
-        unconfigured_flynn.ok("create", "shop")
-        assert "shop" in unconfigured_flynn.ok("apps")
-        assert "older" not in unconfigured_flynn("-a", "missing", "ps").err
-        for line in ("team quota sales", "-a shop env set A=b"):
-            result = unconfigured_flynn(*line.split())
-            assert (result.code, "the cluster is older than this client" in result.err) == (66, True), result
-
-    daemon = await asyncio.create_subprocess_exec(sys.executable, "-m", "controller.daemon", cwd=release_dir, env=env)
-    try:
-        await async_wait_until("the controller listens", is_listening, 120)
-        await asyncio.to_thread(run_commands)
-    finally:
-        daemon.terminate()
-        await daemon.wait()
+    async with serving(respond) as port:
+        monkeypatch.setenv("FLYNN_DOMAIN", f"http://127.0.0.1:{port}")
+        monkeypatch.setenv("FLYNN_KEY", KEY)
+        assert "older" not in (await asyncio.to_thread(unconfigured_flynn, "-a", "missing", "ps")).err
+        result = await asyncio.to_thread(unconfigured_flynn, "team")
+        assert (result.code, "the cluster is older than this client" in result.err) == (66, True), result
 
 
 @pytest.mark.real_time

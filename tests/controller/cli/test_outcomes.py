@@ -483,7 +483,6 @@ def test_metrics_name_missing_nodes_and_deploys(flynn: FlynnRunner, controller: 
     controller.script("GET /nodes/a/metrics", MetricSeries(start_at=0, step_s=60, missing_nodes=("a",), **values))
     table = lines(flynn, "metrics --range 24h")
     assert (table[1][-3:], table[-1].partition("|")[2]) == ("▁·█", "v3|failed|push")
-    assert table[3].startswith("Latency mean|7 ms|"), "release 0.3.0 reports no percentiles"
     assert controller.received[0].query == {"range": "24h"}
     node = flynn("metrics", "--node", "a")
     assert ("a did not report" in node.err, "DEPLOYED" in node.out) == (True, False)

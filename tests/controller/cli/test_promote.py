@@ -12,8 +12,6 @@ from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.endpoints.releases import SET_CURRENT_RELEASE
 from controller.model.releases import NewArtifact, NewRelease, ProcessType, ReleaseRef
-from discovery.client import Store
-from hostd import cluster_version
 from tests.controller.cli import test_integration
 from tests.controller.cli.test_integration import AsyncFlynnRunner
 from tests.controller.fake_host import LAYERS
@@ -60,10 +58,8 @@ async def test_promote_shows_commits_and_names_and_asks(
         assert (await client.current_release("live")).meta["git.commit"] == new
 
 
-async def test_team_env(flynn: AsyncFlynnRunner, raw_store: Store) -> None:
+async def test_team_env(flynn: AsyncFlynnRunner) -> None:
     await flynn("team", "create", "shop")
-    assert "until every node is updated" in (await flynn("team", "env", "set", "--none", "A=1", code=75)).err
-    await cluster_version.advance(raw_store, cluster_version.TOLERANT_RECORDS)
     await flynn("team", "env", "set", "--team", "shop", "A=1", "B=2")
     await flynn("team", "env", "set", "--none", "C=3")
     await flynn("team", "env", "unset", "--team", "shop", "B")

@@ -21,7 +21,6 @@ from controller.state.resources import records
 from controller.state.schedules import build_schedule, record_name
 from controller.state.store import ControllerStore
 from discovery import clock
-from hostd import cluster_version
 from hostd.runtime.network.isolation import is_confined
 from hostd.tables import APP_NETWORKS, PROBLEMS
 from hostd.types import CONFINED_BUILD, CONFINEMENT_LABEL, Condition, NetworkPolicy
@@ -48,7 +47,6 @@ async def allow(store: ControllerStore, app_id: str, *allowed: ForkAllowance) ->
 
 
 async def test_fork_and_its_team_do_not_reach_each_other(controller: ControllerDaemon, store: ControllerStore) -> None:
-    await cluster_version.advance(store.raw, 2)
     networks = {
         "web": ProcessNetworks(names=(TEAM_NETWORK, "back")),
         "db": ProcessNetworks(names=("back",), is_internal=True),
@@ -76,7 +74,6 @@ async def test_fork_and_its_team_do_not_reach_each_other(controller: ControllerD
 
 
 async def test_policy_is_enabled_only_while_a_fork_exists(controller: ControllerDaemon, store: ControllerStore) -> None:
-    await cluster_version.advance(store.raw, 2)
     fork = await store.create_app(FORK)
     assert (await enforced_policy(store)).internal_keys == ("fork",)
     for allowed in ((), (ForkAllowance.DRAINS,)):
@@ -90,7 +87,6 @@ async def test_policy_is_enabled_only_while_a_fork_exists(controller: Controller
 
 
 async def test_server_of_a_fork_reaches_its_source_and_the_bucket_only_during_the_copy(servers: ManagedServers) -> None:
-    await cluster_version.advance(servers.store.raw, 2)
     backups, database = (await add_two_teams(servers)).appliances.values()
     await servers.store.create_app(replace(FORK, team_id="a"))
 

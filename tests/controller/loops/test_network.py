@@ -32,7 +32,6 @@ from controller.model.resources import CopySource, Inventory
 from controller.state.network_access import app_client
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, NotFound
-from hostd import cluster_version
 from hostd.runtime.network.isolation import isolation_rules
 from hostd.tables import APP_NETWORKS, EXTRA_APP_PORTS, NETWORK_POLICY
 from hostd.types import BACKUP_CLIENT, PLATFORM_CLIENT, ExtraPorts, NetworkPolicy, Port
@@ -79,8 +78,9 @@ async def test_database_is_open_only_to_its_teams_and_reaches_only_its_peers_bac
     assert reachable_ports(policy, "shop") == reachable_ports(policy, "cart") == {database.port}
     assert (reachable_ports(policy, "x"), reachable_ports(policy, backups.id)) == ({60000}, {backups.port})
     assert policy.open_ports[BACKUP_CLIENT] == ((backups.port, backups.port),)
-    ((first, last),) = servers.jobs(database)["member-1"].spec.ports[0].ranges
-    assert reachable_ports(policy, database.id) == {database.port, backups.port, *range(first, last + 1)}
+    blocks = servers.jobs(database)["member-1"].spec.ports[0].ranges
+    member_ports = {port for first, last in blocks for port in range(first, last + 1)}
+    assert reachable_ports(policy, database.id) == {database.port, backups.port, *member_ports}
 
     fork = await servers.add("fork")
     for source in (CopySource(resource="db"), None):
@@ -90,11 +90,9 @@ async def test_database_is_open_only_to_its_teams_and_reaches_only_its_peers_bac
         assert (database.port in reachable_ports(await enforced_policy(servers.store), fork.id)) == bool(source)
 
 
-async def test_rules_survive_the_new_cluster_version_and_each_unreadable_input(servers: ManagedServers) -> None:
+async def test_rules_survive_each_unreadable_input(servers: ManagedServers) -> None:
     backups, database = (await add_two_teams(servers)).appliances.values()
     store, policy = servers.store.raw, await enforced_policy(servers.store)
-    await cluster_version.advance(store, 2)
-    assert await enforced_policy(servers.store) == policy
     assert await NETWORK_POLICY.get(store) == NetworkPolicy(is_enabled=True, has_app_records=True)
     for key in (
         *map(tables.APPS.key, ("x", database.id, backups.id)),
@@ -118,7 +116,6 @@ async def test_rules_survive_the_new_cluster_version_and_each_unreadable_input(s
 async def test_extra_ports_are_closed_even_if_their_record_is_unreadable(
     controller: ControllerDaemon, store: ControllerStore
 ) -> None:
-    await cluster_version.advance(store.raw, 2)
     await store.create_app(App(id="shop", name="shop", team_id="a"))
     for value, closed in ((b"{", ExtraPorts()), (b'{"first": 30000}', ExtraPorts(first=30000))):
         await store.raw.put(EXTRA_APP_PORTS.key(), value)
@@ -139,18 +136,16 @@ async def test_new_app_with_the_id_of_an_allowed_app_is_not_allowed(
         assert reachable_ports(await enforced_policy(store), "client") == ports
 
 
-@pytest.mark.parametrize("version", [1, 2])
 async def test_policy_follows_teams_and_rules(
-    controller: ControllerDaemon, client: FullControllerClient, store: ControllerStore, version: int
+    controller: ControllerDaemon, client: FullControllerClient, store: ControllerStore
 ) -> None:
-    await cluster_version.advance(store.raw, version)
     shop, blog = [await client.create_app(NewApp(name=name)) for name in ("shop", "blog")]
     web = ProcessType(args=("serve",), ports=(Port(), Port(number=5000), Port(number=5001, is_public=True)))
     release = await new_release(client, shop, processes={"web": web})
     await client.create_deployment(shop.id, NewDeployment(release_id=release.id))
     await client.scale(shop.id, Scale(processes={"web": 1}))
     assert await store.raw.get(NETWORK_POLICY.key()) is None
-    ports = {5000, *range(57000, 57008 if version == 1 else 57002)}
+    ports = {5000, *range(57000, 57002)}
 
     async def expect(app: App, expected: set[int]) -> None:
         async def matches() -> bool:
@@ -200,7 +195,6 @@ async def test_only_system_apps_are_platform_clients_and_gaps_between_ports_stay
 
 async def test_networks_divide_a_team_and_never_join_two(servers: ManagedServers) -> None:
     _, database = (await add_two_teams(servers)).appliances.values()
-    await cluster_version.advance(servers.store.raw, 2)
     networks = {
         "web": ProcessNetworks(names=("front", TEAM_NETWORK), closed_resources=("DATABASE_URL",)),
         "api": ProcessNetworks(names=("front", "back")),
@@ -227,7 +221,6 @@ async def test_networks_divide_a_team_and_never_join_two(servers: ManagedServers
 
 async def test_type_that_a_rollback_brings_back_gets_the_rights_that_all_types_have(servers: ManagedServers) -> None:
     await add_two_teams(servers)
-    await cluster_version.advance(servers.store.raw, 2)
     networks = {
         "web": ProcessNetworks(names=("back", TEAM_NETWORK), closed_resources=("DATABASE_URL",)),
         "queue": ProcessNetworks(names=("back",), is_internal=True),

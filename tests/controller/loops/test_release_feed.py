@@ -17,7 +17,6 @@ from controller.loops.release_feed import fetch, loop
 from controller.model.release_feed import FeedEntry, FeedSettings, FeedStatus
 from discovery.client import Store
 from discovery.wire.errors import Invalid, Unavailable
-from hostd import cluster_version
 from hostd.tables import DRILL, PROBLEMS
 from tests.controller.cli.conftest import home as home
 from tests.controller.loops.alerts.conftest import Operator
@@ -45,8 +44,7 @@ class FeedServer:
 
 
 @pytest.fixture
-async def feed(tmp_path: Path, raw_store: Store) -> AsyncIterator[FeedServer]:
-    await cluster_version.advance(raw_store, cluster_version.TOLERANT_RECORDS)
+async def feed(tmp_path: Path) -> AsyncIterator[FeedServer]:
     (tmp_path / RELEASE_FILE).touch()
     (tmp_path / "changelog").write_text(CHANGELOG)
     feed = FeedServer(OK + write_feed(tmp_path, tmp_path / "changelog").read_bytes())

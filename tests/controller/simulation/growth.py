@@ -29,6 +29,7 @@ from controller.state.store import new_id
 from discovery.client import Services, Store
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
+from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd import cluster_version, config
 from hostd.runtime.network.isolation import JobIsolation
 from hostd.tables import APP_NETWORKS
@@ -141,7 +142,7 @@ class GrowthScenario:
         """Deploy one app through the API. Then stop the controllers, and store the other apps as copies."""
         cluster, size = self._cluster, self._size
         await cluster.start(self._on_job_event, [f"node-{n}" for n in range(size.node_count)], RegisteringHost)
-        await cluster_version.advance(Store(STORE_ADDRESS), cluster_version.TOLERANT_RECORDS)
+        await cluster_version.advance(Store(STORE_ADDRESS), MAX_CLUSTER_VERSION)
         await extend_app_ports(Store(STORE_ADDRESS), ExtraPorts())
         for number in range(size.app_count // APPS_PER_TEAM if size.has_teams else 0):
             self._team_ids.append((await self._client.send(CREATE_TEAM(body=NewTeam(name=f"team-{number}")))).id)

@@ -26,6 +26,7 @@ from controller.model.resources import ImageStatus
 from discovery import clock
 from discovery.client import Store
 from discovery.kit.health import first_leaf
+from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd import cluster_version
 from router.tables import ROUTES
 from tests.controller.simulation.cluster import SimulatedCluster
@@ -105,7 +106,7 @@ class Simulation:
         self._cluster.member.on_applied(self._invariants.on_store_events)
         await self._cluster.start(self._invariants.on_job_event)
         if self._random.random() < 0.8:
-            await cluster_version.advance(store, cluster_version.TOLERANT_RECORDS)
+            await cluster_version.advance(store, MAX_CLUSTER_VERSION)
         await self._users.set_up()
         for image in ("postgres", "valkey"):
             await tables.APPLIANCE_IMAGES.put(store, image, ImageStatus(artifact_id=self._users.artifact_id))

@@ -17,7 +17,6 @@ from controller.state.leader import (
     Leadership,
     Term,
     fencing_token,
-    publish_tenant_problems,
 )
 from discovery import clock
 from discovery.client import Store
@@ -25,10 +24,9 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
 from discovery.types import Compare, TransactionResult, WriteOperation
 from discovery.wire.errors import Unavailable
-from hostd import cluster_version
 from hostd.client import HostClient
 from hostd.errors import StaleLeader
-from hostd.tables import CONTROLLER_LEADER, PROBLEMS
+from hostd.tables import CONTROLLER_LEADER
 from hostd.types import Condition, Job, JobSpec
 from tests.controller.conftest import running_controller
 from tests.controller.fake_host import LAYERS, FakeHost
@@ -230,14 +228,3 @@ async def test_follower_takes_over_at_once_without_polling(discovery: MemoryDisc
             assert store.request_count <= 3
             assert not follower.done()
         await asyncio.wait_for(follower, 0.1)
-
-
-@pytest.mark.parametrize(("version", "is_kept"), [(1, False), (2, True)])
-async def test_tenant_problem_outlives_the_term_only_if_no_rollback_can_follow(
-    raw_store: Store, version: int, is_kept: bool
-) -> None:
-    await cluster_version.advance(raw_store, version)
-    async with leadership_term(raw_store):
-        await publish_tenant_problems(raw_store, "resources/db", [Condition("database-down", "It is down.")])
-        assert await PROBLEMS.get(raw_store, "resources/db")
-    assert bool(await PROBLEMS.get(raw_store, "resources/db")) == is_kept

@@ -16,8 +16,6 @@ from controller.model.formations import Scale
 from controller.model.jobs import NewJob
 from controller.model.releases import NewArtifact, NewRelease, ProcessImage, ProcessType, Release
 from controller.state.store import ControllerStore
-from discovery.wire.errors import ServiceError
-from hostd import cluster_version
 from hostd.types import LayerRef, SecretFile, VolumeMount, process_type_of
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
@@ -33,12 +31,9 @@ def running(artifact_id: str) -> ProcessType:
     return ProcessType(command=("proxy",), image=ProcessImage(source="nginx", artifact_id=artifact_id))
 
 
-async def test_writable_file_waits_for_the_update(client: FullControllerClient, store: ControllerStore) -> None:
+async def test_writable_file_is_accepted(client: FullControllerClient) -> None:
     app = await client.create_app(NewApp(name="shop"))
     processes = {"api": ProcessType(args=("serve",), files=(SecretFile(path="/a", is_writable=True),))}
-    with pytest.raises(ServiceError, match="a writable file"):
-        await new_release(client, app, processes=processes)
-    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
     await new_release(client, app, processes=processes)
 
 
@@ -48,9 +43,6 @@ async def test_jobs_and_tasks_run_the_image_of_their_type(
     app = await client.create_app(NewApp(name="shop"))
     image = await client.create_artifact(NewArtifact(kind="slug", layers=(LAYER,)))
     processes = {"api": ProcessType(args=("serve",)), "proxy": running(image.id)}
-    with pytest.raises(ServiceError, match="an image for one process type"):
-        await new_release(client, app, processes=processes)
-    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
     release = await new_release(client, app, processes=processes)
     assert await store.delete_unused_slugs({image.id}) == 0
     await client.create_deployment(app.id, NewDeployment(release_id=release.id))
@@ -62,7 +54,6 @@ async def test_jobs_and_tasks_run_the_image_of_their_type(
 
 
 async def test_deployer_cannot_run_a_foreign_image(client: FullControllerClient, controller: ControllerDaemon) -> None:
-    await cluster_version.advance(controller.store.raw, cluster_version.TOLERANT_RECORDS)
     foreign = await new_release(client, await client.create_app(NewApp(name="other")))
     app = await client.create_app(NewApp(name="shop"))
     token = await sign_in(controller, "ann", RoleGrant(role="deployer", app_id=app.id))

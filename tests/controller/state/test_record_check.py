@@ -11,7 +11,7 @@ from controller.state.record_check import REPORTED_KEYS_MAX, RecordCheck
 from discovery.client import PAGE_KEYS_MAX, Store
 from discovery.kit.supervisor import supervise
 from discovery.wire.http.client import HttpClient
-from hostd.tables import PROBLEMS
+from hostd.tables import CLUSTER_VERSION, PROBLEMS
 from hostd.types import Condition
 from router.tables import ROUTES
 from router.types import Route
@@ -67,7 +67,7 @@ async def test_stored_bytes_follow_writes_and_deletions(raw_store: Store) -> Non
         await tables.RESOURCE_ENV.put(raw_store, "a1", {"A": "x"})
         await ROUTES.put(raw_store, "tcp/3000", Route(id="r", kind="tcp", service="s", owner="a1"))
         await asyncio.sleep(1)
-        items = (await raw_store.range("/")).items
+        items = [item for item in (await raw_store.range("/")).items if item.key != CLUSTER_VERSION.key()]
         assert check.stored_bytes("a1") == sum(len(item.key) + len(item.value) for item in items)
         assert check.stored_bytes("a2") == 0
         for item in items:

@@ -26,7 +26,7 @@ from discovery.tables import SERVICES
 from discovery.types import Compare, Delete, Put, TransactionResult, WriteOperation
 from discovery.wire.errors import Conflict
 from discovery.wire.http.client import HttpClient
-from hostd.tables import APP_LOG_DRAINS, VOLUMES
+from hostd.tables import APP_LOG_DRAINS, CLUSTER_VERSION, VOLUMES
 from hostd.types import VolumeRecord
 from router.tables import POLICIES, SLEEP_STATES
 from tests.support.memory_store import MemoryDiscovery
@@ -40,8 +40,9 @@ DEPLOYMENT = Deployment(id="d", app_id=APP.id, old_release_id="r1", new_release_
 
 
 async def stored_keys(store: ControllerStore) -> set[str]:
-    """Return all keys except those of events."""
-    return {item.key for item in (await store.raw.range("/")).items if not item.key.startswith(tables.EVENTS.prefix)}
+    """Return all keys except those of events and the cluster version."""
+    ignored = (tables.EVENTS.prefix, CLUSTER_VERSION.key())
+    return {item.key for item in (await store.raw.range("/")).items if not item.key.startswith(ignored)}
 
 
 async def test_purge_removes_every_record_of_one_app_only(store: ControllerStore) -> None:

@@ -13,7 +13,6 @@ from controller.model.alerts import AlertChannel
 from controller.server.cluster_status import current_problems
 from controller.state.store import ControllerStore
 from discovery.wire.tls.certificates import create_ca
-from hostd import cluster_version
 from hostd.client import NodeRecords
 from hostd.problems import publish_problems
 from hostd.tables import DRILL, SILENCES
@@ -143,7 +142,6 @@ async def test_mail_channel_keeps_every_field_of_its_form(web: PageClient, store
 
 
 async def test_silence_is_added_shown_and_removed(web: PageClient, store: ControllerStore) -> None:
-    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
     await publish_problems(store.raw, "test", [Condition("disk", "It is full.")])
     assert (await web.post("/silences", {"reason": "New disk", "duration": "1 hour", "kind": "disk"})).status == 303
     await async_wait_until("the problem is listed", lambda: current_problems(store))

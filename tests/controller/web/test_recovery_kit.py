@@ -9,7 +9,6 @@ from controller.model.apps import NewApp
 from controller.model.formations import Scale
 from controller.model.releases import ProcessType
 from discovery.client import Store
-from hostd import cluster_version
 from hostd.types import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
@@ -19,7 +18,6 @@ from tests.support.dashboard_client import PageClient
 async def test_overview_asks_for_a_kit_once_an_app_has_data(
     web: PageClient, client: FullControllerClient, raw_store: Store
 ) -> None:
-    await cluster_version.advance(raw_store, cluster_version.TOLERANT_RECORDS)
     await tables.BOOTSTRAP_OUTPUTS.put(raw_store, "blobstore-key", {"value": "key"})
     app = await client.create_app(NewApp(name="shop"))
     await asyncio.sleep(20)

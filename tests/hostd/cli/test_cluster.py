@@ -16,7 +16,7 @@ from hostd.cli import cluster
 from hostd.client import NodeRecords
 from hostd.config import HostdConfig
 from hostd.errors import NodeHasVolumes
-from hostd.tables import ALL_REDUNDANT_VOLUMES, VOLUMES
+from hostd.tables import REDUNDANT_VOLUMES, VOLUMES
 from hostd.types import Node, NodeStatus, Port, VolumeMount, VolumeRecord
 from tests.discovery.conftest import DaemonProcess
 from tests.hostd.stand_in import StandInNode, make_job
@@ -35,13 +35,13 @@ async def test_drain_waits_until_the_member_on_the_node_is_a_standby(
                 name, id = f"member-{number}", str(number) * 16
                 volume = VolumeRecord(app_id=app, app_name=app, name=name, id=id, host_id=host_id, state="ready")
                 await store.put(f"{VOLUMES.prefix}{app}.{name}", msgspec.json.encode(volume))
-            await store.put(ALL_REDUNDANT_VOLUMES.key(), msgspec.json.encode(["1" * 16]))
+            await store.put(REDUNDANT_VOLUMES.key("postgres"), msgspec.json.encode(["1" * 16]))
             await NodeRecords(store).check_no_volumes("b")
             with monkeypatch.context() as patch:
                 patch.setattr(cluster, "HANDOVER_TIMEOUT_S", 0.0)
                 with pytest.raises(Unavailable, match=r"primary of postgres$"):
                     await cluster.wait_for_handover(config, "a", {"postgres", "redis"})
-            await store.put(ALL_REDUNDANT_VOLUMES.key(), msgspec.json.encode(["0" * 16]))
+            await store.put(REDUNDANT_VOLUMES.key("postgres"), msgspec.json.encode(["0" * 16]))
             await asyncio.wait_for(cluster.wait_for_handover(config, "a", {"postgres", "redis"}), 30)
             assert capsys.readouterr().out.startswith("redis has no other member. It stays on a")
             with pytest.raises(NodeHasVolumes, match=r"lost: member-2 of app redis$") as refusal:

@@ -14,7 +14,6 @@ from controller.state.alerts.problems import from_condition, merge_by_id
 from discovery import clock
 from discovery.kit.informer import Informers
 from discovery.wire.errors import Conflict, DeadlineExceeded, Internal
-from hostd import cluster_version
 from hostd.cli import background, patch_worker
 from hostd.conditions import Conditions
 from hostd.node.patching import agent, packages, runs
@@ -125,7 +124,6 @@ async def rig(stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch) -> PatchRi
     monkeypatch.setattr(background, "shut_down", lambda *_: rig.actions.append("down"))
     monkeypatch.setattr(background, "up", lambda _: rig.actions.append("up"))
     stand_in.api.responses |= {"GET /cluster/report": rig.report, "GET /jobs": lambda: rig.jobs}
-    await cluster_version.advance(rig.store, cluster_version.TOLERANT_RECORDS)
     for name in "ab":
         await stand_in.records.add(Node(id=name, address="192.0.2.1"))
         await stand_in.add_peer(name, {"GET /jobs": lambda: rig.jobs})

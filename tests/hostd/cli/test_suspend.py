@@ -7,7 +7,6 @@ import pytest
 from controller.model.apps import SYSTEM_META_KEY, App
 from controller.state.store import ControllerStore
 from controller.tables import APPS
-from hostd import cluster_version
 from hostd.host.report import _store_view
 from hostd.tables import SUSPENSIONS
 from hostd.types import Node, Suspension
@@ -30,8 +29,6 @@ async def test_app_is_suspended_stopped_reported_and_resumed(
     await add_app(stand_in, App(id="id1", name="shop"), is_readable=is_readable)
     job = make_job("web")
     peer = await stand_in.add_peer("b", {"GET /jobs": [job], "POST /jobs/web/stop": job})
-    assert "until every node is updated" in (await stand_in.hostd(f"suspend {argument}")).stderr
-    await cluster_version.advance(stand_in.store, cluster_version.TOLERANT_RECORDS)
     assert "app 'typo' not found" in (await stand_in.hostd("suspend typo")).stderr
     assert ((await stand_in.hostd(f"suspend {argument}")).status, peer.changes()) == (0, [])
 
@@ -49,7 +46,6 @@ async def test_app_is_suspended_stopped_reported_and_resumed(
 
 @pytest.mark.parametrize("is_readable", [True, False])
 async def test_system_app_cannot_be_suspended(stand_in: StandInNode, is_readable: bool) -> None:
-    await cluster_version.advance(stand_in.store, cluster_version.TOLERANT_RECORDS)
     await add_app(stand_in, App(id="id1", name="postgres", meta={SYSTEM_META_KEY: "true"}), is_readable=is_readable)
     peer = await stand_in.add_peer("b", {"GET /jobs": [make_job("member", read_only_paths=("/",))]})
     assert "is part of the platform" in (await stand_in.hostd("suspend postgres --stop")).stderr

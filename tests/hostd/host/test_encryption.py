@@ -13,8 +13,7 @@ from msgspec.structs import replace
 from discovery.errors import KeyUnavailable
 from discovery.keyring import KEY_FILE, Keyring
 from discovery.raft import offline
-from discovery.wire.errors import Conflict, Invalid
-from hostd import cluster_version
+from discovery.wire.errors import Invalid
 from hostd.host.encryption import NodeEncryption
 from hostd.jobs.store import JobRecord, JobStore
 from hostd.node import state_format
@@ -51,16 +50,12 @@ async def database(stand_in: StandInNode) -> AsyncIterator[JobStore]:
     await store.close()
 
 
-async def test_plaintext_stays_until_the_format_rises_and_the_old_key_goes_with_a_rotation(
+async def test_plaintext_is_encrypted_and_the_old_key_goes_with_a_rotation(
     stand_in: StandInNode, database: JobStore
 ) -> None:
     state_dir, encryption = stand_in.config.state_dir, NodeEncryption(stand_in.config, database)
-    await encryption.reconcile()
-    with pytest.raises(Conflict, match="until its update is complete"):
-        await encryption.rotate()
     assert len(find_secrets(read_files(state_dir), [SECRET])) == 3, "the database, its WAL and the store's WAL"
 
-    state_format.advance(state_dir, cluster_version.TOLERANT_RECORDS)
     await encryption.reconcile()
     await database.save([secret_record(1)])
     files, old_id = read_files(state_dir), database.keyring.current_id
@@ -82,7 +77,6 @@ async def test_saved_snapshot_is_restored_on_another_machine_with_a_later_key_fi
     stand_in: StandInNode, database: JobStore, tmp_path: Path
 ) -> None:
     key_file, file = stand_in.config.state_dir / KEY_FILE, tmp_path / "snapshot"
-    state_format.advance(stand_in.config.state_dir, cluster_version.TOLERANT_RECORDS)
     encryption = NodeEncryption(stand_in.config, database)
     await encryption.reconcile()
     assert str(key_file) in (await stand_in.hostd(f"discovery snapshot save {file}")).stderr
@@ -121,7 +115,6 @@ async def test_deleted_key_file_is_reported_and_a_rotation_recovers_it(
 ) -> None:
     key_file, encryption = stand_in.config.state_dir / KEY_FILE, NodeEncryption(stand_in.config, database)
     await encryption.check_key_file()
-    state_format.advance(stand_in.config.state_dir, cluster_version.TOLERANT_RECORDS)
     await encryption.reconcile()
     old_keys = key_file.read_bytes()
     key_file.unlink()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -28,7 +27,6 @@ from tests.hostd.test_daemon import open_host, write_cgroup
 from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import wait_until
 from vagrant.lab.node import up_node
-from vagrant.lab.releases import export_release
 
 NOW = 1_800_000_000
 IDLE = UsageSums(duration_ms=10_000)
@@ -73,28 +71,12 @@ def test_app_churn_neither_grows_the_file_nor_displaces_a_busy_app(
     assert (tmp_path / "db").stat().st_size <= 32 * 1024
 
 
-def test_history_survives_an_update_from_0_3_0_and_a_rollback(history: HistoryDatabase, tmp_path: Path) -> None:
-    export_release("0.3.0", tmp_path, "hostd", "discovery")
-
-    def add_in_release(timestamp: int) -> int:
-        history.close()
-        script = f"""
-from hostd.host.history.database import HistoryDatabase, UsageSums
-assert "latency_counts" not in UsageSums.__struct_fields__
-history = HistoryDatabase("db")
-history.add({timestamp}, dict.fromkeys(("", "shop"), UsageSums(*{BUSY.scalars()})))
-print(history.read("shop", 3600, 1, {NOW})[0].request_count)
-"""
-        return int(subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path))
-
-    untimed, same_slot_at = replace(BUSY, latency_counts=()), NOW + 10 + 10 * HISTORY_POINT_COUNTS[10]
-    assert add_in_release(NOW) == 50
+def test_period_without_a_histogram_stays_readable(history: HistoryDatabase) -> None:
+    untimed = replace(BUSY, latency_counts=())
+    history.add(NOW, SAMPLE | {"shop": untimed})
     history.add(NOW + 10, SAMPLE)
     assert history.read("shop", 10, 2, NOW + 10) == [untimed, BUSY]
-    assert add_in_release(same_slot_at) == 100
-    assert history.read("shop", 10, 1, same_slot_at) == [untimed]
-    history.add(same_slot_at, SAMPLE)
-    assert history.read("shop", 10, 1, same_slot_at) == history.read("shop", 3600, 1, NOW) == [untimed + BUSY]
+    assert history.read("shop", 3600, 1, NOW) == [untimed + BUSY]
 
 
 @pytest.mark.parametrize("intact_bytes", [0, 4096])

@@ -10,7 +10,7 @@ settings refer to the owner's OID, so none of them changes or is locked. The tab
 were opened before the swap, which end when the old login is revoked.
 
 In release 0.3.0, the group is the owner and every login is a stand-in. A new database also starts like that. It is
-converted by the same swap, once the cluster can no longer return to that release.
+converted by the same swap.
 
 All values that are inserted into statements are generated.
 """

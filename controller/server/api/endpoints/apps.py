@@ -126,7 +126,7 @@ async def admit_app_change(request: ApiRequest[AppChange]) -> Callable[[App], Ap
     validation.check_links(change.links or ())
     await check_new_links(request.backend.store, request.app, change.links or ())
     if change.networks:
-        await check_networks(request.backend.store, change.networks)
+        check_networks(change.networks)
     if change.meta is not None:
         validation.check_app_meta(change.meta)
         if change.meta.get(REVIEW_PARENT_META_KEY) not in (None, request.app.meta.get(REVIEW_PARENT_META_KEY)):

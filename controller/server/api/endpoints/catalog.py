@@ -42,7 +42,6 @@ from controller.state.store import require_app
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, Forbidden, NotFound, ServiceError
-from hostd import cluster_version
 from hostd.client import NodeRecords
 from router.tables import ACME_SETTINGS
 from router.types import Route
@@ -113,7 +112,6 @@ async def get_installed_template(request: ApiRequest[None]) -> InstalledTemplate
 async def set_installed_template(request: ApiRequest[InstalledTemplate]) -> None:
     """Store a project's template, options and generated values. A deploy does this before it starts any service."""
     name, new, store = request.http.path["project"], request.body, request.backend.store.raw
-    await cluster_version.require(store, cluster_version.TOLERANT_RECORDS, "catalogs")
     if not (apps := await _project_apps(request, name)):
         raise _not_installed(name)
     newest = await _read_installed(request, apps)

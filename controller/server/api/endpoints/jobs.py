@@ -46,7 +46,7 @@ async def run_job(request: ApiRequest[NewJob]) -> AppJob:
 
         notices = await record_restore_point(request.backend.store, request.app, request.body.release_id)
     job = await request.backend.jobs.run(request.app, request.body, files, timeout_s=timeout_s)
-    return replace(job, notices=tuple(notices)) if notices else job
+    return replace(job, notices=tuple(notices))
 
 
 @endpoints.add(GET_JOB)

@@ -23,7 +23,6 @@ from controller.server.changes.records import NewChange
 from controller.state.store import require_app
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Invalid, NotFound
-from hostd import cluster_version
 
 endpoints = EndpointGroup()
 
@@ -34,7 +33,6 @@ async def create_rehearsal(request: ApiRequest[NewRehearsal]) -> Change:
     store, app = request.backend.store, request.app
 
     async def prepare(api: CallerApi) -> NewChange:
-        await cluster_version.require(store.raw, cluster_version.TOLERANT_RECORDS, "a rehearsal")
         request.check_stored_bytes()
         release = await store.release(app.id, request.body.release_id)
         if not release.artifact_ids or release.number <= (await current_release(store, app)).number:
@@ -70,7 +68,6 @@ async def get_rehearsal_rule(request: ApiRequest[None]) -> RehearsalRule:
 async def set_rehearsal_rule(request: ApiRequest[RehearsalRule]) -> RehearsalRule:
     """Require a rehearsal before every deploy of new code. Raising an existing limit needs the admin role."""
     store, app = request.backend.store.raw, request.app
-    await cluster_version.require(store, cluster_version.TOLERANT_RECORDS, "a required rehearsal")
 
     async def write(transaction: Transaction) -> None:
         await require_app(transaction, app.id)

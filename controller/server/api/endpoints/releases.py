@@ -9,7 +9,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from controller.model import redaction, release_history
-from controller.model.api_version import UPDATE_CLIENT_HINT, ClientOutdated
 from controller.model.apps import App
 from controller.model.auth import PrincipalKind
 from controller.model.changes import Change
@@ -67,9 +66,6 @@ async def admit_release(request: ApiRequest[NewRelease], forecast: PlanForecast 
     store, app = request.backend.store, request.app
     request.check_stored_bytes()
     current = await current_release(store, app) if app.release_id else None
-    if request.is_from_old_client and current and any(process.image for process in current.processes.values()):
-        message = f"{app.name} has several images, which this client does not see and would remove"
-        raise ClientOutdated(message, hint=UPDATE_CLIENT_HINT)
     release = validation.validate_release(redaction.with_hidden_values(request.body, current), app, clock.now_s())
     await store.artifacts(release.all_artifact_ids)  # Raises ArtifactNotFound.
     await store.check_services(app, ownership.services_of([release]))

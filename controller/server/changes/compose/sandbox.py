@@ -33,7 +33,6 @@ from discovery.wire.attach import frames
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.fields import DECODE_ERRORS
 from discovery.wire.http.server import MessageSocket, iter_frames
-from hostd import cluster_version
 from hostd.types import MIB, JobSpec, Resources
 
 T = TypeVar("T")
@@ -82,8 +81,6 @@ class ComposeSandbox:
         inherits_proxy: bool = False,
     ) -> T:
         """Pass an order to a program in a new job. Raises `Invalid` for the program's error, or `ServiceError`."""
-        # Before this version, the dashboard's image may lack the job's program.
-        await cluster_version.require(self._store.raw, cluster_version.TOLERANT_RECORDS, "compose files")
         async with self.turn(caller):
             spec = await self._spec(command, inherits_proxy=inherits_proxy)
             output = await self._run(spec, msgspec.json.encode(order))

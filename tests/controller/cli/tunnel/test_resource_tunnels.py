@@ -27,7 +27,6 @@ from controller.model.resources import NewResource
 from controller.server import tunnels
 from controller.state.resources import records
 from discovery.wire.tls.certificates import create_self_signed
-from hostd import cluster_version
 from tests.controller import conftest as controller_fixtures
 from tests.controller.appliances.providers import test_postgres_server as postgres
 from tests.controller.cli.tunnel.conftest import TunnelLaptop
@@ -56,7 +55,6 @@ async def shop(
 ) -> None:
     monkeypatch.setattr(tunnels, "INTERNAL_ROUTER_HOST", "127.0.0.1")
     monkeypatch.setattr(records, "INTERNAL_ROUTER_PORTS", member.ports)
-    await cluster_version.advance(controller.store.raw, cluster_version.TOLERANT_RECORDS)  # It permits more ports.
     app = await client.send(CREATE_APP(body=NewApp(name="shop")))
     await controller.backend.resources.add(app, NewResource(provider="postgres"))
     env = {"ADDRESS": "${{DATABASE_URL.host}}:${{DATABASE_URL.port}}", "PATH": "/app", "LD_PRELOAD": "x", "ENV": "live"}

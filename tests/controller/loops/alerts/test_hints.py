@@ -28,7 +28,6 @@ from discovery import clock
 from discovery.client import Store
 from discovery.types import Delete, Put
 from discovery.wire.http.server import Endpoint, RequestContext
-from hostd import cluster_version
 from hostd.client import NodeRecords
 from hostd.types import LogDrainProgress, Node
 from router.certificates import Certificates
@@ -88,13 +87,11 @@ async def test_restart_ends_a_failed_deploy(app: App, client: FullControllerClie
 @ends_problem("limit")
 async def test_extending_the_ports_ends_the_warning_about_them(
     app: App,
-    raw_store: Store,
     operator: Operator,
     run_hostd: Callable[[list[str]], Awaitable[None]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57010))
-    await cluster_version.advance(raw_store, cluster_version.TOLERANT_RECORDS)
     (problem,) = await operator.wait_for("limit")
     assert problem.message == "The cluster uses 8 of 10 ports for apps (80 %)."
     await run_hostd(hint_command(problem.hint, "extend-ports"))

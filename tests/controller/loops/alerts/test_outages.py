@@ -136,7 +136,8 @@ async def test_drain_silences_the_node_but_not_a_database_that_stayed(
     cluster: FakeCluster, servers: ManagedServers, hook: HookReceiver
 ) -> None:
     appliance = await add_server(servers, "shop", hosts=("two",))
-    await set_draining(servers.store, "two", True)  # At cluster version 1, no database moves.
+    cluster.one.is_disk_full = True  # The database cannot move.
+    await set_draining(servers.store, "two", True)
     await lose_node_two(servers, cluster, appliance)
     assert await events_after(hook, REMAINING_S) == OUTAGE
     assert await events_after(hook, 40) == OUTAGE

@@ -15,7 +15,7 @@ from controller.model.endpoints.apps import CREATE_APP
 from controller.state.alerts.problems import from_condition
 from controller.state.alerts.silences import silenced_until
 from discovery.client import Store
-from hostd import cluster_version, silences
+from hostd import silences
 from hostd.problems import publish_problems
 from hostd.tables import SILENCES
 from hostd.types import Condition, Silence
@@ -81,7 +81,6 @@ async def test_silence_is_listed_and_audited_and_postpones_only_its_problems(
 ) -> None:
     await operator.connect(api.address)
     await api.send(CREATE_APP(body=NewApp(name="shop")))
-    await cluster_version.advance(raw_store, cluster_version.TOLERANT_RECORDS)
     add = ("alert", "silence", "add", "Migrating")
     for options, code in (("", 64), ("--all --for 8d", 64), ("--kind typo", 64), ("--node typo", 66), ("-a typo", 66)):
         await operator.flynn(*add, *options.split(), code=code)

@@ -12,7 +12,6 @@ from controller.model.forks import ForkSettings
 from controller.model.recovery_kit import KitSettings
 from controller.model.volume_backups import NewVolumeBackupPolicy
 from controller.state.store import ControllerStore
-from hostd import cluster_version
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, running_controller
 from tests.controller.loops.backups.test_manager import volume_backup_service
@@ -30,7 +29,6 @@ async def test_compose_volume_is_backed_up_until_its_owner_opts_out(
     discovery: MemoryDiscovery, cluster: FakeCluster, store: ControllerStore
 ) -> None:
     service = volume_backup_service(store)
-    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
     async with (
         running_controller(discovery) as controller,
         FullControllerClient(f"http://127.0.0.1:{controller.port}", KEY) as client,
@@ -47,20 +45,18 @@ async def test_compose_volume_is_backed_up_until_its_owner_opts_out(
         assert await store.raw.get(tables.VOLUME_BACKUP_OPT_OUTS.key(f"{shop.id}.data")) is None
 
 
-async def test_recovery_kit_covers_every_app_once_all_nodes_are_updated(
+async def test_recovery_kit_covers_every_app(
     client: FullControllerClient, cluster: FakeCluster, store: ControllerStore
 ) -> None:
     await deploy_shop(client, cluster)
-    await tables.RECOVERY_KIT.put(store.raw, "", KitSettings(recipient="", mac_key=b""))
     assert await intervals_s(store) == []
-    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
+    await tables.RECOVERY_KIT.put(store.raw, "", KitSettings(recipient="", mac_key=b""))
     assert await intervals_s(store) == [3600]
 
 
 async def test_fork_gets_no_default_backups(
     client: FullControllerClient, cluster: FakeCluster, store: ControllerStore
 ) -> None:
-    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
     shop = await deploy_shop(client, cluster)
     await store.change_app(shop.id, lambda app: replace(app, fork=ForkSettings(id=shop.id, is_ready=True)))
     await asyncio.sleep(1)

@@ -37,7 +37,6 @@ from discovery import clock
 from discovery.client import Services
 from discovery.kit.cli import run_cli
 from discovery.wire.errors import Conflict, Invalid, NotFound
-from hostd import cluster_version
 from hostd.errors import ImageNotFound, LaunchFailed
 from hostd.tables import PROBLEMS, VOLUMES
 from hostd.types import JobSpec
@@ -183,7 +182,7 @@ async def test_new_leader_finishes_a_restore(shop: BackedUpShop, has_task: bool)
     _, spec = await shop.job("restore")
     await shop.leader.aclose()
     assert "hidden" not in repr(await tables.TASKS.list(shop.store.raw))
-    if not has_task:  # as after a leader of version 0.3.0
+    if not has_task:
         (name,) = (await tables.TASKS.list(shop.store.raw)).complete()
         await tables.TASKS.delete(shop.store.raw, name)
     await shop.start_leader()
@@ -444,13 +443,9 @@ async def test_unreadable_record_keeps_the_history_and_the_repository(shop: Back
     await shop.finish("backup")
 
 
-async def test_snapshots_wait_until_every_node_is_updated(shop: BackedUpShop) -> None:
-    with pytest.raises(Conflict, match="until every node is updated"):
-        await shop.service.enable(shop.app, "data", NewVolumeBackupPolicy(pause_max_s=5))
-    for expected in (msgspec.UNSET, 10):
-        await shop.service.request(shop.app, "data", "backup")
-        assert (await shop.finish("backup")).snapshot_pause_max_s == expected
-        await cluster_version.advance(shop.store.raw, cluster_version.TOLERANT_RECORDS)
+async def test_backup_reads_a_snapshot_by_default(shop: BackedUpShop) -> None:
+    await shop.service.request(shop.app, "data", "backup")
+    assert (await shop.finish("backup")).snapshot_pause_max_s == 10
 
 
 @ends_problem("volume-backup-not-instant")
@@ -462,7 +457,6 @@ async def test_backup_that_is_not_an_instant_is_a_problem_until_it_may_pause_lon
             assert await asyncio.to_thread(run_cli, flynn_command, args) == 0
         return capsys.readouterr().out
 
-    await cluster_version.advance(shop.store.raw, cluster_version.TOLERANT_RECORDS)
     await flynn("cluster", "add", "default", shop.url, KEY)
     await shop.service.request(shop.app, "data", "backup")
     await shop.finish("backup", snapshot_error="it is large")

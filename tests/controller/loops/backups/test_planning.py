@@ -283,12 +283,13 @@ def test_verification_applies_only_to_the_repository_that_was_tested() -> None:
     )
     new, tested = replace(BACKUP, id="bb"), {"verified_at": 5, "verification_error": "x"}
     kept: dict[str, Any]
-    for repository, kept in (("repo", tested), ("other", {"verification_attempted_at": 0})):
+    moved = {"verification_attempted_at": 0, "backups": (BACKUP, new), "former_repositories": {BACKUP.id: "repo"}}
+    for repository, kept in (("repo", tested | {"backups": (new,)}), ("other", moved)):
         run = run_of("backup", repository=repository, volume_id="new", size_bytes=7)
         state = replace(backup_state(**tested, needs_repair=True, backup_error="x"), run=run)
         result = VolumeJobResult(new_backup=new, remaining_ids=("bb",))
-        after, _ = planning.with_result(state, result, {}, NOW_S, keeps_former=False)
-        assert after == backup_state(**kept, backups=(new,), repository=repository, volume_id="new", size_bytes=7)
+        after, _ = planning.with_result(state, result, {}, NOW_S)
+        assert after == backup_state(**kept, repository=repository, volume_id="new", size_bytes=7)
 
 
 def test_restore_clears_errors_and_keeps_earlier_copies() -> None:

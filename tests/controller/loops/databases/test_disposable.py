@@ -29,7 +29,6 @@ from controller.state.resources.cloning import CHECKPOINT_TIMEOUT_S
 from controller.state.resources.observed import ObservedMember
 from controller.state.resources.reports import disposable_state
 from discovery.wire.errors import Conflict
-from hostd import cluster_version
 from hostd.tables import INTERNAL_ROUTES
 from tests.controller.loops.databases.test_lost_node import problems
 from tests.controller.loops.databases.test_manager import ManagedServers, published_config
@@ -60,7 +59,6 @@ async def fork_database(servers: ManagedServers) -> tuple[App, Appliance]:
 
 async def add_dedicated_server(servers: ManagedServers) -> Appliance:
     """Return the running server of `shop-db`, which belongs to the app `shop`."""
-    await cluster_version.advance(servers.store.raw, cluster_version.TOLERANT_RECORDS)
     await servers.client.create_app(NewApp(name="shop"))
     origin = await servers.add("shop-db")
     servers.host.placeholders.clear()

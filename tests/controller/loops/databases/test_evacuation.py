@@ -9,7 +9,6 @@ import pytest
 from controller.appliances.providers.registry import PROVIDER_NAMES, server_provider
 from controller.model.resources import BACKUP_PROVIDER, Appliance, Inventory
 from discovery.wire.errors import Unavailable
-from hostd import cluster_version
 from hostd.cli.cluster import wait_for_moves
 from hostd.diagnosis import moves_in_drain
 from tests.controller.loops.databases.test_manager import ManagedServers
@@ -34,7 +33,6 @@ async def test_server_keeps_running_until_a_node_is_ready_for_it(
         add_resource(inventory, appliance, "cache", attachments={})
         return appliance
 
-    await cluster_version.advance(servers.store.raw, cluster_version.TOLERANT_RECORDS)
     await servers.inventory.set_image("valkey", servers.image)
     appliance = await servers.inventory.update(add)
     job = (await async_wait_until("the server runs", lambda: servers.jobs(appliance)))["member-1"]

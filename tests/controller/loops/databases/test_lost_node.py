@@ -32,7 +32,6 @@ from controller.model.resources import (
 from controller.state.resources import records
 from discovery import clock
 from discovery.wire.errors import Conflict, Invalid
-from hostd import cluster_version
 from hostd.errors import NodeHasVolumes
 from hostd.tables import PROBLEMS
 from hostd.types import Condition
@@ -46,7 +45,6 @@ from tests.support.hints import ends_problem, hint_command
 
 async def add_servers(servers: ManagedServers, *, data_host: str, store_host: str) -> tuple[Appliance, Appliance]:
     """Return a Valkey server for the resource `shop-db` with one verified backup, and its backup store."""
-    await cluster_version.advance(servers.store.raw, cluster_version.TOLERANT_RECORDS)
     await servers.store.raw.delete(tables.BUCKET.key())
     await servers.inventory.set_image("valkey", servers.image)
     app = await servers.client.create_app(NewApp(name="shop"))

@@ -48,7 +48,7 @@ from discovery.types import Delete
 from discovery.wire.errors import Conflict, Forbidden, Invalid
 from discovery.wire.http.client import HttpClient
 from hostd.errors import ImageNotFound
-from hostd.tables import ALL_REDUNDANT_VOLUMES, INTERNAL_ROUTES, PRIMARIES, PROBLEMS, SUSPENSIONS, UPDATE_LOCK
+from hostd.tables import INTERNAL_ROUTES, PRIMARIES, PROBLEMS, REDUNDANT_VOLUMES, SUSPENSIONS, UPDATE_LOCK
 from hostd.types import MIB, Job, LayerRef, LogLine, Suspension
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
@@ -327,7 +327,7 @@ async def test_only_volumes_of_standbys_are_redundant_and_only_those_of_retired_
 ) -> None:
     async def redundant_ids() -> list[str]:
         await asyncio.sleep(1)
-        stored = await ALL_REDUNDANT_VOLUMES.get(servers.store.raw)
+        stored = await REDUNDANT_VOLUMES.get(servers.store.raw, appliance.name)
         assert stored is not None
         return stored
 
@@ -531,7 +531,7 @@ async def test_new_leader_adopts_a_test_restore_and_reports_its_last_error_line(
     await servers.report(appliance, 1, role="primary")
     await asyncio.sleep(1)
     await servers.leader.aclose()
-    if not has_task:  # as after a leader of version 0.3.0
+    if not has_task:
         (name,) = (await tables.TASKS.list(servers.store.raw)).complete()
         await tables.TASKS.delete(servers.store.raw, name)
     await servers.start_leader()

@@ -268,11 +268,11 @@ def test_repository_stays_when_nodes_join_and_is_replaced_once_no_copy_is_reacha
     assert first[0] in {appliance.former_repository for appliance in inventory.appliances.values()}
 
 
-def test_backup_store_gets_a_second_member_once_no_old_code_can_run() -> None:
+def test_backup_store_gets_a_second_member_once_it_has_a_copy_set() -> None:
     store, copies = add_appliance(Inventory(), PRIMARY, provider="backups"), CopySet(primary=1, in_sync=(1,))
-    for record, is_updated, hosts in ((None, True, "a"), (copies, False, "a"), (copies, True, "ab")):
+    for record, hosts in ((None, "a"), (copies, "ab")):
         statuses = {store.name: ApplianceStatus(copies=record)}
-        observed = PlanningInput(usable_hosts="abc", statuses=statuses, is_updated=is_updated)
+        observed = PlanningInput(usable_hosts="abc", statuses=statuses)
         assert "".join(plan_members(store, [PRIMARY], observed).members.values()) == hosts
 
 
@@ -339,7 +339,7 @@ def test_last_repository_with_backups_is_kept_until_its_successor_covers_a_week(
     status = ApplianceStatus(history=BackupHistory(backups=backups, repository=names["current"]))
     planned_destination(inventory, [PRIMARY], statuses={name: status}, usable_hosts="a", has_bucket=not is_moving)
     assert inventory.appliances[name].former_repository == names.get(kept, "")
-    assert inventory.resources[names["former"]].database.state == ("active" if kept == "former" else "disabled")
+    assert inventory.resources[names["former"]].database.state == ("active" if kept else "disabled")
 
 
 def test_volume_backups_use_an_intact_store_and_keep_their_last_repository() -> None:
@@ -373,7 +373,7 @@ def test_each_change_of_destination_keeps_the_earlier_windows(inventory: Invento
     (name,), repositories = inventory.appliances, []
     status = ApplianceStatus()
     for now_s, has_bucket in ((1000, False), (2000, True), (3000, False)):
-        observed = {"statuses": {name: status}, "now_s": now_s, "has_bucket": has_bucket, "is_updated": True}
+        observed = {"statuses": {name: status}, "now_s": now_s, "has_bucket": has_bucket}
         repositories.append(planned_destination(inventory, [PRIMARY], usable_hosts="a", **observed)[0])
         backups = (StoredBackup(id="1", kind="full", finished_at=now_s + 10),)
         status.history = BackupHistory(backups=backups, restorable_until_at=now_s + 900, repository=repositories[-1])

@@ -9,7 +9,6 @@ from controller import tables
 from controller.model.apps import NewApp
 from controller.model.endpoints.resources import ADD_RESOURCE, GET_BACKUPS, GET_RESOURCE
 from controller.model.resources import DATABASES_FAILED_STATUS, Appliance, CopySource, NewResource, Resource, SeedReport
-from hostd import cluster_version
 from hostd.types import LogLine
 from tests.controller.loops.databases.test_lost_node import problems, report_backup
 from tests.controller.loops.databases.test_manager import ManagedServers, finish_task, published_config
@@ -19,7 +18,6 @@ from tests.controller.state.resources.inventories import add_resource
 
 async def add_shared_server(servers: ManagedServers) -> tuple[Appliance, Resource]:
     """Return a server with a backup and the resource `other-db`, and its resource `shop-db` of the app `shop`."""
-    await cluster_version.advance(servers.store.raw, cluster_version.TOLERANT_RECORDS)
     server, app = await servers.add("other-db"), await servers.client.create_app(NewApp(name="shop"))
     await servers.change(server, is_shared=True)
     resource = await servers.inventory.update(

@@ -17,9 +17,8 @@ from controller.state.resources import records
 from controller.state.resources.inventory import InventoryStore
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
-from hostd import cluster_version
 from hostd.client import NodeRecords
-from hostd.tables import ALL_REDUNDANT_VOLUMES, INTERNAL_ROUTES, PROBLEMS, VOLUMES
+from hostd.tables import INTERNAL_ROUTES, PROBLEMS, VOLUMES
 from tests.controller.loops.databases.test_manager import ManagedServers, published_config
 from tests.controller.loops.databases.test_manager import servers as servers
 from tests.controller.state.resources.inventories import add_appliance, add_resource
@@ -45,12 +44,10 @@ async def purge(servers: ManagedServers, name: str) -> None:
     await asyncio.sleep(30)
 
 
-@pytest.mark.parametrize("version", [1, 2])
 async def test_new_leader_changes_nothing_for_an_unreadable_record_and_serves_other_databases(
-    servers: ManagedServers, version: int
+    servers: ManagedServers,
 ) -> None:
     store = servers.store.raw
-    await cluster_version.advance(store, version)
     await store.delete(tables.BUCKET.key())
     shared, dedicated, other = await add_shared_server(servers), await servers.add("own"), await servers.add("other")
     await asyncio.sleep(5)
@@ -112,14 +109,12 @@ async def test_appliance_of_an_unknown_provider_is_frozen_and_reported(servers: 
     assert (len(servers.jobs(appliance)), servers.host.stops) == (1, [])
 
 
-async def test_each_tenant_gets_its_own_record_once_the_cluster_version_rises(servers: ManagedServers) -> None:
+async def test_each_tenant_gets_its_own_record(servers: ManagedServers) -> None:
     store, appliance = servers.store.raw, await add_shared_server(servers)
-    databases = (await published_config(servers, appliance)).databases
-    assert (len(databases), (await tables.DATABASE_CONFIGS.list(store)).readable) == (2, {})
-    await cluster_version.advance(store, 2)
+    databases = [item.database for item in (await servers.inventory.read()).resources_in(appliance)]
+    assert len(databases) == 2
     assert (await published_config(servers, appliance)).databases == ()
     assert set((await tables.DATABASE_CONFIGS.list(store)).readable.values()) == set(databases)
-    assert await ALL_REDUNDANT_VOLUMES.get(store) is None
     assert [volume.name for volume in await NodeRecords(store).volumes("one")] == ["member-1"]
     await purge(servers, "db")
     await servers.inventory.update(lambda current: current.resources.pop("db"))
@@ -145,15 +140,16 @@ async def test_more_removed_resources_than_fit_in_a_transaction_count_down(serve
 async def test_server_outlives_the_loss_of_its_last_resource_record(servers: ManagedServers, is_shared: bool) -> None:
     store, appliance = servers.store.raw, await servers.add("db")
     await servers.change(appliance, is_shared=is_shared)
-    config = await published_config(servers, appliance)
+    config, lost = await published_config(servers, appliance), (await servers.inventory.read()).resources["db"]
     await tables.RESOURCES.delete(store, "db")
     await asyncio.sleep(60)
     assert (len(servers.jobs(appliance)), servers.host.stops) == (1, [])
     assert await published_config(servers, appliance) == config
+    assert lost.database in (*config.databases, *(await tables.DATABASE_CONFIGS.list(store)).readable.values())
     (problem,) = await PROBLEMS.get(store, "resources") or []
     assert appliance.name in problem.message
 
-    name = config.databases[0].name if is_shared else "none"
+    name = lost.database.name if is_shared else "none"
     database = {"name": name, "state": "deleted", "logins": [{"username": "", "password": ""}]}
     documented = {"name": "lost-db", "provider": "postgres", "appliance": appliance.name, "database": database}
     await store.put(tables.RESOURCES.key("lost-db"), json.dumps(documented).encode())
@@ -175,19 +171,14 @@ async def test_server_with_more_deleted_resources_than_fit_in_a_transaction_is_d
     assert (inventory.appliances, inventory.resources_in(appliance), inventory.unreadable_resources) == ({}, [], {})
 
 
-@pytest.mark.parametrize("versions", [(1, 1), (1, 2), (2, 2)])
-async def test_database_without_a_record_outlives_its_neighbors(
-    servers: ManagedServers, versions: tuple[int, int]
-) -> None:
+async def test_database_without_a_record_outlives_its_neighbors(servers: ManagedServers) -> None:
     store = servers.store.raw
-    await cluster_version.advance(store, versions[0])
     appliance = await add_shared_server(servers)
     await asyncio.sleep(5)
     lost = (await servers.inventory.read()).resources["db"]
     await tables.RESOURCES.delete(store, "db")
     await asyncio.sleep(5)
     await servers.leader.aclose()
-    await cluster_version.advance(store, versions[1])
     await servers.start_leader()
     await purge(servers, "neighbor")
     assert not await servers.store.is_purged(appliance.id)

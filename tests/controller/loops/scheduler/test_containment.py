@@ -28,7 +28,7 @@ from controller.state.store import ControllerStore
 from controller.state.trash import AppTrash
 from discovery.client import Services
 from discovery.kit.table import Table
-from hostd import cluster_version, suspension
+from hostd import suspension
 from hostd.client import NodeRecords
 from hostd.tables import NODES, SUSPENSIONS, VOLUMES
 from hostd.types import MIB, Node, Resources, Suspension
@@ -185,7 +185,6 @@ async def test_concurrent_passes_do_not_overcommit_a_host(store: ControllerStore
 async def test_suspended_app_gets_no_work_and_only_a_cluster_admin_can_repair_it(
     controller: ControllerDaemon, client: FullControllerClient, store: ControllerStore, host: FakeHost
 ) -> None:
-    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
     app = await running_app(client, host, 2)
     key = await sign_in(controller, "mallory", RoleGrant(role="admin", app_id=app.id, can_read_secrets=True))
     await suspension.suspend(store.raw, host.run_dir, app.name)

@@ -18,27 +18,23 @@ from urllib.parse import parse_qs
 
 import pytest
 
-from controller.client import asynchronous
 from controller.daemon import ControllerDaemon
 from controller.loops.webhooks import transport
 from controller.loops.webhooks.forge_client import ForgeClient, api_url
 from controller.loops.webhooks.gate import version_order
 from controller.loops.webhooks.transport import ForgeError, ForgeTransport
-from controller.model.api_version import FIRST_API_VERSION
 from controller.model.apps import App
 from controller.model.builds import GitBranch
 from controller.model.ci import Delivery, ForgeKind, NewWebhook, WebhookOptions
-from controller.model.endpoints.webhooks import PUT_WEBHOOK
 from controller.model.routes import NewRoute
 from controller.state import validation
 from controller.state.store import ControllerStore
-from discovery.wire.errors import Conflict, Invalid, ServiceError
+from discovery.wire.errors import Invalid
 from discovery.wire.tls.certificates import create_self_signed
-from hostd import cluster_version
 from hostd.tables import NODES
 from hostd.types import Node
 from tests.controller.cli.conftest import home as home
-from tests.controller.conftest import KEY, running_controller
+from tests.controller.conftest import running_controller
 from tests.controller.loops.alerts.conftest import Operator
 from tests.controller.loops.alerts.conftest import operator as operator
 from tests.controller.loops.webhooks.test_runner import build_requests as build_requests
@@ -123,7 +119,6 @@ class SimulatedForge:
 @pytest.fixture
 async def forge(store: ControllerStore, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SimulatedForge]:
     monkeypatch.setattr(transport, "REFUSED_NETWORKS", ())
-    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
     await store.create_app(App(id="id-git", name="gitreceive", meta={"system": "true"}))
     await store.create_app(APP)
     port = free_port()
@@ -291,25 +286,12 @@ async def test_addresses_inside_the_cluster_are_refused(
             await ForgeTransport(store.raw).send(APP, f"http://{host}/", {}, b"")
 
 
-async def test_options_are_validated_and_need_an_updated_cluster(controller: ControllerDaemon) -> None:
+async def test_options_are_validated(controller: ControllerDaemon) -> None:
     for options, error, reason in (
         (WebhookOptions(forge="gitea"), Invalid, "need a token"),
         (WebhookOptions(checks_timeout_s=60), Invalid, "needs the forge"),
         (WebhookOptions(forge="gitea", checks_timeout_s=10**6), Invalid, "too long"),
         (WebhookOptions(tag_pattern="^v.*$"), Invalid, "invalid tag pattern"),
-        (WebhookOptions(tag_pattern="v[0-9]*"), Conflict, "every node is updated"),
     ):
         with pytest.raises(error, match=reason):
             await controller.backend.webhooks.put(APP, NewWebhook(url="https://a.test/b", options=options))
-
-
-async def test_old_client_cannot_remove_the_options_that_it_does_not_see(
-    controller: ControllerDaemon, forge: SimulatedForge, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(asynchronous, "API_VERSION", FIRST_API_VERSION)
-    put = PUT_WEBHOOK("shop", body=NewWebhook(url=forge.url, token=TOKEN))
-    async with asynchronous.ControllerClient(f"http://127.0.0.1:{controller.port}", KEY) as client:
-        await client.send(put)
-        await configure(controller, forge, tag_pattern="v*")
-        with pytest.raises(ServiceError, match="would remove"):
-            await client.send(put)

@@ -24,7 +24,6 @@ from controller.model.deployments import RenamePlan, RestartPlan
 from controller.model.endpoints.metrics import GET_APP_METRICS, GET_NODE_METRICS, GET_USAGE, SCRAPE_METRICS
 from controller.model.metrics import RANGES_S, ClusterUsage, CurrentUsage, MetricSeries, PercentileSeries
 from controller.model.metrics_summary import summarize
-from controller.server.api.old_clients import without_newer_fields
 from controller.server.metrics.prometheus import ClusterCollector
 from controller.server.metrics.service import CACHE_TTL_S, MetricsService, UsageSnapshot, merge
 from controller.state.fleet.diff import JobGroup, ObservedJob
@@ -109,7 +108,6 @@ async def test_percentiles_are_those_of_all_nodes_responses(
     assert {name: each.overall_ms for name, each in series.latency_percentiles.items()} == expected
     assert {name: each.values_ms[-1] for name, each in series.latency_percentiles.items()} == expected
     assert usage.apps[app.id].latency_percentiles_ms == expected
-    assert b"percentiles" not in encode(without_newer_fields([series, usage]))
 
 
 async def test_app_has_no_values_before_its_creation(

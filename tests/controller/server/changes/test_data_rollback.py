@@ -41,7 +41,6 @@ from controller.model.restore_points import DataRollbackPlan, NewDataRollback
 from controller.state.resources import records
 from discovery import clock
 from discovery.wire.errors import Conflict, Forbidden, NotFound
-from hostd import cluster_version
 from hostd.tables import CONTROLLER_LEADER
 from hostd.types import MIB
 from tests.controller.client import FullControllerClient
@@ -159,7 +158,6 @@ class Shop:
 
 @pytest.fixture
 async def shop(servers: ManagedServers) -> AsyncIterator[Shop]:
-    await cluster_version.advance(servers.store.raw, cluster_version.TOLERANT_RECORDS)
     shop = Shop(servers)
     shop.app = await running_app(servers.client, servers.host, 2, "shop")
     for route in await servers.client.send(LIST_ROUTES("shop")):  # There is no router that a probe could reach.

@@ -35,7 +35,6 @@ from controller.server import probe
 from controller.server.changes import rehearsal
 from discovery.client import Store
 from discovery.wire.errors import Forbidden, Invalid
-from hostd import cluster_version
 from hostd.tables import CONTROLLER_LEADER
 from hostd.types import MIB, Port, Resources, VolumeMount
 from tests.controller.client import FullControllerClient
@@ -140,7 +139,6 @@ async def test_failed_release_command_deploys_nothing(
 async def test_rehearsal_comes_first(
     client: FullControllerClient, host: FakeHost, raw_store: Store, production: App, is_required: bool, exit_status: int
 ) -> None:
-    await cluster_version.advance(raw_store, cluster_version.TOLERANT_RECORDS)
     if is_required:
         await tables.REHEARSAL_RULES.put(raw_store, production.id, RehearsalRule())
     release = await build(client, "aaa", release=MIGRATION)

@@ -39,7 +39,6 @@ from controller.model.shared_variables import SharedEnvEdit
 from controller.state.rollout import rollback_release
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
-from hostd import cluster_version
 from hostd.tables import CONTROLLER_LEADER
 from hostd.types import Port
 from tests.controller.client import FullControllerClient
@@ -67,11 +66,6 @@ async def set_env(client: FullControllerClient, app: str, *unset: str, **values:
 
 def job_values(host: FakeHost, name: str = "KEY") -> dict[str, str | None]:
     return {job.spec.labels["app_name"]: job.spec.env.get(name) for job in host.running_jobs()}
-
-
-@pytest.fixture(autouse=True)
-async def updated_cluster(raw_store: Store) -> None:
-    await cluster_version.advance(raw_store, cluster_version.TOLERANT_RECORDS)
 
 
 @pytest.fixture

@@ -18,10 +18,8 @@ from controller.model.errors import BudgetExceeded, LimitExceeded
 from controller.model.quotas import Quota
 from controller.model.resources import NewResource
 from controller.model.routes import NewRoute
-from controller.server.changes import records
 from controller.state.admission.usage import APP_DATABASES_MAX
 from discovery.client import Store
-from hostd import cluster_version
 from hostd.tables import CONTROLLER_LEADER
 from hostd.types import MIB
 from router.errors import RouteExists
@@ -29,7 +27,7 @@ from router.routes import AUTOMATIC_PORTS
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.server.changes.helpers import apply_request, error_code_of, set_env
+from tests.controller.server.changes.helpers import apply_request, error_code_of
 
 SERVER = {"provider": "postgres", "is_dedicated": True, "memory_bytes": 512 * MIB}
 
@@ -79,7 +77,7 @@ async def test_routes_of_one_plan_conflict(client: FullControllerClient) -> None
 
 
 async def take_leadership(store: Store) -> None:
-    """Hold the leader's key and run no changes, as a controller of release 0.3.0 does."""
+    """Hold the leader's key and run no changes."""
     await store.put(CONTROLLER_LEADER.key(), b"other", lease=await store.lease_grant(600))
     await asyncio.sleep(1)
 
@@ -101,19 +99,3 @@ async def test_resumed_apply_prunes_only_what_was_confirmed(
     assert await error_code_of(client, change) == ("release_outdated" if has_new_route else None)
     ports = {route.port for route in await client.send(LIST_ROUTES("example")) if route.kind == "tcp"}
     assert ports == ({3100, 3101} if has_new_route else set())
-
-
-@pytest.mark.parametrize("expires", [False, True])
-async def test_change_says_that_it_waits_for_an_updated_leader(
-    client: FullControllerClient, raw_store: Store, monkeypatch: pytest.MonkeyPatch, expires: bool
-) -> None:
-    assert await cluster_version.current(raw_store) == 1
-    monkeypatch.setattr(records, "UPDATE_INPUT_TTL_S", 20)
-    await take_leadership(raw_store)
-    change = await set_env(client, A="1")
-    async with aclosing(client.stream(WATCH_CHANGE(change.id))) as events:
-        assert "release 0.3.0 runs no changes" in (await anext(events)).lines[0].text
-    await asyncio.sleep(25 if expires else 0)
-    await CONTROLLER_LEADER.delete(raw_store)
-    assert await error_code_of(client, change) == ("change_failed" if expires else None)
-    assert (await client.current_release("example")).env == ({} if expires else {"A": "1"})

@@ -24,7 +24,6 @@ from controller.state.record_check import RecordCheck
 from discovery import clock
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.http.client import HttpClient, exchange_observer
-from hostd import cluster_version
 from hostd.tables import SUSPENSIONS
 from hostd.types import LayerRef, Suspension
 from tests.controller.client import FullControllerClient
@@ -41,7 +40,6 @@ SCHEDULE = {"name": "a", "cron_expression": "* * * * *", "args": ["a"]}
 @pytest.fixture
 async def http(controller: ControllerDaemon, client: FullControllerClient, host: FakeHost) -> AsyncIterator[HttpClient]:
     """A cluster admin. Team red has a quota of two jobs, and the app `evil` with one."""
-    await cluster_version.advance(controller.store.raw, 2)
     await running_app(client, host, 1, "evil")
     async with connect(controller, KEY) as http:
         for team in ("red", "blue"):

@@ -19,7 +19,6 @@ from controller.state.admission.usage import APP_STORE_MAX_BYTES
 from controller.state.fleet.ports import APP_PORTS_MAX
 from discovery import clock
 from discovery.wire.http.server import decode_request
-from hostd import cluster_version
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, running_app
 from tests.controller.fake_host import FakeHost
@@ -55,7 +54,6 @@ async def deploy_without_delay(controller: ControllerDaemon, key: str, app: App)
 async def test_another_team_deploys_during_and_after_an_attack(
     controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
 ) -> None:
-    await cluster_version.advance(controller.store.raw, 2)
     apps, keys = {}, {}
     async with connect(controller, KEY) as root:
         for name in ("red", "blue"):

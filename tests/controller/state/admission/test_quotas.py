@@ -18,9 +18,8 @@ from controller.model.releases import ProcessType
 from controller.model.schedules import Schedule
 from discovery import clock
 from discovery.errors import RecordUnreadable
-from discovery.wire.errors import Conflict, Invalid
+from discovery.wire.errors import Invalid
 from discovery.wire.http.client import HttpClient
-from hostd import cluster_version
 from hostd.types import MIB, Resources
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
@@ -35,7 +34,6 @@ JOB = {"args": ["serve"], "is_detached": True}
 @pytest.fixture
 async def http(controller: ControllerDaemon, client: FullControllerClient, host: FakeHost) -> AsyncIterator[HttpClient]:
     """A cluster admin. Team red has the app `example` with two jobs."""
-    await cluster_version.advance(controller.store.raw, 2)
     await running_app(client, host, 2)
     async with connect(controller, KEY) as http:
         await http.request("POST", "/teams", body={"name": "red"})
@@ -55,14 +53,6 @@ async def deploy(client: FullControllerClient, resources: Resources) -> None:
     processes = {"web": ProcessType(args=("serve",), resources=resources)}
     release = await new_release(client, await client.app("example"), processes=processes)
     await client.create_deployment("example", NewDeployment(release_id=release.id))
-
-
-async def test_limits_wait_for_the_cluster_version(controller: ControllerDaemon) -> None:
-    await controller.backend.directory.add_team("red")
-    async with connect(controller, KEY) as http:
-        for path in ("/quotas/red", "/cluster/job-maximum"):
-            with pytest.raises(Conflict, match="cluster version"):
-                await http.request("PUT", path, body={"memory_bytes": GIB})
 
 
 async def test_each_quota_refuses_every_way_to_grow(

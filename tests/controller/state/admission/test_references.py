@@ -13,8 +13,7 @@ from controller.model.endpoints.jobs import RUN_JOB
 from controller.model.jobs import NewJob
 from controller.model.releases import NewArtifact, ProcessType
 from controller.state.store import ControllerStore
-from discovery.wire.errors import Invalid, ServiceError
-from hostd import cluster_version
+from discovery.wire.errors import Invalid
 from hostd.types import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, next_release, running_app
@@ -63,12 +62,9 @@ async def test_every_path_refuses_a_reference_unless_it_adds_the_resource(
 
 
 async def test_one_off_job_runs_a_process_type_with_whole_urls(
-    client: FullControllerClient, host: FakeHost, store: ControllerStore, app: App
+    client: FullControllerClient, host: FakeHost, app: App
 ) -> None:
     processes = {"console": ProcessType(args=("exit",), env={"A": "${{REDIS_URL}}"})}
-    with pytest.raises(ServiceError, match="a whole URL"):
-        await new_release(client, app, processes=processes)
-    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
     release = await new_release(client, app, processes=processes)
     new = NewJob(args=("console",), release_id=release.id, env={"B": "${{DATABASE_URL}}"}, is_detached=True)
     spec = host.jobs[(await client.send(RUN_JOB(app.id, body=new))).id].spec

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from controller.model.apps import App, NewApp
+from controller.model.apps import App, NewApp, PortReservation
 from controller.model.errors import BudgetExceeded
 from controller.model.formations import Scale
 from controller.model.releases import ProcessType
@@ -20,7 +20,6 @@ from discovery.client import Services, Store
 from discovery.errors import RecordUnreadable
 from discovery.types import Instance
 from discovery.wire.errors import Conflict, Invalid
-from hostd import cluster_version
 from hostd.types import ExtraPorts, JobSpec, Port
 from router.daemon import RouterDaemon
 from router.errors import InvalidRoute
@@ -70,7 +69,7 @@ async def test_successive_and_concurrent_leaders_agree_on_reservations(raw_store
     assert reserved_ports_of(await new_leader.assign(web_job_spec("first"), 1)) == first
     second = reserved_ports_of(await new_leader.assign(web_job_spec("second"), 1))
     third = reserved_ports_of(await old_leader.assign(web_job_spec("third"), 1))
-    assert len(first | second | third) == 3 * ports.BASELINE_PORTS_PER_BLOCK
+    assert len(first | second | third) == 3 * ports.PORTS_PER_BLOCK
 
 
 async def test_a_fixed_port_belongs_to_the_first_app_that_uses_it(raw_store: Store) -> None:
@@ -85,7 +84,7 @@ async def test_a_fixed_port_belongs_to_the_first_app_that_uses_it(raw_store: Sto
 async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped_them(
     raw_store: Store, discovery: MemoryDiscovery, short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57000 + ports.BASELINE_PORTS_PER_BLOCK))
+    monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57000 + ports.PORTS_PER_BLOCK))
     reservations = PortReservations(raw_store)
     only_block = reserved_ports_of(await reservations.assign(web_job_spec("deleted"), 1))
 
@@ -108,7 +107,7 @@ async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped
         directory=short_dir, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1"
     )
     async with Services(discovery.address) as services, asyncio.TaskGroup() as group:
-        await services.register(Instance(id="one", service="deleted-web", host="127.0.0.1", port=57003))
+        await services.register(Instance(id="one", service="deleted-web", host="127.0.0.1", port=57001))
         router = RouterDaemon(settings, raw_store, services, "127.0.0.1")
         router_task = group.create_task(router.run())
         assert not await is_block_reusable("127.0.0.1"), "the router still has an instance on a reserved port"
@@ -126,7 +125,7 @@ async def test_each_type_has_ports_for_one_extra_job(raw_store: Store) -> None:
     )
     assert len(reserved_ports_of(await reservations.assign(spec, 3))) == 8
     web = await reservations.assign(spec, 4)
-    assert (len(reserved_ports_of(web)), web.ports[2]) == (16, Port(number=81))
+    assert (len(reserved_ports_of(web)), web.ports[2]) == (10, Port(number=81))
     worker = await reservations.assign(replace(spec, labels={"app": "a", "type": "worker"}), 1)
     assert reserved_ports_of(worker).isdisjoint(reserved_ports_of(web))
 
@@ -185,7 +184,7 @@ async def test_unreadable_reservation_keeps_only_its_own_ports(raw_store: Store)
 async def test_team_with_many_small_apps_leaves_ports_for_others(
     raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57064))
+    monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57016))
     apps = {id: App(id=id, name=id, team_id="blue" if id == "z" else "red") for id in "abcdefghz"}
     reservations = PortReservations(raw_store, apps)
     for app_id in "abcdefg":
@@ -199,8 +198,8 @@ async def test_team_with_many_small_apps_leaves_ports_for_others(
 async def test_small_blocks_avoid_those_of_version_1_even_if_they_are_unreadable(raw_store: Store) -> None:
     await raw_store.put(PORT_RESERVATIONS.key("57008"), b"{")
     reservations = PortReservations(raw_store)
-    old_ports = reserved_ports_of(await reservations.assign(web_job_spec("old"), 1))
-    await cluster_version.advance(raw_store, cluster_version.TOLERANT_RECORDS)
+    old_ports = set(range(57000, 57008))
+    await PORT_RESERVATIONS.put(raw_store, "57000", PortReservation(first=57000, last=57007, app_id="old", type="web"))
     assert reserved_ports_of(await reservations.assign(web_job_spec("new"), 1)) == {57016, 57017}
     assert reserved_ports_of(await reservations.assign(web_job_spec("old"), 8)) == old_ports | {57018, 57019}
 
@@ -209,7 +208,6 @@ async def test_extra_ports_are_used_once_the_others_are_taken(
     raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57002))
-    await cluster_version.advance(raw_store, cluster_version.TOLERANT_RECORDS)
     reservations = PortReservations(raw_store)
     await reservations.assign(web_job_spec("first"), 1)
     with pytest.raises(Conflict, match="all 2 app ports are reserved"):
@@ -219,9 +217,6 @@ async def test_extra_ports_are_used_once_the_others_are_taken(
 
 
 async def test_extra_ports_never_include_a_routed_or_fixed_port(raw_store: Store) -> None:
-    with pytest.raises(Conflict, match="until every node is updated"):
-        await ports.extend_app_ports(raw_store, ExtraPorts())
-    await cluster_version.advance(raw_store, cluster_version.TOLERANT_RECORDS)
     reservations, route = PortReservations(raw_store), Route(id="1", kind="tcp", port=25565, service="a-web")
     await Routes(raw_store).add(route)
     await reservations.assign(web_job_spec("a", 27017), 1)
@@ -241,7 +236,6 @@ async def test_sleeping_app_gives_up_its_ports_once_they_are_scarce_and_wakes_on
     client: FullControllerClient, host: FakeHost, raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57006))
-    await cluster_version.advance(raw_store, cluster_version.TOLERANT_RECORDS)
     sleeper = await running_app(client, host, 1, "sleeper")
     await POLICIES.put(raw_store, sleeper.id, AppPolicy(sleep_after_s=60))
     await SLEEP_STATES.put(raw_store, sleeper.id, ASLEEP)

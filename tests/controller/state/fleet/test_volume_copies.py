@@ -24,7 +24,6 @@ from discovery import clock
 from discovery.client import Services
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Conflict, NotFound
-from hostd import cluster_version
 from hostd.errors import HostFull, PauseTooLong
 from hostd.types import MIB, CloneSpace, JobSpec, VolumeMove
 from tests.controller import fork_cluster
@@ -40,7 +39,6 @@ from tests.support.waiting import async_wait_until
 
 
 async def create_fork(client: FullControllerClient, store: ControllerStore) -> App:
-    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
     app = await client.create_app(NewApp(name="copy"))
     await store.change_app(app.id, lambda app: replace(app, fork=ForkSettings(id=app.id, is_ready=True)))
     return await store.app(app.id)
@@ -249,7 +247,6 @@ async def test_restore_is_refused_without_a_backup_or_space(backups: VolumeBacku
 
 
 async def test_fork_of_an_earlier_time_has_the_backup_and_the_release_of_that_time(shop: BackedUpShop) -> None:
-    await cluster_version.advance(shop.store.raw, cluster_version.TOLERANT_RECORDS)
     target_at = clock.now_s()
     await asyncio.sleep(5)
     await outcome_of(shop.client, await shop.client.send(PATCH_CONFIG("shop", body=SET_VARIABLE)))

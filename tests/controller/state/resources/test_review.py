@@ -24,7 +24,6 @@ from controller.state.resources.inventory import InventoryStore
 from controller.state.resources.service import ResourceService
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict
-from hostd import cluster_version
 from router.routes import Routes
 from router.settings import basic_auth_digest
 from tests.controller.client import FullControllerClient
@@ -32,11 +31,10 @@ from tests.controller.conftest import KEY, PUSH_KEY, new_release
 
 
 @pytest.fixture
-async def parent(client: FullControllerClient, store: ControllerStore, monkeypatch: pytest.MonkeyPatch) -> App:
+async def parent(client: FullControllerClient, monkeypatch: pytest.MonkeyPatch) -> App:
     async def accept(*_: object) -> None:
         """Accept a copy's source although its server does not run."""
 
-    await cluster_version.advance(store.raw, cluster_version.TOLERANT_RECORDS)
     monkeypatch.setattr(ResourceService, "_check_source", accept)
     meta = {REVIEW_TEMPLATE_META_KEY: "", REVIEW_COPY_META_KEY: "shop-postgres"}
     app = await client.create_app(NewApp(name="shop", meta=meta))

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 import pytest
+from msgspec import UNSET
 from msgspec.json import encode
 from msgspec.structs import replace
 
@@ -39,8 +40,7 @@ from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Invalid
-from hostd import cluster_version
-from hostd.tables import CLUSTER_VERSION, VOLUMES
+from hostd.tables import VOLUMES
 from hostd.types import INTERNAL_ROUTER_PORTS, PROXY_PORTS, READ_PORT_OFFSET, VolumeRecord
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
@@ -270,12 +270,12 @@ async def test_only_copies_and_replaced_resources_are_spare(shop: ShopDatabase) 
         return [item.name for item in records.used_by(await service.inventory.read(), app.id)]
 
     service, app = shop.service, shop.app
-    await shop.store.raw.delete(CLUSTER_VERSION.key())
     await service.add(app, replace(POSTGRES, name="analytics-db", variable="ANALYTICS_DB_URL"))
     await service.add(app, replace(POSTGRES, source=CopySource(resource="shop-db")))
     assert await used_names() == ["analytics-db", "shop-db"]
-    assert b"is_spare_for" not in encode((await service.inventory.read()).resources)
-    await cluster_version.advance(shop.store.raw, cluster_version.TOLERANT_RECORDS)
+    for name, resource in (await service.inventory.read()).resources.items():  # Release 0.3.0 stored no mark.
+        await shop.store.raw.put(tables.RESOURCES.key(name), encode(replace(resource, is_spare_for=UNSET)))
+    assert await used_names() == ["analytics-db", "shop-db"]
     await service.add(app, replace(POSTGRES, name="logs-postgres", variable="LOGS_POSTGRES_URL"))
     await service.attach(app, "analytics-db", NewAttachment(may_displace=True))
     assert await used_names() == ["analytics-db", "logs-postgres"]
@@ -283,16 +283,11 @@ async def test_only_copies_and_replaced_resources_are_spare(shop: ShopDatabase) 
     assert await used_names() == ["analytics-db", "logs-postgres", "shop-db"]
 
 
-async def test_read_only_url_and_the_257th_server_wait_for_the_update(
+async def test_read_only_url_and_the_257th_server_are_accepted(
     shop: ShopDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(records, "INTERNAL_ROUTER_PORTS", INTERNAL_ROUTER_PORTS[len(PROXY_PORTS) :])
     inventory = InventoryStore(shop.store.raw)
     release = Release(id="r", app_id=shop.app.id, number=0, artifact_ids=(), env=READ_ENV)
-    with pytest.raises(Conflict, match="more than 256 database servers until every node"):
-        await inventory.update(add_appliance)
-    with pytest.raises(Conflict, match="read-only database URL until every node"):
-        await shop.store.create_release(release)
-    await cluster_version.advance(shop.store.raw, cluster_version.TOLERANT_RECORDS)
     assert (await inventory.update(add_appliance)).port == PROXY_PORTS.stop
     await shop.store.create_release(release)

@@ -53,10 +53,9 @@ def test_apps_get_the_ports_of_their_clients_and_jobs_without_an_app_get_none() 
 def test_volume_backups_reach_only_the_backup_stores_and_no_app_can_pose_as_one() -> None:
     jobs = [(network_app_id({"volume_backup": "x"}), A), (network_app_id({"volume_backup": "x", "app": "evil"}), B)]
     store = AppNetwork(admitted_clients=(BACKUP_CLIENT,), ports=((15701, 15701), (9, 70000)))
-    for policy, ports in ((NetworkPolicy.of_apps({"store": store}), (15701, 15701)), (POLICY, (15700, 15955))):
-        rules = isolation_rules(policy, jobs, MEMBERS)
-        assert rules
-        assert rules.grants == (PortGrant(addresses=(A,), ports=(ports,)),)
+    rules = isolation_rules(NetworkPolicy.of_apps({"store": store}), jobs, MEMBERS)
+    assert rules
+    assert rules.grants == (PortGrant(addresses=(A,), ports=((15701, 15701),)),)
 
 
 def test_backup_store_beyond_the_proxy_ports_opens_its_route_but_no_port() -> None:

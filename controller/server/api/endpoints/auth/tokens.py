@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.model.auth import TOKEN_TTL_MAX_S, AccessToken, CallerInfo, NewToken, TokenInfo
@@ -37,7 +36,7 @@ async def get_caller(request: ApiRequest[None]) -> CallerInfo:
         grants=tuple(map(names.describe, grants)),
         token=_describe(token, snapshot, names) if token else None,
         permissions=tuple(permission for permission in Permission if request.can(permission)),
-        is_drill=await is_drill(request.backend.store.raw) or UNSET,
+        is_drill=await is_drill(request.backend.store.raw),
     )
 
 

@@ -19,7 +19,6 @@ from controller.server.uploads import add_upload, find_upload
 from discovery.wire.errors import Invalid, ServiceError
 from discovery.wire.fields import convert_query
 from discovery.wire.http.server import iter_body
-from hostd import cluster_version
 
 endpoints = EndpointGroup()
 
@@ -28,7 +27,6 @@ endpoints = EndpointGroup()
 async def create_build(request: ApiRequest[NewBuild]) -> SentEvents[BuildEvent]:
     """Deploy an image, or build and deploy a stored upload or a branch of a git repository."""
     new, builds, requester = request.body, request.backend.builds, request.principal.name
-    await _check_can_rehearse(request, new)
     if not new.upload_id:
         return await _relay(request, builds.build(request.app, new, requester))
     if new.image_reference or new.git:
@@ -42,7 +40,6 @@ async def create_build(request: ApiRequest[NewBuild]) -> SentEvents[BuildEvent]:
 async def upload_build(request: ApiRequest[None]) -> SentEvents[BuildEvent]:
     """Build and deploy the request body, a tar archive that may be compressed with gzip."""
     info, archive = _upload_info(request), iter_body(request.http)
-    await _check_can_rehearse(request, info)
     return await _relay(request, request.backend.builds.upload(request.app, info, archive, request.principal.name))
 
 
@@ -68,12 +65,6 @@ async def store_upload(request: ApiRequest[None]) -> SentEvents[UploadReceipt]:
         yield UploadReceipt(id=id)
 
     return await request.send_events(receipt())
-
-
-async def _check_can_rehearse(request: ApiRequest[Any], source: NewBuild | UploadInfo) -> None:
-    """The git-receive of release 0.3.0 would deploy without the rehearsal."""
-    if source.is_rehearsed:
-        await cluster_version.require(request.backend.store.raw, cluster_version.TOLERANT_RECORDS, "a rehearsal")
 
 
 def _upload_info(request: ApiRequest[None]) -> UploadInfo:

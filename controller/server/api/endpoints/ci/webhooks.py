@@ -7,8 +7,6 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from controller import tables
-from controller.model.api_version import UPDATE_CLIENT_HINT, ClientOutdated
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App
 from controller.model.ci import Delivery, DeliveryLog, NewWebhook, Webhook, WebhookInfo
 from controller.model.endpoints.webhooks import GET_DELIVERY, GET_WEBHOOK, PUT_WEBHOOK, RECEIVE_DELIVERY, REMOVE_WEBHOOK
@@ -29,11 +27,6 @@ async def get_webhook(request: ApiRequest[None]) -> WebhookInfo:
 @endpoints.add(PUT_WEBHOOK)
 async def put_webhook(request: ApiRequest[NewWebhook]) -> WebhookInfo:
     """Add or update an app's webhook, and get its secret."""
-    if request.is_from_old_client and not request.body.options:
-        old = await tables.WEBHOOKS.get(request.backend.store.raw, request.app.id)
-        if old and old.options:  # Without them, every push would be deployed at once.
-            message = f"the webhook of {request.app.name} has options that this client does not see and would remove"
-            raise ClientOutdated(message, hint=UPDATE_CLIENT_HINT)
     webhook = await request.backend.webhooks.put(request.app, request.body)
     request.audit.discloses_secrets = True
     return replace(await _describe(request.backend, request.app, webhook), secret=webhook.secret)

@@ -22,7 +22,6 @@ from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.cluster_status import current_problems, problems_of_apps
 from discovery import clock
 from discovery.wire.errors import Conflict, Invalid, NotFound
-from hostd import cluster_version
 from hostd.silences import put_silence
 from hostd.tables import NODES, SILENCES
 from hostd.types import Silence, node_cause
@@ -89,7 +88,6 @@ async def add_silence(request: ApiRequest[NewSilence]) -> Silence:
         raise Invalid(f"{new.kind!r} is not a kind of problem", hint=f"use one of {', '.join(sorted(PROBLEM_KINDS))}")
     if new.node and await store.raw.get(NODES.key(new.node)) is None:
         raise NotFound(f"node {new.node!r} not found", hint="run `flynn node` to list the nodes")
-    await cluster_version.require(store.raw, cluster_version.TOLERANT_RECORDS, "silences")
     if sum(not silence.work for silence in (await SILENCES.list(store.raw)).readable.values()) >= SILENCES_MAX:
         raise Conflict(f"there are already {SILENCES_MAX} silences", hint="remove one first")
     silence = Silence(

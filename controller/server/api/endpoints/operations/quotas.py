@@ -13,7 +13,6 @@ from controller.server.auth.directory import team_not_found
 from controller.state.admission.usage import job_usage
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Invalid
-from hostd import cluster_version
 from hostd.types import Resources
 
 endpoints = EndpointGroup()
@@ -34,7 +33,6 @@ async def get_quota(request: ApiRequest[None]) -> QuotaStatus:
 async def set_quota(request: ApiRequest[Quota]) -> None:
     """Replace a team's quota. An empty one removes it."""
     store, team = request.backend.store.raw, await request.find_team(request.http.path["team_name"])
-    await cluster_version.require(store, cluster_version.TOLERANT_RECORDS, "team quotas")
     request.audit.team_id = team.id
     request.audit.details |= _describe(request.body)
 
@@ -59,7 +57,6 @@ async def get_job_maximum(request: ApiRequest[None]) -> JobMaximum:
 async def set_job_maximum(request: ApiRequest[JobMaximum]) -> None:
     """Replace the highest limits that a job can be given."""
     store, defaults = request.backend.store.raw, job_usage(Resources())
-    await cluster_version.require(store, cluster_version.TOLERANT_RECORDS, "maxima per job")
     for name, limit in asdict(request.body).items():
         if limit is not None and limit < defaults[name]:
             hint = f"use at least {AMOUNT_LABELS[name]}={format_amount(name, defaults[name])}"
