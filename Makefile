@@ -5,7 +5,7 @@ VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
 TIER := $(VENV)/bin/python -m tests.tiers
 
-.PHONY: help images up down purge release deps check test test-cluster test-all test-vm test-vagrant lab fault-injection-test database-failover-test hostile-deployer-test wake-test soak-test partition-test fuzz properties simulation growth scale crash-recovery-test crash-test corruption-test hostile-clients bench failover apps
+.PHONY: help images up down purge release deps check test test-cluster test-production test-all test-vm test-vagrant lab database-failover-test hostile-deployer-test wake-test soak-test partition-test fuzz properties simulation growth scale crash-recovery-test crash-test corruption-test hostile-clients bench failover apps
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-22s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -34,6 +34,7 @@ check: deps ## Check lint, types, imports and documents
 
 APPLIANCE_IMAGES := mariadb postgres restic valkey
 test: APPLIANCE_IMAGES :=
+test-production: APPLIANCE_IMAGES := postgres restic valkey
 images: deps # fills the shared image cache, so that no test waits for mmdebstrap
 ifeq ($(shell id -u),0)
 	@HOSTD_CONFIG=/dev/null HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build
@@ -47,6 +48,9 @@ test: images ## Install the test dependencies, and run the logic tests and (as r
 test-cluster: images ## Test isolation, and the operations that can lose data or take a cluster down (root)
 	@$(TIER) test-cluster $(ARGS)
 
+test-production: images ## Run a real app on three nodes through random operations and faults (root; SEED=1 STEPS=30, or REPLAY="push fork")
+	@$(VENV)/bin/python -m tests.production --seed $(or $(SEED),1) --steps $(or $(STEPS),30) $(if $(REPLAY),--replay $(REPLAY)) $(if $(RELEASES),--releases $(RELEASES)) $(ARGS)
+
 test-all: images ## Run all other tests, and resume after an interruption (root, hours; PART=NAME)
 	@$(TIER) test-all $(addprefix --part=,$(PART)) $(ARGS)
 
@@ -55,9 +59,6 @@ apps: images ## Deploy about thirty sample apps and check that each serves (root
 
 lab: images ## Start a multi-node cluster in namespaces, for fault injection (root; N=3)
 	@$(VENV)/bin/python -m vagrant.lab up $(or $(N),3)
-
-fault-injection-test: images ## Run the fault-injection test, which checks recovery from random faults (root; ROUNDS=20 SEED=1 NODES=3 STORE=etcd FAULTS="power disk")
-	@$(VENV)/bin/python -m tests.lab.fault_injection --rounds $(or $(ROUNDS),20) --seed $(or $(SEED),1) --nodes $(or $(NODES),3) --store $(or $(STORE),own) $(if $(FAULTS),--faults $(FAULTS))
 
 database-failover-test: images ## Fail PostgreSQL over under constant writes, and check every commit (root, hours; ROUNDS=200 SEED=1 FAULTS="kill power")
 	@$(VENV)/bin/python -m tests.lab.database_failover --rounds $(or $(ROUNDS),200) --seed $(or $(SEED),1) $(if $(FAULTS),--faults $(FAULTS))

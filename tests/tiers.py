@@ -96,6 +96,7 @@ TIERS = {
             ),
         ),
         TierPart("faults", SLOW_MARKERS, ("lab/*",)),
+        TierPart("production", SLOW_MARKERS, ("production/*",), worker_count=1),
         TierPart("vm", SLOW_MARKERS, ("vm/*",), worker_count=1, slow_stall_timeout_s=VM_TIMEOUT_S + 600),
         TierPart("components", SLOW_MARKERS, worker_count=3),
     ),

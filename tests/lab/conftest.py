@@ -10,10 +10,9 @@ import pytest
 
 from tests.lab.observers import SingletonMonitor
 from tests.lab.snapshots import start_node, start_three_nodes
-from tests.lab.temporary import temporary_lab_dir
+from tests.lab.temporary import private_lab
 from vagrant.lab.cluster import Lab
-from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import entered_namespace, host_state, sh
+from vagrant.lab.machine import Machine
 
 DEPLOY_PAGE_SCRIPT = """
 set -e
@@ -30,39 +29,11 @@ flynn scale web=3 clock=singleton
 """
 
 
-def task_bugs_on(machine: Machine) -> str:
-    """Return the unexpected exceptions that the supervisors of a running machine's daemons and jobs have logged.
-
-    A plain `OSError` is left out, because tests cause it by filling disks.
-    """
-    if not machine.pid:
-        return ""
-    pattern = r"ERROR discovery\.kit\.health task .*: unexpected (?!OSError)"
-    script = 'grep -saP -m 2 -A 40 "$1" *.log logs/*/*.data'
-    return machine.try_run("sh", "-c", script, "sh", pattern, cwd="/var/lib/hostd").out
-
-
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
     """A lab without machines. The module's tests run in its gateway's network namespace."""
-    with temporary_lab_dir() as directory:
-        lab = Lab(Path(directory) / "lab")
-        lab.open_private()
-        try:
-            with entered_namespace(lab.gateway_netns):
-                yield lab
-            bugs = "\n".join(filter(None, map(task_bugs_on, lab.machines())))
-        finally:
-            lab_markers = [directory, *(machine.link for machine in lab.machines())]
-            cut_power(lab.machines())
-            # Check before closing the lab, because another lab can then reuse its number.
-            leftovers = "\n".join([*host_state(lab_markers).values(), sh("ip", "link")])
-            switch = lab.switch
-            lab.close()
-        assert not [line for line in leftovers.splitlines() if any(marker in line for marker in lab_markers)]
-        assert directory not in Path("/proc/mounts").read_text()
-        assert switch not in sh("ip", "netns")
-        assert not bugs, f"supervised tasks raised unexpected exceptions:\n{bugs}"
+    with private_lab() as lab:
+        yield lab
 
 
 @pytest.fixture(scope="module")

@@ -76,7 +76,6 @@ class SingletonMonitor:
     def __init__(self, address: str) -> None:
         self.lifetimes: dict[bytes, tuple[str, float, float]] = {}
         """The node and the times of the first and last heartbeat, for each process."""
-        self._ignored_until_s: dict[str, float] = {}
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._socket.bind((address, 0))
         self._socket.settimeout(0.5)
@@ -91,15 +90,10 @@ class SingletonMonitor:
                 with suppress(TimeoutError):
                     process_id, (node, _) = self._socket.recvfrom(16)
                     now_s = time.monotonic()
-                    if now_s >= self._ignored_until_s.get(node, 0):
-                        self.lifetimes[process_id] = (node, self.lifetimes.get(process_id, ("", now_s))[1], now_s)
+                    self.lifetimes[process_id] = (node, self.lifetimes.get(process_id, ("", now_s))[1], now_s)
 
         with self._socket, _running_threads([listen], stop):
             yield
-
-    def ignore(self, address: str, duration_s: float) -> None:
-        """Discard the heartbeats of one node for `duration_s`."""
-        self._ignored_until_s[address] = time.monotonic() + duration_s
 
     def is_silent(self) -> bool:
         """Return whether no heartbeat has arrived for a second."""

@@ -29,10 +29,9 @@ import msgspec
 from controller.appliances.providers.base import RUN_DIR
 from controller.model.resources import JOB_UID, ResourceInfo
 from discovery.wire.http.protocol import KEEP_ALIVE_TIMEOUT_S
-from tests.lab.conftest import task_bugs_on
 from tests.lab.daemon_usage import Footprints, describe_growth, sample_footprints, typical_footprints
 from tests.lab.snapshots import start_three_nodes
-from tests.lab.temporary import temporary_lab_dir
+from tests.lab.temporary import task_bugs_on, temporary_lab_dir
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import member_jobs

@@ -1,4 +1,4 @@
-"""Directories for the labs and sandboxes of tests. Each name contains the PID of the process that owns it."""
+"""The labs and sandboxes of tests. The name of each directory contains the PID of the process that owns it."""
 
 from __future__ import annotations
 
@@ -7,10 +7,13 @@ import os
 import re
 import shutil
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from vagrant.lab.cluster import Lab
-from vagrant.lab.sandbox import Sandbox, sh
+from vagrant.lab.machine import Machine, cut_power
+from vagrant.lab.sandbox import Sandbox, entered_namespace, host_state, sh
 
 PARENT_DIR, PREFIX = Path("/var/tmp"), "hostd-e2e-lab-"
 LOCK_FILE = Path("/run/hostd-e2e-cleanup.lock")
@@ -19,6 +22,41 @@ LOCK_FILE = Path("/run/hostd-e2e-cleanup.lock")
 def temporary_lab_dir() -> tempfile.TemporaryDirectory[str]:
     """Create a directory whose subdirectory `lab` can hold a lab."""
     return tempfile.TemporaryDirectory(dir=PARENT_DIR, prefix=f"{PREFIX}{os.getpid()}-")
+
+
+def task_bugs_on(machine: Machine) -> str:
+    """Return the unexpected exceptions that the supervisors of a running machine's daemons and jobs have logged.
+
+    A plain `OSError` is left out, because tests cause it by filling disks.
+    """
+    if not machine.pid:
+        return ""
+    pattern = r"ERROR discovery\.kit\.health task .*: unexpected (?!OSError)"
+    script = 'grep -saP -m 2 -A 40 "$1" /var/log/hostd.log *.log logs/*/*.data'
+    return machine.try_run("sh", "-c", script, "sh", pattern, cwd="/var/lib/hostd").out
+
+
+@contextmanager
+def private_lab() -> Iterator[Lab]:
+    """Open a lab, and move this thread into its gateway's namespace. On exit, check for leaks and logged bugs."""
+    with temporary_lab_dir() as directory:
+        lab = Lab(Path(directory) / "lab")
+        lab.open_private()
+        try:
+            with entered_namespace(lab.gateway_netns):
+                yield lab
+            bugs = "\n".join(filter(None, map(task_bugs_on, lab.machines())))
+        finally:
+            lab_markers = [directory, *(machine.link for machine in lab.machines())]
+            cut_power(lab.machines())
+            # Check before closing the lab, because another lab can then reuse its number.
+            leftovers = "\n".join([*host_state(lab_markers).values(), sh("ip", "link")])
+            switch = lab.switch
+            lab.close()
+        assert not [line for line in leftovers.splitlines() if any(marker in line for marker in lab_markers)]
+        assert directory not in Path("/proc/mounts").read_text()
+        assert switch not in sh("ip", "netns")
+        assert not bugs, f"supervised tasks raised unexpected exceptions:\n{bugs}"
 
 
 def remove_abandoned_labs() -> None:

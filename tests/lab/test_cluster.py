@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
@@ -140,3 +141,14 @@ def test_cluster_recovers_from_power_cut(nodes: Sequence[Machine]) -> None:
         node.power_on()
     wait_until("the app serves", lambda: is_serving(nodes[0]), 120)
     wait_until("every job has restarted", lambda: len(hosts_of_app(nodes[0])) == 4, 120)
+
+
+def test_join_resumes_after_a_power_cut(lab: Lab, node: Machine) -> None:
+    command, new_node = join_command(node), lab.add()
+    with ThreadPoolExecutor() as threads:
+        threads.submit(join, new_node, command)
+        wait_until("the node is admitted", lambda: new_node.name in [member.id for member in node_list(node)])
+        cut_power([new_node])
+    new_node.power_on()
+    assert join(new_node, command) == 0
+    wait_until("the new node serves the app", partial(is_serving, new_node), 180)

@@ -26,8 +26,8 @@ from discovery.wire.errors import ServiceError
 from discovery.wire.tls.certificates import create_self_signed
 from hostd.types import HostStatus
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
-from tests.lab.conftest import task_bugs_on
 from tests.lab.snapshots import is_serving, start_empty_node, start_node, start_three_nodes, up_jobs, wait_for_platform
+from tests.lab.temporary import task_bugs_on
 from tests.lab.test_backup import run_in_app
 from tests.support.s3 import S3Engine, S3Server, best_engine, s3_server
 from tests.support.secret_scan import find_secrets

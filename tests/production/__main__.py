@@ -1,0 +1,58 @@
+"""The production test: a real app on a production cluster, judged by its visitors. See docs/production-test.md."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import sys
+
+from tests.lab.temporary import remove_abandoned_labs
+from tests.production import runner
+from tests.production.known_faults import KNOWN_FAULTS
+from vagrant.lab.sandbox import ROOT
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.production", description=__doc__)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--steps", type=int, default=30, help="the number of random steps")
+    parser.add_argument("--replay", nargs="+", metavar="STEP", help="run these steps instead")
+    parser.add_argument(
+        "--releases",
+        nargs="+",
+        default=[runner.CHECKOUT],
+        help=f"releases, commits or `{runner.CHECKOUT}`: the first is installed, and each update installs the next",
+    )
+    parser.add_argument("--strict", action="store_true", help="do not excuse the known faults")
+    parser.add_argument("--list", action="store_true", help="only print the steps")
+    arguments = parser.parse_args()
+    if arguments.steps < 0:
+        parser.error("--steps must not be negative")
+    steps = arguments.replay or runner.random_steps(arguments.seed, arguments.steps)
+    try:
+        for step in steps:
+            runner.parse_step(step)
+    except ValueError as error:
+        parser.error(str(error))
+    print("Steps:", *steps)
+    if arguments.list:
+        return 0
+    if os.geteuid() != 0:
+        parser.error("the test creates namespaces and cgroups. Run: sudo make test-production")
+    remove_abandoned_labs()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    log_dir = ROOT / f"build/production/{os.getpid()}"
+    try:
+        runner.run(steps, log_dir, releases=arguments.releases, known_faults=() if arguments.strict else KNOWN_FAULTS)
+    except runner.ProductionFailure as failure:
+        print(failure)
+        return 1
+    except KeyboardInterrupt:
+        print(f"Interrupted. The logs are in {log_dir}.")
+        return 130
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,158 @@
+"""The platform's promises, as pure functions of the history. They judge its last step, and know no operation."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from tests.production.history import APPS, STORES, BrokenPromise, ProductionHistory, Rewind, ShopPage, ShopState
+
+DIAGNOSIS_DELAY_MAX_S = 30
+ALERT_DELAY_MAX_S = 120
+ALERT_END_DELAY_MAX_S = 300
+"""docs/alerts.md allows three minutes. A failed schedule first needs a successful run."""
+TASK_LIFETIME_S = 15
+"""How long after its order a task can still be queued or running."""
+REPORT_AGE_MAX_S = 150
+"""The schedule is due every minute."""
+
+
+def check_step(history: ProductionHistory, state: ShopState) -> Iterator[BrokenPromise]:
+    """Judge the last step, which has led to `state`."""
+    rewinds = history.steps[-1].rewinds
+    for store in STORES:
+        yield from check_items(history, store, state.items[store], rewinds.get(store, Rewind(state.at, state.at)))
+    if "page" in rewinds:
+        yield from check_restored_page(history, state.page, rewinds["page"])
+    else:
+        yield from check_deploys(history, state.page)
+    yield from check_inventory(history, state)
+    yield from check_errors(history)
+    yield from check_background_work(history, state)
+    yield from check_status(history)
+    yield from check_alerts(history, state.at)
+
+
+def check_items(
+    history: ProductionHistory, store: str, items: frozenset[str], rewind: Rewind
+) -> Iterator[BrokenPromise]:
+    """Nothing acknowledged is lost beyond the bound, and a restore gives a state that existed."""
+    writes = history.writes(store)
+    acknowledged = [write for write in writes if not write.error]
+    earliest, latest = history.items_at(store, rewind.earliest_at), history.items_at(store, rewind.latest_at)
+    required = (earliest & latest) | {write.item for write in acknowledged if write.started_at > rewind.ended_at}
+    # The writes are sequential, so a state that has one of them also has the earlier ones.
+    in_order = [write.item for write in acknowledged if write.item in latest and write.ended_at < rewind.started_at]
+    while in_order and in_order[-1] not in items:
+        in_order.pop()
+    if lost := required.union(in_order) - items:
+        yield BrokenPromise("data", f"acknowledged {store} are lost: {_sample(lost)}")
+    in_window = (w for w in writes if w.started_at <= rewind.latest_at and (w.error or w.ended_at > rewind.earliest_at))
+    since_switch = (write for write in writes if write.ended_at >= rewind.started_at)
+    if unexpected := items - earliest - latest - {write.item for write in (*in_window, *since_switch)}:
+        yield BrokenPromise("data", f"{store} of another time or app are present: {_sample(unexpected)}")
+
+
+def check_restored_page(history: ProductionHistory, page: ShopPage, rewind: Rewind) -> Iterator[BrokenPromise]:
+    """Restored code, settings and schema served together at the restored time."""
+    pages = [seen for at, seen in history.pages if at <= rewind.earliest_at][-1:]
+    pages += [seen for at, seen in history.pages if rewind.earliest_at < at <= rewind.latest_at]
+    if page not in pages:
+        yield BrokenPromise("restore", f"the shop shows {page}, but showed {pages[-1]} at the restored time")
+
+
+def check_deploys(history: ProductionHistory, page: ShopPage) -> Iterator[BrokenPromise]:
+    """A deploy takes effect if it reports success, and otherwise only if a fault cut it short."""
+    for name, value in page.items():
+        deploys = [(command, part[name]) for command, part in history.steps[-1].deploys if name in part]
+        succeeded = [(command, new) for command, new in deploys if command.status == 0]
+        last_started_at = max((command.started_at for command, _ in succeeded), default=0)
+        expected = {new for command, new in succeeded if command.ended_at >= last_started_at}
+        expected = expected or {history.states[-1].page[name]}
+        for command, new in deploys:
+            is_cut_short = any(item.is_fault for item in history.interruptions_in(command.started_at, command.ended_at))
+            if command.status != 0 and (is_cut_short or name == "products"):  # A failed deploy keeps its migrations.
+                expected.add(new)
+        if value not in expected:
+            yield BrokenPromise("deploy", f"the shop's {name} is {value!r}, but the commands reported {expected}")
+
+
+def check_inventory(history: ProductionHistory, state: ShopState) -> Iterator[BrokenPromise]:
+    """No setting, database or backup disappears, except what is newer than a restored cluster."""
+    rewind = history.steps[-1].rewinds.get("page", Rewind(state.at, state.at))
+    earlier = next((item for item in reversed(history.states) if item.at <= rewind.earliest_at), state)
+    if missing := (earlier.inventory & history.states[-1].inventory) - state.inventory:
+        yield BrokenPromise("inventory", f"no longer listed: {sorted(missing)}")
+
+
+def check_errors(history: ProductionHistory) -> Iterator[BrokenPromise]:
+    """Planned work shows the visitor no error, unless its command announced an interruption."""
+    errors: dict[str, list[str]] = {}
+    for visit in history.visits:
+        if visit.error and visit.ended_at > history.steps[-1].started_at:
+            interruptions = history.interruptions_in(visit.started_at, visit.ended_at)
+            if not any(item.is_fault or visit.app == "shop" for item in interruptions):
+                errors.setdefault(visit.app, []).append(visit.error)
+    for app, messages in errors.items():
+        yield BrokenPromise("errors", f"{len(messages)} visits to the {app} failed unannounced: {set(messages)}")
+
+
+def check_background_work(history: ProductionHistory, state: ShopState) -> Iterator[BrokenPromise]:
+    """Tasks finish and schedules run. With its defaults, Celery loses the tasks that an interruption hits."""
+    lost_tasks: dict[str, list[str]] = {}
+    for order in history.writes("orders"):
+        is_new = order.item > history.states[-1].last_printed
+        is_interrupted = history.interruptions_in(order.started_at, order.ended_at + TASK_LIFETIME_S)
+        is_restored = "orders" in history.steps[-1].rewinds
+        if is_new and order.item in state.overtaken and not (order.error or is_interrupted or is_restored):
+            lost_tasks.setdefault(state.overtaken[order.item], []).append(order.item)
+    for status, items in lost_tasks.items():
+        yield BrokenPromise("tasks", f"orders stay {status}: {_sample(items)}")
+    due_at = state.at - REPORT_AGE_MAX_S
+    if max(state.reported_at, history.states[0].at) < due_at and not _has_trouble(history, due_at, state.at):
+        yield BrokenPromise("schedule", f"the schedule has not run for {REPORT_AGE_MAX_S} s")
+
+
+def check_status(history: ProductionHistory) -> Iterator[BrokenPromise]:
+    """`flynn apps`, `hostd doctor` and the alerts report an app that fails for the visitor."""
+    for reading in history.readings:
+        for app in APPS if reading.at > history.steps[-1].started_at else ():
+            outage_s = _outage_s(history, app, reading.at)
+            if outage_s > DIAGNOSIS_DELAY_MAX_S and reading.app_states.get(app) == "up":
+                yield BrokenPromise("apps", f"flynn apps says that the {app} is up while it fails")
+            if outage_s > DIAGNOSIS_DELAY_MAX_S and not reading.findings:
+                yield BrokenPromise("doctor", f"hostd doctor finds no problem while the {app} fails")
+            if outage_s > ALERT_DELAY_MAX_S and not history.open_alerts(reading.at):
+                yield BrokenPromise("alerts", f"no alert has arrived while the {app} fails")
+
+
+def check_alerts(history: ProductionHistory, now_at: float) -> Iterator[BrokenPromise]:
+    """Every alert has a cause that the operator or the visitor saw, and ends when that cause is over."""
+    for alert in history.alerts:
+        if alert.event == "started" and alert.at > history.steps[-1].started_at:
+            since_at = alert.problem_started_at - ALERT_DELAY_MAX_S
+            has_failure = any(command.status and command.ended_at > since_at for command in history.commands)
+            if not (has_failure if alert.kind == "deploy-failed" else _has_trouble(history, since_at, alert.at)):
+                yield BrokenPromise("alerts", f"false alarm: {alert.text}")
+    quiet_since_at = now_at - ALERT_END_DELAY_MAX_S
+    for alert in history.open_alerts(now_at):
+        is_overdue = alert.at < quiet_since_at and not history.interruptions_in(quiet_since_at, now_at)
+        if is_overdue and alert.kind != "deploy-failed":  # That one lasts until the next deploy.
+            yield BrokenPromise("alerts", f"an alert has not ended: {alert.text}")
+
+
+def _outage_s(history: ProductionHistory, app: str, at: float) -> float:
+    """Return for how long an app's page had failed at a time, or 0 if the next visit succeeded."""
+    visits = [visit for visit in history.visits if (visit.app, visit.action) == (app, "page")]
+    if not next((visit.error for visit in visits if visit.started_at > at), ""):
+        return 0
+    served_at = max(visit.ended_at for visit in visits if not visit.error and visit.started_at <= at)
+    return at - max(served_at, history.restored_at, history.booted_at)
+
+
+def _has_trouble(history: ProductionHistory, started_at: float, ended_at: float) -> bool:
+    has_errors = any(visit.error and started_at <= visit.ended_at <= ended_at for visit in history.visits)
+    return has_errors or any(item.is_fault for item in history.interruptions_in(started_at, ended_at))
+
+
+def _sample(items: Collection[str]) -> str:
+    return f"{len(items)}, from {min(items)} to {max(items)}"

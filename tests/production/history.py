@@ -1,0 +1,154 @@
+"""What the visitor and the operator saw. The checks know nothing else. Names that end in `_at` are Unix times."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+APPS = ("shop", "blog")
+STORES = ("orders", "drafts", "uploads")
+"""The shop's data in PostgreSQL, in Valkey and on its volume."""
+
+ShopPage = Mapping[str, str]
+"""The `version` (code), `banner` (a variable), `season` (a shared one) and `products` (migrations) on the home page."""
+
+
+@dataclass(frozen=True)
+class Visit:
+    """One action of the visitor. If `action` is a store, it wrote `item`, acknowledged unless `error` is set."""
+
+    app: str
+    action: str
+    started_at: float
+    ended_at: float
+    error: str = ""
+    item: str = ""
+
+
+@dataclass(frozen=True)
+class ShopState:
+    """The shop's page and the visitor's data at one time. Items sort in the order in which they were written."""
+
+    at: float
+    page: ShopPage
+    items: Mapping[str, frozenset[str]]
+    last_printed: str = ""
+    overtaken: Mapping[str, str] = field(default_factory=dict)
+    """The status of each order that is not printed, although a later one is."""
+    reported_at: float = 0
+    inventory: frozenset[str] = frozenset()
+    """The settings, databases and backups that the operator's commands list."""
+
+
+@dataclass(frozen=True)
+class OperatorCommand:
+    line: str
+    started_at: float
+    ended_at: float
+    status: int
+    output: str
+
+
+@dataclass(frozen=True)
+class StatusReading:
+    """The states in `flynn apps`, which are missing if it failed, and the findings of `hostd doctor --json`."""
+
+    at: float
+    app_states: Mapping[str, str]
+    findings: list[dict[str, str]]
+
+
+@dataclass(frozen=True)
+class ReceivedAlert:
+    at: float
+    problem_id: str
+    event: str
+    kind: str
+    problem_started_at: float
+    text: str
+
+
+@dataclass
+class Interruption:
+    """A period in which errors are acceptable: in both apps after a fault, and in the shop after an announcement."""
+
+    cause: str
+    is_fault: bool
+    started_at: float
+    ended_at: float = math.inf
+
+
+@dataclass(frozen=True)
+class Rewind:
+    """A store must return to one moment between `earliest_at` and `latest_at`.
+
+    The switch happens between `started_at` and `ended_at`, so the writes of that period may or may not survive.
+    """
+
+    earliest_at: float
+    latest_at: float
+    started_at: float = math.inf
+    ended_at: float = math.inf
+
+
+@dataclass(frozen=True)
+class BrokenPromise:
+    check: str
+    message: str
+
+
+@dataclass
+class StepRecord:
+    """One step. `deploys` has the part of the page that each deploy should have changed."""
+
+    text: str
+    started_at: float
+    deploys: list[tuple[OperatorCommand, ShopPage]] = field(default_factory=list)
+    rewinds: dict[str, Rewind] = field(default_factory=dict)
+    """By store. The key `page` stands for the code and the settings."""
+    violations: list[BrokenPromise] = field(default_factory=list)
+
+    @property
+    def operations(self) -> set[str]:
+        return {part.partition(":")[0] for part in self.text.split("+")}
+
+
+@dataclass
+class ProductionHistory:
+    """All lists are in order of time. `states` has the state after each finished step, beginning with the setup."""
+
+    steps: list[StepRecord] = field(default_factory=list)
+    states: list[ShopState] = field(default_factory=list)
+    visits: list[Visit] = field(default_factory=list)
+    pages: list[tuple[float, ShopPage]] = field(default_factory=list)
+    commands: list[OperatorCommand] = field(default_factory=list)
+    readings: list[StatusReading] = field(default_factory=list)
+    alerts: list[ReceivedAlert] = field(default_factory=list)
+    interruptions: list[Interruption] = field(default_factory=list)
+    backups: list[OperatorCommand] = field(default_factory=list)
+    """The operator's successful backups of Valkey and the volume."""
+    restored_at: float = 0
+    """When the cluster was last restored onto new machines."""
+    booted_at: float = 0
+    """When all nodes last started. A cluster that is off cannot notice an outage."""
+
+    def writes(self, store: str) -> list[Visit]:
+        return [visit for visit in self.visits if visit.action == store]
+
+    def items_at(self, store: str, at: float) -> frozenset[str]:
+        """Return the items that the visitor knew to be stored at a time."""
+        empty = ShopState(0, {}, {store: frozenset()})
+        state = next((state for state in reversed(self.states) if state.at <= at), empty)
+        later = (write.item for write in self.writes(store) if not write.error and state.at < write.ended_at <= at)
+        return state.items[store].union(later)
+
+    def last_backup_before(self, at: float) -> float:
+        return max(backup.started_at for backup in self.backups if backup.ended_at <= at)
+
+    def interruptions_in(self, started_at: float, ended_at: float) -> list[Interruption]:
+        return [item for item in self.interruptions if item.started_at <= ended_at and started_at <= item.ended_at]
+
+    def open_alerts(self, at: float) -> list[ReceivedAlert]:
+        latest = {alert.problem_id: alert for alert in self.alerts if self.restored_at < alert.at <= at}
+        return [alert for alert in latest.values() if alert.event == "started"]

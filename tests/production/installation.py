@@ -1,0 +1,101 @@
+"""Set up the cluster and its apps with the commands of the guides."""
+
+from __future__ import annotations
+
+import re
+import secrets
+import shlex
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+from tests.production.history import APPS
+from tests.production.operator import Operator
+from tests.production.shop_repository import commit_all
+from tests.production.visitor import DOMAIN
+from tests.support.waiting import wait_until
+from vagrant.lab.machine import Machine
+from vagrant.lab.sandbox import ROOT
+
+SEASON_REFERENCE = "'${{shared.SEASON}}'"
+
+
+def make_up(operator: Operator, node: Machine) -> None:
+    node.run("rm", "-rf", "hostd")
+    shutil.copytree(operator.sources[0], node.root / "root/hostd", ignore=shutil.ignore_patterns("__pycache__"))
+    operator.run(f"CLUSTER_DOMAIN={DOMAIN} make -C hostd up", node)
+
+
+def join_node(operator: Operator) -> None:
+    join_command = operator.query("hostd token", operator.node)["command"]
+    operator.run('eval "$JOIN_COMMAND"', operator.site.add_machine(), JOIN_COMMAND=join_command)
+    operator.site.publish_addresses()
+
+
+def install_nodes(operator: Operator) -> None:
+    make_up(operator, operator.site.add_machine())
+    if len(operator.sources) == 1:  # An earlier release has other images.
+        operator.site.prepare_machines_from(operator.node)
+    for _ in range(2):
+        join_node(operator)
+
+
+def connect_teams(operator: Operator, output: str) -> None:
+    """Run the `flynn cluster add` command in `output` for each team, with its token in place of the cluster key."""
+    *args, _cluster_key = shlex.split(re.findall(r"^ *(flynn cluster add .*)", output, re.MULTILINE)[-1])
+    for team, token in operator.tokens.items():
+        operator.run(f"{shlex.join(args)} - --force", team, stdin=token)
+
+
+def set_up_kit(operator: Operator) -> None:
+    line = f"hostd kit setup {operator.site.s3.access().url} --ca s3-ca.pem"
+    output = operator.run(line, operator.node, **operator.secrets).output
+    operator.secrets["HOSTD_RECOVERY_KEY"] = re.findall(r"AGE-SECRET-KEY-1\w+", output)[0]
+
+
+def share_variable(operator: Operator) -> None:
+    operator.run(f"flynn team env set --team shop SEASON=first && flynn env set BANNER=Welcome/{SEASON_REFERENCE}")
+
+
+def set_up(operator: Operator, *, is_old: bool) -> None:
+    """Install three nodes, and deploy the shop, its staging app and the other team's blog.
+
+    `is_old` omits what release 0.3.0 lacks: the recovery kit and the shared variable.
+    """
+    install_nodes(operator)
+    site, node = operator.site, operator.node
+    if not is_old:
+        set_up_kit(operator)
+    ca_options = f"--directory {site.ca.directory_url} --ca-file acme-ca.pem --resolver {site.dns.address}"
+    operator.run(f"hostd acme enable --email ops@example.test --accept-terms {ca_options}", node)
+    operator.run(f"flynn alert add chat {site.webhook_url}", node)
+    operator.repository.commit()
+    commit_all(shutil.copytree(ROOT / "examples/nodejs", operator.home("blog") / "app"))
+    for team in APPS:
+        operator.run(f"flynn team create {team}", node)
+        token = operator.run(f"flynn token create {team} --role admin --team {team} --secrets 2>/dev/null", node)
+        operator.tokens[team] = token.output.strip()
+    connect_teams(operator, operator.run("hostd bootstrap", node).output)
+    operator.run("flynn create staging --remote staging")
+    for team, scope in (("shop", "-a shop -a staging"), ("blog", "-a blog")):
+        operator.run(f"flynn create {team} && ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519", team)
+        operator.run(f"flynn key add {scope} -", node, (operator.home(team) / ".ssh/id_ed25519.pub").read_text())
+    if not is_old:
+        share_variable(operator)
+    with ThreadPoolExecutor() as threads:
+        blog = threads.submit(operator.run, "git push flynn main && flynn scale web=2", "blog")
+        _deploy_shop(operator)
+        blog.result()
+    for client in (operator.visitor.shop, operator.visitor.blog):
+        wait_until(f"{client.host} has its certificate", partial(client.get, "/"), 180)
+
+
+def _deploy_shop(operator: Operator) -> None:
+    for app in ("shop", "staging"):
+        operator.run(f"flynn -a {app} resource add postgres && flynn -a {app} resource add redis")
+        line = f"flynn -a {app} env set SECRET_KEY=$KEY ALLOWED_HOSTS=.{DOMAIN}"
+        operator.run(line, KEY=secrets.token_hex(32))
+    operator.run("git push flynn main")
+    operator.run("flynn volume add uploads:/data --type web --size 1G")
+    operator.run("flynn scale web=2 worker=1")
+    operator.run("flynn cron add report '* * * * *' -- python manage.py report_sales")

@@ -1,0 +1,125 @@
+"""Faults of the platform that an open issue will fix. Delete an entry together with its fault.
+
+An entry excuses only the violations that match its pattern, in steps with one of its operations.
+`test_replays.py` runs each reproduction, and fails once it no longer shows the fault.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from tests.production import operations
+from tests.production.history import BrokenPromise, StepRecord
+from tests.production.operator import Operator
+
+
+@dataclass(frozen=True, kw_only=True)
+class KnownFault:
+    name: str
+    issue: int
+    reproduction: str
+    during: str
+    """The operations, separated by spaces."""
+    symptom: str
+    """A regular expression for the start of `CHECK: MESSAGE`."""
+    consequences: str = "$"
+    """Likewise, for violations that are excused only in a step that has the symptom."""
+    after: str = ""
+    """An operation that must have run in an earlier step."""
+    workaround: Callable[[Operator], object] | None = None
+    """Repairs the cluster, so that the run can continue."""
+
+    def explains(self, steps: list[StepRecord]) -> list[BrokenPromise]:
+        """Return the violations of the last step that this fault causes."""
+
+        def matching(pattern: str) -> list[BrokenPromise]:
+            return [item for item in steps[-1].violations if re.match(pattern, f"{item.check}: {item.message}", re.S)]
+
+        is_prepared = not self.after or any(self.after in step.operations for step in steps[:-1])
+        if is_prepared and steps[-1].operations & set(self.during.split()) and matching(self.symptom):
+            return matching(f"{self.symptom}|{self.consequences}")
+        return []
+
+
+def _restart_hostd(operator: Operator) -> None:
+    for node in operator.lab.machines():
+        operator.run("systemctl restart hostd", node)
+
+
+KNOWN_FAULTS = (
+    KnownFault(
+        name="broken-release-takes-over",
+        issue=66,
+        reproduction="push_broken_views",
+        during="push_broken_views",
+        symptom="recovery: .*the shop fails: status 500",
+        consequences="errors: .* shop .*{'status 500'}|(doctor|alerts): .*the shop",
+        workaround=lambda operator: operator.run("flynn release rollback -y"),
+    ),
+    KnownFault(
+        name="failing-app-is-listed-as-up",
+        issue=66,
+        reproduction="push_broken_views",
+        during="push_broken_views cut_node_power cut_all_power isolate_node fill_disk lose_node",
+        symptom="apps: flynn apps says that the shop is up",
+    ),
+    KnownFault(
+        name="stopped-worker-loses-tasks",
+        issue=66,
+        reproduction="restart",
+        during="push deploy_archive migrate promote set_variable push_broken_views roll_back restart rotate_password "
+        "restore_database set_shared_variable",
+        symptom="tasks: orders stay printing",
+    ),
+    KnownFault(
+        name="hung-job-is-not-replaced",
+        issue=66,
+        reproduction="hang_process",
+        during="hang_process",
+        symptom="recovery: .*the shop (is not listed as up|fails: The read operation timed out)",
+        consequences="(apps|doctor|alerts): .*the shop",
+        workaround=lambda operator: operator.run("flynn restart web"),
+    ),
+    KnownFault(
+        name="deploy-kills-promotion",
+        issue=66,
+        reproduction="promote+deploy_archive",
+        during="promote",
+        symptom="command: `flynn promote .*exited with status 143",
+    ),
+    KnownFault(
+        name="kit-lacks-earlier-state",
+        issue=69,
+        reproduction="set_variable " * 12 + "restore_earlier_cluster:5",
+        during="restore_earlier_cluster",
+        symptom="restore: the shop shows|inventory|command: `hostd restore .*no version that old",
+        consequences="data: .*uploads",
+        workaround=operations.restore_latest,
+    ),
+    KnownFault(
+        name="data-rollback-cuts-history",
+        issue=69,
+        reproduction="undo_migration restore_database:1",
+        during="restore_database fork_earlier",
+        after="undo_migration",
+        symptom="command: .* --at .*choose a time from",
+    ),
+    KnownFault(
+        name="saved-firewall-is-not-repaired",
+        issue=70,
+        reproduction="reload_saved_firewall",
+        during="reload_saved_firewall",
+        symptom="recovery: .*network maintenance",
+        consequences="errors|tasks|apps",
+        workaround=_restart_hostd,
+    ),
+    KnownFault(
+        name="firewall-reload-interrupts",
+        issue=70,
+        reproduction="reload_firewall",
+        during="reload_firewall reload_saved_firewall",
+        symptom="errors|tasks",
+    ),
+)

@@ -1,0 +1,427 @@
+"""What happens to the cluster. An operation runs commands, and records what the documentation lets the operator expect.
+
+Its second argument is a number below `CHOICE_COUNT` that selects a variant, such as a node or an earlier time.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import secrets
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from typing import Literal
+
+from discovery import clock
+from tests.production import checks, installation
+from tests.production.history import STORES, OperatorCommand, Rewind
+from tests.production.infrastructure import OPEN_FIREWALL
+from tests.production.operator import Operator
+from tests.production.shop_repository import ShopCommit
+from tests.production.visitor import DOMAIN, read_state, write_item
+from tests.support.waiting import wait_until
+from vagrant.lab.machine import Machine, cut_power
+
+CHOICE_COUNT = 6
+NODE_TIMEOUT_S = 15
+"""After this time, the cluster treats a silent node as down."""
+WAL_LOSS_MAX_S = 60
+"""Twice the interval at which WAL is archived (docs/databases.md)."""
+
+OperationFunction = Callable[[Operator, int], None]
+Overlap = Literal["never", "second", "any"]
+
+
+@dataclass(frozen=True)
+class ProductionOperation:
+    run: OperationFunction
+    weight: int
+    overlap: Overlap
+    """Its possible positions in a step of two operations. The second starts during the first one's deploy."""
+
+
+OPERATIONS: dict[str, ProductionOperation] = {}
+
+
+def operation(weight: int, overlap: Overlap = "never") -> Callable[[OperationFunction], OperationFunction]:
+    def register(function: OperationFunction) -> OperationFunction:
+        OPERATIONS[function.__name__] = ProductionOperation(function, weight, overlap)
+        return function
+
+    return register
+
+
+# Deploys
+
+
+def _push_line(commit: ShopCommit, remote: str = "flynn") -> str:
+    return f"git push {remote} {commit.id[:12]}:refs/heads/main"
+
+
+def _push_mistake(operator: Operator, file: str, line: str) -> OperatorCommand:
+    commit = operator.repository.commit(mistake=(file, line))
+    command = operator.try_deploy(_push_line(commit), commit.page)
+    operator.require(command.status, "deploy", "the push of broken code succeeded")
+    return command
+
+
+@operation(3, "any")
+def push(operator: Operator, _: int) -> None:
+    commit = operator.repository.commit()
+    operator.deploy(_push_line(commit), commit.page)
+
+
+@operation(4, "any")
+def deploy_archive(operator: Operator, _: int) -> None:
+    commit = operator.repository.commit()
+    operator.deploy(f"git archive {commit.id} | flynn deploy --commit {commit.id} -", commit.page)
+
+
+@operation(2, "any")
+def migrate(operator: Operator, _: int) -> None:
+    commit = operator.repository.commit(has_migration=True)
+    operator.deploy(_push_line(commit), commit.page)
+
+
+@operation(3, "any")
+def promote(operator: Operator, _: int) -> None:
+    commit = operator.repository.commit(has_migration=True)
+    operator.run(_push_line(commit, "staging"))
+    operator.deploy("flynn promote staging shop -y", commit.page)
+
+
+@operation(5, "any")
+def set_variable(operator: Operator, _: int) -> None:
+    banner = f"Sale-{secrets.token_hex(3)}"
+    operator.deploy(f"flynn env set BANNER={banner}/{installation.SEASON_REFERENCE}", {"banner": banner})
+
+
+@operation(3)
+def set_shared_variable(operator: Operator, _: int) -> None:
+    season = secrets.token_hex(3)
+    operator.deploy(f"flynn team env set --team shop SEASON={season}", {"season": season})
+
+
+@operation(2)
+def push_broken_views(operator: Operator, _: int) -> None:
+    _push_mistake(operator, "shop/views.py", "render = redirect = None")
+
+
+@operation(2)
+def push_broken_start(operator: Operator, choice: int) -> None:
+    _push_mistake(operator, ("config/wsgi.py", "shop/migrations/0002_products.py")[choice % 2], "1 / 0")
+
+
+@operation(4)
+def roll_back(operator: Operator, choice: int) -> None:
+    commits = operator.repository.good_commits
+    releases = sorted(operator.query("flynn release"), key=lambda release: -release["number"])
+    earlier = [item for item in releases if item["outcome"] == "served" and item["meta"].get("git.commit") in commits]
+    number = earlier[: 1 + choice % 3][-1]["number"]
+    release = operator.query(f"flynn release show v{number}")
+    version, banner = commits[release["meta"]["git.commit"]].page["version"], release["env"]["BANNER"].split("/")[0]
+    operator.deploy(f"flynn release rollback -y v{number}", {"version": version, "banner": banner})
+
+
+@operation(4)
+def restart(operator: Operator, choice: int) -> None:
+    operator.run(f"flynn restart {('worker', 'web')[choice % 2]}")
+
+
+@operation(5, "second")
+def scale(operator: Operator, choice: int) -> None:
+    operator.deploy(f"flynn scale web={1 + choice % 3}", {})
+
+
+@operation(4, "second")
+def deploy_blog(operator: Operator, _: int) -> None:
+    operator.run(f"echo {secrets.token_hex(3)} >post.txt && flynn deploy", "blog")
+
+
+# Backups, copies and restores
+
+
+def _earlier_time(operator: Operator, steps_back: int, *, after_at: float = 0) -> tuple[float, str]:
+    """Return the end of an earlier step, also as an argument for `--at`."""
+    at = [state.at for state in operator.history.states if state.at > after_at][-1 - steps_back :][0]
+    return at, datetime.fromtimestamp(at, UTC).isoformat()
+
+
+def _from_backups(operator: Operator, at: float, postgres_loss_s: float = 0) -> dict[str, Rewind]:
+    snapshot, archive = Rewind(operator.history.last_backup_before(at), at), Rewind(at - postgres_loss_s, at)
+    return {"drafts": snapshot, "uploads": snapshot, "orders": archive, "page": archive}
+
+
+def _expect_rewind(operator: Operator, store: str, rewind: Rewind, started_at: float) -> None:
+    operator.step.rewinds[store] = replace(rewind, started_at=started_at, ended_at=clock.now_s())
+
+
+def _visit_fork(operator: Operator, created: OperatorCommand, rewinds: dict[str, Rewind]) -> None:
+    login = ":".join(re.findall(r"^(?:User|Password): +(\S+)", created.output, re.MULTILINE))
+    shop, history = operator.visitor.shop, operator.history
+    client = replace(shop, host=f"copy-{len(history.steps)}.{DOMAIN}", cookies=dict(shop.cookies))
+    client = replace(client, headers={"Authorization": f"Basic {base64.b64encode(login.encode()).decode()}"})
+    state = wait_until("the fork serves", lambda: read_state(client))
+    operator.step.violations += checks.check_restored_page(history, state.page, rewinds["page"])
+    for store in STORES:
+        operator.step.violations += checks.check_items(history, store, state.items[store], rewinds[store])
+        write_item(client, store, "fork")  # It must not appear in the original.
+    operator.run(f"flynn fork delete -y copy-{len(history.steps)}")
+
+
+@operation(4, "second")
+def back_up(operator: Operator, _: int) -> None:
+    command = operator.run("flynn redis backups create && flynn volume backups create uploads")
+    operator.history.backups.append(command)
+
+
+@operation(2)
+def fork(operator: Operator, _: int) -> None:
+    command = operator.run(f"flynn fork copy-{len(operator.history.steps)}")
+    _visit_fork(operator, command, dict.fromkeys((*STORES, "page"), Rewind(command.started_at, command.ended_at)))
+
+
+@operation(2)
+def fork_earlier(operator: Operator, choice: int) -> None:
+    at, argument = _earlier_time(operator, choice)
+    command = operator.run(f"flynn fork copy-{len(operator.history.steps)} --at {argument}")
+    _visit_fork(operator, command, _from_backups(operator, at))
+
+
+@operation(3)
+def restore_database(operator: Operator, choice: int) -> None:
+    at, argument = _earlier_time(operator, choice)
+    output = operator.run(f"flynn pg restore --at {argument}").output
+    hints = dict(re.findall(r"^To (inspect|discard) it: +(.*)", output, re.MULTILINE))
+    orders = frozenset(
+        operator.run(f"{hints['inspect']} -- -At -R ' ' -c 'SELECT text FROM shop_order'").output.split()
+    )
+    operator.step.violations += checks.check_items(operator.history, "orders", orders, Rewind(at, at))
+    operator.run(f"{hints['discard']} -y")
+
+
+@operation(2)
+def restore_volume(operator: Operator, choice: int) -> None:
+    backups = [
+        (listed["id"], Rewind(taken.started_at, taken.ended_at))
+        for listed in operator.query("flynn volume backups list uploads")[0]["backups"]
+        for taken in operator.history.backups
+        if taken.started_at <= listed["finished_at"] <= taken.ended_at
+    ]
+    backup_id, rewind = backups[-1 - choice :][0]
+    command = operator.run(f"flynn volume restore uploads --backup {backup_id} -y")
+    _expect_rewind(operator, "uploads", rewind, command.started_at)
+
+
+@operation(2)
+def undo_migration(operator: Operator, choice: int) -> None:
+    """Migrate, sometimes do something else, and return to the code, the variables and the orders from before."""
+    commit = operator.repository.commit(has_migration=True)
+    pushed = operator.deploy(_push_line(commit), commit.page)
+    if meanwhile := (None, set_variable, set_shared_variable, rotate_password, scale, None)[choice]:
+        meanwhile(operator, 0)
+    page = {name: value for name, value in operator.history.states[-1].page.items() if name != "season"}
+    undone = operator.deploy("flynn release rollback --with-data -y", page)
+    _expect_rewind(operator, "orders", Rewind(pushed.started_at, pushed.ended_at), undone.started_at)
+
+
+# Administration
+
+
+def _node(operator: Operator, choice: int) -> Machine:
+    """Choose by role, so that a replay hits the same part: the node of the volume, of Valkey or of the primary."""
+    volume_node, primary_nodes = operator.query("flynn volume")[0]["host_id"], {}
+    for resource in operator.query("flynn resource"):
+        for member in resource["members"]:
+            if member["role"] == "primary":
+                primary_nodes[resource["provider"]] = member["host_id"]
+    return operator.lab[(volume_node, primary_nodes["redis"], primary_nodes["postgres"], "a", "b", "c")[choice]]
+
+
+@operation(3)
+def rotate_password(operator: Operator, choice: int) -> None:
+    operator.run(f"flynn resource rotate {('DATABASE_URL', 'REDIS_URL')[choice % 2]}")
+
+
+@operation(1)
+def rotate_keys(operator: Operator, _: int) -> None:
+    installation.connect_teams(operator, operator.run("hostd rotate", operator.node).output)
+
+
+@operation(1)
+def update(operator: Operator, _: int) -> None:
+    """Install the next release, or else a change that replaces every daemon and every job of the platform."""
+    if len(operator.sources) > 1:
+        del operator.sources[0]
+    else:
+        with (operator.sources[0] / "discovery/clock.py").open("a") as file:
+            file.write("# changed\n")
+    installation.make_up(operator, operator.node)
+    started_at = operator.run("hostd update", operator.node).started_at
+
+    def obstacle() -> str:  # The command says that the databases restart in the background.
+        servers = [
+            app["name"] for app in operator.query("flynn apps --all", operator.node) if "appliance" in app["meta"]
+        ]
+        jobs = [job for name in servers for job in operator.query(f"flynn -a {name} ps", operator.node) if job["type"]]
+        return " ".join(f"{job['id']} has not restarted" for job in jobs if job["created_at"] < started_at)
+
+    operator.wait("update", obstacle)
+
+
+@operation(2)
+def move_volume(operator: Operator, choice: int) -> None:
+    source = _node(operator, 0)
+    target = [node for node in operator.lab.machines() if node != source][choice % 2]
+    operator.run(f"flynn volume move uploads {target.name}")
+
+
+@operation(1)
+def drain_node(operator: Operator, choice: int) -> None:
+    name = _node(operator, choice).name
+    operator.run(f"hostd drain {name} && hostd undrain {name}", operator.node)
+
+
+@operation(1)
+def reload_firewall(operator: Operator, _: int) -> None:
+    for node in operator.lab.machines():
+        operator.run("cat >/etc/nftables.conf && sync -f /etc && systemctl reload nftables", node, OPEN_FIREWALL)
+
+
+@operation(1)
+def reload_saved_firewall(operator: Operator, choice: int) -> None:
+    for node in operator.lab.machines():
+        operator.run("(echo flush ruleset; nft list ruleset) >/etc/nftables.conf && sync -f /etc", node)
+    cut_all_power(operator, choice)
+    operator.settle()
+    for node in operator.lab.machines():
+        operator.run("systemctl reload nftables", node)
+
+
+# Faults
+
+
+@contextmanager
+def _node_failure(operator: Operator, choice: int, cause: str) -> Iterator[Machine]:
+    """The block makes a node fail. Doctor must name it, and the apps must serve unless their data is only there."""
+    node = _node(operator, choice)
+    apps = ("blog",) if node in (_node(operator, 0), _node(operator, 1)) else ("blog", "shop")
+    operator.failed_node, started_at = node, operator.begin_fault(f"{cause} on node {node.name}")
+    yield node
+
+    def obstacle() -> str:
+        is_reported = any(finding["node"] == node.name for finding in operator.read_status().findings)
+        return operator.failing_apps(started_at, apps) if is_reported else "hostd doctor does not name the node"
+
+    def missing_report() -> str:
+        return "" if operator.read_shop().reported_at > started_at + NODE_TIMEOUT_S else "the schedule has not run"
+
+    operator.wait("failover", obstacle)
+    if "shop" in apps:
+        operator.wait("schedule", missing_report)
+    operator.failed_node = None
+
+
+@operation(1)
+def hang_process(operator: Operator, _: int) -> None:
+    operator.begin_fault("a web job hangs")
+    operator.run("flynn exec web -- sh -c 'kill -STOP -1'")
+
+
+@operation(2, "second")
+def kill_hostd(operator: Operator, choice: int) -> None:
+    node = _node(operator, choice)
+    operator.begin_fault(f"hostd is killed on node {node.name}")
+    operator.run("systemctl kill --kill-whom=main --signal=KILL hostd", node)
+
+
+@operation(2, "second")
+def cut_node_power(operator: Operator, choice: int) -> None:
+    with _node_failure(operator, choice, "power cut") as node:
+        cut_power([node])
+    node.power_on()
+
+
+@operation(1, "second")
+def isolate_node(operator: Operator, choice: int) -> None:
+    with _node_failure(operator, choice, "network failure") as node:
+        for direction in ("iifname", "oifname"):
+            operator.lab.nft(f"add rule bridge lab cut {direction} {node.link} drop")
+    operator.lab.heal()
+
+
+@operation(1)
+def fill_disk(operator: Operator, choice: int) -> None:
+    with _node_failure(operator, choice, "full disk") as node:
+        node.fill_disk()
+    node.free_disk()
+
+
+@operation(1, "second")
+def cut_all_power(operator: Operator, _: int) -> None:
+    operator.begin_fault("power cut on all nodes")
+    cut_power(operator.lab.machines())
+    for node in operator.lab.machines():
+        node.power_on()
+    operator.history.booted_at = clock.now_s()
+
+
+@operation(1)
+def lose_node(operator: Operator, choice: int) -> None:
+    """Destroy a node, wait for the alert, and run the commands that doctor prints."""
+    history, store_nodes = operator.history, {"uploads": _node(operator, 0), "drafts": _node(operator, 1)}
+    with _node_failure(operator, choice, "permanent loss") as node:
+        operator.lab.remove(node)
+    lost_at = history.interruptions[-1].started_at
+
+    def missing_alert() -> str:
+        return (
+            "" if any(f"Node {node.name} " in item.text for item in history.open_alerts(clock.now_s())) else "no alert"
+        )
+
+    operator.wait("alerts", missing_alert, checks.ALERT_DELAY_MAX_S)
+    operator.run(f"hostd remove --force {node.name}", operator.node)
+    installation.join_node(operator)
+    operator.follow_remedies(operator.read_status(), "recover|volume restore", "-y")
+    for store in (store for store, store_node in store_nodes.items() if store_node == node):
+        _expect_rewind(operator, store, _from_backups(operator, lost_at)[store], lost_at)
+
+
+def _replace_all_nodes(operator: Operator) -> float:
+    lost_at = operator.begin_fault("all nodes are lost")
+    operator.lab.remove(*operator.lab.machines())
+    installation.install_nodes(operator)
+    return lost_at
+
+
+def restore_cluster(operator: Operator, options: str, rewinds: dict[str, Rewind]) -> None:
+    line = f"hostd restore --from {operator.site.s3.access().url} --ca s3-ca.pem {options}"
+    command = operator.run(line, operator.node, **operator.secrets)
+    operator.history.restored_at = command.ended_at
+    for store, rewind in rewinds.items():
+        _expect_rewind(operator, store, rewind, command.started_at)
+    for node in operator.lab.machines():
+        operator.run("hostd bootstrap --no-steps --configure-cli", node)
+    installation.connect_teams(operator, command.output)
+
+
+def restore_latest(operator: Operator) -> None:
+    lost_at = operator.history.interruptions[-1].started_at
+    restore_cluster(operator, "", _from_backups(operator, lost_at + 1, WAL_LOSS_MAX_S))
+
+
+@operation(1)
+def lose_cluster(operator: Operator, _: int) -> None:
+    _replace_all_nodes(operator)
+    restore_latest(operator)
+
+
+@operation(1)
+def restore_earlier_cluster(operator: Operator, choice: int) -> None:
+    at, argument = _earlier_time(operator, 2 * choice, after_at=operator.history.restored_at)
+    time.sleep(max(0, at + WAL_LOSS_MAX_S - clock.now_s()))
+    _replace_all_nodes(operator)
+    restore_cluster(operator, f"--at {argument}", _from_backups(operator, at))

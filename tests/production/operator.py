@@ -1,0 +1,210 @@
+"""The operator's tools: shells on the nodes and on each team's computer, and ways to watch the cluster."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from discovery import clock
+from tests.production.history import (
+    APPS,
+    BrokenPromise,
+    Interruption,
+    OperatorCommand,
+    ProductionHistory,
+    ShopPage,
+    ShopState,
+    StatusReading,
+    StepRecord,
+)
+from tests.production.infrastructure import Infrastructure
+from tests.production.shop_repository import ShopRepository
+from tests.production.visitor import Visitor
+from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
+from vagrant.lab.machine import Machine
+
+COMMAND_TIMEOUT_S = 1200
+RECOVERY_TIMEOUT_S = 180
+"""After a fault or an announced interruption. It leaves time to replace a job that was unhealthy for two minutes."""
+SETTLE_TIMEOUT_S = 45
+GOOD_VISIT_COUNT = 8
+"""An app serves after this many consecutive visits, which include every action."""
+ANNOUNCEMENT = re.compile(r"will be unavailable|processes are stopped")
+CONFLICT = re.compile(r"is in progress|by someone else|is still running")
+"""How a command declines to run beside another one."""
+
+
+class StepAborted(Exception):
+    """An operation cannot continue. The reason is among its step's violations."""
+
+
+class Operator:
+    """`sources` has the directories of the installed version of hostd, and of those to update to."""
+
+    def __init__(self, history: ProductionHistory, site: Infrastructure, sources: list[Path]) -> None:
+        self.history, self.site, self.lab, self.sources = history, site, site.lab, sources
+        self.visitor = Visitor(history, lambda name: site.dns.get(name, "A"), site.ca.root_pem())
+        self.repository = ShopRepository(self.home("shop") / "app")
+        self.secrets = {"AWS_ACCESS_KEY_ID": site.s3.key, "AWS_SECRET_ACCESS_KEY": site.s3.secret}
+        self.tokens: dict[str, str] = {}
+        self.failed_node: Machine | None = None
+        self.deploy_started = threading.Event()
+
+    @property
+    def step(self) -> StepRecord:
+        return self.history.steps[-1]
+
+    @property
+    def node(self) -> Machine:
+        """Return a node on which to run `hostd`."""
+        return next(node for node in self.lab.machines() if node != self.failed_node)
+
+    def home(self, team: str) -> Path:
+        return self.lab.directory / f"home-{team}"
+
+    def report(self, check: str, message: str) -> None:
+        self.step.violations.append(BrokenPromise(check, message))
+
+    def require(self, condition: object, check: str, message: str) -> None:
+        if not condition:
+            self.report(check, message)
+            raise StepAborted
+
+    def try_run(self, line: str, on: Machine | str = "shop", stdin: str = "", **secrets: str) -> OperatorCommand:
+        """Run and record a shell command, as root on a node or in the repository on a team's computer."""
+        command = self._execute(line, on, stdin, secrets)
+        self.history.commands.append(command)
+        if announcement := ANNOUNCEMENT.search(command.output):
+            self.history.interruptions.append(Interruption(announcement[0], False, command.started_at))
+        return command
+
+    def run(self, line: str, on: Machine | str = "shop", stdin: str = "", **secrets: str) -> OperatorCommand:
+        """Run a valid command, which must succeed."""
+        return self.require_success(self.try_run(line, on, stdin, **secrets))
+
+    def require_success(self, command: OperatorCommand) -> OperatorCommand:
+        message = f"`{command.line}` exited with {command.status}: {command.output[-600:]}"
+        self.require(command.status == 0, "command", message)
+        return command
+
+    def query(self, line: str, on: Machine | str = "shop") -> Any:
+        """Return the JSON output of a command that only reads, or None if it has none."""
+        with suppress(ValueError):
+            return json.loads(self._execute(f"{line} --json 2>/dev/null", on, "", {}).output)
+        return None
+
+    def _execute(self, line: str, on: Machine | str, stdin: str, secrets: dict[str, str]) -> OperatorCommand:
+        args = ["timeout", "--kill-after=10", str(COMMAND_TIMEOUT_S), "bash", "-o", "pipefail", "-c", line]
+        env, cwd = Machine.environment() | secrets, None
+        if isinstance(on, Machine):
+            args = on.command(*args)
+        else:
+            home, cwd = self.home(on), self.home(on) / "app"
+            env |= {"HOME": str(home), "FLYNN_APP": on, "PYTHONPATH": str(self.sources[0])}
+            env["PATH"] = f"{Path(sys.executable).parent}:{env['PATH']}"
+            env["GIT_SSH_COMMAND"] = f"ssh -F {home}/.ssh/config -i {home}/.ssh/id_ed25519"  # ssh ignores HOME.
+        started_at = clock.now_s()
+        with tempfile.TemporaryFile("w+", errors="replace") as output:  # A daemon could keep a pipe open.
+            result = subprocess.run(args, input=stdin, stdout=output, stderr=output, text=True, env=env, cwd=cwd)
+            output.seek(0)
+            return OperatorCommand(line, started_at, clock.now_s(), result.returncode, output.read())
+
+    def try_deploy(self, line: str, page: ShopPage) -> OperatorCommand:
+        """Run a command that should change these parts of the shop's page."""
+        self.deploy_started.set()
+        command = self.try_run(line)
+        self.step.deploys.append((command, page))
+        return command
+
+    def deploy(self, line: str, page: ShopPage) -> OperatorCommand:
+        """Deploy something valid. It may fail only during a fault, or by declining to overlap another command."""
+        command = self.try_deploy(line, page)
+        has_fault = any(item.is_fault for item in self.history.interruptions_in(command.started_at, command.ended_at))
+        has_declined = "+" in self.step.text and CONFLICT.search(command.output)
+        return command if has_fault or has_declined else self.require_success(command)
+
+    def begin_fault(self, cause: str) -> float:
+        """Excuse the visitor's errors until the next `settle`, and return the time."""
+        self.history.interruptions.append(Interruption(cause, True, now_at := clock.now_s()))
+        return now_at
+
+    def read_shop(self) -> ShopState:
+        return wait_until("the visitor reads the shop", self.visitor.read_state)
+
+    def read_state(self) -> ShopState:
+        """Read the shop, with the inventory. It omits the variables and counts, which operations change."""
+        settings = self.query("flynn export")
+        settings |= {name: process | {"count": None} for name, process in settings.pop("processes").items()}
+        inventory = [
+            f"{name}: {json.dumps(value, sort_keys=True)}" for name, value in settings.items() if name != "env"
+        ]
+        inventory += [f"database {resource['name']}" for resource in self.query("flynn resource list --all")]
+        inventory += [f"backup {item['id']}" for item in self.query("flynn volume backups list uploads")[0]["backups"]]
+        return replace(self.read_shop(), inventory=frozenset(inventory))
+
+    def read_status(self) -> StatusReading:
+        apps, findings = self.query("timeout 20 flynn apps", self.node), self.query("hostd doctor", self.node)
+        self.require(findings is not None, "doctor", "hostd doctor printed no findings")
+        reading = StatusReading(clock.now_s(), {app["name"]: app.get("state", "up") for app in apps or ()}, findings)
+        self.history.readings.append(reading)
+        return reading
+
+    def wait(self, check: str, obstacle: Callable[[], str], timeout_s: float = RECOVERY_TIMEOUT_S) -> None:
+        """Poll until `obstacle` returns an empty string. Its last result is a violation if the time runs out."""
+        started_s = time.monotonic()
+        while reason := obstacle():
+            elapsed_s = time.monotonic() - started_s
+            self.require(elapsed_s < timeout_s * TIMEOUT_MULTIPLIER, check, f"after {timeout_s:g} s, {reason}")
+            time.sleep(min(1 + elapsed_s / 5, 8))  # Reading the status takes CPU time from the cluster.
+
+    def failing_apps(self, since_at: float, apps: Iterable[str] = APPS) -> str:
+        for app in apps:
+            errors = [visit.error for visit in self.history.visits if visit.app == app and visit.started_at > since_at]
+            if len(errors) < GOOD_VISIT_COUNT or any(errors[-GOOD_VISIT_COUNT:]):
+                return f"the {app} fails: {max(errors[-GOOD_VISIT_COUNT:], default='') or 'too few responses'}"
+        return ""
+
+    def follow_remedies(self, status: StatusReading, subcommands: str, options: str = "") -> None:
+        """Run the commands that doctor has printed and that match `subcommands`, each once in a step."""
+        for finding in status.findings:
+            for line in re.findall(rf"`(flynn [^`]* (?:{subcommands}) [^`]*)`", finding["message"] + finding["hint"]):
+                if not any(
+                    line in item.line and item.started_at > self.step.started_at for item in self.history.commands
+                ):
+                    self.run(f"{line} {options}".rstrip(), self.node)
+
+    def settle(self) -> None:
+        """Wait until the visitor and the platform agree that everything works. This ends all interruptions."""
+        since_at = clock.now_s()
+        last_order = max((order.item for order in self.history.writes("orders")), default="")
+        interruptions = self.history.interruptions_in(since_at, since_at)
+
+        def obstacle() -> str:
+            try:
+                reason = self.failing_apps(since_at)
+                if not reason and self.visitor.read_state().last_printed <= last_order:
+                    reason = "no new order is printed"
+            except (OSError, AssertionError) as error:
+                reason = f"the shop fails: {error}"
+            if reason and clock.now_s() < since_at + 15:
+                return reason
+            status = self.read_status()
+            if not reason and any(item.is_fault for item in interruptions):  # A fault can hit a backup or its test.
+                self.follow_remedies(status, "backups create|backups verify")
+            reasons = [reason, *(f"{finding['kind']}: {finding['message']}" for finding in status.findings)]
+            reasons += [f"the {app} is not listed as up" for app in APPS if status.app_states.get(app) != "up"]
+            return "; ".join(filter(None, reasons))
+
+        self.wait("recovery", obstacle, RECOVERY_TIMEOUT_S if interruptions else SETTLE_TIMEOUT_S)
+        for interruption in interruptions:
+            interruption.ended_at = clock.now_s()

@@ -1,0 +1,33 @@
+"""Fixed runs of the production test: regressions, updates from earlier releases, and the known faults."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.production import runner
+from tests.production.known_faults import KNOWN_FAULTS
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+
+REGRESSIONS = {
+    "interruptions-are-announced": "restore_volume drain_node:1 drain_node:2 rotate_keys update",
+    "nodes-fail": "migrate+cut_all_power isolate_node:2 fill_disk:2 lose_node:1 lose_node:0 lose_cluster",
+}
+
+
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_steps_break_no_promise(tmp_path: Path, name: str) -> None:
+    runner.run(REGRESSIONS[name].split(), tmp_path)
+
+
+@pytest.mark.parametrize("past", ["1.0.0", "0.3.0 1.0.0"])
+def test_cluster_of_the_last_release_updates_under_traffic(tmp_path: Path, past: str) -> None:
+    steps = ["update", "push", "restore_database:1", "rotate_password"]
+    runner.run(steps, tmp_path, releases=[*past.split(), runner.CHECKOUT])
+
+
+@pytest.mark.parametrize("reproduction", sorted({fault.reproduction for fault in KNOWN_FAULTS}))
+def test_known_fault_still_occurs(tmp_path: Path, reproduction: str) -> None:
+    runner.run(reproduction.split(), tmp_path)
