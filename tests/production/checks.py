@@ -6,7 +6,9 @@ from collections.abc import Collection, Iterator
 
 from tests.production.history import APPS, STORES, BrokenPromise, ProductionHistory, Rewind, ShopPage, ShopState
 
-DIAGNOSIS_DELAY_MAX_S = 30
+APP_STATE_DELAY_MAX_S = 30
+DIAGNOSIS_DELAY_MAX_S = 60
+"""Doctor does not report jobs that are still starting, as after a boot."""
 ALERT_DELAY_MAX_S = 120
 ALERT_END_DELAY_MAX_S = 300
 """docs/alerts.md allows three minutes. A failed schedule first needs a successful run."""
@@ -117,7 +119,7 @@ def check_status(history: ProductionHistory) -> Iterator[BrokenPromise]:
     for reading in history.readings:
         for app in APPS if reading.at > history.steps[-1].started_at else ():
             outage_s = _outage_s(history, app, reading.at)
-            if outage_s > DIAGNOSIS_DELAY_MAX_S and reading.app_states.get(app) == "up":
+            if outage_s > APP_STATE_DELAY_MAX_S and reading.app_states.get(app) == "up":
                 yield BrokenPromise("apps", f"flynn apps says that the {app} is up while it fails")
             if outage_s > DIAGNOSIS_DELAY_MAX_S and not reading.findings:
                 yield BrokenPromise("doctor", f"hostd doctor finds no problem while the {app} fails")
