@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from tests.production.history import APPS
-from tests.production.operator import Operator
+from tests.production.operator import ClusterOperator
 from tests.production.shop_repository import commit_all
 from tests.production.visitor import DOMAIN
 from tests.support.waiting import wait_until
@@ -20,19 +20,19 @@ from vagrant.lab.sandbox import ROOT
 SEASON_REFERENCE = "'${{shared.SEASON}}'"
 
 
-def make_up(operator: Operator, node: Machine) -> None:
+def make_up(operator: ClusterOperator, node: Machine) -> None:
     node.run("rm", "-rf", "hostd")
     shutil.copytree(operator.sources[0], node.root / "root/hostd", ignore=shutil.ignore_patterns("__pycache__"))
     operator.run(f"CLUSTER_DOMAIN={DOMAIN} make -C hostd up", node)
 
 
-def join_node(operator: Operator) -> None:
+def join_node(operator: ClusterOperator) -> None:
     join_command = operator.query("hostd token", operator.node)["command"]
     operator.run('eval "$JOIN_COMMAND"', operator.site.add_machine(), JOIN_COMMAND=join_command)
     operator.site.publish_addresses()
 
 
-def install_nodes(operator: Operator) -> None:
+def install_nodes(operator: ClusterOperator) -> None:
     make_up(operator, operator.site.add_machine())
     if len(operator.sources) == 1:  # An earlier release has other images.
         operator.site.prepare_machines_from(operator.node)
@@ -40,24 +40,24 @@ def install_nodes(operator: Operator) -> None:
         join_node(operator)
 
 
-def connect_teams(operator: Operator, output: str) -> None:
+def connect_teams(operator: ClusterOperator, output: str) -> None:
     """Run the `flynn cluster add` command in `output` for each team, with its token in place of the cluster key."""
     *args, _cluster_key = shlex.split(re.findall(r"^ *(flynn cluster add .*)", output, re.MULTILINE)[-1])
     for team, token in operator.tokens.items():
         operator.run(f"{shlex.join(args)} - --force", team, stdin=token)
 
 
-def set_up_kit(operator: Operator) -> None:
+def set_up_kit(operator: ClusterOperator) -> None:
     line = f"hostd kit setup {operator.site.s3.access().url} --ca s3-ca.pem"
     output = operator.run(line, operator.node, **operator.secrets).output
     operator.secrets["HOSTD_RECOVERY_KEY"] = re.findall(r"AGE-SECRET-KEY-1\w+", output)[0]
 
 
-def share_variable(operator: Operator) -> None:
+def share_variable(operator: ClusterOperator) -> None:
     operator.run(f"flynn team env set --team shop SEASON=first && flynn env set BANNER=Welcome/{SEASON_REFERENCE}")
 
 
-def set_up(operator: Operator, *, is_old: bool) -> None:
+def set_up(operator: ClusterOperator, *, is_old: bool) -> None:
     """Install three nodes, and deploy the shop, its staging app and the other team's blog.
 
     `is_old` omits what release 0.3.0 lacks: the recovery kit and the shared variable.
@@ -90,7 +90,7 @@ def set_up(operator: Operator, *, is_old: bool) -> None:
         wait_until(f"{client.host} has its certificate", partial(client.get, "/"), 180)
 
 
-def _deploy_shop(operator: Operator) -> None:
+def _deploy_shop(operator: ClusterOperator) -> None:
     for app in ("shop", "staging"):
         operator.run(f"flynn -a {app} resource add postgres && flynn -a {app} resource add redis")
         line = f"flynn -a {app} env set SECRET_KEY=$KEY ALLOWED_HOSTS=.{DOMAIN}"

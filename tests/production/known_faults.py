@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from tests.production import operations
 from tests.production.history import BrokenPromise, StepRecord
-from tests.production.operator import Operator
+from tests.production.operator import ClusterOperator
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,7 +28,7 @@ class KnownFault:
     """Likewise, for violations that are excused only in a step that has the symptom."""
     after: str = ""
     """An operation that must have run in an earlier step."""
-    workaround: Callable[[Operator], object] | None = None
+    workaround: Callable[[ClusterOperator], object] | None = None
     """Repairs the cluster, so that the run can continue."""
 
     def explains(self, steps: list[StepRecord]) -> list[BrokenPromise]:
@@ -43,7 +43,7 @@ class KnownFault:
         return []
 
 
-def _restart_hostd(operator: Operator) -> None:
+def _restart_hostd(operator: ClusterOperator) -> None:
     for node in operator.lab.machines():
         operator.run("systemctl stop hostd", node)
         # A lab fails at its end if a daemon has logged an unexpected exception. Excuse only this one.

@@ -19,7 +19,7 @@ from discovery import clock
 from tests.production import checks, installation
 from tests.production.history import STORES, OperatorCommand, Rewind
 from tests.production.infrastructure import OPEN_FIREWALL
-from tests.production.operator import Operator
+from tests.production.operator import ClusterOperator
 from tests.production.shop_repository import ShopCommit
 from tests.production.visitor import DOMAIN, read_state, write_item
 from tests.support.waiting import wait_until
@@ -31,7 +31,7 @@ NODE_TIMEOUT_S = 15
 WAL_LOSS_MAX_S = 60
 """Twice the interval at which WAL is archived (docs/databases.md)."""
 
-OperationFunction = Callable[[Operator, int], None]
+OperationFunction = Callable[[ClusterOperator, int], None]
 Overlap = Literal["never", "second", "any"]
 
 
@@ -61,7 +61,7 @@ def _push_line(commit: ShopCommit, remote: str = "flynn") -> str:
     return f"git push {remote} {commit.id[:12]}:refs/heads/main"
 
 
-def _push_mistake(operator: Operator, file: str, line: str) -> OperatorCommand:
+def _push_mistake(operator: ClusterOperator, file: str, line: str) -> OperatorCommand:
     commit = operator.repository.commit(mistake=(file, line))
     command = operator.try_deploy(_push_line(commit), commit.page)
     operator.require(command.status, "deploy", "the push of broken code succeeded")
@@ -69,54 +69,54 @@ def _push_mistake(operator: Operator, file: str, line: str) -> OperatorCommand:
 
 
 @operation(3, "any")
-def push(operator: Operator, _: int) -> None:
+def push(operator: ClusterOperator, _: int) -> None:
     commit = operator.repository.commit()
     operator.deploy(_push_line(commit), commit.page)
 
 
 @operation(4, "any")
-def deploy_archive(operator: Operator, _: int) -> None:
+def deploy_archive(operator: ClusterOperator, _: int) -> None:
     commit = operator.repository.commit()
     operator.deploy(f"git archive {commit.id} | flynn deploy --commit {commit.id} -", commit.page)
 
 
 @operation(2, "any")
-def migrate(operator: Operator, _: int) -> None:
+def migrate(operator: ClusterOperator, _: int) -> None:
     commit = operator.repository.commit(has_migration=True)
     operator.deploy(_push_line(commit), commit.page)
 
 
 @operation(3, "any")
-def promote(operator: Operator, _: int) -> None:
+def promote(operator: ClusterOperator, _: int) -> None:
     commit = operator.repository.commit(has_migration=True)
     operator.run(_push_line(commit, "staging"))
     operator.deploy("flynn promote staging shop -y", commit.page)
 
 
 @operation(5, "any")
-def set_variable(operator: Operator, _: int) -> None:
+def set_variable(operator: ClusterOperator, _: int) -> None:
     banner = f"Sale-{secrets.token_hex(3)}"
     operator.deploy(f"flynn env set BANNER={banner}/{installation.SEASON_REFERENCE}", {"banner": banner})
 
 
 @operation(3)
-def set_shared_variable(operator: Operator, _: int) -> None:
+def set_shared_variable(operator: ClusterOperator, _: int) -> None:
     season = secrets.token_hex(3)
     operator.deploy(f"flynn team env set --team shop SEASON={season}", {"season": season})
 
 
 @operation(2)
-def push_broken_views(operator: Operator, _: int) -> None:
+def push_broken_views(operator: ClusterOperator, _: int) -> None:
     _push_mistake(operator, "shop/views.py", "render = redirect = None")
 
 
 @operation(2)
-def push_broken_start(operator: Operator, choice: int) -> None:
+def push_broken_start(operator: ClusterOperator, choice: int) -> None:
     _push_mistake(operator, ("config/wsgi.py", "shop/migrations/0002_products.py")[choice % 2], "1 / 0")
 
 
 @operation(4)
-def roll_back(operator: Operator, choice: int) -> None:
+def roll_back(operator: ClusterOperator, choice: int) -> None:
     commits = operator.repository.good_commits
     releases = sorted(operator.query("flynn release"), key=lambda release: -release["number"])
     earlier = [item for item in releases if item["outcome"] == "served" and item["meta"].get("git.commit") in commits]
@@ -127,39 +127,39 @@ def roll_back(operator: Operator, choice: int) -> None:
 
 
 @operation(4)
-def restart(operator: Operator, choice: int) -> None:
+def restart(operator: ClusterOperator, choice: int) -> None:
     operator.run(f"flynn restart {('worker', 'web')[choice % 2]}")
 
 
 @operation(5, "second")
-def scale(operator: Operator, choice: int) -> None:
+def scale(operator: ClusterOperator, choice: int) -> None:
     operator.deploy(f"flynn scale web={1 + choice % 3}", {})
 
 
 @operation(4, "second")
-def deploy_blog(operator: Operator, _: int) -> None:
+def deploy_blog(operator: ClusterOperator, _: int) -> None:
     operator.run(f"echo {secrets.token_hex(3)} >post.txt && flynn deploy", "blog")
 
 
 # Backups, copies and restores
 
 
-def _earlier_time(operator: Operator, steps_back: int, *, after_at: float = 0) -> tuple[float, str]:
+def _earlier_time(operator: ClusterOperator, steps_back: int, *, after_at: float = 0) -> tuple[float, str]:
     """Return the end of an earlier step, also as an argument for `--at`."""
     at = [state.at for state in operator.history.states if state.at > after_at][-1 - steps_back :][0]
     return at, datetime.fromtimestamp(at, UTC).isoformat()
 
 
-def _from_backups(operator: Operator, at: float, postgres_loss_s: float = 0) -> dict[str, Rewind]:
+def _from_backups(operator: ClusterOperator, at: float, postgres_loss_s: float = 0) -> dict[str, Rewind]:
     snapshot, archive = Rewind(operator.history.last_backup_before(at), at), Rewind(at - postgres_loss_s, at)
     return {"drafts": snapshot, "uploads": snapshot, "orders": archive, "page": archive}
 
 
-def _expect_rewind(operator: Operator, store: str, rewind: Rewind, started_at: float) -> None:
+def _expect_rewind(operator: ClusterOperator, store: str, rewind: Rewind, started_at: float) -> None:
     operator.step.rewinds[store] = replace(rewind, started_at=started_at, ended_at=clock.now_s())
 
 
-def _visit_fork(operator: Operator, created: OperatorCommand, rewinds: dict[str, Rewind]) -> None:
+def _visit_fork(operator: ClusterOperator, created: OperatorCommand, rewinds: dict[str, Rewind]) -> None:
     login = ":".join(re.findall(r"^(?:User|Password): +(\S+)", created.output, re.MULTILINE))
     shop, history = operator.visitor.shop, operator.history
     client = replace(shop, host=f"copy-{len(history.steps)}.{DOMAIN}", cookies=dict(shop.cookies))
@@ -173,26 +173,26 @@ def _visit_fork(operator: Operator, created: OperatorCommand, rewinds: dict[str,
 
 
 @operation(4, "second")
-def back_up(operator: Operator, _: int) -> None:
+def back_up(operator: ClusterOperator, _: int) -> None:
     command = operator.run("flynn redis backups create && flynn volume backups create uploads")
     operator.history.backups.append(command)
 
 
 @operation(2)
-def fork(operator: Operator, _: int) -> None:
+def fork(operator: ClusterOperator, _: int) -> None:
     command = operator.run(f"flynn fork copy-{len(operator.history.steps)}")
     _visit_fork(operator, command, dict.fromkeys((*STORES, "page"), Rewind(command.started_at, command.ended_at)))
 
 
 @operation(2)
-def fork_earlier(operator: Operator, choice: int) -> None:
+def fork_earlier(operator: ClusterOperator, choice: int) -> None:
     at, argument = _earlier_time(operator, choice)
     command = operator.run(f"flynn fork copy-{len(operator.history.steps)} --at {argument}")
     _visit_fork(operator, command, _from_backups(operator, at))
 
 
 @operation(3)
-def restore_database(operator: Operator, choice: int) -> None:
+def restore_database(operator: ClusterOperator, choice: int) -> None:
     at, argument = _earlier_time(operator, choice)
     output = operator.run(f"flynn pg restore --at {argument}").output
     hints = dict(re.findall(r"^To (inspect|discard) it: +(.*)", output, re.MULTILINE))
@@ -204,7 +204,7 @@ def restore_database(operator: Operator, choice: int) -> None:
 
 
 @operation(2)
-def restore_volume(operator: Operator, choice: int) -> None:
+def restore_volume(operator: ClusterOperator, choice: int) -> None:
     backups = [
         (listed["id"], Rewind(taken.started_at, taken.ended_at))
         for listed in operator.query("flynn volume backups list uploads")[0]["backups"]
@@ -217,7 +217,7 @@ def restore_volume(operator: Operator, choice: int) -> None:
 
 
 @operation(2)
-def undo_migration(operator: Operator, choice: int) -> None:
+def undo_migration(operator: ClusterOperator, choice: int) -> None:
     """Migrate, sometimes do something else, and return to the code, the variables and the orders from before."""
     commit = operator.repository.commit(has_migration=True)
     pushed = operator.deploy(_push_line(commit), commit.page)
@@ -231,7 +231,7 @@ def undo_migration(operator: Operator, choice: int) -> None:
 # Administration
 
 
-def _node(operator: Operator, choice: int) -> Machine:
+def _node(operator: ClusterOperator, choice: int) -> Machine:
     """Choose by role, so that a replay hits the same part: the node of the volume, of Valkey or of the primary."""
     volume_node, primary_nodes = operator.query("flynn volume")[0]["host_id"], {}
     for resource in operator.query("flynn resource"):
@@ -242,17 +242,17 @@ def _node(operator: Operator, choice: int) -> Machine:
 
 
 @operation(3)
-def rotate_password(operator: Operator, choice: int) -> None:
+def rotate_password(operator: ClusterOperator, choice: int) -> None:
     operator.run(f"flynn resource rotate {('DATABASE_URL', 'REDIS_URL')[choice % 2]}")
 
 
 @operation(1)
-def rotate_keys(operator: Operator, _: int) -> None:
+def rotate_keys(operator: ClusterOperator, _: int) -> None:
     installation.connect_teams(operator, operator.run("hostd rotate", operator.node).output)
 
 
 @operation(1)
-def update(operator: Operator, _: int) -> None:
+def update(operator: ClusterOperator, _: int) -> None:
     """Install the next release, or else a change that replaces every daemon and every job of the platform."""
     if len(operator.sources) > 1:
         del operator.sources[0]
@@ -273,26 +273,26 @@ def update(operator: Operator, _: int) -> None:
 
 
 @operation(2)
-def move_volume(operator: Operator, choice: int) -> None:
+def move_volume(operator: ClusterOperator, choice: int) -> None:
     source = _node(operator, 0)
     target = [node for node in operator.lab.machines() if node != source][choice % 2]
     operator.run(f"flynn volume move uploads {target.name}")
 
 
 @operation(1)
-def drain_node(operator: Operator, choice: int) -> None:
+def drain_node(operator: ClusterOperator, choice: int) -> None:
     name = _node(operator, choice).name
     operator.run(f"hostd drain {name} && hostd undrain {name}", operator.node)
 
 
 @operation(1)
-def reload_firewall(operator: Operator, _: int) -> None:
+def reload_firewall(operator: ClusterOperator, _: int) -> None:
     for node in operator.lab.machines():
         operator.run("cat >/etc/nftables.conf && sync -f /etc && systemctl reload nftables", node, OPEN_FIREWALL)
 
 
 @operation(1)
-def reload_saved_firewall(operator: Operator, choice: int) -> None:
+def reload_saved_firewall(operator: ClusterOperator, choice: int) -> None:
     for node in operator.lab.machines():
         operator.run("(echo flush ruleset; nft list ruleset) >/etc/nftables.conf && sync -f /etc", node)
     cut_all_power(operator, choice)
@@ -305,7 +305,7 @@ def reload_saved_firewall(operator: Operator, choice: int) -> None:
 
 
 @contextmanager
-def _node_failure(operator: Operator, choice: int, cause: str) -> Iterator[Machine]:
+def _node_failure(operator: ClusterOperator, choice: int, cause: str) -> Iterator[Machine]:
     """The block makes a node fail. Doctor must name it, and the apps must serve unless their data is only there."""
     node = _node(operator, choice)
     apps = ("blog",) if node in (_node(operator, 0), _node(operator, 1)) else ("blog", "shop")
@@ -326,27 +326,27 @@ def _node_failure(operator: Operator, choice: int, cause: str) -> Iterator[Machi
 
 
 @operation(1)
-def hang_process(operator: Operator, _: int) -> None:
+def hang_process(operator: ClusterOperator, _: int) -> None:
     operator.begin_fault("a web job hangs")
     operator.run("flynn exec web -- sh -c 'kill -STOP -1'")
 
 
 @operation(2, "second")
-def kill_hostd(operator: Operator, choice: int) -> None:
+def kill_hostd(operator: ClusterOperator, choice: int) -> None:
     node = _node(operator, choice)
     operator.begin_fault(f"hostd is killed on node {node.name}")
     operator.run("systemctl kill --kill-whom=main --signal=KILL hostd", node)
 
 
 @operation(2, "second")
-def cut_node_power(operator: Operator, choice: int) -> None:
+def cut_node_power(operator: ClusterOperator, choice: int) -> None:
     with _node_failure(operator, choice, "power cut") as node:
         cut_power([node])
     node.power_on()
 
 
 @operation(1, "second")
-def isolate_node(operator: Operator, choice: int) -> None:
+def isolate_node(operator: ClusterOperator, choice: int) -> None:
     with _node_failure(operator, choice, "network failure") as node:
         for direction in ("iifname", "oifname"):
             operator.lab.nft(f"add rule bridge lab cut {direction} {node.link} drop")
@@ -354,14 +354,14 @@ def isolate_node(operator: Operator, choice: int) -> None:
 
 
 @operation(1)
-def fill_disk(operator: Operator, choice: int) -> None:
+def fill_disk(operator: ClusterOperator, choice: int) -> None:
     with _node_failure(operator, choice, "full disk") as node:
         node.fill_disk()
     node.free_disk()
 
 
 @operation(1, "second")
-def cut_all_power(operator: Operator, _: int) -> None:
+def cut_all_power(operator: ClusterOperator, _: int) -> None:
     operator.begin_fault("power cut on all nodes")
     cut_power(operator.lab.machines())
     for node in operator.lab.machines():
@@ -370,7 +370,7 @@ def cut_all_power(operator: Operator, _: int) -> None:
 
 
 @operation(1)
-def lose_node(operator: Operator, choice: int) -> None:
+def lose_node(operator: ClusterOperator, choice: int) -> None:
     """Destroy a node, wait for the alert, and run the commands that doctor prints."""
     history, store_nodes = operator.history, {"uploads": _node(operator, 0), "drafts": _node(operator, 1)}
     with _node_failure(operator, choice, "permanent loss") as node:
@@ -390,14 +390,14 @@ def lose_node(operator: Operator, choice: int) -> None:
         _expect_rewind(operator, store, _from_backups(operator, lost_at)[store], lost_at)
 
 
-def _replace_all_nodes(operator: Operator) -> float:
+def _replace_all_nodes(operator: ClusterOperator) -> float:
     lost_at = operator.begin_fault("all nodes are lost")
     operator.lab.remove(*operator.lab.machines())
     installation.install_nodes(operator)
     return lost_at
 
 
-def restore_cluster(operator: Operator, options: str, rewinds: dict[str, Rewind]) -> None:
+def restore_cluster(operator: ClusterOperator, options: str, rewinds: dict[str, Rewind]) -> None:
     line = f"hostd restore --from {operator.site.s3.access().url} --ca s3-ca.pem {options}"
     command = operator.run(line, operator.node, **operator.secrets)
     operator.history.restored_at = command.ended_at
@@ -408,19 +408,19 @@ def restore_cluster(operator: Operator, options: str, rewinds: dict[str, Rewind]
     installation.connect_teams(operator, command.output)
 
 
-def restore_latest(operator: Operator) -> None:
+def restore_latest(operator: ClusterOperator) -> None:
     lost_at = operator.history.interruptions[-1].started_at
     restore_cluster(operator, "", _from_backups(operator, lost_at + 1, WAL_LOSS_MAX_S))
 
 
 @operation(1)
-def lose_cluster(operator: Operator, _: int) -> None:
+def lose_cluster(operator: ClusterOperator, _: int) -> None:
     _replace_all_nodes(operator)
     restore_latest(operator)
 
 
 @operation(1)
-def restore_earlier_cluster(operator: Operator, choice: int) -> None:
+def restore_earlier_cluster(operator: ClusterOperator, choice: int) -> None:
     at, argument = _earlier_time(operator, 2 * choice, after_at=operator.history.restored_at)
     time.sleep(max(0, at + WAL_LOSS_MAX_S - clock.now_s()))
     _replace_all_nodes(operator)

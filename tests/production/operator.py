@@ -28,7 +28,7 @@ from tests.production.history import (
     StepRecord,
 )
 from tests.production.infrastructure import Infrastructure
-from tests.production.shop_repository import ShopRepository
+from tests.production.shop_repository import ShopCheckout
 from tests.production.visitor import Visitor
 from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab.machine import Machine
@@ -48,13 +48,13 @@ class StepAborted(Exception):
     """An operation cannot continue. The reason is among its step's violations."""
 
 
-class Operator:
+class ClusterOperator:
     """`sources` has the directories of the installed version of hostd, and of those to update to."""
 
     def __init__(self, history: ProductionHistory, site: Infrastructure, sources: list[Path]) -> None:
         self.history, self.site, self.lab, self.sources = history, site, site.lab, sources
         self.visitor = Visitor(history, lambda name: site.dns.get(name, "A"), site.ca.root_pem())
-        self.repository = ShopRepository(self.home("shop") / "app")
+        self.repository = ShopCheckout(self.home("shop") / "app")
         self.secrets = {"AWS_ACCESS_KEY_ID": site.s3.key, "AWS_SECRET_ACCESS_KEY": site.s3.secret}
         self.tokens: dict[str, str] = {}
         self.failed_node: Machine | None = None

@@ -24,7 +24,7 @@ from tests.production.history import ProductionHistory, StepRecord
 from tests.production.infrastructure import open_infrastructure
 from tests.production.known_faults import KNOWN_FAULTS, KnownFault
 from tests.production.operations import CHOICE_COUNT, OPERATIONS, back_up, update
-from tests.production.operator import Operator, StepAborted
+from tests.production.operator import ClusterOperator, StepAborted
 from tests.support.checkout import PACKAGES
 from tests.support.waiting import wait_until
 from vagrant.lab.releases import export_release
@@ -65,7 +65,7 @@ def parse_step(text: str) -> list[tuple[str, int]]:
     return parts
 
 
-def _attempt(operator: Operator, action: Callable[[], object]) -> bool:
+def _attempt(operator: ClusterOperator, action: Callable[[], object]) -> bool:
     """Return whether `action` ran to its end. If not, the step has a violation."""
     try:
         action()
@@ -77,7 +77,7 @@ def _attempt(operator: Operator, action: Callable[[], object]) -> bool:
     return True
 
 
-def _perform(operator: Operator, text: str) -> None:
+def _perform(operator: ClusterOperator, text: str) -> None:
     first, *others = (partial(OPERATIONS[name].run, operator, choice) for name, choice in parse_step(text))
     if not others:
         _attempt(operator, first)
@@ -92,7 +92,7 @@ def _perform(operator: Operator, text: str) -> None:
         future.result()
 
 
-def _probe_isolation(operator: Operator) -> None:
+def _probe_isolation(operator: ClusterOperator) -> None:
     """The other team's token must not read the shop's variables, and its jobs must not reach the shop's Valkey."""
     url = urlsplit(operator.query("flynn env")["REDIS_URL"])
     probe = f"timeout 2 bash -c 'exec 3<>/dev/tcp/{url.hostname}/{url.port}; echo PING >&3; head -1 <&3'; true"
@@ -102,7 +102,7 @@ def _probe_isolation(operator: Operator) -> None:
         operator.require(is_reachable == (team == "shop"), "isolation", f"the {team} reaches Valkey: {is_reachable}")
 
 
-def run_step(operator: Operator, text: str, known_faults: Sequence[KnownFault]) -> list[KnownFault]:
+def run_step(operator: ClusterOperator, text: str, known_faults: Sequence[KnownFault]) -> list[KnownFault]:
     """Run and judge a step. Remove the violations that known faults explain, and return those faults."""
     history, worked_around = operator.history, set[KnownFault]()
     history.steps.append(step := StepRecord(text, history.states[-1].at))
@@ -138,7 +138,7 @@ def _export_source(release: str, directory: Path) -> Path:
     return directory
 
 
-def _update_to_first_stable_release(operator: Operator) -> None:
+def _update_to_first_stable_release(operator: ClusterOperator) -> None:
     """Give the cluster a past. This is part of the setup, because neither of the two releases is under test."""
     operator.begin_fault("update from 0.3.0")
     update(operator, 0)
@@ -148,13 +148,13 @@ def _update_to_first_stable_release(operator: Operator) -> None:
 
 
 @contextmanager
-def production_cluster(releases: Sequence[str], log_dir: Path) -> Iterator[Operator]:
+def production_cluster(releases: Sequence[str], log_dir: Path) -> Iterator[ClusterOperator]:
     """Set up the first release with its apps and its visitor. On exit, write the logs to `log_dir`."""
     history = ProductionHistory(steps=[StepRecord("setup", clock.now_s())])
     shutil.rmtree(log_dir, ignore_errors=True)
     with open_infrastructure(history.alerts) as site:
         sources = [_export_source(release, site.lab.directory / f"source-{release}") for release in releases]
-        operator = Operator(history, site, sources)
+        operator = ClusterOperator(history, site, sources)
         try:
             is_old = releases[0] == "0.3.0"
             installation.set_up(operator, is_old=is_old)

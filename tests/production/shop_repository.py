@@ -39,7 +39,7 @@ def commit_all(directory: Path) -> str:
     return sh(*git, "rev-parse", "HEAD").strip()
 
 
-class ShopRepository:
+class ShopCheckout:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.good_commits: dict[str, ShopCommit] = {}
