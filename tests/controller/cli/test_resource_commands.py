@@ -11,10 +11,10 @@ import msgspec
 import pytest
 from msgspec.json import encode
 
+from controller import tables
 from controller.appliances import store_keys
 from controller.model.apps import NewApp
 from controller.model.resources import (
-    ApplianceConfig,
     BackupHistory,
     DatabaseStatus,
     MemberReport,
@@ -49,9 +49,12 @@ class ResourceCommands:
     async def act_as_servers(self) -> None:
         store, backups = self.servers.store.raw, dict[str, dict[str, StoredBackup]]()
         async for event in store.watch(store_keys.APPLIANCE_DATA_PREFIX):
-            if not event.key.endswith("/config") or not event.value:
+            changed = tables.APPLIANCE_CONFIGS.name_of(event.key) or tables.DATABASE_CONFIGS.name_of(event.key)
+            config = await tables.APPLIANCE_CONFIGS.get(store, f"{changed.split('/')[0]}/config") if changed else None
+            if config is None:
                 continue
-            config = msgspec.json.decode(event.value, type=ApplianceConfig)
+            tenants = await tables.DATABASE_CONFIGS.list(store, f"{config.id}/")
+            databases = (*config.databases, *tenants.readable.values())
             stored = backups.setdefault(config.id, {})
             backup = StoredBackup(id=f"b{len(stored) + 1}", kind="full", finished_at=clock.now_s())
             stored.setdefault(config.backup_request, backup)
@@ -63,7 +66,7 @@ class ResourceCommands:
                     repository=config.repository.name if config.repository else "",
                     request=config.backup_request,
                 ),
-                "databases": {item.name: DatabaseStatus(digest=database_digest(item)) for item in config.databases},
+                "databases": {item.name: DatabaseStatus(digest=database_digest(item)) for item in databases},
             }
             for name, report in reports.items():
                 await store.put(store_keys.appliance_prefix(config.id) + name, encode(report))

@@ -17,7 +17,7 @@ from hostd.client import NodeRecords
 from hostd.config import HostdConfig
 from hostd.errors import NodeHasVolumes
 from hostd.tables import REDUNDANT_VOLUMES, VOLUMES
-from hostd.types import Node, NodeStatus, Port, VolumeMount, VolumeRecord
+from hostd.types import DATABASE_RESTART_NOTICE, Node, NodeStatus, Port, VolumeMount, VolumeRecord
 from tests.discovery.conftest import DaemonProcess
 from tests.hostd.stand_in import StandInNode, make_job
 
@@ -84,8 +84,9 @@ async def test_drain_lists_the_jobs_that_stay_and_undrain_and_tag_change_only_th
     ]
     await stand_in.add_peer("b", {"GET /jobs": jobs})
     lines = (await stand_in.hostd("drain b")).stdout.splitlines()
-    assert lines[1].startswith("pg has no other member. It stays on b")
-    assert dict(line.split(maxsplit=1) for line in lines[3:]) == {
+    assert lines[1] == DATABASE_RESTART_NOTICE
+    assert lines[2].startswith("pg has no other member. It stays on b")
+    assert dict(line.split(maxsplit=1) for line in lines[4:]) == {
         "global": "runs on every node",
         "once": "one-off job, runs to completion",
         "member": "database member; a standby is replaced if there is a spare node",

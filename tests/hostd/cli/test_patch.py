@@ -19,6 +19,7 @@ from hostd.conditions import Conditions
 from hostd.node.patching import agent, packages, runs
 from hostd.tables import DRILL, PATCH_RUN, PATCH_WINDOW, PROBLEMS, STANDBYS, UPDATE_LOCK, VOLUMES
 from hostd.types import (
+    DATABASE_RESTART_NOTICE,
     PLATFORM_SERVICES,
     ClusterReport,
     Condition,
@@ -342,7 +343,7 @@ async def test_cancel_removes_an_unreadable_run(rig: PatchRig) -> None:
 async def test_start_names_a_node_that_is_down(rig: PatchRig) -> None:
     await rig.node.register("a", ttl_s=60)
     warnings = (await rig.node.hostd("patch --detach --reboot never")).stderr
-    assert warnings == "Node b is down. The run waits up to 1200 s for it.\n"
+    assert warnings == f"{DATABASE_RESTART_NOTICE}\nNode b is down. The run waits up to 1200 s for it.\n"
 
 
 async def test_another_node_stops_the_run_of_an_absent_one(rig: PatchRig) -> None:
