@@ -71,7 +71,7 @@ def check_deploys(history: ProductionHistory, page: ShopPage) -> Iterator[Broken
         expected = {new for command, new in succeeded if command.ended_at >= last_started_at}
         expected = expected or {history.states[-1].page[name]}
         for command, new in deploys:
-            is_cut_short = any(item.is_fault for item in history.interruptions_in(command.started_at, command.ended_at))
+            is_cut_short = history.has_fault_in(command.started_at, command.ended_at)
             if command.status != 0 and (is_cut_short or name == "products"):  # A failed deploy keeps its migrations.
                 expected.add(new)
         if value not in expected:
@@ -153,7 +153,7 @@ def _outage_s(history: ProductionHistory, app: str, at: float) -> float:
 
 def _has_trouble(history: ProductionHistory, started_at: float, ended_at: float) -> bool:
     has_errors = any(visit.error and started_at <= visit.ended_at <= ended_at for visit in history.visits)
-    return has_errors or any(item.is_fault for item in history.interruptions_in(started_at, ended_at))
+    return has_errors or history.has_fault_in(started_at, ended_at)
 
 
 def _sample(items: Collection[str]) -> str:

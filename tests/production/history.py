@@ -149,6 +149,9 @@ class ProductionHistory:
     def interruptions_in(self, started_at: float, ended_at: float) -> list[Interruption]:
         return [item for item in self.interruptions if item.started_at <= ended_at and started_at <= item.ended_at]
 
+    def has_fault_in(self, started_at: float, ended_at: float) -> bool:
+        return any(item.is_fault for item in self.interruptions_in(started_at, ended_at))
+
     def open_alerts(self, at: float) -> list[ReceivedAlert]:
         latest = {alert.problem_id: alert for alert in self.alerts if self.restored_at < alert.at <= at}
         return [alert for alert in latest.values() if alert.event == "started"]

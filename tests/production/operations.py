@@ -61,11 +61,10 @@ def _push_line(commit: ShopCommit, remote: str = "flynn") -> str:
     return f"git push {remote} {commit.id[:12]}:refs/heads/main"
 
 
-def _push_mistake(operator: ClusterOperator, file: str, line: str) -> OperatorCommand:
+def _push_mistake(operator: ClusterOperator, file: str, line: str) -> None:
     commit = operator.repository.commit(mistake=(file, line))
     command = operator.try_deploy(_push_line(commit), commit.page)
     operator.require(command.status, "deploy", "the push of broken code succeeded")
-    return command
 
 
 @operation(3, "any")
@@ -390,11 +389,10 @@ def lose_node(operator: ClusterOperator, choice: int) -> None:
         _expect_rewind(operator, store, _from_backups(operator, lost_at)[store], lost_at)
 
 
-def _replace_all_nodes(operator: ClusterOperator) -> float:
-    lost_at = operator.begin_fault("all nodes are lost")
+def _replace_all_nodes(operator: ClusterOperator) -> None:
+    operator.begin_fault("all nodes are lost")
     operator.lab.remove(*operator.lab.machines())
     installation.install_nodes(operator)
-    return lost_at
 
 
 def restore_cluster(operator: ClusterOperator, options: str, rewinds: dict[str, Rewind]) -> None:

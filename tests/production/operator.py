@@ -129,7 +129,7 @@ class ClusterOperator:
     def deploy(self, line: str, page: ShopPage) -> OperatorCommand:
         """Deploy something valid. It may fail only during a fault, or by declining to overlap another command."""
         command = self.try_deploy(line, page)
-        has_fault = any(item.is_fault for item in self.history.interruptions_in(command.started_at, command.ended_at))
+        has_fault = self.history.has_fault_in(command.started_at, command.ended_at)
         has_declined = "+" in self.step.text and CONFLICT.search(command.output)
         return command if has_fault or has_declined else self.require_success(command)
 
