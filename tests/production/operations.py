@@ -26,6 +26,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine, cut_power
 
 CHOICE_COUNT = 6
+DISASTER = "all nodes are lost"
 NODE_TIMEOUT_S = 15
 """After this time, the cluster treats a silent node as down."""
 WAL_LOSS_MAX_S = 60
@@ -390,7 +391,7 @@ def lose_node(operator: ClusterOperator, choice: int) -> None:
 
 
 def _replace_all_nodes(operator: ClusterOperator) -> None:
-    operator.begin_fault("all nodes are lost")
+    operator.begin_fault(DISASTER)
     operator.lab.remove(*operator.lab.machines())
     installation.install_nodes(operator)
 
@@ -407,7 +408,7 @@ def restore_cluster(operator: ClusterOperator, options: str, rewinds: dict[str, 
 
 
 def restore_latest(operator: ClusterOperator) -> None:
-    lost_at = operator.history.interruptions[-1].started_at
+    lost_at = max(item.started_at for item in operator.history.interruptions if item.cause == DISASTER)
     restore_cluster(operator, "", _from_backups(operator, lost_at + 1, WAL_LOSS_MAX_S))
 
 
