@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from tests.production.history import APPS, STORES, BrokenPromise, ProductionHistory, Rewind, ShopPage, ShopState
+from tests.production.history import APPS, STORES, BrokenPromise, ProductionHistory, Rewind, ShopPage, ShopState, Visit
 
+ANNOUNCED_OUTAGE_MAX_S = 60
+"""The commands announce a brief interruption, and the shop has little data to move."""
 APP_STATE_DELAY_MAX_S = 30
 DIAGNOSIS_DELAY_MAX_S = 60
 """Doctor does not report jobs that are still starting, as after a boot."""
@@ -16,6 +18,8 @@ TASK_LIFETIME_S = 15
 """How long after its order a task can still be queued or running."""
 REPORT_AGE_MAX_S = 150
 """The schedule is due every minute."""
+BACKUPS_KEPT_MIN = 24
+"""Beyond this number, a volume's backups may expire."""
 
 
 def check_step(history: ProductionHistory, state: ShopState) -> Iterator[BrokenPromise]:
@@ -82,20 +86,22 @@ def check_inventory(history: ProductionHistory, state: ShopState) -> Iterator[Br
     """No setting, database or backup disappears, except what is newer than a restored cluster."""
     rewind = history.steps[-1].rewinds.get("page", Rewind(state.at, state.at))
     earlier = next((item for item in reversed(history.states) if item.at <= rewind.earliest_at), state)
-    if missing := (earlier.inventory & history.states[-1].inventory) - state.inventory:
+    missing = (earlier.inventory & history.states[-1].inventory) - state.inventory
+    if len(state.backup_ids) < BACKUPS_KEPT_MIN:
+        missing |= (earlier.backup_ids & history.states[-1].backup_ids) - state.backup_ids
+    if missing:
         yield BrokenPromise("inventory", f"no longer listed: {sorted(missing)}")
 
 
 def check_errors(history: ProductionHistory) -> Iterator[BrokenPromise]:
-    """Planned work shows the visitor no error, unless its command announced an interruption."""
-    errors: dict[str, list[str]] = {}
+    """Planned work shows the visitor no error, unless its command announced an interruption and that is brief."""
+    failed_visits: dict[str, list[Visit]] = {}
     for visit in history.visits:
-        if visit.error and visit.ended_at > history.steps[-1].started_at:
-            interruptions = history.interruptions_in(visit.started_at, visit.ended_at)
-            if not any(item.is_fault or visit.app == "shop" for item in interruptions):
-                errors.setdefault(visit.app, []).append(visit.error)
-    for app, messages in errors.items():
-        yield BrokenPromise("errors", f"{len(messages)} visits to the {app} failed unannounced: {set(messages)}")
+        if visit.error and visit.ended_at > history.steps[-1].started_at and not _is_excused(history, visit):
+            failed_visits.setdefault(visit.app, []).append(visit)
+    for app, visits in failed_visits.items():
+        duration_s, errors = visits[-1].started_at - visits[0].started_at, {visit.error for visit in visits}
+        yield BrokenPromise("errors", f"{len(visits)} visits to the {app} failed in {duration_s:.0f} s: {errors}")
 
 
 def check_background_work(history: ProductionHistory, state: ShopState) -> Iterator[BrokenPromise]:
@@ -103,7 +109,8 @@ def check_background_work(history: ProductionHistory, state: ShopState) -> Itera
     lost_tasks: dict[str, list[str]] = {}
     for order in history.writes("orders"):
         is_new = order.item > history.states[-1].last_printed
-        is_interrupted = history.interruptions_in(order.started_at, order.ended_at + TASK_LIFETIME_S)
+        interruptions = history.interruptions_in(order.started_at, order.ended_at + TASK_LIFETIME_S)
+        is_interrupted = any("shop" in item.apps for item in interruptions)
         is_restored = "orders" in history.steps[-1].rewinds
         if is_new and order.item in state.overtaken and not (order.error or is_interrupted or is_restored):
             lost_tasks.setdefault(state.overtaken[order.item], []).append(order.item)
@@ -140,6 +147,17 @@ def check_alerts(history: ProductionHistory, now_at: float) -> Iterator[BrokenPr
         is_overdue = alert.at < quiet_since_at and not history.interruptions_in(quiet_since_at, now_at)
         if is_overdue and alert.kind != "deploy-failed":  # That one lasts until the next deploy.
             yield BrokenPromise("alerts", f"an alert has not ended: {alert.text}")
+
+
+def _is_excused(history: ProductionHistory, visit: Visit) -> bool:
+    causes = [item for item in history.interruptions_in(visit.started_at, visit.ended_at) if visit.app in item.apps]
+    if any(cause.is_fault for cause in causes):
+        return True
+    return bool(causes) and any(
+        (other.app, other.action, other.error) == (visit.app, "page", "")
+        for other in history.visits
+        if 0 <= visit.started_at - other.ended_at <= ANNOUNCED_OUTAGE_MAX_S
+    )
 
 
 def _outage_s(history: ProductionHistory, app: str, at: float) -> float:

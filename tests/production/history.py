@@ -38,7 +38,8 @@ class ShopState:
     """The status of each order that is not printed, although a later one is."""
     reported_at: float = 0
     inventory: frozenset[str] = frozenset()
-    """The settings, databases and backups that the operator's commands list."""
+    """The settings and databases that the operator's commands list."""
+    backup_ids: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -71,12 +72,13 @@ class ReceivedAlert:
 
 @dataclass
 class Interruption:
-    """A period in which errors are acceptable: in both apps after a fault, and in the shop after an announcement."""
+    """A fault or an announcement. Until it ends, the visitor may see errors in `apps`."""
 
     cause: str
     is_fault: bool
     started_at: float
     ended_at: float = math.inf
+    apps: tuple[str, ...] = ("shop",)
 
 
 @dataclass(frozen=True)
@@ -108,6 +110,8 @@ class StepRecord:
     rewinds: dict[str, Rewind] = field(default_factory=dict)
     """By store. The key `page` stands for the code and the settings."""
     violations: list[BrokenPromise] = field(default_factory=list)
+    excused: list[BrokenPromise] = field(default_factory=list)
+    """The violations that known faults explain."""
 
     @property
     def operations(self) -> set[str]:

@@ -125,6 +125,6 @@ KNOWN_FAULTS = (
         issue=70,
         reproduction="reload_firewall",
         during="reload_firewall reload_saved_firewall",
-        symptom="errors|tasks",
+        symptom=r"errors: .* failed in [12]?\d s:|tasks: orders stay \w+: \d,",
     ),
 )

@@ -231,14 +231,14 @@ def undo_migration(operator: ClusterOperator, choice: int) -> None:
 # Administration
 
 
-def _node(operator: ClusterOperator, choice: int) -> Machine:
-    """Choose by role, so that a replay hits the same part: the node of the volume, of Valkey or of the primary."""
+def _nodes_by_role(operator: ClusterOperator) -> list[Machine]:
+    """Return a node for each choice: that of the volume, of Valkey and of PostgreSQL's primary, and then all three."""
     volume_node, primary_nodes = operator.query("flynn volume")[0]["host_id"], {}
     for resource in operator.query("flynn resource"):
         for member in resource["members"]:
             if member["role"] == "primary":
                 primary_nodes[resource["provider"]] = member["host_id"]
-    return operator.lab[(volume_node, primary_nodes["redis"], primary_nodes["postgres"], "a", "b", "c")[choice]]
+    return [operator.lab[name] for name in (volume_node, primary_nodes["redis"], primary_nodes["postgres"], *"abc")]
 
 
 @operation(3)
@@ -274,14 +274,14 @@ def update(operator: ClusterOperator, _: int) -> None:
 
 @operation(2)
 def move_volume(operator: ClusterOperator, choice: int) -> None:
-    source = _node(operator, 0)
+    source, *_ = _nodes_by_role(operator)
     target = [node for node in operator.lab.machines() if node != source][choice % 2]
     operator.run(f"flynn volume move uploads {target.name}")
 
 
 @operation(1)
 def drain_node(operator: ClusterOperator, choice: int) -> None:
-    name = _node(operator, choice).name
+    name = _nodes_by_role(operator)[choice].name
     operator.run(f"hostd drain {name} && hostd undrain {name}", operator.node)
 
 
@@ -307,8 +307,9 @@ def reload_saved_firewall(operator: ClusterOperator, choice: int) -> None:
 @contextmanager
 def _node_failure(operator: ClusterOperator, choice: int, cause: str) -> Iterator[Machine]:
     """The block makes a node fail. Doctor must name it, and the apps must serve unless their data is only there."""
-    node = _node(operator, choice)
-    apps = ("blog",) if node in (_node(operator, 0), _node(operator, 1)) else ("blog", "shop")
+    volume_node, valkey_node, *_ = nodes = _nodes_by_role(operator)
+    node = nodes[choice]
+    apps = ("blog",) if node in (volume_node, valkey_node) else ("blog", "shop")
     operator.failed_node, started_at = node, operator.begin_fault(f"{cause} on node {node.name}")
     yield node
 
@@ -327,14 +328,14 @@ def _node_failure(operator: ClusterOperator, choice: int, cause: str) -> Iterato
 
 @operation(1)
 def hang_process(operator: ClusterOperator, _: int) -> None:
-    operator.begin_fault("a web job hangs")
+    operator.begin_fault("a web job hangs", apps=("shop",))
     operator.run("flynn exec web -- sh -c 'kill -STOP -1'")
 
 
 @operation(2, "second")
 def kill_hostd(operator: ClusterOperator, choice: int) -> None:
-    node = _node(operator, choice)
-    operator.begin_fault(f"hostd is killed on node {node.name}")
+    node = _nodes_by_role(operator)[choice]
+    operator.begin_fault(f"hostd is killed on node {node.name}", apps=())
     operator.run("systemctl kill --kill-whom=main --signal=KILL hostd", node)
 
 
@@ -372,7 +373,8 @@ def cut_all_power(operator: ClusterOperator, _: int) -> None:
 @operation(1)
 def lose_node(operator: ClusterOperator, choice: int) -> None:
     """Destroy a node, wait for the alert, and run the commands that doctor prints."""
-    history, store_nodes = operator.history, {"uploads": _node(operator, 0), "drafts": _node(operator, 1)}
+    volume_node, valkey_node, *_ = _nodes_by_role(operator)
+    history, store_nodes = operator.history, {"uploads": volume_node, "drafts": valkey_node}
     with _node_failure(operator, choice, "permanent loss") as node:
         operator.lab.remove(node)
     lost_at = history.interruptions[-1].started_at

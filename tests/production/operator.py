@@ -133,9 +133,9 @@ class ClusterOperator:
         has_declined = "+" in self.step.text and CONFLICT.search(command.output)
         return command if has_fault or has_declined else self.require_success(command)
 
-    def begin_fault(self, cause: str) -> float:
-        """Excuse the visitor's errors until the next `settle`, and return the time."""
-        self.history.interruptions.append(Interruption(cause, True, now_at := clock.now_s()))
+    def begin_fault(self, cause: str, apps: tuple[str, ...] = APPS) -> float:
+        """Excuse failed deploys and the visitor's errors in `apps` until the next `settle`, and return the time."""
+        self.history.interruptions.append(Interruption(cause, True, now_at := clock.now_s(), apps=apps))
         return now_at
 
     def read_shop(self) -> ShopState:
@@ -149,8 +149,8 @@ class ClusterOperator:
             f"{name}: {json.dumps(value, sort_keys=True)}" for name, value in settings.items() if name != "env"
         ]
         inventory += [f"database {resource['name']}" for resource in self.query("flynn resource list --all")]
-        inventory += [f"backup {item['id']}" for item in self.query("flynn volume backups list uploads")[0]["backups"]]
-        return replace(self.read_shop(), inventory=frozenset(inventory))
+        backup_ids = frozenset(item["id"] for item in self.query("flynn volume backups list uploads")[0]["backups"])
+        return replace(self.read_shop(), inventory=frozenset(inventory), backup_ids=backup_ids)
 
     def read_status(self) -> StatusReading:
         apps, findings = self.query("timeout 20 flynn apps", self.node), self.query("hostd doctor", self.node)

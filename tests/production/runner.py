@@ -126,7 +126,8 @@ def run_step(operator: ClusterOperator, text: str, known_faults: Sequence[KnownF
     step.violations += checks.check_step(history, state)
     history.states.append(state)
     explained = {fault: fault.explains(history.steps) for fault in known_faults}
-    step.violations = [item for item in step.violations if item not in itertools.chain(*explained.values())]
+    step.excused = list(dict.fromkeys(itertools.chain(*explained.values())))
+    step.violations = [item for item in step.violations if item not in step.excused]
     return [fault for fault in known_faults if explained[fault]]
 
 

@@ -91,12 +91,34 @@ def test_inventory_may_grow_but_not_shrink(history: ProductionHistory) -> None:
     assert names(checks.check_inventory(history, replace(state, at=70, inventory=frozenset("bc")))) == ["inventory"]
 
 
+@pytest.mark.parametrize(("count", "may_expire"), [(23, False), (24, True)])
+def test_backup_may_expire_only_beyond_the_retention(history: ProductionHistory, count: int, may_expire: bool) -> None:
+    history.states[0] = replace(history.states[0], backup_ids=frozenset({"oldest"}))
+    state = replace(history.states[0], at=70, backup_ids=frozenset(map(str, range(count))))
+    assert any(checks.check_inventory(history, state)) != may_expire
+
+
 def test_announcement_excuses_only_the_shop_and_only_for_its_duration(history: ProductionHistory) -> None:
     history.interruptions.append(Interruption("announced", False, 70, 80))
-    history.visits.append(Visit("shop", "page", 75, 76, "status 503"))
+    history.visits += [Visit("shop", "page", 68, 69), Visit("shop", "page", 75, 76, "status 503")]
     assert not names(checks.check_errors(history))
     history.visits += [Visit("blog", "page", 75, 76, "status 503"), Visit("shop", "page", 85, 86, "status 503")]
     assert names(checks.check_errors(history)) == ["errors", "errors"]
+
+
+@pytest.mark.parametrize("is_fault", [False, True])
+def test_announced_outage_must_be_brief(history: ProductionHistory, is_fault: bool) -> None:
+    history.interruptions.append(Interruption("", is_fault, 70, 200))
+    history.visits += [Visit("shop", "page", 68, 69), Visit("shop", "page", 140, 141, "status 503")]
+    assert any(checks.check_errors(history)) != is_fault
+
+
+def test_fault_of_the_control_plane_excuses_no_error_or_lost_task(history: ProductionHistory) -> None:
+    history.interruptions.append(Interruption("hostd is killed", True, 20, 80, apps=()))
+    history.visits.append(Visit("shop", "page", 75, 76, "status 503"))
+    assert names(checks.check_errors(history)) == ["errors"]
+    state = replace(history.states[0], at=80, overtaken={"3": "printing"})
+    assert names(checks.check_background_work(history, state)) == ["tasks"]
 
 
 def test_tasks_and_schedules_must_run_unless_interrupted(history: ProductionHistory) -> None:

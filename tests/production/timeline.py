@@ -19,7 +19,8 @@ EVENT_COUNT_MAX = 40
 def _events(history: ProductionHistory) -> Iterator[tuple[float, str]]:
     """Yield each event. The first line of its text is a summary."""
     for number, step in enumerate(history.steps):
-        yield step.started_at, f"step {number}: {step.text}"
+        excused = "".join(f"\n{' ' * 12}known fault ({item.check}): {item.message}" for item in step.excused)
+        yield step.started_at, f"step {number}: {step.text}{excused}"
     for command in history.commands:
         result = f"status {command.status} after {command.ended_at - command.started_at:.0f} s"
         yield command.started_at, f"$ {command.line} ({result})\n{textwrap.indent(command.output, ' ' * 12)}"
