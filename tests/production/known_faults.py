@@ -76,7 +76,8 @@ KNOWN_FAULTS = (
         reproduction="restart",
         during="push deploy_archive migrate promote set_variable push_broken_views roll_back restart rotate_password "
         "restore_database set_shared_variable",
-        symptom="tasks: orders stay printing",
+        # A step replaces up to two workers, with four tasks each. A task can be killed before it has set its status.
+        symptom="tasks: orders stay (printing: [1-8]|queued: [12]),",
     ),
     KnownFault(
         name="hung-job-is-not-replaced",
