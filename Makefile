@@ -38,7 +38,7 @@ test-production: APPLIANCE_IMAGES := postgres restic valkey
 images: deps # fills the shared image cache, so that no test waits for mmdebstrap
 ifeq ($(shell id -u),0)
 	@HOSTD_CONFIG=/dev/null HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build
-	@HOSTD_CONFIG=/dev/null HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build $(APPLIANCE_IMAGES)
+	@$(if $(APPLIANCE_IMAGES),HOSTD_CONFIG=/dev/null HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build $(APPLIANCE_IMAGES))
 endif
 
 # The three tiers are defined in tests/tiers.py. ARGS holds further options for pytest.
