@@ -117,9 +117,10 @@ def push_broken_start(operator: ClusterOperator, choice: int) -> None:
 
 @operation(4)
 def roll_back(operator: ClusterOperator, choice: int) -> None:
-    commits = operator.repository.good_commits
+    commits, current_number = operator.repository.good_commits, operator.query("flynn release show")["number"]
     releases = sorted(operator.query("flynn release"), key=lambda release: -release["number"])
-    earlier = [item for item in releases if item["outcome"] == "served" and item["meta"].get("git.commit") in commits]
+    served = [item for item in releases if item["outcome"] == "served" and item["number"] < current_number]
+    earlier = [item for item in served if item["meta"].get("git.commit") in commits]
     number = earlier[: 1 + choice % 3][-1]["number"]
     release = operator.query(f"flynn release show v{number}")
     version, banner = commits[release["meta"]["git.commit"]].page["version"], release["env"]["BANNER"].split("/")[0]
