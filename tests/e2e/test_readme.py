@@ -1,4 +1,4 @@
-"""Run every command of the README, in order."""
+"""Run every command of the README and of the example shop, in order."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.e2e.readme import README_PATH, TIMEOUT_S, shell_script
+from tests.e2e.readme import README_PATH, TIMEOUT_S, command_blocks, shell_script
 from vagrant.lab.apps import set_up_user
 from vagrant.lab.sandbox import ROOT, cgroups, network_state, open_sandbox
 
@@ -23,3 +23,11 @@ def test_every_readme_command_succeeds() -> None:
         # The README ends with `make down`.
         assert network_state(sandbox.name) == network_before
         assert not [path for path in cgroups() if sandbox.name in path.parts]
+
+
+@pytest.mark.slow
+def test_every_command_of_the_example_shop_succeeds() -> None:
+    commands = ["make up", "flynn key-add", *command_blocks((ROOT / "examples/shop/README.md").read_text())[0]]
+    with open_sandbox("-shop") as sandbox:
+        set_up_user(sandbox)
+        assert "Sign in" in sandbox.run("bash", "-ec", "\n".join(commands), cwd=ROOT, timeout_s=TIMEOUT_S).out
