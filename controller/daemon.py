@@ -221,6 +221,7 @@ class ControllerDaemon:
             self.backend.records.start(supervisor, self._settings.controller_id)
             report_task_failures(supervisor, self.store.raw, "controller", self._settings.controller_id)
             self.hosts.watch(supervisor)
+            cleanup.push_async_callback(self.hosts.aclose)
             self.backend.audit.start(supervisor)
             cleanup.push_async_callback(self.backend.audit.flush)
             self.backend.changes.start(supervisor)

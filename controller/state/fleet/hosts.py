@@ -384,6 +384,11 @@ class HostTracker:
 
         supervisor.start("hosts", follow_instances, backoff=_RECONNECT_BACKOFF)
 
+    async def aclose(self) -> None:
+        """Close the connections to the hosts."""
+        for host in list(self.by_id.values()):
+            await host.client.close()
+
     def _host_changed(self, host_id: str) -> None:
         if host := self.by_id.get(host_id):
             self._update_host_info(host)

@@ -188,6 +188,7 @@ class HttpClient:
             self._headers["Authorization"] = "Basic " + base64.b64encode(f":{key}".encode()).decode()
         self._open_connections: set[_HttpConnection] = set()
         self._idle_connections: list[_HttpConnection] = []
+        self._closed = asyncio.Event()  # not a bool, because the copies from `with_headers` share it
 
     def with_headers(self, headers: Mapping[str, str]) -> HttpClient:
         """Return a client that adds `headers` to every request, and shares this client's connections."""
@@ -198,7 +199,8 @@ class HttpClient:
         return client
 
     async def close(self) -> None:
-        """Close all connections."""
+        """Close all connections. A later request still works, but its connection is not kept."""
+        self._closed.set()
         for connection in list(self._open_connections):
             self._close_connection(connection)
 
@@ -415,7 +417,7 @@ class HttpClient:
                 return
             finally:
                 response.close()
-                if response.is_connection_reusable():
+                if response.is_connection_reusable() and not self._closed.is_set():
                     connection.last_used_s = clock.monotonic_s()
                     self._idle_connections.append(connection)
                 else:

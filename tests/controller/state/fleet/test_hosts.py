@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from typing import Any, NamedTuple
 
 import pytest
@@ -71,9 +71,13 @@ async def leader_term(store: ControllerStore, host: FakeHost) -> AsyncIterator[L
     nodes = NodeRecords(store.raw)
     for id in ("one", "two"):
         await nodes.add(Node(id=id, address="192.0.2.1"))
-    async with Services(host.discoverd) as services, supervise() as supervisor:
+    async with (
+        Services(host.discoverd) as services,
+        aclosing(HostTracker(services, store.raw)) as hosts,
+        supervise() as supervisor,
+    ):
         informers = Informers(store.raw, supervisor)
-        desired, hosts = DesiredState(informers), HostTracker(services, store.raw)
+        desired = DesiredState(informers)
         hosts.watch(supervisor)
         await asyncio.sleep(1)
         yield LeaderTerm(supervisor, informers, desired, hosts)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import aclosing
 
 import msgspec
 import pytest
@@ -51,8 +52,11 @@ async def fork(shop: BackedUpShop) -> App:
 
 @pytest.fixture
 async def hosts(store: ControllerStore, cluster: FakeCluster) -> AsyncIterator[HostTracker]:
-    async with Services(cluster.one.discoverd) as services, supervise() as supervisor:
-        hosts = HostTracker(services, store.raw)
+    async with (
+        Services(cluster.one.discoverd) as services,
+        aclosing(HostTracker(services, store.raw)) as hosts,
+        supervise() as supervisor,
+    ):
         hosts.watch(supervisor)
         await async_wait_until("node two is up", lambda: hosts.node_state("two") == "up")
         yield hosts

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
 import msgspec
@@ -40,8 +40,12 @@ def new_task(command: str, **fields: Any) -> StoredTask:
 
 @asynccontextmanager
 async def leading(store: ControllerStore, host: FakeHost) -> AsyncIterator[TaskRunner]:
-    async with Services(host.discoverd) as services, supervise() as supervisor:
-        informers, hosts = Informers(store.raw, supervisor), HostTracker(services, store.raw)
+    async with (
+        Services(host.discoverd) as services,
+        aclosing(HostTracker(services, store.raw)) as hosts,
+        supervise() as supervisor,
+    ):
+        informers = Informers(store.raw, supervisor)
         hosts.watch(supervisor)
         runner = start_task_runner(supervisor, store.raw, informers, DesiredState(informers), hosts)
         runner.register("test", CommandExecutor(hosts))

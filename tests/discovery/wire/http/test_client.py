@@ -163,3 +163,10 @@ def test_stream_reports_only_its_own_errors_as_an_interruption(tmp_path: Path) -
 
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(asyncio.wait_for(scenario(), 600))
+
+
+async def test_request_that_outlives_its_client_leaves_no_connection(tmp_path: Path) -> None:
+    async with scripted(tmp_path, [OK, OK], [OK.replace(b"{}", b"[]")]) as (client, _):
+        sibling = client.with_headers({})
+        await client.close()
+        assert [await sibling.request("GET", "/") for _ in range(2)] == [b"{}", b"[]"]
