@@ -26,7 +26,8 @@ _FAILURES: tuple[tuple[str, type[RootfsError], str], ...] = (
     ("no space left|disk quota", OutOfSpace, "free some disk space"),
     ("toomanyrequests|too many requests", FetchFailed, "the registry limits downloads; wait, or run `{login}`"),
     (
-        "unauthorized|authentication required|invalid username/password|denied:|is denied|403 .?forbidden",
+        "unauthorized|authentication required|invalid username/password|denied:|is denied|403 .?forbidden"
+        "|StatusCode: 40[13]",
         AccessDenied,
         "check the image's name; if it is private, run `{login}` with a valid password",
     ),
