@@ -159,6 +159,7 @@ async def test_query_options_select_what_the_host_does(stand_in: StandInNode, sh
     context, path = await open_host(stand_in), stand_in.directory / "real.sock"
     daemon = HostDaemon(context, await open_supervisor(stand_in))
     await stand_in.enter_closing(daemon.fence)
+    stand_in.supervise(daemon.host.recorder.start)
     await stand_in.enter(listen_unix(daemon.create_app(), path))
     client = await stand_in.enter(HttpClient(f"unix://{path}"))
     await context.records.add(replace(make_job("old", "done"), ended_at=clock.now_s() - 700))

@@ -48,6 +48,8 @@ def without_installed_node(request: pytest.FixtureRequest, absent_node_dir: Path
     with pytest.MonkeyPatch.context() as patch:
         if not request.node.get_closest_marker("needs_root"):
             patch.setattr(config, "SETTINGS", settings)  # for tests that name another settings file
+            for setting in settings:
+                patch.delenv(f"HOSTD_{setting.name.upper()}", raising=False)
             patch.setenv("HOSTD_CONFIG", str(absent_node_dir / "hostd.toml"))
             patch.setenv("FLYNNRC", str(absent_node_dir / "flynnrc"))
             patch.setattr(f"{__name__}._is_guarding", True)

@@ -31,7 +31,8 @@ async def test_closed_tls_connections_need_no_collection(tmp_path: Path, monkeyp
             sessions.add(self)
             super().do_handshake()
 
-    pair, pem_file = create_self_signed("localhost", ["localhost"]), tmp_path / "server.pem"
+    # Nodes connect by address. If a name's first address refuses, asyncio 3.13 leaves a reference cycle of its own.
+    pair, pem_file = create_self_signed("localhost", ["127.0.0.1"]), tmp_path / "server.pem"
     pem_file.write_bytes(pair.certificate_pem + pair.key_pem)
     server_tls, client_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context(cafile=pem_file)
     server_tls.load_cert_chain(pem_file)
@@ -40,7 +41,7 @@ async def test_closed_tls_connections_need_no_collection(tmp_path: Path, monkeyp
         gc.disable()
         try:
             for _ in range(CONNECTION_COUNT):
-                async with HttpClient(f"https://localhost:{port}", tls=client_tls) as client:
+                async with HttpClient(f"https://127.0.0.1:{port}", tls=client_tls) as client:
                     await client.request("GET", "/ping")
                     assert {session.server_side for session in sessions} == {True, False}
             await async_wait_until("at most the last connection remains", lambda: len(sessions) <= 2, 10)
