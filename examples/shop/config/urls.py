@@ -1,4 +1,4 @@
-from django.contrib.auth.views import LoginView
+from django.contrib.auth.views import LoginView, LogoutView
 from django.urls import path
 from shop import views
 
@@ -6,6 +6,7 @@ urlpatterns = [
     path("", views.home, name="home"),
     path("signup/", views.SignupView.as_view(), name="signup"),
     path("login/", LoginView.as_view(template_name="shop/form.html", extra_context={"title": "Sign in"}), name="login"),
+    path("logout/", LogoutView.as_view(), name="logout"),
     path("orders/", views.place_order, name="orders"),
     path("drafts/", views.save_draft, name="drafts"),
     path("uploads/", views.upload, name="uploads"),

@@ -27,6 +27,10 @@ class SignupView(CreateView):
     success_url = reverse_lazy("login")
 
 
+def uploads_of(customer):
+    return list(Path(settings.MEDIA_ROOT, str(customer.id)).glob("*"))
+
+
 def home(request):
     context = {
         "banner": settings.BANNER,
@@ -34,6 +38,7 @@ def home(request):
         "products": Product.objects.order_by("id"),
         "orders": Order.objects.filter(customer_id=request.user.id).order_by("-id")[:5],
         "drafts": request.session.get("drafts", [])[-5:],
+        "upload_count": len(uploads_of(request.user)),
         "report": SalesReport.objects.last(),
     }
     return render(request, "shop/home.html", context)
@@ -78,7 +83,7 @@ def upload(request):
 @login_required
 def export(request):
     """Return everything that the shop stores about the customer."""
-    files = Path(settings.MEDIA_ROOT, str(request.user.id)).glob("*")
+    files = uploads_of(request.user)
     return JsonResponse(
         {
             "orders": list(request.user.order_set.values("text", "status")),
