@@ -6,9 +6,10 @@ import fcntl
 import os
 import re
 import shutil
+import signal
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from vagrant.lab.cluster import Lab
@@ -67,9 +68,19 @@ def remove_abandoned_labs() -> None:
             lab = Lab(directory / "lab")
             # After a reboot only the files remain, and the lab's number may belong to another lab.
             if lab.directory.exists() and Path("/run/netns", lab.switch).exists():
+                cut_power(lab.machines())
+                _kill_gateway_processes(lab)
                 lab.close()
             _close_sandbox(directory)
             shutil.rmtree(directory)
+
+
+def _kill_gateway_processes(lab: Lab) -> None:
+    """Kill the servers and commands that a test started in its private lab's namespace."""
+    if Path("/run/netns", lab.gateway_netns).exists():
+        for pid in sh("ip", "netns", "pids", lab.gateway_netns).split():
+            with suppress(ProcessLookupError):
+                os.kill(int(pid), signal.SIGKILL)
 
 
 def _close_sandbox(directory: Path) -> None:

@@ -13,12 +13,13 @@ from vagrant.lab.sandbox import ROOT, sh
 
 pytestmark = pytest.mark.needs_root
 OPEN_LAB_SCRIPT = """
-import pathlib
+import pathlib, subprocess
 from tests.lab.temporary import temporary_lab_dir
 from vagrant.lab.cluster import Lab
 with temporary_lab_dir() as directory:
     lab = Lab(pathlib.Path(directory, "lab"))
     lab.open_private()
+    subprocess.run(["ip", "netns", "exec", lab.gateway_netns, "sh", "-c", "(sleep 30; echo survived) &"], check=True)
     print(directory, lab.switch, flush=True)
     input()
 """
@@ -39,6 +40,8 @@ def test_lab_is_removed_once_its_process_has_died(script: str) -> None:
         remove_abandoned_labs()
         assert netns in sh("ip", "netns").split()
         owner.kill()
-    remove_abandoned_labs()
+        owner.wait()
+        remove_abandoned_labs()
+        assert owner.stdout.read() == ""
     assert netns not in sh("ip", "netns").split()
     assert not Path(directory).exists()
