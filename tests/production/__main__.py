@@ -10,10 +10,11 @@ import sys
 from tests.lab.temporary import remove_abandoned_labs
 from tests.production import runner
 from tests.production.known_faults import KNOWN_FAULTS
+from vagrant.lab.releases import RELEASE_COMMITS, ReleaseNotInHistory
 from vagrant.lab.sandbox import ROOT
 
 
-def main() -> int:
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m tests.production", description=__doc__)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--steps", type=int, default=30, help="the number of random steps")
@@ -26,13 +27,25 @@ def main() -> int:
     )
     parser.add_argument("--strict", action="store_true", help="do not excuse the known faults")
     parser.add_argument("--list", action="store_true", help="only print the steps")
+    return parser
+
+
+def _repeat_command(steps: list[str], releases: list[str], *, is_strict: bool) -> str:
+    words = ["make test-production", f"REPLAY='{' '.join(steps)}'" if steps else "STEPS=0"]
+    if releases != [runner.CHECKOUT]:
+        words.append(f"RELEASES='{' '.join(runner.installed_releases(releases, steps))}'")
+    return " ".join([*words, "ARGS=--strict"] if is_strict else words)
+
+
+def main() -> int:
+    parser = _parser()
     arguments = parser.parse_args()
     if arguments.steps < 0:
         parser.error("--steps must not be negative")
     steps = arguments.replay or runner.random_steps(arguments.seed, arguments.steps)
     try:
-        for step in steps:
-            runner.parse_step(step)
+        if runner.installed_releases(arguments.releases, steps) != arguments.releases:
+            parser.error(f"no step installs {arguments.releases[-1]}: add the step `update`")
     except ValueError as error:
         parser.error(str(error))
     print("Steps:", *steps)
@@ -47,7 +60,10 @@ def main() -> int:
         runner.run(steps, log_dir, releases=arguments.releases, known_faults=() if arguments.strict else KNOWN_FAULTS)
     except runner.ProductionFailure as failure:
         print(failure)
+        print("To repeat it:", _repeat_command(failure.steps, arguments.releases, is_strict=arguments.strict))
         return 1
+    except ReleaseNotInHistory as error:
+        parser.error(f"{error} The releases are: {', '.join([*RELEASE_COMMITS, runner.CHECKOUT])}")
     except KeyboardInterrupt:
         print(f"Interrupted. The logs are in {log_dir}.")
         return 130

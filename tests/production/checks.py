@@ -86,11 +86,11 @@ def check_inventory(history: ProductionHistory, state: ShopState) -> Iterator[Br
     """No setting, database or backup disappears, except what is newer than a restored cluster."""
     rewind = history.steps[-1].rewinds.get("page", Rewind(state.at, state.at))
     earlier = next((item for item in reversed(history.states) if item.at <= rewind.earliest_at), state)
-    missing = (earlier.inventory & history.states[-1].inventory) - state.inventory
-    if len(state.backup_ids) < BACKUPS_KEPT_MIN:
-        missing |= (earlier.backup_ids & history.states[-1].backup_ids) - state.backup_ids
-    if missing:
+    if missing := (earlier.inventory & history.states[-1].inventory) - state.inventory:
         yield BrokenPromise("inventory", f"no longer listed: {sorted(missing)}")
+    missing_ids = (earlier.backup_ids & history.states[-1].backup_ids) - state.backup_ids
+    if missing_ids and len(state.backup_ids) < BACKUPS_KEPT_MIN:
+        yield BrokenPromise("backups", f"no longer listed: {sorted(missing_ids)}")
 
 
 def check_errors(history: ProductionHistory) -> Iterator[BrokenPromise]:

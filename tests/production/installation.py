@@ -6,7 +6,6 @@ import re
 import secrets
 import shlex
 import shutil
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from tests.production.history import APPS
@@ -82,7 +81,7 @@ def set_up(operator: ClusterOperator, *, is_old: bool) -> None:
         operator.run(f"flynn key add {scope} -", node, (operator.home(team) / ".ssh/id_ed25519.pub").read_text())
     if not is_old:
         share_variable(operator)
-    with ThreadPoolExecutor() as threads:
+    with operator.threads() as threads:
         blog = threads.submit(operator.run, "git push flynn main && flynn scale web=2", "blog")
         _deploy_shop(operator)
         blog.result()

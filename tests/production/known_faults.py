@@ -100,8 +100,8 @@ KNOWN_FAULTS = (
         issue=69,
         reproduction="set_variable " * 12 + "restore_earlier_cluster:5",
         during="restore_earlier_cluster",
-        symptom="restore: the shop shows|inventory|command: `hostd restore .*no version that old",
-        consequences="data: .*uploads",
+        symptom="restore: the shop shows|backups: |command: `hostd restore .*no version that old",
+        consequences="data: .*uploads|inventory",
         workaround=operations.restore_latest,
     ),
     KnownFault(
@@ -118,7 +118,7 @@ KNOWN_FAULTS = (
         reproduction="reload_saved_firewall",
         during="reload_saved_firewall",
         symptom="recovery: .*network maintenance",
-        consequences="errors|tasks|apps",
+        consequences="errors: .*(status 50[0-4]|timed out)|tasks|apps",
         workaround=_restart_hostd,
     ),
     KnownFault(

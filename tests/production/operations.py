@@ -359,6 +359,7 @@ def isolate_node(operator: ClusterOperator, choice: int) -> None:
 def fill_disk(operator: ClusterOperator, choice: int) -> None:
     with _node_failure(operator, choice, "full disk") as node:
         node.fill_disk()
+        time.sleep(WAL_LOSS_MAX_S)  # Doctor reports the disk at once, but the archive and the schedule write later.
     node.free_disk()
 
 

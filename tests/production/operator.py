@@ -9,8 +9,9 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -59,6 +60,8 @@ class ClusterOperator:
         self.tokens: dict[str, str] = {}
         self.failed_node: Machine | None = None
         self.deploy_started = threading.Event()
+        self._processes: set[subprocess.Popen[bytes]] = set()
+        self._is_interrupted = False
 
     @property
     def step(self) -> StepRecord:
@@ -79,6 +82,18 @@ class ClusterOperator:
         if not condition:
             self.report(check, message)
             raise StepAborted
+
+    @contextmanager
+    def threads(self) -> Iterator[ThreadPoolExecutor]:
+        """Yield threads for overlapping commands. Ctrl+C ends those commands, instead of waiting for them."""
+        with ThreadPoolExecutor() as threads:
+            try:
+                yield threads
+            except KeyboardInterrupt:
+                self._is_interrupted = True
+                for process in list(self._processes):
+                    process.terminate()
+                raise
 
     def try_run(self, line: str, on: Machine | str = "shop", stdin: str = "", **secrets: str) -> OperatorCommand:
         """Run and record a shell command, as root on a node or in the repository on a team's computer."""
@@ -104,6 +119,8 @@ class ClusterOperator:
         return None
 
     def _execute(self, line: str, on: Machine | str, stdin: str, secrets: dict[str, str]) -> OperatorCommand:
+        if self._is_interrupted:
+            raise KeyboardInterrupt
         args = ["timeout", "--kill-after=10", str(COMMAND_TIMEOUT_S), "bash", "-o", "pipefail", "-c", line]
         env, cwd = Machine.environment() | secrets, None
         if isinstance(on, Machine):
@@ -115,9 +132,15 @@ class ClusterOperator:
             env["GIT_SSH_COMMAND"] = f"ssh -F {home}/.ssh/config -i {home}/.ssh/id_ed25519"  # ssh ignores HOME.
         started_at = clock.now_s()
         with tempfile.TemporaryFile("w+", errors="replace") as output:  # A daemon could keep a pipe open.
-            result = subprocess.run(args, input=stdin, stdout=output, stderr=output, text=True, env=env, cwd=cwd)
+            process = subprocess.Popen(args, stdin=subprocess.PIPE, stdout=output, stderr=output, env=env, cwd=cwd)
+            self._processes.add(process)
+            try:
+                process.communicate(stdin.encode())
+            finally:
+                process.terminate()  # Ctrl+C does not reach the process group of `timeout`, but it forwards this.
+                self._processes.remove(process)
             output.seek(0)
-            return OperatorCommand(line, started_at, clock.now_s(), result.returncode, output.read())
+            return OperatorCommand(line, started_at, clock.now_s(), process.returncode, output.read())
 
     def try_deploy(self, line: str, page: ShopPage) -> OperatorCommand:
         """Run a command that should change these parts of the shop's page."""

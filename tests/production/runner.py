@@ -12,7 +12,6 @@ import shutil
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -37,7 +36,11 @@ OVERLAP_DELAY_S = 3
 
 
 class ProductionFailure(AssertionError):
-    """The message has the time line, the violations and the steps that reproduce them."""
+    """The message has the time line and the violations. `steps` reproduce them."""
+
+    def __init__(self, history: ProductionHistory, log_dir: Path) -> None:
+        super().__init__(timeline.describe_failure(history, log_dir))
+        self.steps = [step.text for step in history.steps[1:]]
 
 
 def random_steps(seed: int, count: int) -> list[str]:
@@ -62,7 +65,17 @@ def parse_step(text: str) -> list[tuple[str, int]]:
             names = ", ".join(OPERATIONS)
             raise ValueError(f"invalid step {text!r}: use NAME[:0-{CHOICE_COUNT - 1}], where NAME is one of {names}")
         parts.append((match[1], int(match[2] or 0)))
+    overlaps = [OPERATIONS[name].overlap for name, _ in parts]
+    if len(parts) > 1 and overlaps not in (["any", "any"], ["any", "second"]):
+        raise ValueError(f"invalid step {text!r}: these operations cannot overlap in this order (see operations.py)")
     return parts
+
+
+def installed_releases(releases: Sequence[str], steps: Sequence[str]) -> list[str]:
+    """Return the releases that the setup and the steps install. Raises `ValueError` for an invalid step."""
+    update_count = sum(name == "update" for step in steps for name, _ in parse_step(step))
+    setup_count = 2 if releases[0] == "0.3.0" else 1
+    return list(releases[: setup_count + update_count])
 
 
 def _attempt(operator: ClusterOperator, action: Callable[[], object]) -> bool:
@@ -83,7 +96,7 @@ def _perform(operator: ClusterOperator, text: str) -> None:
         _attempt(operator, first)
         return
     operator.deploy_started.clear()
-    with ThreadPoolExecutor() as threads:
+    with operator.threads() as threads:
         future = threads.submit(_attempt, operator, first)
         future.add_done_callback(lambda _: operator.deploy_started.set())
         operator.deploy_started.wait()
@@ -154,7 +167,7 @@ def production_cluster(releases: Sequence[str], log_dir: Path) -> Iterator[Clust
     history = ProductionHistory(steps=[StepRecord("setup", clock.now_s())])
     shutil.rmtree(log_dir, ignore_errors=True)
     with open_infrastructure(history.alerts) as site:
-        sources = [_export_source(release, site.lab.directory / f"source-{release}") for release in releases]
+        sources = [_export_source(release, site.lab.directory / f"source-{i}") for i, release in enumerate(releases)]
         operator = ClusterOperator(history, site, sources)
         try:
             is_old = releases[0] == "0.3.0"
@@ -167,7 +180,7 @@ def production_cluster(releases: Sequence[str], log_dir: Path) -> Iterator[Clust
                 history.states.append(operator.read_state())
                 yield operator
         except StepAborted:
-            raise ProductionFailure(timeline.describe_failure(history, releases, log_dir)) from None
+            raise ProductionFailure(history, log_dir) from None
         finally:
             timeline.save_logs(history, site.lab.machines(), log_dir)
 

@@ -23,7 +23,7 @@ from tests.production.history import (
 )
 from tests.production.known_faults import KNOWN_FAULTS
 from tests.production.operations import OPERATIONS
-from tests.production.runner import parse_step, random_steps
+from tests.production.runner import installed_releases, parse_step, random_steps
 
 OLD_PAGE, NEW_PAGE = {"version": "1"}, {"version": "2"}
 
@@ -167,7 +167,14 @@ def test_seed_determines_the_steps() -> None:
     assert {name for step in steps for name, _ in parse_step(step)} == OPERATIONS.keys()
 
 
-@pytest.mark.parametrize("step", ["", "jump", "push:6", "push:-1", "push+", "push+push+push"])
+@pytest.mark.parametrize(
+    "step", ["", "jump", "push:6", "push:-1", "push+", "push+push+push", "push+fork", "scale+push"]
+)
 def test_invalid_step_is_refused(step: str) -> None:
     with pytest.raises(ValueError, match="invalid step"):
         parse_step(step)
+
+
+def test_release_is_installed_only_by_the_setup_or_an_update() -> None:
+    assert installed_releases(["1.0.0", "checkout"], ["push"]) == ["1.0.0"]
+    assert installed_releases(["0.3.0", "1.0.0", "checkout"], ["update:3"]) == ["0.3.0", "1.0.0", "checkout"]

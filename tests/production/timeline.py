@@ -61,15 +61,13 @@ def describe_run(history: ProductionHistory) -> str:
     )
 
 
-def describe_failure(history: ProductionHistory, releases: Sequence[str], log_dir: Path) -> str:
+def describe_failure(history: ProductionHistory, log_dir: Path) -> str:
     step = history.steps[-1]
     events = [entry.splitlines()[0][:200] for entry in _entries(history, step.started_at)]
     if len(events) > EVENT_COUNT_MAX:
         events[EVENT_COUNT_MAX // 2 : -EVENT_COUNT_MAX // 2] = ["..."]
     violations = [f"Broken promise ({item.check}): {item.message}" for item in dict.fromkeys(step.violations)]
-    steps = " ".join(step.text for step in history.steps[1:])
-    replay = f"To repeat it: make test-production REPLAY='{steps}' RELEASES='{' '.join(releases)}'"
-    return "\n".join(["", *events, "", *violations, "", f"All output and the nodes' logs are in {log_dir}.", replay])
+    return "\n".join(["", *events, "", *violations, "", f"All output and the nodes' logs are in {log_dir}."])
 
 
 def save_logs(history: ProductionHistory, nodes: Sequence[Machine], log_dir: Path) -> None:
