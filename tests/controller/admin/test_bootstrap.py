@@ -290,9 +290,9 @@ async def test_bootstrap_restarts_the_platform_after_all_jobs_stopped(
     for id in list(bootstrap_host.jobs):
         bootstrap_host.end(id, status="done", exit_status=0)  # a clean stop, as by `hostd down`
     await asyncio.sleep(1)  # The controller exits.
-    async with Store(discovery.address) as store:
-        for instance in await Services(discovery.address).instances("controller"):
-            await Services(discovery.address).deregister("controller", instance.id)
+    async with Store(discovery.address) as store, Services(discovery.address) as services:
+        for instance in await services.instances("controller"):
+            await services.deregister("controller", instance.id)
         await store.delete("/controller/leader")
     await run_bootstrap(discovery, manifest)
     await async_wait_until("all system apps are up", lambda: set(running_jobs(bootstrap_host)) == set(jobs_before))
