@@ -126,6 +126,8 @@ KNOWN_FAULTS = (
         issue=70,
         reproduction="reload_firewall",
         during="reload_firewall reload_saved_firewall",
-        symptom=r"errors: .* failed in [12]?\d s:|tasks: orders stay \w+: \d,",
+        # Sometimes the worker's connection to Valkey breaks silently, and Celery waits 48 s for a reply.
+        symptom=r"errors: .* failed in [12]?\d s:|tasks: orders stay \w+: \d,|recovery: .* no new order is printed$",
+        workaround=lambda operator: operator.run("flynn restart worker"),
     ),
 )
