@@ -26,6 +26,7 @@ async def stand_in(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixtur
             node = StandInNode(Path(name), stack, monkeypatch, capsys)
             await node.open()
             yield node
+        await asyncio.get_running_loop().shutdown_default_executor()  # A cancelled task's thread may still write.
 
 
 @pytest.fixture(autouse=True)

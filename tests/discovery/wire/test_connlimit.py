@@ -175,10 +175,13 @@ async def test_server_survives_running_out_of_file_descriptors(monkeypatch: pyte
             stdout=asyncio.subprocess.PIPE,
         )
         assert process.stdout is not None
+        client_socket = socket.socket()  # now, because the server may use up this process's descriptors
+        client_socket.setblocking(False)
         resource.setrlimit(resource.RLIMIT_NOFILE, (highest_fd + 40, hard_limit))
         try:
             await process.stdout.readline()
-            new_client = await asyncio.open_connection("127.0.0.1", port)
+            await asyncio.get_running_loop().sock_connect(client_socket, ("127.0.0.1", port))
+            new_client = await asyncio.open_connection(sock=client_socket)
             await ping(*new_client)
             new_client[1].close()
         finally:

@@ -299,7 +299,6 @@ async def test_roster_that_cannot_be_saved_is_still_applied(rig: ViewRig) -> Non
     rig.node.config.nodes_file.mkdir()
     await view.remove("b")
     assert rig.firewall == {"127.0.0.1"}
-    await asyncio.sleep(1)  # The watch saves again, in a thread that must end before the directory is removed.
 
 
 @pytest.mark.parametrize("key", [ROSTER.key(), NODES.key("a"), NODES.key("b")])
