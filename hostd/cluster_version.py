@@ -17,6 +17,8 @@ BASELINE = 1
 """No version is stored: the cluster is seconds old, or has not finished its update to release 1.0.0."""
 OLDEST_SUPPORTED = 2
 """Release 1.0.0. This code never runs beside older code, so the data of this version needs no `require`."""
+RELEASE_1_1 = 3
+"""Release 1.1. Its new kinds of changes, records and job settings wait for this version."""
 
 
 def number_of(record: ClusterVersion | None) -> int:
