@@ -12,7 +12,7 @@ class PushRefused(Invalid):
 
 
 class PushInProgress(Conflict):
-    """Another push to the app is in progress. Only one is built at a time."""
+    """Another push or build has held one of the app's locks for too long."""
 
     code = "push_in_progress"
 
@@ -27,18 +27,6 @@ class AppBuildFailed(Invalid):
     """The build job did not produce a slug. Its output gives the reason."""
 
     code = "build_failed"
-
-
-class DeploymentFailed(Conflict):
-    """The new release failed to start. The previous release keeps serving."""
-
-    code = "deployment_failed"
-
-
-class AppNotServing(Conflict):
-    """The new release is current, but a process is down or the app answers with a server error."""
-
-    code = "app_not_serving"
 
 
 class KeyNotAllowed(Forbidden):

@@ -63,12 +63,13 @@ from controller.loops.scheduler.problems import AppProblems
 from controller.loops.sleep import SleepManager
 from controller.loops.trash import TrashManager
 from controller.loops.webhooks.runner import DeliveryRunner
-from controller.model.builds import SOURCE_KIND
+from controller.model.builds import CODE_KIND, SOURCE_KIND
 from controller.model.changes import Submitter
 from controller.model.compose import DOWN_KIND, UP_KIND
 from controller.model.forks import FORK_KIND
 from controller.model.promotion import PROMOTION_KIND
 from controller.model.rehearsals import REHEARSAL_KIND
+from controller.model.resource_commands import RESOURCE_KIND
 from controller.model.restore_points import DATA_ROLLBACK_KIND
 from controller.model.shared_variables import SHARED_ENV_KIND
 from controller.server.api.app import create_application
@@ -77,7 +78,9 @@ from controller.server.api.routing import ApiBackend
 from controller.server.auth.authenticator import Authenticator, parse_keys
 from controller.server.changes import patch
 from controller.server.changes.appconfig import apply
+from controller.server.changes.code import run_code
 from controller.server.changes.executor import ChangeExecutor
+from controller.server.changes.resources import run_command
 from controller.server.changes.run import ChangeFunction, ChangeRun
 from controller.server.changes.source import run_source
 from controller.state.builds import BuildClient
@@ -287,7 +290,7 @@ class ControllerDaemon:
     async def _run_rehearsal(self, run: ChangeRun) -> None:
         from controller.server.changes.rehearsal import run_rehearsal
 
-        await run_rehearsal(run, self.backend.forks)
+        await run_rehearsal(run)
 
     async def _delete_fork(self, fork_id: str) -> None:
         await self.backend.forks.delete(fork_id)
@@ -296,7 +299,7 @@ class ControllerDaemon:
     async def _run_promotion(self, run: ChangeRun) -> None:
         from controller.server.changes.promotion import run_promotion
 
-        await run_promotion(run, self.backend.forks)
+        await run_promotion(run)
 
     async def _run_shared_env_edit(self, run: ChangeRun) -> None:
         from controller.server.changes.shared_variables import run_edit
@@ -308,8 +311,11 @@ class ControllerDaemon:
 
         await run_rollback(self.backend.data_rollbacks, run)
 
-    def _start_changes(self, supervisor: Supervisor, informers: Informers) -> None:
-        functions: dict[str, ChangeFunction] = {
+    def change_functions(self) -> dict[str, ChangeFunction]:
+        """Return the function of each kind of change."""
+        return {
+            CODE_KIND: run_code,
+            RESOURCE_KIND: run_command,
             patch.KIND: patch.run_patch,
             DATA_ROLLBACK_KIND: self._run_data_rollback,
             apply.KIND: apply.run_apply,
@@ -321,7 +327,10 @@ class ControllerDaemon:
             FORK_KIND: self._run_fork,
             REHEARSAL_KIND: self._run_rehearsal,
         }
-        ChangeExecutor(self.store.raw, self.tasks, self._open_api, functions).start(supervisor, informers)
+
+    def _start_changes(self, supervisor: Supervisor, informers: Informers) -> None:
+        executor = ChangeExecutor(self.store.raw, self.tasks, self._open_api, self.change_functions())
+        executor.start(supervisor, informers)
         ForkCleaner(self.store.raw, self.desired, self.backend.audit, self._delete_fork).start(supervisor, informers)
 
     def _start_scheduling(self, supervisor: Supervisor, informers: Informers) -> Scheduler:

@@ -13,7 +13,7 @@ from controller.model.audit import SegmentSummary, unpack_entries
 from controller.model.auth import AccessToken, Team, User
 from controller.model.builds import StoredUpload
 from controller.model.catalog import InstalledTemplate
-from controller.model.changes import ChangeEvent, ChangeJournal, StoredChange
+from controller.model.changes import AppHold, ChangeEvent, ChangeJournal, StoredChange
 from controller.model.ci import DeliveryQueue, Webhook
 from controller.model.cluster import BlobKey, ClusterCa, StoredRegistry, bucket_of
 from controller.model.deployments import Deployment, DeploymentEvent
@@ -144,6 +144,8 @@ CHANGE_INPUTS = CATALOG.add(
 CHANGE_JOURNALS = CATALOG.add(Table("/controller/changes/journals/", ChangeJournal, owner=Owner.CLUSTER, backup=OMIT))
 CHANGE_EVENTS = CATALOG.add(Table("/controller/changes/events/", ChangeEvent, owner=Owner.CLUSTER, backup=OMIT))
 """By `CHANGE_ID/NUMBER`."""
+APP_HOLDS = CATALOG.add(Table("/controller/changes/holds/", AppHold, owner=Owner.CLUSTER, backup=OMIT))
+"""By a random ID and with a lease, or by `CHANGE_ID/APP_ID` for an app that a running change has created."""
 
 # Users and sign-in
 AUTH_VERSION = CATALOG.add(Table("/controller/auth/version", str, owner=Owner.CLUSTER, backup=INCLUDE, is_derived=True))

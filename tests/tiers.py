@@ -42,6 +42,7 @@ SLOW_STALL_TIMEOUT_S = 6000
 VM_TIMEOUT_S = 4 * 3600
 ISOLATION_FILES = (
     "controller/server/api/test_access_matrix.py",
+    "controller/simulation/test_operation_pairs.py",
     "hostd/escape/*",
     "hostd/runtime/security/*",
     "hostd/test_default_job.py",

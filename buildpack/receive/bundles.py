@@ -3,7 +3,7 @@
 Each push is stored as a git bundle in the blob store. The discovery store has these keys:
 
     /buildpack/repositories/APP     the repository's `BundleChain`, updated by compare-and-swap
-    /buildpack/pushes/APP           a lock held during a push, bound to a lease
+    /buildpack/pushes/APP[/KIND]    the locks of `GitLock`, bound to leases
     /buildpack/lfs/APP/DIGEST       the size in bytes of an LFS object uploaded to the app
 
 The repository on a node's disk is only a copy, and is updated before each use.
@@ -16,9 +16,10 @@ import hashlib
 import logging
 import secrets
 import tempfile
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from enum import Enum
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -42,11 +43,24 @@ log = logging.getLogger(__name__)
 BUNDLES_MAX = 50
 LEASE_TTL_S = 10
 RENEW_INTERVAL_S = 3.0
-LOCK_TIMEOUT_S = 2.0 * LEASE_TTL_S
-"""How long a push waits for the lock. It is longer than the lease of a git-receive that has died."""
+LOCK_TIMEOUT_S = 3600.0
 RETRY_DELAY_S = 0.5
 RECORD_TIMEOUT_S = 60.0
 """How long to retry recording a push while the store is unavailable. The release is already serving by then."""
+
+
+class GitLock(Enum):
+    """The locks that git-receive takes for an app, in this order. Each value is the end of its key.
+
+    They protect what git-receive owns. The deploy itself is a change, which takes the app's lock in the controller.
+    """
+
+    PUSH = ""
+    """Orders the pushes that deploy this app, so that its branch ends at the commit that runs."""
+    BUILD = "/build"
+    """Protects the build cache."""
+    REPOSITORY = "/repository"
+    """Held briefly to read or change the refs, which an app shares with its review apps."""
 
 
 @dataclass(frozen=True)
@@ -111,24 +125,28 @@ class BundleStore:
         """Remove the bundle chain of a deleted app. The next cleanup deletes the unreferenced bundles."""
         await REPOSITORIES.delete(self._store, app_id)
 
-    # The push lock
+    # Locks
 
     @asynccontextmanager
-    async def push_lock(self, app_id: str, report: Callable[[str], None]) -> AsyncIterator[None]:
-        """Hold the app's cluster-wide push lock. Raises `PushInProgress` if it is not free within `LOCK_TIMEOUT_S`."""
+    async def lock(
+        self,
+        kind: GitLock,
+        app_id: str,
+        holder: str,
+        report: Callable[[str], Awaitable[None]],
+        *,
+        timeout_s: float = LOCK_TIMEOUT_S,
+    ) -> AsyncIterator[None]:
+        """Hold a cluster-wide lock. `holder` is shown to those that wait. Raises `PushInProgress` on timeout."""
         lease = await self._grant_lease()
         self._leases.add(lease)
         try:
-            await self._acquire_lock(app_id, lease, report)
+            await self._acquire_lock(PUSH_LOCKS.key(app_id + kind.value), holder, lease, report, timeout_s)
             yield
         finally:
             self._leases.discard(lease)
             with suppress(ServiceError):  # the lease expires anyway
                 await self._store.lease_revoke(lease)
-
-    async def is_locked(self, app_id: str) -> bool:
-        """Return whether any instance holds the app's push lock."""
-        return await PUSH_LOCKS.get(self._store, app_id) is not None
 
     async def _grant_lease(self) -> int:
         """Acquire a lease, retrying while the store has no leader or is recovering from a full disk."""
@@ -141,20 +159,22 @@ class BundleStore:
                     raise
             await asyncio.sleep(RETRY_DELAY_S)
 
-    async def _acquire_lock(self, app_id: str, lease: int, report: Callable[[str], None]) -> None:
-        deadline_s = clock.monotonic_s() + LOCK_TIMEOUT_S
-        has_reported = False
+    async def _acquire_lock(
+        self, key: str, holder: str, lease: int, report: Callable[[str], Awaitable[None]], timeout_s: float
+    ) -> None:
+        deadline_s, reported = clock.monotonic_s() + timeout_s, ""
         while True:
-            try:
-                await self._store.create(PUSH_LOCKS.key(app_id), b"", lease=lease)
+            with suppress(TransactionFailed):
+                await self._store.create(key, holder.encode(), lease=lease)
                 return
-            except TransactionFailed:
-                if clock.monotonic_s() > deadline_s:
-                    raise PushInProgress("another push is in progress", hint="push again when it is done") from None
-            if not has_reported:
-                has_reported = True
-                report("Waiting for another push to this app")
-            await asyncio.sleep(RETRY_DELAY_S)
+            if entry := await self._store.get(key):
+                other = entry.value.decode(errors="replace") or "another push"
+                if clock.monotonic_s() >= deadline_s:
+                    raise PushInProgress(f"{other} is still in progress", hint="try again when it is done")
+                if other != reported:
+                    reported = other
+                    await report(f"-----> Waiting for {other}")
+                await asyncio.sleep(RETRY_DELAY_S)
 
     async def renew_leases(self) -> None:
         """Renew the leases of this instance's push locks. Call this every `RENEW_INTERVAL_S`."""
@@ -190,6 +210,11 @@ class BundleStore:
                 await self._repositories.set_head(repository, chain.head)
                 await self._repositories.pack_refs(repository)
             return StoredChain(entry.mod_revision, chain)
+
+    async def is_current(self, app_id: str, stored_chain: StoredChain) -> bool:
+        """Return whether no push has been recorded since `stored_chain` was read."""
+        entry = await self._store.get(REPOSITORIES.key(app_id))
+        return (entry.mod_revision if entry else 0) == stored_chain.revision
 
     async def _reset_local_copy(self, app_id: str) -> None:
         await self._repositories.remove(app_id)

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from buildpack.errors import PushInProgress, RepositoryMissing
-from buildpack.receive.bundles import BundleStore
+from buildpack.receive.bundles import BundleStore, GitLock
 from buildpack.receive.pipeline.layers import DependencyRecord
 from buildpack.receive.push import PUSH_TIMEOUT_S
 from buildpack.receive.repositories import Repositories
@@ -28,6 +28,11 @@ log = logging.getLogger(__name__)
 
 UNREFERENCED_RETENTION_S = 2 * PUSH_TIMEOUT_S
 """How long an unreferenced blob is retained. A push references its bundle only after its release is serving."""
+_LOCK_TIMEOUT_S = 20.0
+
+
+async def _log(line: str) -> None:
+    log.info("%s", line)
 
 
 @contextmanager
@@ -100,5 +105,7 @@ class StorageCleanup:
                     await self._repositories.remove(id)
             return
         if is_local and not (chain and blobs.issuperset(bundle.digest for bundle in chain.bundles)):
-            async with self._bundles.push_lock(id, log.info):
+            async with self._bundles.lock(
+                GitLock.REPOSITORY, id, "a repair of the repository", _log, timeout_s=_LOCK_TIMEOUT_S
+            ):
                 await self._bundles.restore_from_copy(id, chain)  # It never replaces an unreadable record.

@@ -52,7 +52,7 @@ from buildpack.receive import activator, lfs
 from buildpack.receive.access import authorized_app
 from buildpack.receive.activator import CLEANUP_INTERVAL_S
 from buildpack.receive.audit import report_access
-from buildpack.receive.bundles import RENEW_INTERVAL_S, BundleStore, StoredChain
+from buildpack.receive.bundles import RENEW_INTERVAL_S, BundleStore, GitLock, StoredChain
 from buildpack.receive.cleanup import StorageCleanup
 from buildpack.receive.fair_queue import FairSemaphore
 from buildpack.receive.pipeline.build import Builder
@@ -71,7 +71,7 @@ from buildpack.receive.repositories import (
 from buildpack.receive.ssh_server import CONNECTIONS_MAX, Pusher, SshAuthenticator, SshFrontend
 from controller.blobstore.client import BlobClient
 from controller.client.asynchronous import ControllerClient
-from controller.model.apps import App
+from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App
 from controller.model.builds import GitAccess
 from controller.model.endpoints.cluster import GET_CLUSTER
 from controller.model.errors import AppProtected
@@ -81,6 +81,7 @@ from discovery.client import Store
 from discovery.kit import logging as wire_logging
 from discovery.kit.backoff import Backoff
 from discovery.kit.heap import with_heap_trimming
+from discovery.kit.sanitize import escape_controls
 from discovery.kit.supervisor import Supervisor, supervise
 from discovery.wire.acceptor import Acceptor, run_until_signal
 from discovery.wire.errors import Forbidden, Invalid, ServiceError
@@ -318,7 +319,7 @@ class GitServer:
     async def _run_command(self, process: asyncssh.SSHServerProcess[bytes], request: GitCommand, push: Push) -> int:
         app, pusher, access = push.app, push.pusher, push.access
         if request.service == "upload-pack":
-            if not self._hooks.is_receiving(app.id):
+            if not self._hooks.is_recording(app.id):
                 await self._bundles.update(app.id)
             log.info("clone of %s by %s", app.name, pusher)
             command = self._repositories.upload_command(self._repositories.path(app.id))
@@ -337,9 +338,16 @@ class GitServer:
         self._repositories.check_space()
         log.info("push to %s by %s", app.name, pusher)
         await report_access(self._controller, msgspec.structs.replace(access, outcome="started"))
-        with self._hooks.registered(push) as token:
-            async with self._bundles.push_lock(app.id, lambda text: process.stderr.write(f"{text}\n".encode())):
+
+        async def report(line: str) -> None:
+            process.stderr.write(f"{escape_controls(line)}\n".encode())
+
+        async with push.locks:
+            if REVIEW_TEMPLATE_META_KEY not in app.meta:  # If it waits now, the client sees the other push's commit.
+                await self._hooks.lock_target(push, app, report)
+            async with self._bundles.lock(GitLock.REPOSITORY, app.id, push.description, report):
                 push.stored_chain = await self._update_for_push(app, process)
+            with self._hooks.registered(push) as token:
                 return await self._receive_pack(process, push, token)
 
     async def _update_for_push(self, app: App, process: asyncssh.SSHServerProcess[bytes]) -> StoredChain:
@@ -366,7 +374,8 @@ class GitServer:
             process.stderr.write(OBJECTS_REFUSED_MESSAGE)
         elif sent.mentions_rebuild and not sent.has_updates:
             process.stderr.write(NOT_REBUILT_MESSAGE)
-        await self._repositories.pack_refs(push.repository)
+        if push.is_recording:  # Otherwise it lacks the lock, and has changed no ref.
+            await self._repositories.pack_refs(push.repository)
         return 1 if push.serving_error else status
 
 

@@ -1,7 +1,7 @@
 """Handle git's pre-receive hook: a push is accepted only after its release has become current.
 
 `HookServer` listens on a Unix socket, and a token identifies the push that a hook belongs to. If the hook disconnects,
-for example because the user pressed Ctrl-C, the build is cancelled.
+for example because the user pressed Ctrl-C, the deploy is cancelled, unless it has begun to migrate or to roll out.
 """
 
 from __future__ import annotations
@@ -12,20 +12,19 @@ import re
 import secrets
 import textwrap
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, closing, contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
 
-from buildpack.errors import AppNotServing, PushInProgress, PushRefused
+from buildpack.errors import PushRefused
 from buildpack.receive import hook
-from buildpack.receive.bundles import BundleStore, StoredChain
+from buildpack.receive.bundles import BundleStore, GitLock, StoredChain
 from buildpack.receive.fair_queue import FairSemaphore
 from buildpack.receive.pipeline.build import Builder
 from buildpack.receive.pipeline.progress import with_heartbeat
-from buildpack.receive.pipeline.types import REHEARSE_OPTION, BuildSource, ProgressCallback
-from buildpack.receive.pipeline.verification import verify
+from buildpack.receive.pipeline.types import REHEARSE_OPTION, BuildOutput, BuildSource, ProgressCallback
 from buildpack.receive.repositories import QUARANTINE_VARIABLES, Repositories
 from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.ssh_server import Pusher
@@ -34,6 +33,7 @@ from controller.model.apps import REVIEW_BRANCH_META_KEY, REVIEW_TEMPLATE_META_K
 from controller.model.builds import GitAccess
 from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.review_apps import ENSURE_REVIEW_APP, LIST_REVIEW_APPS
+from controller.model.errors import AppNotServing
 from controller.model.forks import FORK_USERNAME
 from discovery.kit.sanitize import escape_controls
 from discovery.wire.acceptor import close_server
@@ -127,9 +127,19 @@ class Push:
     deadline: asyncio.Timeout
     access: GitAccess
     stored_chain: StoredChain | None = None
+    locks: AsyncExitStack = field(default_factory=AsyncExitStack)
+    """The locks that are held until git has ended."""
+    target_id: str = ""
+    """The app whose push lock it holds."""
+    is_recording: bool = False
+    """Set once it holds the repository's lock for good. The stored chain is then ahead of the local refs."""
     has_hook_run: bool = False
     serving_error: AppNotServing | None = None
     """Set if the release is current but fails. git then accepts the commit, and the session still ends with 1."""
+
+    @property
+    def description(self) -> str:
+        return f"a push by {self.pusher.name}"
 
     @contextmanager
     def deferring_serving_error(self) -> Iterator[None]:
@@ -203,7 +213,7 @@ def select_target(updates: Sequence[str], *, has_review_apps: bool = False) -> P
 
 
 class HookServer:
-    """Tracks the pushes in progress, at most one per app, and serves their pre-receive hooks."""
+    """Tracks the pushes in progress, and serves their pre-receive hooks."""
 
     def __init__(
         self,
@@ -226,9 +236,7 @@ class HookServer:
 
     @contextmanager
     def registered(self, push: Push) -> Iterator[str]:
-        """Register a push and yield the token for its hook. Raises `PushInProgress` if the app already has one."""
-        if any(other.app.id == push.app.id for other in self._pushes.values()):
-            raise PushInProgress(f"another push to {push.app.name} is in progress", hint="push again when it is done")
+        """Register a push and yield the token for its hook."""
         token = secrets.token_hex(16)
         self._pushes[token] = push
         try:
@@ -236,9 +244,15 @@ class HookServer:
         finally:
             del self._pushes[token]
 
-    def is_receiving(self, app_id: str) -> bool:
-        """Return whether a push is writing to the app's repository, which was up to date when the push started."""
-        return any(push.app.id == app_id and push.stored_chain for push in self._pushes.values())
+    def is_recording(self, app_id: str) -> bool:
+        """Return whether a push is about to update the refs of the app's repository, which is up to date otherwise."""
+        return any(push.app.id == app_id and push.is_recording for push in self._pushes.values())
+
+    async def lock_target(self, push: Push, app: App, report: ProgressCallback) -> None:
+        """Take the push lock of the app that a push deploys, unless it has it."""
+        if push.target_id != app.id:
+            await push.locks.enter_async_context(self._bundles.lock(GitLock.PUSH, app.id, push.description, report))
+            push.target_id = app.id
 
     @asynccontextmanager
     async def listening(self) -> AsyncIterator[None]:
@@ -317,25 +331,63 @@ class HookServer:
         if target:
             await self._repositories.check_commit(push.repository, target.commit, request.updates, quarantine)
             await self._repositories.check_tree(push.repository, target.commit, quarantine)
-        refs = await self._repositories.refs_after(push.repository, request.updates, quarantine)
-        if target is None:
-            chain = await self._bundles.upload(push.repository, refs, push.stored_chain.chain, quarantine)
-        elif target.is_review:
-            app = await self._controller.send(ENSURE_REVIEW_APP(push.app.id, body=NewReviewApp(branch=target.branch)))
-            await report(f"-----> Deploying branch {target.branch} to review app {app.name}")
-            await report(f"       The app remains even if this push fails. To delete it: git push flynn :{target.ref}")
-            if app.password:
-                await report(f"       It is a fork with copied data. Sign in as {FORK_USERNAME} with {app.password}")
-            await wait_for_resources(self._controller, app, report)
-            chain = await self._build_and_deploy(push, app, target, refs, request, report)
-        else:
-            refs["HEAD"] = target.ref
-            chain = await self._build_and_deploy(push, push.app, target, refs, request, report)
+        await self._check_refs(push, request, report)
+        uploaded, lfs_digests = None, None
+        if target:
+            app = await self._target_app(push, target, report)
+            if push.target_id != app.id:
+                await self.lock_target(push, app, report)
+                await self._check_refs(push, request, report)  # An earlier push may have moved the branch.
+            built = await self._build(push, app, target, request, report)
+            # Upload first, so that a failure of the blob store leaves no release whose commit cannot be stored.
+            async with self._bundles.lock(GitLock.REPOSITORY, push.app.id, push.description, report):
+                uploaded = await self._upload(push, request, target)
+            lfs_digests = await self._release(push, app, target, built, report)
         if has_review_apps:
             await self._update_review_apps(push.app, branches(request.updates), target, report)
-        await self._bundles.record(push.app.id, push.stored_chain, chain)
+        lock = self._bundles.lock(GitLock.REPOSITORY, push.app.id, push.description, report)
+        await push.locks.enter_async_context(lock)
+        push.is_recording = True
+        if uploaded is None or not await self._bundles.is_current(push.app.id, push.stored_chain):
+            uploaded = await self._upload(push, request, target)  # The push of another branch was recorded meanwhile.
+        if target and lfs_digests is not None:
+            lfs_digests |= {*uploaded.lfs_digests} if target.is_review else set()
+            uploaded = msgspec.structs.replace(uploaded, lfs_digests=tuple(sorted(lfs_digests)))
+        await self._bundles.record(push.app.id, push.stored_chain, uploaded)
         with suppress(ServiceError):  # the push is recorded, so the next command will update this copy
-            await self._repositories.set_head(push.repository, refs["HEAD"])
+            await self._repositories.set_head(push.repository, uploaded.head)
+
+    async def _refs_after(self, push: Push, request: HookRequest) -> dict[str, str]:
+        """Update the local copy, and return its refs after the push. Hold the repository's lock."""
+        assert push.stored_chain is not None
+        if not await self._bundles.is_current(push.app.id, push.stored_chain):
+            push.stored_chain = await self._bundles.update(push.app.id)
+        return await self._repositories.refs_after(push.repository, request.updates, request.quarantine)
+
+    async def _check_refs(self, push: Push, request: HookRequest, report: ProgressCallback) -> None:
+        """Raise `PushRefused` if git could not apply the push now."""
+        async with self._bundles.lock(GitLock.REPOSITORY, push.app.id, push.description, report):
+            await self._refs_after(push, request)
+
+    async def _upload(self, push: Push, request: HookRequest, target: PushTarget | None) -> BundleChain:
+        """Upload the commits, and return the chain that follows `push.stored_chain`. Hold the repository's lock."""
+        refs = await self._refs_after(push, request)
+        if target and not target.is_review:
+            refs["HEAD"] = target.ref
+        assert push.stored_chain is not None
+        return await self._bundles.upload(push.repository, refs, push.stored_chain.chain, request.quarantine)
+
+    async def _target_app(self, push: Push, target: PushTarget, report: ProgressCallback) -> App:
+        """Return the app to deploy. A review app is created if necessary."""
+        if not target.is_review:
+            return push.app
+        app = await self._controller.send(ENSURE_REVIEW_APP(push.app.id, body=NewReviewApp(branch=target.branch)))
+        await report(f"-----> Deploying branch {target.branch} to review app {app.name}")
+        await report(f"       The app remains even if this push fails. To delete it: git push flynn :{target.ref}")
+        if app.password:
+            await report(f"       It is a fork with copied data. Sign in as {FORK_USERNAME} with {app.password}")
+        await wait_for_resources(self._controller, app, report)
+        return app
 
     async def _update_review_apps(
         self, parent: App, pushed_branches: Mapping[str, str], target: PushTarget | None, report: ProgressCallback
@@ -349,33 +401,22 @@ class HookServer:
             elif branch in pushed_branches and target and branch != target.branch:
                 await report(f"       {app.name} was not updated. To deploy it, push {branch} separately.")
 
-    async def _build_and_deploy(
-        self,
-        push: Push,
-        app: App,
-        target: PushTarget,
-        refs: Mapping[str, str],
-        request: HookRequest,
-        report: ProgressCallback,
-    ) -> BundleChain:
-        """Build and deploy a commit unless the app already runs it. Return the bundle chain to record."""
+    async def _build(
+        self, push: Push, app: App, target: PushTarget, request: HookRequest, report: ProgressCallback
+    ) -> tuple[BuildSource, BuildOutput] | None:
+        """Build a commit, unless the app already runs it."""
 
         async def report_position(position: int) -> None:
             push.deadline.reschedule(None)
             await report(f"-----> Waiting for other builds: position {position} in the queue")
 
-        assert push.stored_chain is not None
         quarantine = request.quarantine
         if REBUILD_OPTION not in request.options and await self._is_built(push, app, target.commit, quarantine):
-            chain = await self._bundles.upload(push.repository, refs, push.stored_chain.chain, quarantine)
-            await report("-----> No changes affect this app, keeping the current release")
-            await report(
-                f"       To force a build, push a new commit with: git push -o {REBUILD_OPTION} flynn {target.branch}"
-            )
-            with push.deferring_serving_error():
-                await verify(self._controller, app, report, "Application is up to date")
-            return chain
-        async with self.build_slots.slot(push.pusher.key.sha256, report_position):
+            return None
+        async with (
+            self._bundles.lock(GitLock.BUILD, app.id, f"the build of {push.description}", report),
+            self.build_slots.slot(push.pusher.key.sha256, report_position),
+        ):
             push.deadline.reschedule(asyncio.get_running_loop().time() + PUSH_TIMEOUT_S)
             source = BuildSource(
                 app=app,
@@ -394,15 +435,31 @@ class HookServer:
                 names = textwrap.shorten(" ".join(patterns), 1000, break_on_hyphens=False)
                 await report(f" !     Leaving out what .gitattributes marks as export-ignore: {names}")
                 await report(" !     To include it, remove that attribute, or use: flynn deploy")
-            build_output = await self._builder.build(source, report)
-            chain = await self._bundles.upload(push.repository, refs, push.stored_chain.chain, quarantine)
+            return source, await self._builder.build(source, report)
+
+    async def _release(
+        self,
+        push: Push,
+        app: App,
+        target: PushTarget,
+        built: tuple[BuildSource, BuildOutput] | None,
+        report: ProgressCallback,
+    ) -> set[str] | None:
+        """Deploy a build, or else check the current release. Return the digests of the build's Git LFS objects."""
+        releaser = self._builder.releaser
+        if built is None:
+            await report("-----> No changes affect this app, keeping the current release")
+            await report(
+                f"       To force a build, push a new commit with: git push -o {REBUILD_OPTION} flynn {target.branch}"
+            )
             with push.deferring_serving_error():
-                release, _ = await self._builder.releaser.deploy(source, build_output, report)
-                log.info(
-                    "push to %s by %s: %s is release %d", app.name, push.pusher, target.commit[:12], release.number
-                )
-        lfs_digests = {*build_output.result.lfs_digests, *(chain.lfs_digests if target.is_review else ())}
-        return msgspec.structs.replace(chain, lfs_digests=tuple(sorted(lfs_digests)))
+                await releaser.verify(app, target.commit, push.pusher.name, report)
+            return None
+        source, output = built
+        with push.deferring_serving_error():
+            number = (await releaser.deploy(source, output, report)).release_number
+            log.info("push to %s by %s: %s is release %d", app.name, push.pusher, target.commit[:12], number)
+        return set(output.result.lfs_digests)
 
     async def _is_built(self, push: Push, app: App, commit: str, quarantine: Mapping[str, str]) -> bool:
         """Return whether the current release was built from equivalent source, with the same Git LFS objects."""

@@ -27,7 +27,7 @@ from discovery.wire.errors import Invalid, Unavailable
 
 SILENCE_TIMEOUT_S = 120.0
 STORE_TIMEOUT_S = 600.0
-_INTERRUPTED_HINT = "the build is cancelled, but a rollout that has started continues; check with `flynn deployment`"
+_INTERRUPTED_HINT = "the deploy is cancelled, unless its migration or rollout has started; check with `flynn change`"
 
 
 @click.command("deploy", cls=CliCommand, example="flynn -a example deploy")

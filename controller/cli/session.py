@@ -24,6 +24,7 @@ from controller.cli import ssh
 from controller.cli.config import ClientConfig, ClusterProfile, from_environment, load, save
 from controller.cli.output import Spinner, print_notice
 from controller.client.blocking import SyncControllerClient
+from controller.model.errors import LOCK_HOLDER_DETAIL, DeploymentInProgress
 from discovery import clock
 from discovery.kit.cli import WriteFailed, parse_url
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unauthorized, Unavailable
@@ -46,6 +47,7 @@ RETRY_TIMEOUT_S = 5.0
 """How long to retry an idempotent request while the controller is unavailable."""
 RECONNECT_TIMEOUT_S = 30.0
 """How long a command that follows progress tolerates an unavailable controller."""
+LOCK_TIMEOUT_S, LOCK_RETRY_DELAY_S = 3600.0, 2.0
 WITHOUT_SECRETS = {"redact": ""}
 """The query for releases whose values are not needed. The audit log then records no read of secrets."""
 APP_OPTION, CLUSTER_OPTION = "flynn.app", "flynn.cluster"
@@ -165,7 +167,23 @@ class Session:
         return self.send(CREATE_APP(body=msgspec.structs.replace(new, team=team)))
 
     def send(self, call: JsonCall[T], *, timeout_s: float | None = None) -> T:
-        """Send a request, with a spinner if it is slow. GET and PUT are retried for up to `RETRY_TIMEOUT_S`."""
+        """Send a request, with a spinner if it is slow, and wait while another operation holds the app's lock.
+
+        GET and PUT are retried for up to `RETRY_TIMEOUT_S` while the controller is unavailable.
+        """
+        deadline_s, reported_holder = clock.monotonic_s() + LOCK_TIMEOUT_S, ""
+        while True:
+            try:
+                return self._send_with_retries(call, timeout_s)
+            except DeploymentInProgress as error:
+                if not (holder := error.detail.get(LOCK_HOLDER_DETAIL)) or clock.monotonic_s() > deadline_s:
+                    raise
+            if holder != reported_holder:
+                reported_holder = holder
+                print_notice(f"Waiting for {holder}")
+            time.sleep(LOCK_RETRY_DELAY_S)
+
+    def _send_with_retries(self, call: JsonCall[T], timeout_s: float | None) -> T:
         client = self.client
         deadline_s = clock.monotonic_s() + RETRY_TIMEOUT_S
         with Spinner("the controller"):

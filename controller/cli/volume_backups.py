@@ -9,7 +9,6 @@ from msgspec import UNSET
 
 from controller.cli import output
 from controller.cli.options import json_option, parse_duration_s, with_app, yes_option
-from controller.cli.resources.operations import BACKUP_KEYS_ADVICE
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
 from controller.model.endpoints.volumes import (
     DISABLE_VOLUME_BACKUPS,
@@ -19,6 +18,7 @@ from controller.model.endpoints.volumes import (
     REQUEST_VOLUME_RESTORE,
     REQUEST_VOLUME_VERIFICATION,
 )
+from controller.model.progress import BACKUP_KEYS_ADVICE
 from controller.model.volume_backups import NewVolumeBackupPolicy, NewVolumeRestore, VolumeBackupReport, VolumeRunKind
 from discovery import clock
 from discovery.kit.cli import CliCommand, CliGroup, CommandFailed

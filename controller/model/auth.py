@@ -140,6 +140,8 @@ class PrincipalKind(StrEnum):
     CLUSTER_KEY = auto()
     PUSH_KEY = auto()
     """The restricted key of git-receive."""
+    CODE_DEPLOY = auto()
+    """No credential, but a change while it deploys built code to one app."""
     USER = auto()
     """A browser session, or the token of `flynn login`."""
     API_TOKEN = auto()

@@ -11,8 +11,8 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 
 from discovery.wire.errors import Invalid, NotFound
-from discovery.wire.limits import LineStr, NameStr, TextStr
-from hostd.types import Variables
+from discovery.wire.limits import LineStr, Metadata, NameStr, TextStr, max_entries, max_items
+from hostd.types import ArgumentList, Variables
 
 T = TypeVar("T")
 
@@ -37,6 +37,8 @@ UNRELEASED_DETAIL = "is_unreleased"
 """Set in the `detail` of an error that ended a deploy before it had a release, and so before its release command."""
 SOURCE_KIND = "source"
 """The kind of the change of a `SourceRequest`."""
+CODE_KIND = "code"
+"""The kind of the change of a `NewCodeDeploy`."""
 UPLOAD_MAX_BYTES = 1024**3
 COMMIT_PATTERN = r"^([0-9a-f]{7,64})?\Z"
 SOURCE_META_KEY, SOURCE_DIGEST_META_KEY = "source", "source.digest"
@@ -129,6 +131,41 @@ class SourceRequest(msgspec.Struct, frozen=True, kw_only=True):
     request_id: NameStr = ""
 
 
+class BuiltCode(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a build or a pull, from which the controller makes a release.
+
+    Attributes:
+        artifact_ids: An image, or the stack and a slug.
+        process_args: By process type. They are empty for an image's default command.
+        postdeploy: The shell command of app.json's `postdeploy` script, if it has yet to succeed.
+        migrates_at_start: Whether a start command seems to migrate the database.
+        push_command: The command that pushes the commit again, for hints.
+        staged_release_id, is_rehearsed: See `UploadInfo`.
+    """
+
+    artifact_ids: Annotated[tuple[NameStr, ...], msgspec.Meta(min_length=1), max_items(2)]
+    process_args: Annotated[dict[str, ArgumentList], max_entries(4096)]
+    meta: Metadata = {}
+    postdeploy: TextStr = ""
+    migrates_at_start: bool = False
+    push_command: LineStr = ""
+    staged_release_id: NameStr = ""
+    is_rehearsed: bool = False
+
+    @property
+    def is_image(self) -> bool:
+        return len(self.artifact_ids) == 1
+
+
+class NewCodeDeploy(msgspec.Struct, frozen=True, kw_only=True):
+    """git-receive's request for a change that deploys `code`, or without it only checks that the app serves."""
+
+    code: BuiltCode | None
+    commit: NameStr
+    requester: LineStr
+    request_id: NameStr = ""
+
+
 class BuildOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a successful deploy. `release_number` is 0 if the commit was skipped."""
 
@@ -136,6 +173,8 @@ class BuildOutcome(msgspec.Struct, frozen=True, kw_only=True):
     release_number: int = 0
     is_running: bool = False
     """False for a release that is scaled to zero, or that visitors do not reach, as in maintenance mode."""
+    code: BuiltCode | msgspec.UnsetType = msgspec.UNSET
+    """Set instead of those two for a build within a change, which deploys the code itself."""
 
 
 class BuildEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

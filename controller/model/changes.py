@@ -6,6 +6,7 @@ from typing import Literal
 
 import msgspec
 
+from controller.model.builds import BuildOutcome
 from discovery.wire.errors import ErrorBody
 
 ChangeState = Literal["running", "succeeded", "failed", "cancelled"]
@@ -14,13 +15,15 @@ ChangeState = Literal["running", "succeeded", "failed", "cancelled"]
 class ChangeOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """How a change ended. Unless it succeeded, it has an `error`, and the other fields describe its steps.
 
-    `interrupted` is a step that had begun. It may have taken effect, or may still do so.
+    `interrupted` is a step that had begun. It may have taken effect, or may still do so. `build` is the result of
+    a `NewCodeDeploy`.
     """
 
     error: ErrorBody | None = None
     changed: tuple[str, ...] = ()
     interrupted: str = ""
     unchanged: tuple[str, ...] = ()
+    build: BuildOutcome | msgspec.UnsetType = msgspec.UNSET
 
     def report(self) -> list[str]:
         """Return the lines that say what was and was not changed."""
@@ -87,6 +90,11 @@ class StoredChange(msgspec.Struct, frozen=True, kw_only=True):
     queues: tuple[str, ...] = ()
     size_bytes: int = 0
 
+    @property
+    def app_ids(self) -> list[str]:
+        """The apps whose locks it takes. The names of all other queues contain a space."""
+        return [queue for queue in self.queues if " " not in queue]
+
 
 class ChangeJournal(msgspec.Struct, frozen=True, kw_only=True):
     """What one attempt of a change leaves to the next. `pending` is by app name, and includes the `active` step."""
@@ -95,3 +103,11 @@ class ChangeJournal(msgspec.Struct, frozen=True, kw_only=True):
     active: str = ""
     pending: dict[str, tuple[str, ...]] = {}
     values: dict[str, str] = {}
+    build: BuildOutcome | msgspec.UnsetType = msgspec.UNSET
+
+
+class AppHold(msgspec.Struct, frozen=True, kw_only=True):
+    """An entry in the queues of some apps' locks. `description` names its operation for those that wait."""
+
+    app_ids: tuple[str, ...]
+    description: str

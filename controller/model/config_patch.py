@@ -111,6 +111,8 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True):
     """Deploy an existing release, given by ID or as `vN`. An earlier one is copied, with today's volumes and limits."""
 
     release_id: NameStr
+    base_id: NameStr | msgspec.UnsetType = msgspec.UNSET
+    """If set, the change fails unless this is still the current release when its turn comes."""
 
 
 class ConfigPatch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -70,6 +70,8 @@ class NewDeployment(ReleaseRef, frozen=True, kw_only=True):
 
     timeout_s: float = 0
     processes: Annotated[dict[str, int], max_entries(PROCESS_TYPES_MAX)] = {}
+    restores_settings: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether a rollback also returns to the earlier release's limits, health checks, volumes and placement."""
 
 
 class DeploymentEvent(msgspec.Struct, frozen=True, kw_only=True):

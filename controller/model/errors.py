@@ -13,6 +13,9 @@ from discovery.wire.errors import (
     Unavailable,
 )
 
+LOCK_HOLDER_DETAIL = "lock_holder"
+"""In the `detail` of a request that may be repeated once the app's lock is free: a description of its holder."""
+
 
 class AppNotFound(NotFound):
     code = "app_not_found"
@@ -35,6 +38,18 @@ class ChangeCancelled(ChangeFailed):
 
 class DeploymentRolledBack(ChangeFailed):
     code = "deployment_rolled_back"
+
+
+class DeploymentFailed(Conflict):
+    """New code has failed, and the previous release is current."""
+
+    code = "deployment_failed"
+
+
+class AppNotServing(Conflict):
+    """The new release is current, but a process is down or the app answers with a server error."""
+
+    code = "app_not_serving"
 
 
 class AppExists(AlreadyExists):
@@ -86,7 +101,7 @@ class ScheduleExists(AlreadyExists):
 
 
 class DeploymentInProgress(Conflict):
-    """Only one deployment per app runs at a time."""
+    """A deployment or another operation holds the app's lock."""
 
     code = "deployment_in_progress"
 

@@ -90,6 +90,8 @@ class Permission(StrEnum):
     APP_PURGE = auto()
     BUILD_CREATE = auto()
     """Build and deploy code, as `git push` does."""
+    CODE_DEPLOY = auto()
+    """Deploy any artifact as the result of a build. Only git-receive may do this."""
     DEPLOYMENT_READ = auto()
     DEPLOYMENT_WATCH = auto()
     DEPLOYMENT_CREATE = auto()
@@ -167,16 +169,13 @@ _PUSH_PERMISSIONS = frozenset(
         Permission.APP_READ,
         Permission.APP_SET_UP,
         Permission.APP_DELETE,
-        Permission.DEPLOYMENT_WATCH,
-        Permission.DEPLOYMENT_CREATE,
+        Permission.CODE_DEPLOY,
         Permission.JOB_LIST,
         Permission.JOB_WATCH,
         Permission.JOB_RUN,
         Permission.JOB_STOP,
         Permission.LOG_READ,
-        Permission.REHEARSAL_CREATE,
         Permission.RELEASE_READ_CURRENT,
-        Permission.RELEASE_CREATE,
         Permission.REVIEW_APP_READ,
         Permission.REVIEW_APP_CREATE,
         Permission.SECRET_READ,
@@ -387,7 +386,7 @@ def _holds(principal: Principal, permission: Permission, target: AccessTarget) -
     if principal.kind is PrincipalKind.PUSH_KEY:
         is_system_app = isinstance(target, App) and is_system(target)
         return permission is Permission.APP_READ if is_system_app else permission in _PUSH_PERMISSIONS
-    if _needs_sign_in(principal, permission) or permission is Permission.AUDIT_REPORT:
+    if _needs_sign_in(principal, permission) or permission in (Permission.AUDIT_REPORT, Permission.CODE_DEPLOY):
         return False
     if permission in _UNSCOPED_PERMISSIONS:
         return target is None or _holds(principal, Permission.APP_READ, target)
@@ -422,9 +421,11 @@ def _scope_type(target: AccessTarget) -> str:
 
 def _denial_hint(principal: Principal, permission: Permission, target: AccessTarget) -> str:
     if principal.kind is PrincipalKind.PUSH_KEY:
-        return "use the cluster key"
+        return "use the cluster key; if this was a push during `hostd update`, push again when that has finished"
     if permission is Permission.AUDIT_REPORT:
         return "only git-receive reports git accesses"
+    if permission is Permission.CODE_DEPLOY:
+        return "only git-receive deploys the result of a build; use `flynn deploy`"
     if _needs_sign_in(principal, permission):
         return "only a signed-in user can do this; run `flynn login`"
     needed = _required_role(permission, target)

@@ -12,10 +12,11 @@ from discovery.wire.errors import DeadlineExceeded
 if TYPE_CHECKING:
     from controller.model.deployments import DeploymentEvent
     from controller.model.jobs import AppJob
-    from controller.model.resources import ResourceInfo
+    from controller.model.resources import BackupReport, ResourceInfo
 
 TERMINAL_JOB_STATES = ("down", "crashed", "failed")
 JOB_FAILURES_MAX = 5
+BACKUP_KEYS_ADVICE = "Without a recovery kit, keep the output of `flynn resource backup-keys` outside the cluster."
 
 
 def deployment_lines(event: DeploymentEvent) -> list[str]:
@@ -36,6 +37,18 @@ def resource_not_ready(resource: ResourceInfo) -> ChangeFailed:
         hint += f"; to start over, run `flynn resource remove {resource.name}`"
     problem = "failed" if resource.state == "failed" else f"is {resource.state}"
     return ChangeFailed(f"{resource.name} {problem}" + (f": {resource.message}" if resource.message else ""), hint=hint)
+
+
+def format_destination(report: BackupReport) -> str:
+    """Describe where backups are stored."""
+    if report.shares_disk:
+        return (
+            f"{report.destination}, on the SAME DISK as the data. If that disk fails, both are lost. "
+            "A second healthy node or an S3 bucket prevents that."
+        )
+    if report.is_in_bucket:
+        return f"{report.destination}\n{BACKUP_KEYS_ADVICE}"
+    return report.destination or "no destination yet"
 
 
 def are_replaced(old_jobs: Sequence[AppJob], jobs: Iterable[AppJob]) -> bool:

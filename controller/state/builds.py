@@ -31,7 +31,8 @@ class BuildClient:
     """A client of `buildpack.receive.remote.api`.
 
     A stream of events either ends with an outcome or raises `ServiceError`. Closing it cancels the build. `requester`
-    is recorded in the release, and identifies the caller in the build queue.
+    is recorded in the release, and identifies the caller in the build queue. Without `deploys`, the outcome has the
+    built code, and nothing is released.
     """
 
     def __init__(self, services: Services, key: str, tls: TlsFiles | None) -> None:
@@ -40,20 +41,22 @@ class BuildClient:
         # A service's certificate is valid only for a server, so it must not be offered as a client certificate.
         self._peer = ServicePeer("gitreceive", TlsFiles(tls.ca_file)) if tls else None
 
-    def build(self, app: App, new: NewBuild, requester: str) -> AsyncGenerator[BuildEvent, None]:
+    def build(
+        self, app: App, new: NewBuild, requester: str, *, deploys: bool = True
+    ) -> AsyncGenerator[BuildEvent, None]:
         """Deploy an image or a branch. Raises `Invalid` at once for a malformed request."""
         if bool(new.image_reference) == bool(new.git):
             raise Invalid("a build needs either an image reference or a git branch")
         if new.git:
             check_git_branch(new.git)
-        query = {"requester": requester}
+        query = _query(requester, deploys=deploys)
         return self._events(f"/apps/{app.id}/builds", query, msgspec.json.encode(new), SILENCE_TIMEOUT_S)
 
     def upload(
         self, app: App, info: UploadInfo, archive: AsyncIterator[bytes], requester: str
     ) -> AsyncGenerator[BuildEvent, None]:
         """Deploy a tar archive. The first event follows the end of the upload."""
-        query = _upload_query(info, requester)
+        query = info.as_query() | _query(requester, deploys=True)
         return self._events(f"/apps/{app.id}/builds/upload", query, _limited(archive), UPLOAD_TIMEOUT_S)
 
     async def store(self, owner: str, archive: AsyncIterator[bytes]) -> str:
@@ -69,10 +72,12 @@ class BuildClient:
             )
         return blob.digest
 
-    def build_stored(self, app: App, info: UploadInfo, digest: str, requester: str) -> AsyncGenerator[BuildEvent, None]:
+    def build_stored(
+        self, app: App, info: UploadInfo, digest: str, requester: str, *, deploys: bool = True
+    ) -> AsyncGenerator[BuildEvent, None]:
         """Deploy an archive that `store` has stored."""
         path = f"/apps/{app.id}/builds/stored/{digest}"
-        return self._events(path, _upload_query(info, requester), b"", SILENCE_TIMEOUT_S)
+        return self._events(path, info.as_query() | _query(requester, deploys=deploys), b"", SILENCE_TIMEOUT_S)
 
     async def _events(
         self, path: str, query: dict[str, str], data: bytes | AsyncIterator[bytes], timeout_s: float
@@ -109,8 +114,8 @@ class BuildClient:
         raise Unavailable(f"git-receive, which runs builds, is unavailable: {reason}", hint="run `hostd doctor`")
 
 
-def _upload_query(info: UploadInfo, requester: str) -> dict[str, str]:
-    return info.as_query() | {"requester": requester}
+def _query(requester: str, *, deploys: bool) -> dict[str, str]:
+    return {"requester": requester} | ({} if deploys else {"build_only": "true"})
 
 
 async def _limited(archive: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

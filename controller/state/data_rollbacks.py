@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from controller import tables
 from controller.model.apps import App
 from controller.model.deployments import NewDeployment
-from controller.model.errors import DeploymentInProgress, NoHosts, ReleaseNotFound, ReleaseOutdated
+from controller.model.errors import NoHosts, ReleaseNotFound, ReleaseOutdated
 from controller.model.formations import Formation
 from controller.model.quotas import format_amount
 from controller.model.releases import Release, inherited_values
@@ -273,7 +273,7 @@ class DataRollbacks:
         """Make a copy of the plan's release current, together with the restored data.
 
         Raises:
-            DeploymentInProgress: A push or a deployment is in progress. A push may have migrated the current data.
+            DeploymentInProgress: A deployment is in progress.
             ReleaseOutdated: The current release is no longer that of the plan.
         """
         store, deployments, point = self._store, DeploymentStore(self._store), await self._point(app, plan)
@@ -286,8 +286,6 @@ class DataRollbacks:
 
         async def write(transaction: Transaction) -> None:
             await require_lock(transaction, app.id, "")
-            if await transaction.exists(tables.PUSH_LOCKS, app.id):
-                raise DeploymentInProgress(f"a push to {app.name} is in progress")
             current, formations, guards = await deployments.read_for_planning(app.id, release.id)
             _check_base(current, plan.base_id)
             if not await transaction.exists(tables.RELEASES, f"{app.id}/{release.id}"):

@@ -137,6 +137,18 @@ class DeploymentStore:
 
         await transact(self._store.raw, record)
 
+    async def reject(self, deployment: Deployment, error: str) -> None:
+        """Record that the release of a complete deployment did not serve, so that no rollback returns to it."""
+        failed = msgspec.structs.replace(deployment, status="failed", error=error)
+
+        async def record(transaction: Transaction) -> None:
+            await require_app(transaction, failed.app_id)
+            await transaction.put(tables.DEPLOYMENTS, failed.id, failed)
+            transaction.delete(tables.RELEASE_OUTCOMES, f"{failed.app_id}/{failed.new_release_id}/served")
+            transaction.add(outcome_put(failed.app_id, failed.new_release_id, error))
+
+        await transact(self._store.raw, record)
+
     async def watch_events(self, deployment_id: str) -> AsyncIterator[DeploymentEvent]:
         """Yield a deployment's events from the beginning until it completes or fails."""
         await self.get(deployment_id)

@@ -53,13 +53,16 @@ def plan(
     )
 
 
-def rollback_release(app: App, target: Release, current: Release, id: str) -> Release:
-    """Return a new release with the code and variables of `target`, and the other settings of `current`."""
+def rollback_release(
+    app: App, target: Release, current: Release, id: str, *, restores_settings: bool = False
+) -> Release:
+    """Return a new release with the code and variables of `target`, and by default the other settings of `current`."""
+    processes = target.processes if restores_settings else release_history.rollback_processes(target, current)
     old_values, newer_values = target.referenced_values or {}, current.referenced_values or {}
     return msgspec.structs.replace(
         target,
         id=id,
-        processes=ownership.renamed_processes(release_history.rollback_processes(target, current), app.name),
+        processes=ownership.renamed_processes(processes, app.name),
         reason=f"rollback to v{target.number}",
         referenced_values={key: newer_values.get(key, value) for key, value in old_values.items()} or msgspec.UNSET,
         rollback_to=target.rollback_to or target.number,

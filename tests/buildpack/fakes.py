@@ -24,13 +24,13 @@ from controller.model.apps import (
     PushedReviewApp,
     ReviewResource,
 )
-from controller.model.builds import GitAccess
+from controller.model.builds import BuildOutcome, GitAccess, NewCodeDeploy
+from controller.model.changes import Change, ChangeEvent, ChangeLine, ChangeOutcome
 from controller.model.cluster import ClusterInfo
-from controller.model.deployments import Deployment, DeploymentEvent, NewDeployment
-from controller.model.errors import AppNotFound, ArtifactNotFound, NoRelease, SshKeyNotFound
+from controller.model.errors import AppNotFound, ArtifactNotFound, DeploymentFailed, NoRelease, SshKeyNotFound
 from controller.model.jobs import AppJob, JobState, NewJob
+from controller.model.release_history import processes_for_code
 from controller.model.releases import Artifact, NewArtifact, NewRelease, Release
-from controller.model.routes import AppProbe, RouteUrl
 from controller.model.ssh_keys import GitPermissions, SshKey
 from controller.state.admission import specs
 from discovery.wire.errors import Unavailable
@@ -71,6 +71,9 @@ class FakeController:
         self.trashed_ids: set[str] = set()
         self.git_accesses: list[GitAccess] = []
         self.deployment_error = ""
+        self.changes: list[list[ChangeEvent]] = []
+        self.deploy_gates: dict[str, asyncio.Event] = {}
+        """By app ID, an event that its deploys wait for."""
         self.is_unavailable = False
         self.member_count = 2
         self.command: Callable[[NewJob], list[str]] = lambda new: [sys.executable, *new.args[1:]]
@@ -87,9 +90,7 @@ class FakeController:
             ("GET", "/apps/{app}/review-apps", self._review_apps, None),
             ("PUT", "/apps/{app}/review-apps", self._ensure_review_app, NewReviewApp),
             ("GET", "/apps/{app}/review-resources", self._review_resources, None),
-            ("GET", "/apps/{app}/probe", self._probe, None),
             ("GET", "/apps/{app}/release", self._current_release, None),
-            ("POST", "/apps/{app}/releases", self._new_release, NewRelease),
             ("GET", "/apps/{app}/jobs", self._running_jobs, None),
             ("POST", "/apps/{app}/jobs", self._run_job, NewJob),
             ("DELETE", "/apps/{app}/jobs/{job}", self._stop_job, None),
@@ -98,8 +99,8 @@ class FakeController:
             ("POST", "/artifacts", self._new_artifact, NewArtifact),
             ("GET", "/artifacts/{id}", self._artifact, None),
             ("GET", "/artifacts", self._artifacts, None),
-            ("POST", "/apps/{app}/deployments", self._new_deployment, NewDeployment),
-            ("GET", "/deployments/{id}/events", self._deployment_events, None),
+            ("POST", "/apps/{app}/code", self._deploy_code, NewCodeDeploy),
+            ("GET", "/changes/{id}/events", self._change_events, None),
         ]
         endpoints = [
             Endpoint(
@@ -127,9 +128,6 @@ class FakeController:
 
     async def _report_git_access(self, call: RequestContext) -> None:
         self.git_accesses.append(call.body)
-
-    async def _probe(self, _: RequestContext) -> AppProbe:
-        return AppProbe(url=RouteUrl(route_id="1", url="http://a.test"), path="/", status=200)
 
     async def _access(self, call: RequestContext) -> GitPermissions:
         return self.repository_access
@@ -169,22 +167,6 @@ class FakeController:
             raise NoRelease("nothing was pushed")
         return release
 
-    async def _new_release(self, call: RequestContext) -> Release:
-        new: NewRelease = call.body
-        specs.validate_settings(new, self.apps[call.path["app"]], 0.0)
-        number = len(self.releases) + 1
-        release = Release(
-            id=f"release-{number}",
-            app_id=call.path["app"],
-            number=number,
-            artifact_ids=new.artifact_ids,
-            env=new.env,
-            processes=new.processes,
-            meta=new.meta,
-        )
-        self.releases.append(release)
-        return release
-
     async def _artifacts(self, _: RequestContext) -> list[Artifact]:
         return list(self.artifacts.values())
 
@@ -201,27 +183,43 @@ class FakeController:
         self.artifacts[artifact.id] = artifact
         return artifact
 
-    async def _new_deployment(self, call: RequestContext) -> Deployment:
-        new: NewDeployment = call.body
-        app = call.path["app"]
-        if not self.deployment_error:
-            self.current_releases[app] = next(release for release in self.releases if release.id == new.release_id)
-        return Deployment(
-            id="deployment", app_id=app, old_release_id="", new_release_id=new.release_id, status="pending", timeout_s=9
-        )
-
-    async def _deployment_events(self, call: RequestContext) -> Response:
-        async def events() -> AsyncIterator[DeploymentEvent]:
-            yield DeploymentEvent(
-                deployment_id="deployment",
-                status="running",
-                timestamp=1,
-                job_type="web",
-                job_id="web-1",
-                job_state="up",
+    async def _deploy_code(self, call: RequestContext) -> Change:
+        """Make a release at once. `tests/buildpack/receive/pipeline` tests the real change."""
+        new: NewCodeDeploy = call.body
+        app, lines, error = self.apps[call.path["app"]], ["=====> Application is up to date"], None
+        if code := new.code:
+            current, number = self.current_releases.get(app.id), len(self.releases) + 1
+            previous = current.processes if current else {}
+            settings = NewRelease(
+                id=f"release-{number}",
+                artifact_ids=code.artifact_ids,
+                env=current.env if current else {},
+                processes=processes_for_code(app.name, previous, code.process_args, is_slug=not code.is_image),
+                meta=code.meta,
             )
-            status: Any = "failed" if self.deployment_error else "complete"
-            yield DeploymentEvent(deployment_id="deployment", status=status, timestamp=2, error=self.deployment_error)
+            specs.validate_settings(settings, app, 0.0)
+            release = Release(**asdict(settings), app_id=app.id, number=number)
+            self.releases.append(release)
+            lines = ["-----> Creating release...", "web web-1 up"]
+            if self.deployment_error:
+                error = DeploymentFailed(f"the new release failed to start: {self.deployment_error}").to_body()
+            else:
+                self.current_releases[app.id] = release
+                lines.append("=====> Application deployed")
+        build = BuildOutcome(commit=new.commit, release_number=len(self.releases), is_running=True)
+        output = ChangeEvent(number=1, lines=tuple(map(ChangeLine, lines)))
+        self.changes.append([output, ChangeEvent(number=2, outcome=ChangeOutcome(error=error, build=build))])
+        return Change(id=f"{len(self.changes) - 1}.{app.id}", kind="code", summary="", actor="")
+
+    async def _change_events(self, call: RequestContext) -> Response:
+        index, _, app_id = call.path["id"].partition(".")
+
+        async def events() -> AsyncIterator[ChangeEvent]:
+            output, outcome = self.changes[int(index)]
+            yield output
+            if gate := self.deploy_gates.get(app_id):
+                await gate.wait()
+            yield outcome
 
         return await send_events(call, events())
 

@@ -21,12 +21,16 @@ from controller import tables
 from controller.blobstore.types import Blob
 from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App
-from controller.model.builds import SOURCE_DIGEST_META_KEY, UNRELEASED_DETAIL, BuildEvent, BuildOutcome, NewBuild
-from controller.model.deployments import NewDeployment
+from controller.model.builds import (
+    SOURCE_DIGEST_META_KEY,
+    UNRELEASED_DETAIL,
+    BuildEvent,
+    BuildOutcome,
+    BuiltCode,
+    NewBuild,
+)
 from controller.model.endpoints.artifacts import CREATE_ARTIFACT
-from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, WATCH_DEPLOYMENT
-from controller.model.endpoints.releases import CREATE_RELEASE, GET_RELEASE
-from controller.model.releases import Artifact, NewArtifact, NewRelease, ProcessType, Release
+from controller.model.releases import Artifact, NewArtifact, Release
 from controller.server.changes.catalog import job as catalog_job
 from controller.server.changes.catalog.service import CATALOG_JOB_COMMAND
 from controller.server.changes.compose import job
@@ -61,6 +65,7 @@ class ComposeHost(FakeHost):
         self.task_status = 0
         self.tasks: list[list[str]] = []
         self.on_step: Callable[[str], Awaitable[None]] = no_fault
+        self.on_release_command: Callable[[JobSpec], Awaitable[None]] | None = None
 
     def app_starts(self) -> list[JobSpec]:
         return [spec for spec in self.starts if spec.args not in _PROGRAMS]
@@ -76,6 +81,8 @@ class ComposeHost(FakeHost):
             self.tasks.append(self.up_types())
             self.write_log(spec.id, "migrating")
             await self.on_step("task")
+            if self.on_release_command and spec.labels.get("purpose") == "release":
+                await self.on_release_command(spec)
             self.end(spec.id, status="crashed" if self.task_status else "done", exit_status=self.task_status)
 
     async def attach(self, request: server.RequestContext) -> Response:
@@ -112,8 +119,11 @@ async def host(
 class FakeBuilds:
     """git-receive's API. It builds every upload, and pulls every image except `missing`."""
 
-    def __init__(self, client: ControllerClient, host: ComposeHost) -> None:
+    def __init__(
+        self, client: ControllerClient, host: ComposeHost, process_args: dict[str, tuple[str, ...]] | None = None
+    ) -> None:
         self._client = client
+        self._process_args = process_args or {"web": ()}
         self._host = host
 
     @asynccontextmanager
@@ -145,22 +155,16 @@ class FakeBuilds:
             error.detail[UNRELEASED_DETAIL] = True
             raise error
         meta = images.release_meta(request.body.image_reference, DIGEST)
-        return await server.send_events(
-            request, self._deploy(request.path["app"], request.body.staged_release_id, meta)
-        )
+        return await server.send_events(request, self._built(request.body.staged_release_id, meta))
 
     async def _build(self, request: server.RequestContext) -> Response:
         await self._host.on_step("build")
         staged_id, meta = request.query["staged_release_id"], {SOURCE_DIGEST_META_KEY: request.query["digest"]}
-        return await server.send_events(request, self._deploy(request.path["app"], staged_id, meta))
+        return await server.send_events(request, self._built(staged_id, meta))
 
-    async def _deploy(self, app_id: str, staged_id: str, meta: dict[str, str]) -> AsyncIterator[BuildEvent]:
-        client = self._client
-        staged = await client.send(GET_RELEASE(app_id, staged_id))
-        artifact = await client.send(CREATE_ARTIFACT(body=NewArtifact(kind="image", layers=LAYERS)))
-        processes = staged.processes or {"web": ProcessType(args=("serve",))}
-        new = NewRelease(artifact_ids=(artifact.id,), env=staged.env, processes=processes, meta=meta)
-        release = await client.send(CREATE_RELEASE(app_id, body=new))
-        deployment = await client.send(CREATE_DEPLOYMENT(app_id, body=NewDeployment(release_id=release.id)))
-        assert [event.status async for event in client.stream(WATCH_DEPLOYMENT(deployment.id))][-1] == "complete"
-        yield BuildEvent(outcome=BuildOutcome())
+    async def _built(self, staged_id: str, meta: dict[str, str]) -> AsyncIterator[BuildEvent]:
+        artifact = await self._client.send(CREATE_ARTIFACT(body=NewArtifact(kind="image", layers=LAYERS)))
+        code = BuiltCode(
+            artifact_ids=(artifact.id,), process_args=self._process_args, meta=meta, staged_release_id=staged_id
+        )
+        yield BuildEvent(outcome=BuildOutcome(code=code))

@@ -62,8 +62,8 @@ class FakeAgents:
                     self._host.end(job.spec.id, status=status, exit_status=self.copy_status)
                 elif (server := inventory.appliances.get(labels["app_name"])) and labels["type"]:
                     (resource,) = inventory.resources_in(server)
-                    if reported.get(server.id) != (databases := encode(applied_status(resource).databases)):
-                        reported[server.id] = databases
+                    if reported.get(job.spec.id) != (databases := encode(applied_status(resource).databases)):
+                        reported[job.spec.id] = databases
                         report = encode(MemberReport(job_id=job.spec.id, role="primary"))
                         await self._store.raw.put(store_keys.heartbeat_key(server.id, 1), report)
                         await self._store.raw.put(store_keys.appliance_prefix(server.id) + "databases", databases)

@@ -272,7 +272,7 @@ def kill_one_job(sandbox: Sandbox, app: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "line", ["-----> Building", "-----> Static", "-----> Compiled slug", "-----> Creating release", " is up"]
+    "line", ["-----> Building", "-----> Static", "-----> Compiled slug", "-----> Creating release", "web faulty-web-"]
 )
 def test_app_keeps_serving_when_hostd_is_killed_during_a_push(
     sandbox: Sandbox, faulty_app: VersionedApp, line: str
@@ -336,14 +336,14 @@ def test_discovery_killed_under_load_loses_no_request_or_acknowledged_write(
 # controller
 
 
-@pytest.mark.parametrize("line", ["-----> Creating release", " is up"])
+@pytest.mark.parametrize("line", ["-----> Creating release", "web faulty-web-"])
 def test_deployment_resumes_after_controller_is_killed(sandbox: Sandbox, faulty_app: VersionedApp, line: str) -> None:
     page = faulty_app.commit_new_version()
     with HttpLoad(sandbox, DOMAIN) as client:
         result = faulty_app.push_until(line, lambda _: kill_one_job(sandbox, "controller"))
         faulty_app.check_serves(page if result.status == 0 else None)
     assert set(client.codes) == {"200"}, client.codes
-    if line == " is up":  # the deployment was recorded, so it must resume
+    if line == "web faulty-web-":  # the deployment was recorded, so it must resume
         assert result.status == 0, result.text
     elif result.status:
         assert "Traceback" not in result.text

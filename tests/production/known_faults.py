@@ -89,13 +89,6 @@ KNOWN_FAULTS = (
         workaround=lambda operator: operator.run("flynn restart web"),
     ),
     KnownFault(
-        name="deploy-kills-promotion",
-        issue=66,
-        reproduction="promote+deploy_archive",
-        during="promote",
-        symptom="command: `flynn promote .*exited with status 143",
-    ),
-    KnownFault(
         name="kit-lacks-earlier-state",
         issue=69,
         reproduction="set_variable " * 12 + "restore_earlier_cluster:5",

@@ -41,7 +41,6 @@ SETTLE_TIMEOUT_S = 45
 GOOD_VISIT_COUNT = 8
 """An app serves after this many consecutive visits, which include every action."""
 ANNOUNCEMENT = re.compile(r"will be unavailable|processes are stopped")
-CONFLICT = re.compile(r"is in progress|by someone else|is still running")
 """How a command declines to run beside another one."""
 
 
@@ -150,11 +149,10 @@ class ClusterOperator:
         return command
 
     def deploy(self, line: str, page: ShopPage) -> OperatorCommand:
-        """Deploy something valid. It may fail only during a fault, or by declining to overlap another command."""
+        """Deploy something valid. It may fail only during a fault."""
         command = self.try_deploy(line, page)
         has_fault = self.history.has_fault_in(command.started_at, command.ended_at)
-        has_declined = "+" in self.step.text and CONFLICT.search(command.output)
-        return command if has_fault or has_declined else self.require_success(command)
+        return command if has_fault else self.require_success(command)
 
     def begin_fault(self, cause: str, apps: tuple[str, ...] = APPS) -> float:
         """Excuse failed deploys and the visitor's errors in `apps` until the next `settle`, and return the time."""

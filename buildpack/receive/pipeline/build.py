@@ -110,7 +110,7 @@ class Builder:
         self._blobstore = blobstore
         self._settings = settings
         self.jobs = JobRunner(controller, settings.timeout_s)
-        self.releaser = Releaser(controller, self.jobs, settings)
+        self.releaser = Releaser(controller, settings)
 
     async def build(self, source: BuildSource, report: ProgressCallback) -> BuildOutput:
         """Build a slug from the source. Raises `AppBuildFailed`."""

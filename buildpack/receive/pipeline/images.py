@@ -1,22 +1,17 @@
-"""Pure functions for deploying complete images: the request for a pull job, and notices about a release."""
+"""Pure functions for deploying complete images: the request for a pull job, and its metadata."""
 
 from __future__ import annotations
 
 import json
-import posixpath
-import re
-import shlex
 
 from msgspec.structs import replace
 
 from controller.model.builds import PULL_COMMAND, PULL_VARIABLES
 from controller.model.jobs import NewJob
-from controller.model.releases import IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY, RELEASE_PROCESS, Release
-from controller.model.survey import covering_mounts, survey_of
-from hostd.types import MIB, ImageDefaults
+from controller.model.releases import IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY
+from hostd.types import MIB
 
 _PULL_MEMORY_BYTES = 512 * MIB
-_VOLUME_WARNINGS_MAX = 20
 
 
 def image_pull_job(build_job: NewJob, reference: str) -> NewJob:
@@ -38,44 +33,3 @@ def _pull_job(build_job: NewJob) -> NewJob:
 def release_meta(reference: str, digest: str) -> dict[str, str]:
     """Return the metadata that records which image a release was copied from, if any."""
     return {IMAGE_REFERENCE_META_KEY: reference, IMAGE_DIGEST_META_KEY: digest} if reference else {}
-
-
-def image_notices(app_name: str, release: Release, image: ImageDefaults) -> list[str]:
-    """Return lines of build output about the image's HEALTHCHECK and port, and each VOLUME that no volume backs."""
-    processes = {type: process for type, process in release.processes.items() if type != RELEASE_PROCESS}
-    lines = [
-        f"       {type} uses the image's HEALTHCHECK. To replace it: flynn healthcheck set {type} --path PATH"
-        for type, process in processes.items()
-        if process.ports and image.check_for(process.ports[0]) != process.ports[0].check
-    ]
-    if "PORT" not in release.env and f"{image.env.get('PORT')}/tcp" in image.exposed_ports:
-        advice = "To route to another port: flynn env set PORT=NUMBER"
-        lines.append(f"       The image exposes port {image.env['PORT']}. {advice}")
-    mounts = [mount for process in processes.values() for mount in process.volumes]
-    names = {mount.name.removeprefix(f"{release.app_id}.") for mount in mounts}
-    for path in image.unmounted_volumes([mount.path for mount in mounts])[:_VOLUME_WARNINGS_MAX]:
-        if path == survey_of(release).code_dir:  # A volume there would be refused.
-            continue
-        name = stem = re.sub("[^a-z0-9]+", "-", posixpath.basename(path).lower())[:30].strip("-") or "data"
-        number = 1
-        while name in names:
-            number += 1
-            name = f"{stem}-{number}"
-        names.add(name)
-        lines += [
-            f" !     VOLUME {path} has no volume, so its data is lost at each deploy or restart.",
-            f" !     To keep it: flynn -a {app_name} volume add {shlex.quote(f'{name}:{path}')}",
-        ]
-    return lines
-
-
-def hidden_code_notices(release: Release, image: ImageDefaults) -> list[str]:
-    """Return a warning for each volume over a directory that may hold either code or data."""
-    survey = survey_of(release)
-    paths = [posixpath.join(survey.code_dir, name) for name in (*survey.directories, "node_modules", "dist", ".venv")]
-    if image.working_dir not in image.volumes:
-        paths.append(image.working_dir)
-    return [
-        f" !     The volume at {mount.path} keeps its files, so a deploy does not update any code in that directory."
-        for mount in covering_mounts(release, *paths)[:_VOLUME_WARNINGS_MAX]
-    ]

@@ -1,4 +1,4 @@
-"""Run the jobs of a deploy through the controller, and relay their output.
+"""Run the jobs of a build through the controller, and relay their output.
 
 The controller tracks each of them as a stored task, which ends it at its deadline even if this process has died. This
 client has the same deadline.
@@ -47,8 +47,6 @@ class JobRunner:
         job = await self._controller.send(RUN_JOB(app.id, body=request))
         finished_job: AppJob | None = None
         try:
-            for line in job.notices:
-                await report(f"       {line}")
             async with asyncio.timeout(self._timeout_s):
                 finished_job = await self._follow_job(app, job, report)
         except TimeoutError as error:
@@ -64,13 +62,10 @@ class JobRunner:
         return finished_job
 
     async def stop_orphans(self, app: App) -> None:
-        """Stop the jobs of an interrupted deploy. Two builds must not share the cache, nor two migrations overlap."""
+        """Stop the jobs of an interrupted build, because two must not share the cache. Hold the build lock."""
         for job in await self._controller.send(LIST_JOBS(app.id)):
-            is_build = job.args in (BUILD_COMMAND, PULL_COMMAND)
-            # An image's release command has no fixed arguments. The controller refuses to stop a user's one-off job.
-            may_be_release_command = not job.type and job.release_id not in ("", app.release_id)
-            if (is_build or may_be_release_command) and job.state not in _TERMINAL_JOB_STATES:
-                log.warning("stopping job %s if an interrupted deploy left it", job.id)
+            if job.args in (BUILD_COMMAND, PULL_COMMAND) and job.state not in _TERMINAL_JOB_STATES:
+                log.warning("stopping job %s of an interrupted build", job.id)
                 await self._stop_job(app, job)
 
     async def _follow_job(self, app: App, job: AppJob, report: ProgressCallback) -> AppJob:

@@ -24,7 +24,7 @@ from starlette.responses import Response
 
 from buildpack.receive.pipeline.progress import with_heartbeat
 from buildpack.receive.pipeline.types import ProgressCallback
-from buildpack.receive.remote.deploys import RemoteDeploys, file_chunks
+from buildpack.receive.remote.deploys import BuildOrder, RemoteDeploys, file_chunks
 from buildpack.receive.repositories import Repositories
 from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound, InsufficientStorage, QuotaExceeded
@@ -110,13 +110,13 @@ class BuildApi:
         """Do nothing. Authenticating the request has already postponed the idle exit."""
 
     async def _build(self, http: RequestContext) -> Response:
-        deploy = partial(self._deploys.deploy, http.path["app"], http.query["requester"], http.body)
+        deploy = partial(self._deploys.deploy, _order(http), http.body)
         return await server.send_events(http, _events(deploy))
 
     async def _upload(self, http: RequestContext) -> Response:
-        requester, info = _upload_parameters(http)
+        order, info = _order(http), _upload_info(http)
         async with self._received(http) as archive:
-            deploy = partial(self._deploys.deploy_upload, http.path["app"], requester, info, archive)
+            deploy = partial(self._deploys.deploy_upload, order, info, archive)
             return await server.send_events(http, _events(deploy))
 
     async def _store(self, http: RequestContext) -> Blob:
@@ -130,7 +130,7 @@ class BuildApi:
             raise QuotaExceeded(message, hint="try again later, and list large files in .gitignore") from error
 
     async def _build_stored(self, http: RequestContext) -> Response:
-        requester, info = _upload_parameters(http)
+        order, info = _order(http), _upload_info(http)
 
         async def deploy(report: ProgressCallback) -> BuildOutcome:
             self._repositories.check_space()
@@ -139,7 +139,7 @@ class BuildApi:
                     await self._blobstore.fetch(http.path["digest"], Path(f"/proc/self/fd/{archive.fileno()}"))
                 except BlobNotFound:
                     raise upload_not_found() from None
-                return await self._deploys.deploy_upload(http.path["app"], requester, info, archive, report)
+                return await self._deploys.deploy_upload(order, info, archive, report)
 
         return await server.send_events(http, _events(deploy))
 
@@ -159,10 +159,13 @@ class BuildApi:
             raise InsufficientStorage("the disk of the git server is full", hint="free space on the host") from error
 
 
-def _upload_parameters(http: RequestContext) -> tuple[str, UploadInfo]:
-    query = dict(http.query)
-    requester = query.pop("requester")
-    return requester, convert_query(query, UploadInfo)
+def _order(http: RequestContext) -> BuildOrder:
+    return BuildOrder(http.path["app"], http.query["requester"], http.query_flag("build_only"))
+
+
+def _upload_info(http: RequestContext) -> UploadInfo:
+    query = {name: value for name, value in http.query.items() if name not in ("requester", "build_only")}
+    return convert_query(query, UploadInfo)
 
 
 async def _events(

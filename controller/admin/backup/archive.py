@@ -31,7 +31,7 @@ from discovery.wire.errors import Invalid
 from discovery.wire.version import VERSION
 
 FORMAT_VERSION = 5
-"""Format 4 holds the data of cluster version 2 or partial entries, which an older version would ignore or misread."""
+"""Format 5 holds the data of cluster version 3, which an older version would ignore or misread."""
 _OLDEST_FORMAT_VERSION = 2
 """Format 1 was written by development versions before the first release."""
 CHUNK_BYTES = 16 * 1024 * 1024

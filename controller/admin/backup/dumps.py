@@ -54,8 +54,8 @@ def completion_entry(resource: str) -> str:
     return f"databases/{resource}/complete"
 
 
-class RootResourceClient:
-    """The controller's resource endpoints, called with the cluster key from the store. Methods raise `ServiceError`."""
+class RootControllerClient:
+    """The controller's API, called with the cluster key from the store. Methods raise `ServiceError`."""
 
     def __init__(self, clients: RootClients) -> None:
         self._clients = clients

@@ -43,9 +43,11 @@ from controller.admin.domain import current_settings
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.blobstore.client import BlobClient
 from controller.model.apps import RestoreJournal
+from controller.model.changes import AppHold
 from controller.model.formations import Formation
 from controller.state import ownership
 from controller.state.admission.usage import mount_sizes
+from controller.state.app_lock import hold_app_lock
 from controller.state.drill import refuse_in_drill
 from controller.state.fleet.volumes import new_volume_id
 from controller.state.missing_blobs import find_missing, needed_blobs
@@ -77,6 +79,7 @@ _RESTORED_BY_OWN_STEP = (
     *(tables.APPS, *_HISTORY, tables.RELEASE_NUMBERS, tables.REPOSITORIES),
     *(tables.FORMATIONS, tables.SCHEDULES, tables.AUTOSCALE_RULES, POLICIES, VOLUMES),
 )
+LOCK_TIMEOUT_S = 3600.0
 _WORK_IN_PROGRESS = (tables.DEPLOYMENT_LOCKS, tables.ROUTE_MOVES, tables.PARKED, tables.WEBHOOK_QUEUES, SLEEP_STATES)
 
 
@@ -221,6 +224,16 @@ class AppRestore:
             Conflict: the app exists or is busy, or another app has its name, a route or a port. Nothing has changed.
             Unavailable: a node, the store or the blob store failed. The call is safe to retry.
         """
+        hold = AppHold(app_ids=(self._app.id,), description="`hostd restore`")
+        async with hold_app_lock(self._store, hold, timeout_s=LOCK_TIMEOUT_S, report=print_line):
+            return await self._restore(entries, blobs, reopen_archive)
+
+    async def _restore(
+        self,
+        entries: ArchiveEntries,
+        blobs: BlobClient,
+        reopen_archive: Callable[[], AbstractContextManager[ArchiveEntries]],
+    ) -> list[str]:
         available_digests = {f"sha256:{entry[6:]}" for entry in self._saved_app.entries if entry.startswith("blobs/")}
         available_digests |= (await blobs.locate_all()).keys()
         if await self._adopt_journal():

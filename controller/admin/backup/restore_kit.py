@@ -17,7 +17,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from controller import tables
-from controller.admin.backup.dumps import READY_TIMEOUT_S, RootResourceClient
+from controller.admin.backup.dumps import READY_TIMEOUT_S, RootControllerClient
 from controller.admin.backup.kit_plan import KitPlan
 from controller.admin.backup.repositories import copy_directory, list_repositories
 from controller.admin.backup.restore_resources import add_in_batches
@@ -175,7 +175,7 @@ class KitRestore:
         """
         deadline_s = clock.monotonic_s() + self._timeout_s
         pending = {name: item for name, item in self.plan.databases.items() if not item.error}
-        failures = await RootResourceClient(self._clients).wait_until_ready(pending, self._timeout_s)
+        failures = await RootControllerClient(self._clients).wait_until_ready(pending, self._timeout_s)
         for name, item in pending.items():
             item.error = failures.get(name, "")
             resource = self.plan.inventory.resources[name]

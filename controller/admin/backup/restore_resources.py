@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from secrets import token_hex
 
 from controller import tables
-from controller.admin.backup.dumps import RootResourceClient, completion_entry, dump_entry
+from controller.admin.backup.dumps import RootControllerClient, completion_entry, dump_entry
 from controller.admin.backup.inventory import readable_inventory, restorable_inventory, switch_variables
 from controller.admin.backup.records import ArchiveEntries
 from controller.admin.backup.selection import BackupRecord
@@ -112,7 +112,7 @@ class ClusterResourceRestore:
 
     def __init__(self, clients: RootClients, records: Sequence[BackupRecord], entry_names: Collection[str]) -> None:
         self._inventory = InventoryStore(clients.store)
-        self._client = RootResourceClient(clients)
+        self._client = RootControllerClient(clients)
         self._saved = saved_inventory(records)
         self._names = [name for name in self._saved.resources if completion_entry(name) in entry_names]
         self._failures = {name: _NO_DUMP_REASON for name in self._saved.resources if name not in self._names}
@@ -165,7 +165,7 @@ class AppResourceRestore:
         self, clients: RootClients, app: App, saved: Inventory, backup_id: str, entry_names: Collection[str]
     ) -> None:
         self._inventory = InventoryStore(clients.store)
-        self._client = RootResourceClient(clients)
+        self._client = RootControllerClient(clients)
         self._store = clients.store
         self._app, self._saved, self._backup_id = app, saved, backup_id
         self._resources = [resource for resource in saved.resources.values() if app.id in resource.attachments]

@@ -24,7 +24,7 @@ import msgspec
 from controller import tables
 from controller.admin import rootcommand
 from controller.admin.backup.archive import BackupIndex, BackupWriter
-from controller.admin.backup.dumps import RootResourceClient, completion_entry, dump_entry
+from controller.admin.backup.dumps import RootControllerClient, completion_entry, dump_entry
 from controller.admin.backup.encryption import encrypting
 from controller.admin.backup.inventory import omission_reason, readable_inventory
 from controller.admin.backup.selection import BackupRecord, portable_records, volumes_by_entry
@@ -53,7 +53,7 @@ def _print_omitted_resources(inventory: Inventory) -> None:
 
 async def _save_databases(clients: RootClients, inventory: Inventory, archive: BackupWriter) -> None:
     """Add a dump of each resource to the archive, or record why it is missing."""
-    client = RootResourceClient(clients)
+    client = RootControllerClient(clients)
     for name, resource in inventory.resources.items():
         if resource.appliance not in inventory.appliances:
             archive.add_missing(f"database {name} cannot be dumped, because the record of its server is unreadable")

@@ -8,26 +8,28 @@ from collections.abc import Awaitable, Callable
 from msgspec.structs import replace
 
 from controller import tables
+from controller.admin.backup.dumps import RootControllerClient
 from controller.admin.bootstrap.actions import DEPLOYMENT_TIMEOUT_S, content_id
+from controller.admin.rootcommand import RootClients, print_line
 from controller.model.apps import App
-from controller.model.deployments import Deployment, NewDeployment
-from controller.model.errors import DeploymentInProgress, ReleaseOutdated
+from controller.model.changes import AppHold, Change
+from controller.model.config_patch import ConfigPatch, Rollback
+from controller.model.endpoints.changes import PATCH_CONFIG
 from controller.model.release_history import REBASE_ID_PREFIX, rollback_target
 from controller.model.releases import Artifact, Release
-from controller.state import rollout
-from controller.state.alerts.problems import failure_reason, single_line
-from controller.state.deployments import DeploymentStore
-from controller.state.store import ControllerStore
+from controller.server.changes.records import read_change, with_whole_outcome
+from controller.state.alerts.problems import single_line
+from controller.state.app_lock import hold_app_lock, running_deployment
+from controller.state.store import ControllerStore, new_id
 from discovery import clock
 from discovery.errors import RecordUnreadable
-from discovery.wire.errors import Conflict, NotFound, ServiceError
-from hostd.client import HostClient
+from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from hostd.tables import SUSPENSIONS
 from router.tables import SLEEP_STATES
 from router.types import DRAINING
 
 BUSY_TIMEOUT_S = 600.0
-"""How long to wait for a user's push or deployment."""
+"""How long to wait for another operation on an app."""
 _POLL_INTERVAL_S = 1.0
 
 
@@ -47,27 +49,51 @@ async def poll(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> bo
     return True
 
 
+def _print_notice(line: str) -> None:
+    print_line(f"      {line}")
+
+
 class StackMover:
     """Move apps onto `stack`. With `is_retry`, also those that have failed on it or were rolled back from it."""
 
-    def __init__(self, records: ControllerStore, host: HostClient, stack: Artifact, *, is_retry: bool) -> None:
-        self._records = records
-        self._store = records.raw
-        self._host = host
+    def __init__(self, clients: RootClients, stack: Artifact, *, is_retry: bool) -> None:
+        self._records = ControllerStore(clients.store)
+        self._store = clients.store
+        self._host = clients.host
+        self._controller = RootControllerClient(clients)
         self._stack = stack
         self._is_retry = is_retry
 
     async def move(self, app_id: str) -> str:
         """Move one app, and describe the result. Raises `AppNotMoved` for any reason that concerns only this app."""
+        hold = AppHold(app_ids=(app_id,), description="`hostd rebase`")
         try:
-            return await self._move(await self._idle_app(app_id))
-        except (DeploymentInProgress, ReleaseOutdated, NotFound, RecordUnreadable) as error:
+            # Once the hold has kept the current release in place for the copy, the change takes over the lock.
+            async with hold_app_lock(self._store, hold, timeout_s=BUSY_TIMEOUT_S, report=_print_notice):
+                app = await self._idle_app(app_id)
+                if isinstance(release := await self._create_copy(app), str):
+                    return release
+                was_asleep = await SLEEP_STATES.get(self._store, app.id)
+                patch = ConfigPatch(
+                    rollback=Rollback(release_id=release.id, base_id=app.release_id), request_id=new_id()
+                )
+                change = await self._controller.send(PATCH_CONFIG(app.id, body=patch))
+            try:
+                await self._wait_for(app, change)
+            finally:
+                if was_asleep:  # It was started for its health check. A router with a request deletes this again.
+                    await SLEEP_STATES.update(self._store, app.id, lambda state: state or DRAINING)
+        except AppNotMoved:
+            raise
+        except (Conflict, Invalid, NotFound, RecordUnreadable) as error:
             raise AppNotMoved(error.message, hint=error.hint) from error
+        is_running = any((await self._records.formation(app.id, release.id)).processes.values())
+        return f"moved as v{release.number}" + ("" if is_running else ", unchecked because it is scaled to 0")
 
     async def _idle_app(self, app_id: str) -> App:
         async def is_idle() -> bool:
-            locks = (tables.PUSH_LOCKS, tables.DEPLOYMENT_LOCKS, tables.RESTORE_JOURNALS)
-            return not any([await self._store.get(table.key(app_id)) for table in locks])
+            is_restored = await self._store.get(tables.RESTORE_JOURNALS.key(app_id))
+            return not (is_restored or await running_deployment(self._store, app_id))
 
         if await self._store.get(SUSPENSIONS.key(app_id)):
             raise AppNotMoved("it is suspended")
@@ -78,7 +104,8 @@ class StackMover:
             raise AppNotMoved("it is a rehearsal or an unfinished fork")
         return app
 
-    async def _move(self, app: App) -> str:
+    async def _create_copy(self, app: App) -> Release | str:
+        """Return a copy of the current release on the stack, or the reason why the app needs none."""
         if not await self._records.is_deployed(app):
             return "has no code"
         current = await self._records.release(app.id, app.release_id)
@@ -104,11 +131,7 @@ class StackMover:
         )
         if not self._is_retry:
             await self._check_first_attempt(app, release)
-        release = await self._records.create_release(release)
-        deployment = await self._deploy(app, release)
-        if deployment.status == "failed":
-            raise AppNotMoved(single_line(failure_reason(deployment)), hint=f"see `flynn -a {app.name} log`")
-        return f"moved as v{release.number}" + ("" if deployment.processes else ", unchecked because it is scaled to 0")
+        return await self._records.create_release(release)
 
     async def _check_first_attempt(self, app: App, release: Release) -> None:
         hint = f"to try again, run `hostd rebase --app {app.name}`"
@@ -121,20 +144,18 @@ class StackMover:
             if has_served and earlier.number < last_rollback_number:
                 raise AppNotMoved(f"it was rolled back from v{earlier.number}, which has this stack", hint=hint)
 
-    async def _deploy(self, app: App, release: Release) -> Deployment:
-        """Deploy a release, and return the finished deployment. A sleeping app is started for its health check."""
-        deployments, was_asleep = DeploymentStore(self._records), await SLEEP_STATES.get(self._store, app.id)
-        new = NewDeployment(release_id=release.id, base_id=app.release_id)
-        deployment_id = (await rollout.begin(self._records, app, release, new)).id
+    async def _wait_for(self, app: App, change: Change) -> None:
+        """Wait until a change has ended. Raises `AppNotMoved` unless it has succeeded."""
 
-        async def is_finished() -> bool:
-            return bool((await deployments.get(deployment_id)).finished_at)
+        async def has_ended() -> bool:
+            return (await read_change(self._store, change.id)).change.outcome is not None
 
-        if not await poll(is_finished, DEPLOYMENT_TIMEOUT_S):
-            raise AppNotMoved("its deployment is still running", hint=f"see `flynn -a {app.name} deployment`")
-        if was_asleep:  # A router with a request deletes this again.
-            await SLEEP_STATES.update(self._store, app.id, lambda state: state or DRAINING)
-        return await deployments.get(deployment_id)
+        if not await poll(has_ended, DEPLOYMENT_TIMEOUT_S):
+            raise AppNotMoved("its deployment is still running", hint=f"see `flynn change follow {change.id}`")
+        outcome = (await with_whole_outcome(self._store, (await read_change(self._store, change.id)).change)).outcome
+        if outcome and outcome.error:
+            reason = outcome.error.message.splitlines()[0].removesuffix("; its last lines:")
+            raise AppNotMoved(single_line(reason), hint=f"see `flynn -a {app.name} log`")
 
     async def remove_superseded_releases(self, app: App) -> None:
         """Remove the copies that earlier runs made, each of which would keep a stack on every node.

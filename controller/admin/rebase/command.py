@@ -235,7 +235,7 @@ class ClusterRebase:
     async def _move_apps(self) -> list[str]:
         """Move one app at a time, and return the names of those that stay."""
         stack, unmoved_names = await _builder_artifact(self._records, "stack"), []
-        mover = StackMover(self._records, self._clients.host, stack, is_retry=False)
+        mover = StackMover(self._clients, stack, is_retry=False)
         for app in await self._records.apps():
             if is_system(app):
                 continue
@@ -272,7 +272,7 @@ async def rebase_app(run_dir: Path, name: str) -> None:
     async with rootcommand.connect(run_dir, store_timeout_s=30.0) as clients:
         records = ControllerStore(clients.store)
         app = await records.app(name)
-        mover = StackMover(records, clients.host, await _builder_artifact(records, "stack"), is_retry=True)
+        mover = StackMover(clients, await _builder_artifact(records, "stack"), is_retry=True)
         try:
             print_line(f"{app.name}: {await mover.move(app.id)}")
         except AppNotMoved as error:

@@ -6,10 +6,11 @@ import click
 
 from controller.cli import completion, output
 from controller.cli.options import json_option, with_app
-from controller.cli.resources.operations import format_destination, poll
+from controller.cli.resources.operations import poll
 from controller.cli.resources.selection import DatabaseEngine, find_resource
 from controller.cli.session import Session
 from controller.model.endpoints.resources import GET_BACKUPS, REQUEST_BACKUP, REQUEST_VERIFICATION
+from controller.model.progress import format_destination
 from controller.model.resources import BackupReport, RecoveryWindow, ResourceInfo, StoredBackup
 from discovery.kit.cli import CliCommand, CommandFailed
 

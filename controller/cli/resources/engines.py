@@ -28,8 +28,9 @@ from controller.cli.resources.backups import resource_option
 from controller.cli.resources.selection import ENGINES, DatabaseEngine, app_name, find_resource
 from controller.cli.session import Session
 from controller.model.endpoints.apps import GET_APP
-from controller.model.endpoints.resources import LIST_APP_RESOURCES, PROMOTE_LAST_MEMBER, RECOVER_RESOURCE
+from controller.model.endpoints.resources import ADD_RESOURCE, LIST_APP_RESOURCES, PROMOTE_LAST_MEMBER, RECOVER_RESOURCE
 from controller.model.errors import ChangeFailed
+from controller.model.resource_commands import AddResource
 from controller.model.resources import CopySource, NewRecovery, NewResource, NewResourceJob, ResourceInfo
 from discovery import clock
 from discovery.kit.cli import CliCommand, CliGroup, CommandFailed
@@ -306,12 +307,19 @@ def fork(session: Session, engine: DatabaseEngine, reference: str | None, **copy
 def _copy(session: Session, engine: DatabaseEngine, source: CopySource, copy_options: dict[str, Any]) -> None:
     """Create a resource from `source` and explain how to use it. `copy_options` are fields of `NewResource`."""
     new = NewResource(provider=engine.provider, source=source, **copy_options)
-    resource = operations.create_resource(session, new)
+    if new.variable:
+        operations.run_command(session, AddResource(app=session.app, new=new))
+        name = find_resource(session, new.variable).name
+    else:  # The app's code does not read a generated variable, so it needs no restart, and no deploy has to wait.
+        resource = session.send(ADD_RESOURCE(session.app, body=new))
+        name = resource.name
+        output.print_notice(f"Creating {name}. This continues if the command is interrupted.")
+        operations.wait_until_ready(session, resource)
     app = session.send(GET_APP(session.app))
     resources = session.send(LIST_APP_RESOURCES(session.app))
     variables = {item.name: item.attachments.get(app.name, "") for item in resources}
-    name, alias = resource.name, (variables.get(source.resource) or engine.variable).removesuffix("_URL")
-    print(f"{name} is ready, and its URL is in {resource.attachments[app.name]}. {source.resource} is unchanged.")
+    alias = (variables.get(source.resource) or engine.variable).removesuffix("_URL")
+    print(f"{name} is ready, and its URL is in {variables[name]}. {source.resource} is unchanged.")
     output.print_fields(
         {
             "To inspect it": f"flynn -a {app.name} {engine.command} {engine.console} -r {name}",
@@ -319,8 +327,6 @@ def _copy(session: Session, engine: DatabaseEngine, source: CopySource, copy_opt
             "To discard it": f"flynn -a {app.name} resource remove {name} --purge",
         }
     )
-    if new.variable:  # The app's code does not read a generated variable, so it needs no restart.
-        operations.redeploy(session)
 
 
 def _bind(template: click.Command, engine: DatabaseEngine) -> click.Command:

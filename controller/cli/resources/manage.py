@@ -5,42 +5,35 @@ from __future__ import annotations
 import click
 
 from controller.cli import completion, output
-from controller.cli.limit import format_size
 from controller.cli.log import line_prefix
 from controller.cli.options import json_option, with_app, with_cluster, yes_option
 from controller.cli.resources import operations
-from controller.cli.resources.operations import poll, redeploy, request_with_retry, wait_until_ready
+from controller.cli.resources.operations import poll, run_command
 from controller.cli.resources.selection import ENGINES, app_name, find_resource
 from controller.cli.session import Session
-from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.logs import STREAM_LOG
 from controller.model.endpoints.resources import (
-    ADD_LOGIN,
-    ATTACH_RESOURCE,
-    DETACH_RESOURCE,
-    GET_BACKUPS,
     GET_PROVIDER_IMAGE,
-    GET_RESOURCE,
     LIST_APP_RESOURCES,
     LIST_BACKUP_KEYS,
     LIST_RESOURCES,
-    LIST_SERVER_JOBS,
     PURGE_RESOURCE,
-    RESIZE_RESOURCE,
-    RESTART_SERVER,
-    REVOKE_OLD_LOGIN,
     UPDATE_PROVIDER_IMAGE,
 )
 from controller.model.errors import ResourceNotFound
-from controller.model.jobs import AppJob
-from controller.model.progress import are_replaced
-from controller.model.resources import RETENTION_S, ApplianceResize, NewAttachment, NewResource, ResourceInfo
-from discovery import clock
+from controller.model.resource_commands import (
+    AddResource,
+    AttachResource,
+    RemoveResource,
+    ResizeResource,
+    RestartResource,
+    RotateResource,
+)
+from controller.model.resources import ApplianceResize, NewAttachment, NewResource
 from discovery.kit.cli import CliGroup, CommandFailed, WholeNumber
-from discovery.wire.errors import Conflict, Invalid, ServiceError
+from discovery.wire.errors import Conflict, Invalid
 from hostd.types import DATABASE_RESTART_NOTICE
 
-RESTART_TIMEOUT_S = 900.0
 _REFERENCE_HELP = "Name, variable or provider of the resource."
 _provider_argument = click.argument("provider", type=click.Choice(list(ENGINES)))
 _resource_argument = click.argument(
@@ -98,7 +91,7 @@ def add(
     postgres sets DATABASE_URL and the PG* variables, redis sets REDIS_URL, and mysql sets DATABASE_URL. A running app
     is restarted. The first use of a provider builds its image, which takes a minute or two.
 
-    Repeating the command completes an interrupted one. To add a second database of a provider, pass --as.
+    It continues if the command is interrupted. To add a second database of a provider, pass --as.
     """
     new = NewResource(
         provider=provider,
@@ -107,12 +100,7 @@ def add(
         memory_bytes=memory_bytes,
         volume_bytes=volume_bytes,
     )
-    resource = operations.create_resource(session, new)
-    app = session.send(GET_APP(session.app))
-    print(f"{resource.name} is ready, and its URL is in {resource.attachments[app.name]}", flush=True)
-    report = session.send(GET_BACKUPS(resource.name))
-    output.print_fields({"Guarantee": resource.guarantee, "Backups": operations.format_destination(report)})
-    redeploy(session)
+    run_command(session, AddResource(app=session.app, new=new))
 
 
 @group.command("info", example="flynn resource info DATABASE_URL")
@@ -138,10 +126,7 @@ def attach(session: Session, reference: str, variable: str, may_displace: bool) 
     """
     name = find_resource(session, reference).name
     body = NewAttachment(variable=variable, may_displace=may_displace)
-    resource = wait_until_ready(session, session.send(ATTACH_RESOURCE(session.app, name, body=body)))
-    app = session.send(GET_APP(session.app))
-    print(f"Attached {resource.name} to {app.name} as {resource.attachments[app.name]}")
-    redeploy(session)
+    run_command(session, AttachResource(app=session.app, resource=name, new=body))
 
 
 @group.command("remove", example="flynn resource remove example-postgres")
@@ -170,19 +155,10 @@ def remove(session: Session, reference: str, should_purge: bool, is_confirmed: b
     if not is_confirmed and not output.confirm(question):
         raise CommandFailed(f"cancelled; {name} was not changed")
     if is_attached:
-        session.send(DETACH_RESOURCE(session.app, name))
-        print(f"Removed {name} from {app}")
-        if other_apps:
-            print(f"It remains attached to {other_apps}")
-        elif not should_purge:
-            alias = resource.attachments[app]
-            option = "" if alias == ENGINES[resource.provider].variable else f" --as {alias.removesuffix('_URL')}"
-            print(f"To recover it within {RETENTION_S / 86400:g} days, run: flynn resource attach {name}{option}")
-    if should_purge:  # This precedes the deployment, which fails if the app cannot start without its database.
+        run_command(session, RemoveResource(app=session.app, resource=name, purges=should_purge))
+    else:
         session.send(PURGE_RESOURCE(name))
         print(f"Deleted {name}")
-    if is_attached:
-        redeploy(session)
 
 
 @group.command("resize", example="flynn resource resize example-postgres --memory 2G --disk 50G")
@@ -198,20 +174,8 @@ def resize(session: Session, reference: str | None, memory_bytes: int, volume_by
     """
     if not memory_bytes and not volume_bytes:
         raise Invalid("no new size was given", hint="pass --memory or --disk")
-    resize_resource(session, find_resource(session, reference), memory_bytes, volume_bytes)
-
-
-def resize_resource(session: Session, old: ResourceInfo, memory_bytes: int, volume_bytes: int) -> None:
-    """Change the limits of a resource's server, and wait until it has restarted. 0 keeps a value."""
-    jobs = session.send(LIST_SERVER_JOBS(old.name))
-    body = ApplianceResize(memory_bytes=memory_bytes, volume_bytes=volume_bytes)
-    new = session.send(RESIZE_RESOURCE(old.name, body=body))
-    if (new.memory_bytes, new.volume_bytes) != (old.memory_bytes, old.volume_bytes):
-        output.print_notice(f"Restarting {new.appliance}. This continues if the command is interrupted.")
-        output.print_notice(DATABASE_RESTART_NOTICE)
-        _wait_for_restart(session, new.name, jobs)
-    wait_until_ready(session, request_with_retry(session, GET_RESOURCE(new.name)))
-    print(f"{new.name} has memory {format_size(new.memory_bytes)} and disk {format_size(new.volume_bytes)}")
+    limits = ApplianceResize(memory_bytes=memory_bytes, volume_bytes=volume_bytes)
+    run_command(session, ResizeResource(resource=find_resource(session, reference).name, limits=limits))
 
 
 @group.command("restart", example="flynn resource restart example-redis")
@@ -223,14 +187,7 @@ def restart(session: Session, reference: str | None) -> None:
     Its members restart one at a time, which closes open connections. Restarting the shared PostgreSQL cluster affects
     all of its databases.
     """
-    name = find_resource(session, reference).name
-    jobs = session.send(LIST_SERVER_JOBS(name))
-    session.send(RESTART_SERVER(name))
-    output.print_notice(f"Restarting the server of {name}. This continues if the command is interrupted.")
-    output.print_notice(DATABASE_RESTART_NOTICE)
-    _wait_for_restart(session, name, jobs)
-    wait_until_ready(session, request_with_retry(session, GET_RESOURCE(name)))
-    print(f"Restarted the server of {name}")
+    run_command(session, RestartResource(resource=find_resource(session, reference).name))
 
 
 @group.command("log", example="flynn resource log example-postgres")
@@ -247,21 +204,6 @@ def show_log(session: Session, reference: str | None, lines: int) -> None:
         print(f"{line_prefix(line, is_access=False)} {line.text}")
 
 
-def _wait_for_restart(session: Session, name: str, old_jobs: list[AppJob]) -> None:
-    """Wait until each member among `old_jobs` runs in a new job. One-off jobs have no type and are ignored."""
-    deadline_s = clock.monotonic_s() + RESTART_TIMEOUT_S
-
-    def is_restarted(jobs: list[AppJob]) -> bool:
-        if clock.monotonic_s() > deadline_s:
-            raise CommandFailed("the restart has not finished yet", "check the members with `flynn resource info`")
-        return are_replaced(old_jobs, jobs)
-
-    def progress(_: list[AppJob]) -> str:
-        return request_with_retry(session, GET_RESOURCE(name)).message
-
-    poll(session, LIST_SERVER_JOBS(name), old_jobs, until=is_restarted, subject="the restart", progress=progress)
-
-
 @group.command("rotate", example="flynn resource rotate DATABASE_URL")
 @_optional_resource_argument
 @with_app
@@ -271,17 +213,7 @@ def rotate(session: Session, reference: str | None) -> None:
     This adds a second login, restarts every attached app, and then revokes the old login. One-off jobs that still use
     it are disconnected. After a failure, both logins keep working, and repeating the command finishes the rotation.
     """
-    name = find_resource(session, reference).name
-    resource = wait_until_ready(session, request_with_retry(session, ADD_LOGIN(name)))
-    print(f"Added a new login to {name}")
-    for app in sorted(resource.attachments):
-        try:
-            redeploy(session.for_app(app))
-        except (ServiceError, CommandFailed) as error:
-            hint = f"both logins still work; fix {app}, then run `flynn resource rotate {name}` again"
-            raise CommandFailed(f"cannot restart {app}: {error.message}", hint) from error
-    wait_until_ready(session, request_with_retry(session, REVOKE_OLD_LOGIN(name)))
-    print("Revoked the old login")
+    run_command(session, RotateResource(resource=find_resource(session, reference).name))
 
 
 @group.command("backup-keys", example="flynn resource backup-keys")

@@ -10,15 +10,15 @@ from typing import TypeVar
 import click
 
 from controller.cli import output
-from controller.cli.change import patch_config
+from controller.cli.change import new_request_id, run_change
 from controller.cli.limit import format_size, parse_size_bytes
 from controller.cli.resources.selection import parse_url_variable
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
-from controller.model.config_patch import ConfigPatch, Redeploy
 from controller.model.endpoints.base import JsonCall
-from controller.model.endpoints.resources import ADD_RESOURCE, GET_BACKUPS, GET_RESOURCE
-from controller.model.progress import resource_not_ready
-from controller.model.resources import BackupReport, NewResource, ResourceInfo
+from controller.model.endpoints.resources import GET_BACKUPS, GET_RESOURCE, RUN_RESOURCE_COMMAND
+from controller.model.progress import format_destination, resource_not_ready
+from controller.model.resource_commands import ResourceCommand, ResourceRequest
+from controller.model.resources import ResourceInfo
 from discovery import clock
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
 
@@ -28,7 +28,6 @@ OPERATION_TIMEOUT_S = 24 * 3600.0
 """The timeout of operations whose duration depends on the amount of data."""
 UNAVAILABLE_TIMEOUT_S = 120.0
 """How long to wait for a resource whose server is down."""
-BACKUP_KEYS_ADVICE = "Without a recovery kit, keep the output of `flynn resource backup-keys` outside the cluster."
 _SIZE_MIN_BYTES = 1024 * 1024
 
 
@@ -114,34 +113,9 @@ def wait_until_ready(session: Session, resource: ResourceInfo) -> ResourceInfo:
     raise resource_not_ready(resource)
 
 
-def create_resource(session: Session, new: NewResource) -> ResourceInfo:
-    """Add a resource to the app and wait until it is ready."""
-    call = ADD_RESOURCE(session.app, body=new)
-    if new.source and not new.variable:  # Such a request is not idempotent, because each copy gets a new variable.
-        resource = session.send(call)
-    else:
-        with output.Spinner("the controller"):
-            resource = request_with_retry(session, call)
-    if resource.state in ("provisioning", "copying"):
-        output.print_notice(f"Creating {resource.name}. This continues if the command is interrupted.")
-    return wait_until_ready(session, resource)
-
-
-def redeploy(session: Session) -> None:
-    """Deploy a copy of the app's current release, so that its jobs get the current resource variables."""
-    patch_config(session, ConfigPatch(redeploy=Redeploy()))
-
-
-def format_destination(report: BackupReport) -> str:
-    """Describe where backups are stored."""
-    if report.shares_disk:
-        return (
-            f"{report.destination}, on the SAME DISK as the data. If that disk fails, both are lost. "
-            "A second healthy node or an S3 bucket prevents that."
-        )
-    if report.is_in_bucket:
-        return f"{report.destination}\n{BACKUP_KEYS_ADVICE}"
-    return report.destination or "no destination yet"
+def run_command(session: Session, command: ResourceCommand) -> None:
+    """Have the controller carry out a command, and print its progress. It continues if this process ends."""
+    run_change(session, RUN_RESOURCE_COMMAND(body=ResourceRequest(command=command, request_id=new_request_id())))
 
 
 def format_state(resource: ResourceInfo) -> str:

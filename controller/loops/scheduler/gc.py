@@ -130,6 +130,9 @@ class ReleaseCollector:
                     del self._unfinished_apps[app_id]
         old_slugs = self._slug_ages.older_than(SLUG_MIN_AGE_S, slugs)
         if candidates := old_slugs.difference(*self._artifact_ids_by_app.values()):
+            # A build has no release while its change waits for the app's lock.
+            inputs = (await tables.CHANGE_INPUTS.list(self._store.raw)).readable.values()
+            candidates = {id for id in candidates if not any(id.encode() in content for content in inputs)}
             with suppress(RecordUnreadable):  # That release may use any slug. The next sweep tries again.
                 await self._store.delete_unused_slugs(candidates)
 

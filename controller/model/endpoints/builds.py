@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.model.builds import BuildEvent, NewBuild, SourceRequest, UploadReceipt
+from controller.model.builds import BuildEvent, NewBuild, NewCodeDeploy, SourceRequest, UploadReceipt
 from controller.model.changes import Change
 from controller.model.endpoints.base import JsonEndpoint, StreamEndpoint, UrlPath
 from controller.model.permissions import Permission
@@ -28,4 +28,7 @@ STORE_UPLOAD = StreamEndpoint(
 )
 DEPLOY_SOURCE = JsonEndpoint(
     "POST", UrlPath[str]("/apps/{app}/source"), Permission.BUILD_CREATE, body=SourceRequest, response=Change
+)
+DEPLOY_CODE = JsonEndpoint(
+    "POST", UrlPath[str]("/apps/{app}/code"), Permission.CODE_DEPLOY, body=NewCodeDeploy, response=Change
 )

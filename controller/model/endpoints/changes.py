@@ -25,4 +25,9 @@ WATCH_CHANGE = StreamEndpoint(
     event=ChangeEvent,
     query={"after": "the number of the last event that the client has"},
 )
-CANCEL_CHANGE = JsonEndpoint("PUT", UrlPath[str]("/changes/{change}/cancellation"), Permission.CHANGE_MANAGE)
+CANCEL_CHANGE = JsonEndpoint(
+    "PUT",
+    UrlPath[str]("/changes/{change}/cancellation"),
+    Permission.CHANGE_MANAGE,
+    query={"if_harmless": "leave a deploy running once it has begun to migrate or to roll out"},
+)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from controller.model.changes import Change
 from controller.model.endpoints.base import REDACT_QUERY, JsonEndpoint, UrlPath
 from controller.model.jobs import AppJob
 from controller.model.permissions import Permission
+from controller.model.resource_commands import ResourceRequest
 from controller.model.resources import (
     ApplianceResize,
     BackupKey,
@@ -39,6 +41,9 @@ ATTACH_RESOURCE = JsonEndpoint(
 )
 DETACH_RESOURCE = JsonEndpoint(
     "DELETE", UrlPath[str, str]("/apps/{app}/resources/{resource}"), Permission.RESOURCE_ATTACH, response=ResourceInfo
+)
+RUN_RESOURCE_COMMAND = JsonEndpoint(
+    "POST", UrlPath[()]("/resource-commands"), Permission.CHANGE_MANAGE, body=ResourceRequest, response=Change
 )
 RUN_RESOURCE_JOB = JsonEndpoint(
     "POST",

@@ -15,7 +15,7 @@ from controller.model.auth import Principal, PrincipalKind
 from controller.model.client_limits import network_of
 from controller.model.endpoints.meta import GET_OPENAPI_DOCUMENT, PING
 from controller.model.permissions import ANONYMOUS, ROOT_GRANT, Permission, check_permission, has_role
-from controller.server.api import auditing, fork_access, push_access, revocation, suspension, tenancy
+from controller.server.api import auditing, fork_access, locking, push_access, revocation, suspension, tenancy
 from controller.server.api.endpoints import (
     app_config,
     apps,
@@ -209,6 +209,8 @@ async def _serve_in_flow(
 
 async def call_endpoint(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> object:
     handler = partial(auditing.call_handler, endpoint)
+    if endpoint.takes_app_lock and not request.is_local:
+        handler = partial(locking.call_with_app_lock, handler, endpoint)
     if request.is_masked:
         handler = partial(call_masked, handler, is_stream=endpoint.kind != "json")
     if endpoint.kind != "json" and request.principal.token_id:
@@ -240,7 +242,7 @@ async def check_content(endpoint: ApiEndpoint, request: ApiRequest[Any], raw_bod
         request.audit.describe_body(request.body)
     if request.principal.kind is PrincipalKind.PUSH_KEY:
         await push_access.check_request(endpoint.permission, request)
-    elif not has_role(request.principal, ROOT_GRANT):
+    elif request.principal.kind is not PrincipalKind.CODE_DEPLOY and not has_role(request.principal, ROOT_GRANT):
         await tenancy.check_request(endpoint.permission, request)
     await suspension.check_request(endpoint, request)
     await fork_access.check_request(endpoint, request)

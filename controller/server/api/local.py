@@ -6,7 +6,7 @@ import asyncio
 import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing, asynccontextmanager, nullcontext
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 from starlette.requests import Request, empty_send
@@ -21,9 +21,9 @@ from controller.model.endpoints.base import EndpointCall, JsonCall, ResultT, Str
 from controller.model.endpoints.jobs import RUN_JOB
 from controller.model.endpoints.releases import CREATE_RELEASE
 from controller.model.endpoints.routes import REMOVE_ROUTE
-from controller.model.jobs import AppJob, release_command_job
+from controller.model.jobs import AppJob, NewJob
 from controller.model.permissions import AccessTarget, Permission, check_permission, is_allowed
-from controller.model.releases import NewRelease, Release
+from controller.model.releases import NewRelease
 from controller.model.resources import ApplianceResize, NewAttachment, NewResource
 from controller.model.routes import NewRoute
 from controller.server.api import auditing, fork_access, suspension
@@ -39,6 +39,9 @@ from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.usage import AppFootprint
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.server import RequestContext
+
+if TYPE_CHECKING:
+    from controller.state.forks import ForkService
 
 _ENDPOINTS_BY_PATH = {(endpoint.method, endpoint.path): endpoint for endpoint in ENDPOINTS}
 
@@ -58,18 +61,29 @@ class LocalApi:
         self._authenticator = authenticator
         self._submitter = submitter
         self._has_seat = has_seat
-        self._fork_grant: RoleGrant | None = None
+        self._acting_as: tuple[PrincipalKind, RoleGrant] | None = None
+
+    @property
+    def forks(self) -> ForkService:
+        return self._backend.forks
 
     def on_fork(self, fork_id: str) -> LocalApi:
+        return self._with_all_rights(PrincipalKind.API_TOKEN, fork_id)
+
+    def for_code(self, app_id: str) -> LocalApi:
+        return self._with_all_rights(PrincipalKind.CODE_DEPLOY, app_id)
+
+    def _with_all_rights(self, kind: PrincipalKind, app_id: str) -> LocalApi:
         api = LocalApi(self._backend, self._authenticator, self._submitter, has_seat=self._has_seat)
-        api._fork_grant = RoleGrant(app_id=fork_id, role="admin", can_read_secrets=True)
+        api._acting_as = kind, RoleGrant(app_id=app_id, role="admin", can_read_secrets=True)
         return api
 
     async def _principal(self) -> Principal:
         caller = await self._authenticator.principal_of(self._submitter)
-        return (
-            Principal(PrincipalKind.API_TOKEN, caller.name, grants=(self._fork_grant,)) if self._fork_grant else caller
-        )
+        if self._acting_as is None:
+            return caller
+        kind, grant = self._acting_as
+        return Principal(kind, caller.name, grants=(grant,))
 
     async def send(self, call: JsonCall[ResultT]) -> ResultT:
         return cast(ResultT, await self._serve(call, None))
@@ -77,9 +91,8 @@ class LocalApi:
     async def follow(self, call: StreamCall[ResultT], on_event: Callable[[ResultT], object]) -> None:
         await self._serve(call, on_event)
 
-    async def start_release_command(self, release: Release) -> AppJob:
-        job = release_command_job(release)
-        endpoint, request = await self._new_request(RUN_JOB(release.app_id, body=job))
+    async def start_script(self, app_id: str, job: NewJob) -> AppJob:
+        endpoint, request = await self._new_request(RUN_JOB(app_id, body=job))
         async with request.audit.recorded(self._backend.audit), self._share():
             # The caller chooses nothing about the job, so the checks of an arbitrary job do not apply.
             request = await check_target(
@@ -116,7 +129,7 @@ class LocalApi:
         audit.actor, audit.credential = submitter.name.partition("/")[0], submitter.token_id
         principal = await self._principal()
         return endpoint, ApiRequest(
-            principal=principal, target=None, body=None, http=http, backend=self._backend, audit=audit
+            principal=principal, target=None, body=None, http=http, backend=self._backend, audit=audit, is_local=True
         )
 
     async def _serve(self, call: EndpointCall[Any], on_event: Callable[[Any], object] | None) -> object:
@@ -150,6 +163,9 @@ class LocalApi:
         else:
             request = await check_target(endpoint, request)
         return await check_content(endpoint, request, msgspec.json.encode(call.body))
+
+    async def authorize(self, call: EndpointCall[Any], app: App | None) -> None:
+        await self._authorized(call, app)
 
     async def check(self, call: EndpointCall[Any], app: App, forecast: PlanForecast | None = None) -> None:
         async with self._share():

@@ -34,9 +34,9 @@ async def with_referenced_values(
     """
     backend, app, team_id = request.backend, request.app, request.app.team_id or ""
     values = inherited_values(release, current) or {}
-    if added_keys and request.principal.kind is PrincipalKind.PUSH_KEY:
+    if added_keys and request.principal.kind is PrincipalKind.CODE_DEPLOY:
         values = await _staged_values(request, release, values.keys()) | values
-        added_keys = ()  # git-receive only copies variables. It grants nothing.
+        added_keys = ()  # A deploy of code only copies variables. It grants nothing.
     new_keys = {*added_keys} - values.keys()
     if sum(not key.startswith(SHARED_PREFIX) for key in {*new_keys, *values}) > URL_REFERENCES_MAX:
         raise Invalid(f"an app can refer to the URLs of at most {URL_REFERENCES_MAX} apps", hint="remove some")
@@ -75,8 +75,8 @@ async def check_activation(request: ApiRequest[Any], release: Release, current: 
 
     The next release would get the team's present value, which may be newer than the stored one or another team's.
     """
-    if request.principal.kind is PrincipalKind.PUSH_KEY or REVIEW_PARENT_META_KEY in request.app.meta:
-        return  # git-receive deploys what `with_referenced_values` has just checked. A copy gets no newer values.
+    if request.principal.kind is PrincipalKind.CODE_DEPLOY or REVIEW_PARENT_META_KEY in request.app.meta:
+        return  # `with_referenced_values` has just checked new code. A copy gets no newer values.
     held_keys = {*((current and current.referenced_values) or ())}
     for key in sorted({*(release.referenced_values or ())} - held_keys):
         if key.startswith(SHARED_PREFIX):

@@ -177,6 +177,8 @@ class ApiRequest(Generic[BodyT]):
     """For a stream, the share of its caller. Cluster admins and git-receive have none."""
     on_event: Callable[[Any], object] | None = None
     """For a stream within this process, the receiver of its events."""
+    is_local: bool = False
+    """Whether a change makes the request. That change already holds the locks of its apps."""
 
     @property
     def submitter(self) -> Submitter:
@@ -290,6 +292,7 @@ class ApiEndpoint:
     query: dict[str, str]
     body_type: type[msgspec.Struct] | None
     response_type: object
+    takes_app_lock: bool = False
 
 
 class EndpointGroup(list[ApiEndpoint]):
@@ -304,10 +307,14 @@ class EndpointGroup(list[ApiEndpoint]):
     @overload
     def add(self, definition: JsonEndpoint[BodyT, bytes, *SegmentsT]) -> HandlerDecorator[BodyT, Response]: ...  # type: ignore[overload-overlap]
     @overload
-    def add(self, definition: JsonEndpoint[BodyT, ResultT, *SegmentsT]) -> HandlerDecorator[BodyT, ResultT]: ...
+    def add(
+        self, definition: JsonEndpoint[BodyT, ResultT, *SegmentsT], *, takes_app_lock: bool = False
+    ) -> HandlerDecorator[BodyT, ResultT]: ...
 
-    def add(self, definition: EndpointDefinition[*tuple[Any, ...]]) -> HandlerDecorator[Any, Any]:
-        """Return a decorator that registers the handler of an endpoint."""
+    def add(
+        self, definition: EndpointDefinition[*tuple[Any, ...]], *, takes_app_lock: bool = False
+    ) -> HandlerDecorator[Any, Any]:
+        """Return a decorator that registers a handler. One that could disturb a deploy needs `takes_app_lock`."""
 
         def register(handler: ApiHandler) -> ApiHandler:
             endpoint = ApiEndpoint(
@@ -320,6 +327,7 @@ class EndpointGroup(list[ApiEndpoint]):
                 query=dict(definition.query),
                 body_type=definition.body_type,
                 response_type=None if definition.result_type in (NoneType, bytes) else definition.result_type,
+                takes_app_lock=takes_app_lock,
             )
             self.append(endpoint)
             return handler

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
 from controller.model.apps import App, NewApp
 from controller.model.endpoints.base import EndpointCall, JsonCall, ResultT, StreamCall
-from controller.model.jobs import AppJob
+from controller.model.jobs import AppJob, NewJob
 from controller.model.permissions import AccessTarget, Permission
-from controller.model.releases import NewRelease, Release
+from controller.model.releases import NewRelease
 from controller.state.admission.forecast import PlanForecast
 from controller.state.store import ControllerStore
+
+if TYPE_CHECKING:
+    from controller.state.forks import ForkService
 
 
 class CallerApi(Protocol):
@@ -29,14 +32,21 @@ class CallerApi(Protocol):
     write_count: int
     """The number of calls so far that may have affected an app."""
 
+    @property
+    def forks(self) -> ForkService:
+        """For a rehearsal, whose caller needs no right to fork."""
+
     async def send(self, call: JsonCall[ResultT]) -> ResultT:
         """Call an endpoint."""
 
     async def follow(self, call: StreamCall[ResultT], on_event: Callable[[ResultT], object]) -> None:
         """Pass each event of a stream to `on_event`, until the stream ends."""
 
-    async def start_release_command(self, release: Release) -> AppJob:
-        """Start a release's `release` process. As with a push, the right to deploy is enough."""
+    async def start_script(self, app_id: str, job: NewJob) -> AppJob:
+        """Start a release command or a postdeploy script. The right to deploy is enough."""
+
+    def for_code(self, app_id: str) -> CallerApi:
+        """Return the API in the caller's name, with the rights to deploy a build to one app, with any artifacts."""
 
     def on_fork(self, fork_id: str) -> CallerApi:
         """Return the API in the caller's name, with all rights on the change's temporary fork, and no others."""
@@ -49,6 +59,9 @@ class CallerApi(Protocol):
 
     async def team_id_of(self, new: NewApp) -> str:
         """Return the ID of the team that a new app would get, which is empty for none."""
+
+    async def authorize(self, call: EndpointCall[Any], app: App | None) -> None:
+        """Raise an error unless the caller may make a call."""
 
     async def check(self, call: EndpointCall[Any], app: App, forecast: PlanForecast | None = None) -> None:
         """Raise the error with which a call would be refused."""

@@ -10,7 +10,7 @@ from controller.model.deployments import Deployment, NewDeployment
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.deployments import CREATE_DEPLOYMENT
 from controller.model.endpoints.resources import ATTACH_RESOURCE
-from controller.model.errors import ChangeFailed, DeploymentInProgress
+from controller.model.errors import ChangeFailed
 from controller.model.resources import RETENTION_S, NewAttachment, format_time
 from controller.model.restore_points import DataRollbackPlan, NewDataRollback
 from controller.server.changes import operations
@@ -75,27 +75,16 @@ async def _restore(rollbacks: DataRollbacks, run: ChangeRun, app: App, plan: Dat
 
 async def _switch(rollbacks: DataRollbacks, run: ChangeRun, plan: DataRollbackPlan, release_id: str) -> None:
     api, app_id = run.api, run.change.app_id
-
-    async def is_idle() -> bool:
-        locks = (tables.DEPLOYMENT_LOCKS, tables.PUSH_LOCKS)
-        return not any([await api.store.raw.get(table.key(app_id)) for table in locks])
-
-    while True:
-        if not await is_idle():
-            run.print("Waiting for the deploy in progress", is_notice=True)
-            await api.wait_until(app_id, is_idle, None)
-        app = await api.send(GET_APP(app_id))
-        await _authorize(api, app, plan)  # The restore may have taken hours.
-        api.write_count += 1  # If the call is interrupted, the report must not say that nothing has changed.
-        try:
-            await rollbacks.switch(app, plan, run.change.id, release_id)
-            return
-        except ServiceError as error:
-            if await rollbacks.has_switched(app_id, release_id):  # An earlier attempt's write was applied late.
-                return
+    await operations.wait_for_deployment(run, app_id)
+    app = await api.send(GET_APP(app_id))
+    await _authorize(api, app, plan)  # The restore may have taken hours.
+    api.write_count += 1  # If the call is interrupted, the report must not say that nothing has changed.
+    try:
+        await rollbacks.switch(app, plan, run.change.id, release_id)
+    except ServiceError as error:
+        if not await rollbacks.has_switched(app_id, release_id):  # An earlier attempt's write may be applied late.
             api.write_count -= error.http_status < 500
-            if not isinstance(error, DeploymentInProgress):
-                raise
+            raise
 
 
 async def _wait_until_serving(run: ChangeRun, release_id: str) -> None:

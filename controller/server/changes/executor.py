@@ -17,10 +17,11 @@ from controller import tables
 from controller.model.changes import Change, ChangeJournal, Submitter
 from controller.model.errors import ChangeFailed
 from controller.model.masking import shorten_output
-from controller.server.changes import records
+from controller.server.changes import operations, records
 from controller.server.changes.caller import CallerApi
 from controller.server.changes.output import ChangeOutput
 from controller.server.changes.run import ChangeFunction, ChangeRun
+from controller.state import app_lock
 from controller.state.store import new_id
 from discovery import clock
 from discovery.client import Store
@@ -176,15 +177,24 @@ class ChangeExecutor:
                 attempt.deadline = None
 
     async def _wait_for_turn(self, run: ChangeRun) -> None:
-        """Once the cache has a change, it also has all earlier ones. The task's timeout limits the wait."""
+        """Take the locks of the change's apps (`controller.state.app_lock`). The task's timeout limits the wait.
+
+        Once the cache has a change, it also has all earlier ones.
+        """
         id = run.change.id
         await self._notifier.wait_until(lambda: id in self._changes.readable, None)
-        earlier_changes = partial(
-            self._running_before, self._changes.revisions[id], {*self._changes.readable[id].queues}
-        )
-        if change := min(earlier_changes(), key=lambda item: self._changes.revisions[item.id], default=None):
-            run.print(f"Waiting for change {change.id} by {change.actor}", is_notice=True)
-        await self._notifier.wait_until(lambda: not earlier_changes(), None)
+        revision, record = self._changes.revisions[id], self._changes.readable[id]
+        while earlier_changes := self._running_before(revision, {*record.queues}):
+            first = min(earlier_changes, key=lambda item: self._changes.revisions[item.id])
+            run.print(f"Waiting for {app_lock.describe_change(first)}", is_notice=True)
+            await self._notifier.wait_until(partial(self._has_ended, first.id), None)
+        await operations.wait_for_holder(run, partial(app_lock.earlier_hold, self._store, record.app_ids, revision))
+        for app_id in record.app_ids:
+            await operations.wait_until_idle(run, app_id)
+
+    def _has_ended(self, id: str) -> bool:
+        record = self._changes.readable.get(id)
+        return record is None or record.change.outcome is not None
 
     def _running_before(self, revision: int, queues: set[str]) -> list[Change]:
         return [

@@ -5,60 +5,63 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import msgspec
 
 from controller import tables
 from controller.model import progress
-from controller.model.apps import COMPOSE_PROJECT_META_KEY
-from controller.model.builds import BuildEvent, NewBuild
+from controller.model.builds import DEPLOY_JOB_TIMEOUT_S
 from controller.model.compose import COMPOSE_EDIT_DETAIL, COMPOSE_FIX_DETAIL
-from controller.model.deployments import Deployment, DeploymentEvent, NewDeployment, ReleaseDiagnosis
-from controller.model.endpoints.apps import GET_APP
-from controller.model.endpoints.builds import CREATE_BUILD
-from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, DIAGNOSE_RELEASE, GET_DEPLOYMENT, WATCH_DEPLOYMENT
+from controller.model.deployments import ReleaseDiagnosis
+from controller.model.endpoints.deployments import DIAGNOSE_RELEASE
 from controller.model.endpoints.formations import GET_WAITING_REASONS, SCALE_APP
-from controller.model.endpoints.jobs import LIST_JOBS, WATCH_JOB
+from controller.model.endpoints.jobs import LIST_JOBS, STOP_JOB, WATCH_JOB
 from controller.model.endpoints.logs import STREAM_LOG
-from controller.model.endpoints.releases import CREATE_RELEASE, GET_RELEASE, SET_CURRENT_RELEASE
+from controller.model.endpoints.releases import CREATE_RELEASE
 from controller.model.endpoints.resources import GET_RESOURCE, LIST_SERVER_JOBS, RESIZE_RESOURCE
 from controller.model.endpoints.routes import PROBE_APP
-from controller.model.errors import ChangeFailed, DeploymentRolledBack
+from controller.model.errors import ChangeFailed
 from controller.model.formations import Scale
-from controller.model.jobs import AppJob, release_command_job
+from controller.model.jobs import AppJob, NewJob, release_command_job
 from controller.model.masking import shorten_output
 from controller.model.quotas import format_amount
-from controller.model.releases import RELEASE_PROCESS, NewRelease, Release, ReleaseRef, initial_counts
+from controller.model.releases import RELEASE_PROCESS, NewRelease, Release
 from controller.model.resources import ApplianceResize, ResourceInfo
 from controller.model.routes import AppProbe
 from controller.server.changes.caller import CallerApi
 from controller.server.changes.run import ChangeRun
+from controller.state import app_lock
 from discovery import clock
 from discovery.wire.errors import ServiceError
 from discovery.wire.fields import refuse_unknown_fields
-from hostd.types import LogLine
+from hostd.types import DATABASE_RESTART_NOTICE, LogLine
 
 WITHOUT_SECRETS = {"redact": ""}
 WARM_UP_S = 15.0
 _GATEWAY_STATUSES = (502, 503, 504)
 _REPORT_INTERVAL_S = 8.0
 _STARTING, _SUCCEEDED = "(starting)", "(succeeded)"
+_NOT_DEPLOYED = "the new release was not deployed"
 _QUOTED_LINES_MAX, _QUOTED_CHARS_MAX = 10, 500
 RESOURCE_UNAVAILABLE_TIMEOUT_S = 120.0
 RESOURCE_RESTART_TIMEOUT_S = 900.0
 
 
-async def wait_for_deployments(run: ChangeRun, app_id: str) -> None:
-    """Wait until no deployment of an app is in progress. Another one may start at any time afterwards."""
+async def wait_for_holder(run: ChangeRun, find_holder: Callable[[], Awaitable[str | None]]) -> None:
+    await app_lock.wait_for_holder(find_holder, partial(run.print, is_notice=True))
 
-    async def is_idle() -> bool:
-        return await tables.DEPLOYMENT_LOCKS.get(run.api.store.raw, app_id) is None
 
-    if not await is_idle():
-        run.print("Waiting for the deployment in progress", is_notice=True)
-        await run.api.wait_until(app_id, is_idle, None)
+async def wait_until_idle(run: ChangeRun, app_id: str) -> None:
+    """Wait for the migration or deployment that an earlier operation or attempt has left running."""
+    await wait_for_holder(run, partial(app_lock.running_migration, run.api.store.raw, app_id))
+    await wait_for_deployment(run, app_id)
+
+
+async def wait_for_deployment(run: ChangeRun, app_id: str) -> None:
+    await wait_for_holder(run, partial(app_lock.running_deployment, run.api.store.raw, app_id))
 
 
 async def create_release(api: CallerApi, app_id: str, base_id: str, new: NewRelease) -> Release:
@@ -74,138 +77,64 @@ async def create_release(api: CallerApi, app_id: str, base_id: str, new: NewRele
     return await api.send(CREATE_RELEASE(app_id, body=new, query=WITHOUT_SECRETS))
 
 
-async def deploy_release(run: ChangeRun, app_id: str, current: Release, new: NewRelease) -> None:
-    """Create a release and deploy it in place of `current`. One without code only becomes the current release."""
-    api, deployment = run.api, None
-    release = await create_release(api, app_id, current.id, new)
-    if release.artifact_ids:
-        body = NewDeployment(release_id=release.id, base_id=current.id, processes=initial_counts(release, current))
-        deployment = await api.send(CREATE_DEPLOYMENT(app_id, body=body))
-    else:
-        reference = ReleaseRef(release_id=release.id, base_id=current.id)
-        await api.send(SET_CURRENT_RELEASE(app_id, body=reference, query=WITHOUT_SECRETS))
-    run.print(f"Created release v{release.number}")
-    if deployment:
-        await follow_deployment(run, deployment)
-
-
-async def follow_deployment(run: ChangeRun, deployment: Deployment, *, must_serve: bool = False) -> None:
-    """Follow a deployment from its start to its end. With `must_serve`, fail unless the app answers afterwards."""
-
-    def print_event(event: DeploymentEvent) -> None:
-        for line in progress.deployment_lines(event):
-            run.print(line, timestamp=event.timestamp)
-
-    await run.api.follow(WATCH_DEPLOYMENT(deployment.id), print_event)
-    deployment = await run.api.send(GET_DEPLOYMENT(deployment.id))
-    app = await run.api.send(GET_APP(deployment.app_id))
-    release = await run.api.send(GET_RELEASE(app.id, deployment.new_release_id, query=WITHOUT_SECRETS))
-    is_compose_app = COMPOSE_PROJECT_META_KEY in app.meta
-    try:
-        result = deployment_result(deployment, app.name, release.number, is_compose_app=is_compose_app)
-    except DeploymentRolledBack as error:
-        # A command would apply to the previous settings, so only the cause is useful.
-        diagnosis = await diagnose(run.api, app.id, release_id=release.id)
-        error.hint = f"{error.hint}\n{diagnosis.hint}".strip()
-        error.detail |= _edit_detail(diagnosis)
-        raise
-    if deployment.processes and must_serve:
-        probe = await probe_app(run, app.id)
-        if probe.problem:
-            failure = await not_serving(run.api, app.name, probe.problem, probe.status)
-            failure.hint += f"\nv{release.number} stays current; to undo it: flynn -a {app.name} release rollback"
-            raise failure
-        if warning := await serving_warning(run.api, app.id, probe):
-            result = f"v{release.number} is current, but {warning}"
-    elif deployment.processes and "git" in release.meta and not is_compose_app:  # Its push was probed too.
-        try:
-            warning = await serving_warning(run.api, app.id, await run.api.send(PROBE_APP(app.id)))
-        except ServiceError as error:
-            warning = f"its URL was not checked: {error.message}"
-        if warning:  # The change succeeds, because a fix may take several.
-            result = f"v{release.number} is current, but {warning}"
-    for line in result.splitlines():
-        run.print(line)
-
-
-def deployment_result(deployment: Deployment, app_name: str, number: int, *, is_compose_app: bool = False) -> str:
-    """Describe the finished deployment of the release with this number. Raises `DeploymentRolledBack`."""
-    if deployment.status != "complete":
-        has_old_jobs = any(deployment.old_processes.values())
-        state = "the previous release and its settings remain active" if has_old_jobs else "the app is not running"
-        raise DeploymentRolledBack(
-            f"deploying v{number} failed: {deployment.error or 'no reason given'}",
-            hint=f"{state}; see `flynn -a {app_name} log -n 50`",
-        )
-    if not deployment.processes:
-        return f"v{number} is current, but no processes are running"
-    # A compose project counts as deployed only at its end, once the services have started and answered.
-    verb = "Rolled out" if is_compose_app else "Deployed"
-    return f"{verb} v{number} in {max(0, deployment.finished_at - deployment.created_at):.1f} s"
-
-
-async def deploy_build(
-    run: ChangeRun, app: str, build: NewBuild, on_line: Callable[[str], object] | None = None
-) -> None:
-    """Pull or build code, and deploy it. `on_line` receives the output in place of the change."""
-
-    def print_event(event: BuildEvent) -> None:
-        for line in event.lines:
-            (on_line or run.print)(line)
-
-    try:
-        await run.api.follow(CREATE_BUILD(app, body=build), print_event)
-    except ServiceError as error:
-        error.retry = False  # A build is costly, and its release command may not be safe to repeat.
-        raise
-
-
 async def run_release_command(run: ChangeRun, release: Release) -> None:
-    """Run a release's `release` process, if it has one, and print its output. It starts once per change and app.
+    """Run a release's `release` process, if it has one. Raises `ChangeFailed`."""
+    if RELEASE_PROCESS in release.processes:
+        job, key = release_command_job(release), _release_command_key(release)
+        await run_script(run, release.app_id, job, "release command", key=key)
+
+
+def has_run_release_command(run: ChangeRun, release: Release) -> bool:
+    """Return whether the release command of this code has succeeded in this change."""
+    return run.recall(_release_command_key(release)) == _SUCCEEDED
+
+
+def _release_command_key(release: Release) -> str:
+    return f"release command {release.app_id} {release.artifact_ids[-1]}"
+
+
+async def run_script(run: ChangeRun, app_id: str, new: NewJob, name: str, *, key: str) -> None:
+    """Run a job of a deploy, and print its output. It starts once per change and `key`, and outlives a cancellation.
 
     Raises:
         ChangeFailed: It failed, or it is not known whether an earlier attempt has started it.
     """
-    key = _release_command_key(release.app_id)
-    if RELEASE_PROCESS not in release.processes or run.recall(key) == _SUCCEEDED:
-        return
-    run.print("Running the release command")
     job_id = run.recall(key)
+    if job_id == _SUCCEEDED:
+        return
+    run.print(f"-----> Running the {name}...")
     if not job_id:
+        await wait_for_holder(run, partial(app_lock.running_volume_work, run.api.store.raw, app_id))
         await run.remember(key, _STARTING)
-        job = await run.api.start_release_command(release)
+        job = await run.api.start_script(app_id, new)
         job_id = job.id
         for line in job.notices:
             run.print(line)
     elif job_id == _STARTING:
-        job_id = await _find_release_command(run, release)
+        job_id = await _find_script(run, app_id, new, name)
     await run.remember(key, job_id)
     last_lines: deque[str] = deque(maxlen=_QUOTED_LINES_MAX)
-    job = await follow_job(run, release.app_id, job_id, last_lines.append)
+    try:
+        async with asyncio.timeout(DEPLOY_JOB_TIMEOUT_S):
+            job = await follow_job(run, app_id, job_id, last_lines.append)
+    except TimeoutError:
+        await run.api.send(STOP_JOB(app_id, job_id))
+        message = f"the {name} timed out after {DEPLOY_JOB_TIMEOUT_S:g} s and was stopped"
+        raise ChangeFailed(message, hint=_NOT_DEPLOYED) from None
     if job.exit_status != 0:
         output = "".join(f"\n  {shorten_output(line, _QUOTED_CHARS_MAX)}" for line in last_lines)
-        raise ChangeFailed(f"the release command {job_failure(job)}{output}", hint="the new release was not deployed")
+        raise ChangeFailed(f"the {name} {job_failure(job)}{output}", hint=_NOT_DEPLOYED)
     await run.remember(key, _SUCCEEDED)
 
 
-def has_started_release_command(run: ChangeRun, app_id: str) -> bool:
-    """Return whether an attempt of this change may have started an app's release command."""
-    return run.recall(_release_command_key(app_id)) is not None
-
-
-def _release_command_key(app_id: str) -> str:
-    return f"release command {app_id}"
-
-
-async def _find_release_command(run: ChangeRun, release: Release) -> str:
+async def _find_script(run: ChangeRun, app_id: str, new: NewJob, name: str) -> str:
     """Return the ID of the job that an earlier attempt started. A node that is down may have it without our knowing."""
-    args = release_command_job(release).args
-    for job in reversed(await run.api.send(LIST_JOBS(release.app_id, query={"all": ""}))):
-        if (job.release_id, job.type, job.args[-len(args) :]) == (release.id, "", args):
+    for job in reversed(await run.api.send(LIST_JOBS(app_id, query={"all": ""}))):
+        if (job.release_id, job.type, job.args[-len(new.args) :]) == (new.release_id, "", new.args):
             return job.id
     raise ChangeFailed(
-        "the start of the release command was interrupted, and its job was not found",
-        hint="the new release was not deployed; check `flynn ps --all`, and repeat the command",
+        f"the start of the {name} was interrupted, and its job was not found",
+        hint=f"{_NOT_DEPLOYED}; check `flynn ps --all`, and repeat the command",
     )
 
 
@@ -226,6 +155,8 @@ async def follow_job(
 
 def job_failure(job: AppJob) -> str:
     """Return the predicate of a sentence about a job that did not succeed."""
+    if job.state == "down":
+        return "was stopped on request, for example by `flynn kill`"
     return f"exited with status {job.exit_status}" if job.exit_status else f"failed: {job.error or job.state}"
 
 
@@ -259,7 +190,7 @@ async def wait_for_jobs(
         except ChangeFailed as error:
             diagnosis = await diagnose(api, app_id)
             message, hint = error.message + diagnosis.quoted_log, diagnosis.advice(error.hint)
-            raise ChangeFailed(message, hint=hint, **_edit_detail(diagnosis)) from None
+            raise ChangeFailed(message, hint=hint, **edit_detail(diagnosis)) from None
         return False
 
     if not await api.wait_until(app_id, is_reached, timeout_s):
@@ -290,17 +221,23 @@ async def resize_resource(run: ChangeRun, app_id: str, old: ResourceInfo, limits
     api, name = run.api, old.name
     old_jobs = await api.send(LIST_SERVER_JOBS(name))
     new = await api.send(RESIZE_RESOURCE(name, body=limits))
-
-    async def has_restarted() -> bool:
-        return progress.are_replaced(old_jobs, await api.send(LIST_SERVER_JOBS(name)))
-
-    if old_jobs and (new.memory_bytes, new.volume_bytes) != (old.memory_bytes, old.volume_bytes):
-        run.print(f"Restarting {new.appliance}", is_notice=True)
-        if not await api.wait_until(old_jobs[0].app_id, has_restarted, RESOURCE_RESTART_TIMEOUT_S):
-            raise ChangeFailed("the restart has not finished yet", hint="check the members with `flynn resource info`")
+    if (new.memory_bytes, new.volume_bytes) != (old.memory_bytes, old.volume_bytes):
+        await wait_for_server_restart(run, name, new.appliance, old_jobs)
     await wait_until_ready(run, app_id, name)
     memory, disk = format_amount("memory_bytes", new.memory_bytes), format_amount("disk_bytes", new.volume_bytes)
     run.print(f"{name} has memory {memory} and disk {disk}")
+
+
+async def wait_for_server_restart(run: ChangeRun, name: str, server: str, old_jobs: list[AppJob]) -> None:
+    """Announce the restart of a resource's server, and wait until each member among `old_jobs` runs in a new job."""
+
+    async def has_restarted() -> bool:
+        return progress.are_replaced(old_jobs, await run.api.send(LIST_SERVER_JOBS(name)))
+
+    run.print(f"Restarting {server}. This continues if the command is interrupted.", is_notice=True)
+    run.print(DATABASE_RESTART_NOTICE, is_notice=True)
+    if old_jobs and not await run.api.wait_until(old_jobs[0].app_id, has_restarted, RESOURCE_RESTART_TIMEOUT_S):
+        raise ChangeFailed("the restart has not finished yet", hint="check the members with `flynn resource info`")
 
 
 async def probe_app(run: ChangeRun, app: str, route_id: str = "", *, backend_timeout_s: float = 0) -> AppProbe:
@@ -344,9 +281,10 @@ async def not_serving(api: CallerApi, app_name: str, problem: str, status: int) 
     diagnosis = await diagnose(api, app_name, status=status)
     hint = diagnosis.advice(f"its whole log: flynn -a {app_name} log")
     message = f"{app_name} is not serving: {problem}{diagnosis.quoted_log}{waits}"
-    return ChangeFailed(message, hint=hint, **_edit_detail(diagnosis))
+    return ChangeFailed(message, hint=hint, **edit_detail(diagnosis))
 
 
-def _edit_detail(diagnosis: ReleaseDiagnosis) -> dict[str, Any]:
+def edit_detail(diagnosis: ReleaseDiagnosis) -> dict[str, Any]:
+    """Return the part of an error's `detail` with which a client completes the remedy for a compose service."""
     detail = {COMPOSE_EDIT_DETAIL: diagnosis.compose_edit, COMPOSE_FIX_DETAIL: diagnosis.compose_fix}
     return {name: msgspec.to_builtins(value) for name, value in detail.items() if value}

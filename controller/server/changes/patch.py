@@ -13,23 +13,21 @@ from controller.model.apps import App, AppChange
 from controller.model.config_patch import ConfigPatch, LinkEdit, Rollback
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.apps import GET_APP, UPDATE_APP
-from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, LIST_DEPLOYMENTS
+from controller.model.endpoints.deployments import CREATE_DEPLOYMENT
 from controller.model.endpoints.releases import GET_RELEASE
 from controller.model.endpoints.resources import GET_RESOURCE
-from controller.model.errors import DeploymentInProgress, ReleaseOutdated
 from controller.model.permissions import Permission
-from controller.model.releases import HIDDEN_VALUE, NewRelease, Release
+from controller.model.releases import HIDDEN_VALUE, NewRelease, Release, ReleaseRef
 from controller.server.changes import edits, operations
 from controller.server.changes.caller import CallerApi
+from controller.server.changes.pipeline import DeployPipeline, deploy_release
 from controller.server.changes.records import NewChange, digest
 from controller.server.changes.run import ChangeRun, ChangeStep
 from controller.state.admission.references import is_resolved, references_of
+from controller.state.validation import check_base_release
 from discovery.wire.errors import Invalid
 
 KIND = "config"
-_RACES_MAX = 5
-"""How often a deployment that is not a change, such as that of a push, may get ahead."""
-_EARLIER_DEPLOYMENTS_KEY = "deployments"
 
 
 async def prepare_patch(app: App, patch: ConfigPatch, api: CallerApi) -> NewChange:
@@ -42,7 +40,10 @@ async def prepare_patch(app: App, patch: ConfigPatch, api: CallerApi) -> NewChan
             raise Invalid(f"no resource of {app.name} sets {patch.link.variable}", hint="`flynn resource` lists them")
     elif patch.rollback:
         await api.check(deploy, app)
-        summary = f"roll back to v{(await _rollback_target(api, app.id, patch.rollback)).number}"
+        target = await _rollback_target(api, app.id, patch.rollback)
+        check_base_release(ReleaseRef(release_id=target.id, base_id=patch.rollback.base_id), app)
+        is_newer = not app.release_id or target.number > (await api.store.release(app.id, app.release_id)).number
+        summary = f"{'deploy' if is_newer else 'roll back to'} v{target.number}"
     else:
         if patch.redeploy and patch.redeploy.resource:
             await api.send(GET_RESOURCE(patch.redeploy.resource))
@@ -62,23 +63,13 @@ async def _apply(run: ChangeRun, patch: ConfigPatch) -> None:
     if patch.redeploy and patch.redeploy.resource:
         await operations.wait_until_ready(run, run.change.app_id, patch.redeploy.resource)
     if patch.link:
-        await _despite_races(partial(_save_link, run, patch.link))
+        await _save_link(run, patch.link)
     elif patch.rollback:
-        await _despite_races(partial(_roll_back, run, patch.rollback))
+        await _roll_back(run, patch.rollback)
     else:
-        await _despite_races(partial(_deploy_edits, run, patch))
+        await deploy_edits(run, run.change.app_id, patch)
     for line in edits.closing_lines(App(id=run.change.app_id, name=run.change.app), patch):
         run.print(line)
-
-
-async def _despite_races(action: Callable[[], Awaitable[None]]) -> None:
-    for race_count in range(_RACES_MAX + 1):
-        try:
-            return await action()
-        except (DeploymentInProgress, ReleaseOutdated) as error:
-            if race_count == _RACES_MAX:
-                error.retry = False
-                raise
 
 
 async def _edit(api: CallerApi, app: App, patch: ConfigPatch) -> tuple[Release, NewRelease | None]:
@@ -90,7 +81,9 @@ async def _edit(api: CallerApi, app: App, patch: ConfigPatch) -> tuple[Release, 
     return current, edits.edited_release(app, current, resource_env, patch)
 
 
-async def _deploy_edits(run: ChangeRun, patch: ConfigPatch) -> None:
+async def deploy_edits(run: ChangeRun, app_id: str, patch: ConfigPatch) -> None:
+    """Deploy the release that a patch makes of an app's current one, once per change."""
+
     async def edit(app: App) -> tuple[Release, NewRelease | None]:
         current, new = await _edit(run.api, app, patch)
         if new and patch.redeploy:
@@ -103,7 +96,7 @@ async def _deploy_edits(run: ChangeRun, patch: ConfigPatch) -> None:
             run.print("nothing to change")
         return current, new
 
-    await _deploy_once(run, run.change.app_id, edit)
+    await _deploy_once(run, app_id, edit)
 
 
 async def renew_release(run: ChangeRun, app_id: str) -> None:
@@ -113,25 +106,22 @@ async def renew_release(run: ChangeRun, app_id: str) -> None:
         old = await run.api.store.release(app.id, app.release_id)
         return old, NewRelease(artifact_ids=old.artifact_ids, env=old.env, processes=old.processes, meta=old.meta)
 
-    await _despite_races(partial(_deploy_once, run, app_id, copy))
+    await _deploy_once(run, app_id, copy)
 
 
 async def _deploy_once(
     run: ChangeRun, app_id: str, edit: Callable[[App], Awaitable[tuple[Release, NewRelease | None]]]
 ) -> None:
     """The new release's ID names this change and the release that it replaces, so a later attempt recognizes it."""
-    api, id_prefix = run.api, run.derived_id("release")[:20]
-    for deployment in reversed(await api.send(LIST_DEPLOYMENTS(app_id)) if run.is_resumed else []):
-        if deployment.new_release_id.startswith(id_prefix):
-            await operations.follow_deployment(run, deployment)
-            return
-    await operations.wait_for_deployments(run, app_id)
-    app = await api.send(GET_APP(app_id))
+    if pipeline := await DeployPipeline.resume(run, app_id):
+        await pipeline.carry_out()
+        return
+    app, id_prefix = await run.api.send(GET_APP(app_id)), run.derived_id("release")[:20]
     if app.release_id.startswith(id_prefix):
         return
     current, new = await edit(app)
     if new:
-        await operations.deploy_release(run, app_id, current, replace(new, id=id_prefix + digest(current.id, 12)))
+        await deploy_release(run, app_id, current, replace(new, id=id_prefix + digest(current.id, 12)))
 
 
 async def _save_link(run: ChangeRun, edit: LinkEdit) -> None:
@@ -146,18 +136,9 @@ async def _rollback_target(api: CallerApi, app_id: str, rollback: Rollback) -> R
 
 
 async def _roll_back(run: ChangeRun, rollback: Rollback) -> None:
-    """The endpoint chooses the IDs, so a later attempt looks for a new deployment that restores the same release."""
-    api, app_id = run.api, run.change.app_id
-    target, deployments = await _rollback_target(api, app_id, rollback), await api.send(LIST_DEPLOYMENTS(app_id))
-    earlier_ids = run.recall(_EARLIER_DEPLOYMENTS_KEY)
-    if earlier_ids is None:
-        earlier_ids = " ".join(deployment.id for deployment in deployments)
-        await run.remember(_EARLIER_DEPLOYMENTS_KEY, earlier_ids)
-    for deployment in (item for item in reversed(deployments) if item.id not in earlier_ids.split()):
-        release = await api.store.release(app_id, deployment.new_release_id)
-        if (release.rollback_to or release.number) == (target.rollback_to or target.number):
-            await operations.follow_deployment(run, deployment)
-            return
-    await operations.wait_for_deployments(run, app_id)
-    deployment = await api.send(CREATE_DEPLOYMENT(app_id, body=NewDeployment(release_id=target.id)))
-    await operations.follow_deployment(run, deployment)
+    app_id = run.change.app_id
+    if (pipeline := await DeployPipeline.resume(run, app_id)) is None:
+        app, target = await run.api.send(GET_APP(app_id)), await _rollback_target(run.api, app_id, rollback)
+        check_base_release(ReleaseRef(release_id=target.id, base_id=rollback.base_id), app)
+        pipeline = await DeployPipeline.begin(run, app_id, target.id, app.release_id)
+    await pipeline.carry_out()

@@ -36,6 +36,8 @@ from discovery.wire.errors import ErrorBody, Invalid
 from hostd.types import MIB
 
 TASK_KIND = "change"
+HAS_EFFECTS_KEY = "has effects"
+"""In the journal of a deploy that has gone beyond its wait and its rehearsal."""
 INPUT_MAX_BYTES = 900 * 1024
 ACCOUNT_RUNNING_MAX, ACCOUNT_CHANGES_MAX, ACCOUNT_MAX_BYTES = 100, 500, 16 * MIB
 ATTEMPT_TIMEOUT_S = 6 * 3600
@@ -72,9 +74,9 @@ def digest(text: str, chars: int) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:chars]
 
 
-def change_id(submitter: Submitter, scope: str, request_id: str) -> str:
-    """Return the ID of a request's change. It is random unless the request has an ID."""
-    account = digest(submitter.user_id or submitter.token_id or submitter.name, _ACCOUNT_CHARS)
+def change_id(submitter: Submitter, scope: str, request_id: str, *, team_id: str = "") -> str:
+    """Return the ID of a request's change. It is random unless the request has an ID. `team_id` divides an account."""
+    account = digest((submitter.user_id or submitter.token_id or submitter.name) + team_id, _ACCOUNT_CHARS)
     return account + digest(f"{submitter.token_id} {scope} {request_id or new_id()}", 12)
 
 
@@ -165,6 +167,12 @@ async def cancel_change(store: Store, id: str) -> None:
     await tables.TASKS.update(store, task_name(id), with_cancellation)
 
 
+async def has_effects(store: Store, id: str) -> bool:
+    """Return whether a running change has begun to migrate or to roll out."""
+    journal = await tables.CHANGE_JOURNALS.get(store, id)
+    return journal is not None and HAS_EFFECTS_KEY in journal.values
+
+
 async def watch_events(store: Store, id: str, after: int) -> AsyncIterator[ChangeEvent]:
     """Yield the events with a higher number than `after`, and always the outcome."""
     table = tables.CHANGE_EVENTS
@@ -208,13 +216,14 @@ async def finish_change(store: Store, id: str) -> None:
         transaction.delete(tables.CHANGE_INPUTS, id)
         transaction.delete(tables.CHANGE_JOURNALS, id)
         transaction.delete(tables.TASKS, task_name(id))
+        transaction.add(Delete(tables.APP_HOLDS.key(f"{id}/"), is_prefix=True))
 
     await transact(store, finish)
 
 
 def _outcome(task: StoredTask, journal: ChangeJournal) -> ChangeOutcome:
     if task.state == "succeeded":
-        return ChangeOutcome()
+        return ChangeOutcome(build=journal.build)
     hint = "repeat the command to apply what remains"
     if task.state == "cancelled":
         error = ChangeCancelled("the change was cancelled", hint=hint).to_body()

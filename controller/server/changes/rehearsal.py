@@ -68,13 +68,13 @@ class TrialDeploy:
     tasks: tuple[str, ...] = ()
 
 
-async def run_rehearsal(run: ChangeRun, forks: ForkService) -> None:
+async def run_rehearsal(run: ChangeRun) -> None:
     """Carry out the change of a `NewRehearsal`."""
     app, _ = await run.api.store.app_with_revision(run.change.app_id)
-    await rehearse(run, forks, app, await run.api.store.release(app.id, run.input(NewRehearsal).release_id))
+    await rehearse(run, app, await run.api.store.release(app.id, run.input(NewRehearsal).release_id))
 
 
-async def rehearse(run: ChangeRun, forks: ForkService, app: App, release: Release) -> None:
+async def rehearse(run: ChangeRun, app: App, release: Release) -> None:
     """Rehearse a stored release of an app, unless an earlier attempt has. A first deploy has nothing to fork.
 
     Raises:
@@ -82,9 +82,10 @@ async def rehearse(run: ChangeRun, forks: ForkService, app: App, release: Releas
         ServiceError: The fork could not be created.
     """
     if await run.api.store.is_deployed(app):
-        await rehearse_together(run, forks, [TrialDeploy(app, release)])
+        run.print(f"-----> Rehearsing v{release.number} on a fork of {app.name}...")
+        await rehearse_together(run, run.api.forks, [TrialDeploy(app, release)])
     else:
-        run.print("Skipping the rehearsal, because a first deploy has nothing to fork")
+        run.print("-----> Skipping the rehearsal, because a first deploy has nothing to fork")
 
 
 async def rehearse_together(run: ChangeRun, forks: ForkService, deploys: Sequence[TrialDeploy]) -> None:

@@ -15,12 +15,13 @@ import msgspec
 from msgspec.structs import replace
 
 from controller import tables
-from controller.model.builds import UNRELEASED_DETAIL
-from controller.model.changes import Change, ChangeJournal, ChangeLine
+from controller.model.builds import UNRELEASED_DETAIL, BuildOutcome
+from controller.model.changes import AppHold, Change, ChangeJournal, ChangeLine
 from controller.model.errors import DeploymentRolledBack
 from controller.server.changes.caller import CallerApi
 from controller.server.changes.output import ChangeOutput
 from controller.server.changes.records import digest, step_label
+from controller.state.app_lock import describe_change
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.server import decode_request
 
@@ -56,6 +57,7 @@ class ChangeRun:
         self.output = output
         self.is_resumed = is_resumed
         self._content = content
+        self._on_line: Callable[[str], object] | None = None
         self._saved_journal: ChangeJournal | None = journal
         self._journal = journal if is_resumed else replace(journal, active="")
         self._allowance_bytes = 0
@@ -72,11 +74,33 @@ class ChangeRun:
         try:
             yield
         finally:
+            own_api.write_count += api.write_count
             self.api = own_api
+
+    @contextmanager
+    def printing_to(self, on_line: Callable[[str], object] | None) -> Iterator[None]:
+        """Pass the lines that the block prints to `on_line`, if it is set, instead of the output."""
+        self._on_line = on_line
+        try:
+            yield
+        finally:
+            self._on_line = None
 
     def print(self, text: str, *, is_notice: bool = False, timestamp: float = 0) -> None:
         """Add a line of progress. It must have no secrets."""
-        self.output.add(ChangeLine(text, is_notice, timestamp))
+        if self._on_line:
+            self._on_line(text)
+        else:
+            self.output.add(ChangeLine(text, is_notice, timestamp))
+
+    async def lock_new_app(self, app_id: str) -> None:
+        """Hold the lock of an app that this change has created, until the change ends."""
+        hold = AppHold(app_ids=(app_id,), description=describe_change(self.change))
+        await tables.APP_HOLDS.put(self.api.store.raw, f"{self.change.id}/{app_id}", hold)
+
+    async def set_build_outcome(self, outcome: BuildOutcome) -> None:
+        self._journal = replace(self._journal, build=outcome)
+        await self.save_journal()
 
     def derived_id(self, label: str) -> str:
         """Return an ID that is the same in every attempt."""

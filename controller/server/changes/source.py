@@ -8,9 +8,9 @@ from controller.model.builds import SourceRequest, check_git_branch
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.releases import GET_RELEASE
 from controller.model.releases import NewRelease
-from controller.server.changes import operations
 from controller.server.changes.appconfig.steps import deploy_staged
 from controller.server.changes.caller import CallerApi
+from controller.server.changes.code import deploy_build
 from controller.server.changes.records import NewChange
 from controller.server.changes.run import ChangeRun, ChangeStep
 
@@ -30,12 +30,11 @@ async def run_source(run: ChangeRun) -> None:
     request = run.input(SourceRequest)
 
     async def deploy() -> None:
-        await operations.wait_for_deployments(run, run.change.app_id)
         app = await run.api.send(GET_APP(run.change.app_id))
         if request.env:  # They take effect only with the code, so a failed attempt leaves none behind.
             await deploy_staged(app, await _settings(run.api, app, request), request.build, run)
         else:
-            await operations.deploy_build(run, app.id, request.build)
+            await deploy_build(run, app.id, request.build)
 
     await run.perform(run.change.app, [ChangeStep(_DESCRIPTION, deploy)])
 

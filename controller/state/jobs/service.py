@@ -31,7 +31,7 @@ from controller.state.fleet.observed import claim_of
 from controller.state.fleet.placement import PlacementConstraints, explain_unplaceable, is_last_resort, place
 from controller.state.fleet.volumes import AppVolumes
 from controller.state.jobs import builds
-from controller.state.jobs.tasks import ONE_OFF_KIND
+from controller.state.jobs.tasks import ONE_OFF_KIND, migration_prefix
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.kit.stored_task import Attempt, StoredTask
@@ -118,10 +118,19 @@ class AppJobs:
                 return await host.client.job(job_id)
         return None
 
-    async def run(self, app: App, new: NewJob, files: tuple[SecretFile, ...] = (), *, timeout_s: float = 0) -> AppJob:
+    async def run(
+        self,
+        app: App,
+        new: NewJob,
+        files: tuple[SecretFile, ...] = (),
+        *,
+        timeout_s: float = 0,
+        is_migration: bool = False,
+    ) -> AppJob:
         """Start a one-off job. Unless it specifies artifacts or volumes, it mounts the app's shared volumes.
 
         `timeout_s` is for a caller that stops the job after that time. A stored task then does so if the caller dies.
+        A migration keeps the app locked until it has ended.
 
         Raises:
             NoRelease: The app has no release, and the request names no artifacts.
@@ -132,10 +141,11 @@ class AppJobs:
         async def place_and_start() -> AppJob:
             host_id, spec = await self.place(app, new)
             spec = msgspec.structs.replace(spec, secrets=spec.secrets + files)
-            if timeout_s:
-                attempt, limit_s = Attempt(spec.id, host_id), timeout_s + CALLER_GRACE_S
+            if timeout_s or is_migration:
+                attempt, limit_s = Attempt(spec.id, host_id), timeout_s and timeout_s + CALLER_GRACE_S
                 task = StoredTask(owner=app.id, timeout_s=limit_s, state="running", attempt=attempt)
-                await tables.TASKS.put(self._store.raw, f"{ONE_OFF_KIND}/{spec.id}", task)
+                prefix = migration_prefix(app.id) if is_migration else f"{ONE_OFF_KIND}/"
+                await tables.TASKS.put(self._store.raw, prefix + spec.id, task)
             return translate.app_job_of(await self.start(host_id, spec))
 
         for _ in range(len(self._hosts.by_id) - 1):

@@ -88,6 +88,11 @@ class JobExecutor:
         return AttemptEnded(f"exit status {job.exit_status}" if job.exit_status else None, result)
 
 
+def migration_prefix(app_id: str) -> str:
+    """Return how the names of the tasks start that track an app's migrations, which hold its lock."""
+    return f"{ONE_OFF_KIND}/migrations/{app_id}/"
+
+
 def first_attempt(jobs: Iterable[Job]) -> Attempt | None:
     """Return the first job as an attempt, if there is one."""
     return next((Attempt(job.spec.id, job.host_id) for job in jobs), None)

@@ -14,7 +14,7 @@ import pytest
 
 from buildpack.errors import PushOvertaken
 from buildpack.receive import activator, bundles, daemon
-from buildpack.receive.bundles import BundleStore, StoredChain
+from buildpack.receive.bundles import BundleStore, GitLock, StoredChain
 from buildpack.receive.cleanup import StorageCleanup
 from buildpack.receive.repositories import Repositories
 from controller import tables
@@ -119,10 +119,7 @@ async def test_push_is_visible_on_all_nodes_and_survives_node_loss(nodes: GitRec
     assert len((await nodes.chain()).bundles) > 1
 
 
-async def test_concurrent_pushes_through_two_nodes_are_serialized(
-    nodes: GitReceiveNodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(bundles, "LOCK_TIMEOUT_S", 0.5)
+async def test_concurrent_pushes_through_two_nodes_are_serialized(nodes: GitReceiveNodes) -> None:
     default_command = nodes.cluster.controller.command
     nodes.cluster.controller.command = lambda new: [
         "sh",
@@ -137,11 +134,9 @@ async def test_concurrent_pushes_through_two_nodes_are_serialized(
     await async_wait_until("the build has started", lambda: nodes.cluster.controller.jobs, TIMEOUT_S)
     second = await other("push", nodes.server("two").url("example"), "main")
     assert second.status != 0
-    assert "another push is in progress" in second.text
+    assert "Waiting for a push by " in second.text
     output, _ = await asyncio.wait_for(first.communicate(), TIMEOUT_S)
     assert first.returncode == 0, output.decode()
-    second = await other("push", nodes.server("two").url("example"), "main")
-    assert second.status != 0
     assert "fetch first" in second.text
     assert nodes.cluster.controller.stopped_jobs == []
 
@@ -245,11 +240,15 @@ async def test_record_with_stale_revision_is_refused(tmp_path: Path, cluster: Gi
 async def test_push_lock_of_dead_instance_expires(tmp_path: Path, cluster: GitTestCluster) -> None:
     """A killed git-receive leaves a lock whose lease is no longer renewed."""
     output: list[str] = []
+
+    async def report(line: str) -> None:
+        output.append(line)
+
     async with Store(cluster.store_url) as store:
         bundle_store = BundleStore(store, BlobClient("", "key"), Repositories(tmp_path, tmp_path, reserve_bytes=0))
         await store.create(tables.PUSH_LOCKS.key("id"), b"", lease=await store.lease_grant(2))
-        async with asyncio.timeout(15), bundle_store.push_lock("id", output.append):
-            assert output == ["Waiting for another push to this app"]
+        async with asyncio.timeout(15), bundle_store.lock(GitLock.PUSH, "id", "a push", report):
+            assert output == ["-----> Waiting for another push"]
         assert (await store.range(tables.PUSH_LOCKS.prefix)).items == []
 
 

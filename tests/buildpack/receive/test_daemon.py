@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import signal
 import socket
 import struct
@@ -53,9 +54,8 @@ async def test_push_builds_releases_and_prints_heroku_style_output(server: GitTe
         "-----> Discovering process types",
         "-----> Compiled slug size is ",
         "-----> Creating release...",
-        "       web web-1 is up",
+        "       web web-1 up",
         "=====> Application deployed",
-        "       http://a.test",
         f"* [new branch]      {branch} -> {branch}",
     ]
     positions = [result.text.find(line) for line in expected]
@@ -300,26 +300,6 @@ async def test_failed_deployment_is_reported_and_branch_is_unchanged(server: Git
     assert " !       fatal error" in text
 
 
-async def test_release_command_runs_before_deployment(server: GitTestServer) -> None:
-    controller = server.controller
-    status = 3
-    controller.command = lambda new: (
-        ["bash", "-c", f"echo migrating; exit {status}"]
-        if new.args == ("/bin/bash", "/app/.hostd/processes/release")
-        else [sys.executable, *new.args[1:]]
-    )
-    controller.add_app("example")
-    git = server.git()
-    await git.commit(STATIC_SITE_FILES | {"Procfile": "web: true\nrelease: ./migrate\n"})
-    result = await git("push", server.url("example"), "master")
-    assert (result.status != 0, controller.current_releases) == (True, {})
-    assert " !     the release command exited with status 3" in result.text
-    status = 0
-    result = await git("push", server.url("example"), "master")
-    assert result.status == 0, result.text
-    assert result.text.index("migrating") < result.text.index("web web-1 is up")
-
-
 async def test_another_branch_is_refused_with_a_hint_and_may_be_pushed_as_main(server: GitTestServer) -> None:
     server.controller.add_app("example")
     git = server.git()
@@ -416,19 +396,50 @@ async def test_revocation_ends_a_running_push_and_its_build(
     assert (controller.releases, controller.git_accesses[-1].outcome) == ([], "refused")
 
 
-async def test_concurrent_push_to_same_app_is_refused(server: GitTestServer) -> None:
-    server.controller.add_app("example")
-    server.controller.command = lambda new: SLOW_BUILD_COMMAND
+async def _read_until(process: asyncio.subprocess.Process, text: str) -> None:
+    assert process.stdout is not None
+    await asyncio.wait_for(process.stdout.readuntil(text.encode()), TIMEOUT_S)
+
+
+@pytest.mark.parametrize("has_review_apps", [False, True])
+async def test_second_push_waits_for_the_first_and_never_deploys_over_it(
+    server: GitTestServer, has_review_apps: bool
+) -> None:
+    app = server.controller.add_app("example", **({REVIEW_TEMPLATE_META_KEY: ""} if has_review_apps else {}))
+    gate = server.controller.deploy_gates[app.id] = asyncio.Event()
     git, other = server.git(), server.git("other")
     await git.commit(STATIC_SITE_FILES)
-    await other.commit(STATIC_SITE_FILES)
-    process = await git.start("push", server.url("example"), "master")
-    await wait_for_build_output(server.controller)
-    result = await other("push", server.url("example"), "master")
-    assert result.status != 0
-    assert "another push to example is in progress" in result.text
-    server.controller.kill("job-0")
-    await asyncio.wait_for(process.communicate(), TIMEOUT_S)
+    await other.commit({"index.html": "unrelated"})
+    first = await git.start("push", server.url("example"), "master")
+    await _read_until(first, "Creating release")
+    second = await other.start("push", server.url("example"), "master")
+    await _read_until(second, "Waiting for a push by ")
+    gate.set()
+    await asyncio.wait_for(asyncio.gather(first.communicate(), second.communicate()), TIMEOUT_S)
+    assert (first.returncode, second.returncode) == (0, 1)
+    assert len(server.controller.releases) == 1
+
+
+async def test_review_app_is_deployed_during_a_push_to_its_parent_and_both_branches_are_stored(
+    server: GitTestServer,
+) -> None:
+    parent = server.controller.add_app("example", **{REVIEW_TEMPLATE_META_KEY: ""})
+    gate = server.controller.deploy_gates[parent.id] = asyncio.Event()
+    git, other = server.git(), server.git("other")
+    await git.commit(STATIC_SITE_FILES)
+    await other.commit({"index.html": "a fix"}, "fix")
+    first = await git.start("push", server.url("example"), "master")
+    await _read_until(first, "Creating release")
+    second = await other("push", server.url("example"), "fix")
+    assert second.status == 0, second.text
+    gate.set()
+    output, _ = await asyncio.wait_for(first.communicate(), TIMEOUT_S)
+    assert first.returncode == 0, output.decode()
+    shutil.rmtree(server.data_dir / f"{parent.id}.git")  # The clone must come from the bundles.
+    clone = server.git("clone")
+    assert (await clone("clone", server.url("example"), ".")).status == 0
+    assert (await clone("show", "origin/fix:index.html")).text == "a fix"
+    assert (clone.directory / "index.html").read_text() == STATIC_SITE_FILES["index.html"]
 
 
 async def test_unavailable_controller_is_reported(server: GitTestServer) -> None:

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from buildpack.errors import AppBuildFailed, DeploymentFailed
+from buildpack.errors import AppBuildFailed
 from buildpack.receive.cleanup import UNREFERENCED_RETENTION_S
 from buildpack.receive.remote.deploys import file_chunks
 from controller import tables
@@ -19,7 +19,7 @@ from controller.cli import archive
 from controller.model.apps import REVIEW_PARENT_META_KEY, App
 from controller.model.auth import Principal, PrincipalKind
 from controller.model.builds import UNRELEASED_DETAIL, BuildEvent, GitBranch, NewBuild, UploadInfo
-from controller.model.errors import BudgetExceeded
+from controller.model.errors import BudgetExceeded, DeploymentFailed
 from controller.server import uploads
 from controller.state import builds
 from controller.state.builds import BUILD_SERVICE, BuildClient
@@ -150,7 +150,7 @@ async def test_second_deploy_waits_until_the_first_is_cancelled(
         await read_until(first, "working")
         assert await anext(first) == BuildEvent(), "a silent build sends heartbeats"
         controller.command = real_command
-        await read_until(second := upload(client, app, site), "Waiting for another deploy")
+        await read_until(second := upload(client, app, site), "Waiting for a build by")
         assert list(controller.jobs) == ["job-0"]
     await async_wait_until("the first build is stopped", lambda: "job-0" in controller.stopped_jobs, TIMEOUT_S)
     assert "Application deployed" in await output_of(second)
@@ -197,7 +197,7 @@ async def test_failed_fetch_names_the_cause_and_token_does_not_follow_a_redirect
     assert not server.controller.releases
 
 
-async def test_fetch_for_a_review_app_locks_its_parent_and_gets_no_app_variables(
+async def test_fetch_for_a_review_app_locks_only_that_app_and_gets_no_app_variables(
     server: GitTestServer, cluster: GitTestCluster, client: BuildClient, app: App
 ) -> None:
     review = server.controller.add_app("review", **{REVIEW_PARENT_META_KEY: app.id})
@@ -207,7 +207,7 @@ async def test_fetch_for_a_review_app_locks_its_parent_and_gets_no_app_variables
         while "working" not in text:
             text += "".join((await anext(events)).lines)
         assert [entry.key for entry in (await store.range(tables.PUSH_LOCKS.prefix)).items] == [
-            tables.PUSH_LOCKS.key(app.id)
+            tables.PUSH_LOCKS.key(f"{review.id}/build")
         ]
         server.controller.kill("job-0")
         with pytest.raises(AppBuildFailed):

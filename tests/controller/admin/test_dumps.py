@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 from starlette.responses import Response
 
-from controller.admin.backup.dumps import FAILOVER_TIMEOUT_S, RootResourceClient
+from controller.admin.backup.dumps import FAILOVER_TIMEOUT_S, RootControllerClient
 from controller.model.errors import EngineFailed, ResourceNotReady
 from controller.model.jobs import AppJob
 from controller.model.resources import NewResourceJob
@@ -23,7 +23,7 @@ from tests.controller.fake_host import LAYERS, FakeHost
 
 
 @pytest.fixture
-async def resources(stand_ins: StandInCluster) -> RootResourceClient:
+async def resources(stand_ins: StandInCluster) -> RootControllerClient:
     async def start_job(request: server.RequestContext) -> AppJob:
         if request.path["name"] != "db":
             await asyncio.sleep(FAILOVER_TIMEOUT_S / 3)
@@ -34,7 +34,7 @@ async def resources(stand_ins: StandInCluster) -> RootResourceClient:
     await stand_ins.add_service(
         "controller", "one", [("POST", "/apps/shop/resources/{name}/jobs", start_job, NewResourceJob)]
     )
-    return RootResourceClient(stand_ins.clients)
+    return RootControllerClient(stand_ins.clients)
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ async def resources(stand_ins: StandInCluster) -> RootResourceClient:
 )
 async def test_dump_is_incomplete_unless_its_job_succeeds(
     stand_ins: StandInCluster,
-    resources: RootResourceClient,
+    resources: RootControllerClient,
     ending: list[frames.Frame],
     error: type[ServiceError],
     message: str,
@@ -78,7 +78,7 @@ async def test_dump_is_incomplete_unless_its_job_succeeds(
 
 
 async def test_load_splits_large_chunks_and_stops_its_job_if_the_archive_is_unreadable(
-    stand_ins: StandInCluster, resources: RootResourceClient
+    stand_ins: StandInCluster, resources: RootControllerClient
 ) -> None:
     def unreadable() -> Iterator[bytes]:
         yield b"start"
@@ -94,7 +94,7 @@ async def test_load_splits_large_chunks_and_stops_its_job_if_the_archive_is_unre
     assert host.jobs[spec.id].status != "running"
 
 
-async def test_dump_waits_only_as_long_as_a_failover_takes(resources: RootResourceClient) -> None:
+async def test_dump_waits_only_as_long_as_a_failover_takes(resources: RootControllerClient) -> None:
     started_s = clock.monotonic_s()
     with pytest.raises(ResourceNotReady):
         await asyncio.wait_for(anext(resources.dump("shop", "down")), 2 * FAILOVER_TIMEOUT_S)
@@ -105,6 +105,6 @@ async def test_backup_request_without_a_controller_is_only_a_warning(
     stand_ins: StandInCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for _ in ("not bootstrapped", "down"):
-        await asyncio.wait_for(RootResourceClient(stand_ins.clients).request_backup("db"), 60)
+        await asyncio.wait_for(RootControllerClient(stand_ins.clients).request_backup("db"), 60)
         assert capsys.readouterr().out.endswith("next scheduled backup: no controller is running\n")
         await stand_ins.add_service("controller", "down")

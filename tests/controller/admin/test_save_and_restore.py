@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.admin.backup import archive, restore, save
-from controller.admin.backup.dumps import RootResourceClient, completion_entry, dump_entry
+from controller.admin.backup.dumps import RootControllerClient, completion_entry, dump_entry
 from controller.admin.backup.records import read_records
 from controller.admin.backup.restore_app import restore_app
 from controller.admin.backup.restore_resources import AppResourceRestore, ClusterResourceRestore, saved_inventory
@@ -106,7 +106,7 @@ async def shop(stand_ins: StandInCluster, tmp_path: Path, monkeypatch: pytest.Mo
 async def test_cluster_is_restored_with_its_database_volumes_and_blobs(shop: ShopCluster) -> None:
     await shop.add_volume("logs", "one", b"lines")
     assert await shop.back_up() == 0
-    assert (shop.path.stat().st_mode & 0o777, archive.verify(shop.path).format) == (0o600, 4)
+    assert (shop.path.stat().st_mode & 0o777, archive.verify(shop.path).format) == (0o600, 5)
     assert [*shop.path.parent.iterdir()] == [shop.path]
     assert await shop.back_up() == 75
     await shop.stand_ins.add_host("two")
@@ -225,7 +225,7 @@ async def test_database_that_fails_to_start_is_deleted_and_its_app_stays_stopped
 
 
 async def test_load_splits_large_chunks_and_reports_the_error_of_the_job(shop: ShopCluster) -> None:
-    client = RootResourceClient(shop.stand_ins.clients)
+    client = RootControllerClient(shop.stand_ins.clients)
     assert await client.wait_until_ready(["orders"]) == {}
     await client.load(SHOP.id, "orders", iter([ROWS, b"end"]))
     assert shop.stand_ins.databases["orders"] == ROWS + b"end"
@@ -351,10 +351,10 @@ async def test_restore_writes_nothing_unless_its_database_fits_the_current_team(
     await tables.QUOTAS.put(store, "1", quota)
     await tables.APPS.put(store, SHOP.id, replace(SHOP, team_id="1"))
     shop.api.quota = QuotaStatus(quota=quota, usage={"job_count": 3})
-    revision = (await store.range("/")).revision
+    items = (await store.range("/")).items
     with pytest.raises(Conflict, match="nothing was restored: team blue would use jobs=4"):
         await restore_app(shop.stand_ins.run_dir, shop.path, "shop", may_overwrite=True)
-    assert (await store.range("/")).revision == revision
+    assert (await store.range("/")).items == items
     shop.api.quota = QuotaStatus(quota=quota, usage={"job_count": 2})
     await restore_app(shop.stand_ins.run_dir, shop.path, "shop", may_overwrite=True)
     assert (await shop.variables())["new"] == "REDIS_URL"

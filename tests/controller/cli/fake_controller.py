@@ -39,7 +39,7 @@ from controller.model.routes import Maintenance, NewRoute, RouteChange, RouteUrl
 from controller.model.ssh_keys import NewSshKey, SshKey
 from controller.model.volumes import AppVolume
 from controller.server.changes import edits
-from controller.server.changes.operations import deployment_result
+from controller.server.changes.pipeline import deployment_result
 from controller.state.admission import specs
 from discovery import clock
 from discovery.wire.attach import frames
@@ -541,8 +541,6 @@ class FakeControllerApi:
             ("GET", "/apps/{app}/resource-env", self.get_resource_env, None),
             ("POST", "/apps/{app}/resources/{resource}/jobs", self.create_resource_job, NewResourceJob),
             ("GET", "/resources/{resource}", self.get_resource, None),
-            ("POST", "/resources/{resource}/logins", self.get_resource, None),
-            ("DELETE", "/resources/{resource}/logins", self.get_resource, None),
             ("GET", "/apps/{app}/image", self.get_image, None),
             ("GET", "/apps/{app}/releases", self.list_releases, None),
             ("POST", "/apps/{app}/releases", self.create_release, NewRelease),

@@ -522,18 +522,21 @@ def test_database_options_reach_the_request(
         ("pg restore --from-url", jobs, {"source_url": "postgres://a/b", "replaces_data": False}),
         ("pg restore -f ca.pem --clean -y", jobs, {"source_url": "", "replaces_data": True}),
         ("pg fork --memory 1G --disk 2G", "POST /apps/shop/resources", sizes),
-        (
-            "resource add redis --memory 1G --disk 2G --dedicated",
-            "POST /apps/shop/resources",
-            sizes | {"is_dedicated": True},
-        ),
-        ("resource attach shop-db --as A --force", "PUT /apps/shop/resources/shop-db", {"may_displace": True}),
     ]
     for line, request, fields in cases:
         controller.script(request, Invalid("recorded"))
         assert "recorded" in flynn(*line.split()).err, line
         ((_, body),) = controller.changes()
         assert {name: body[name] for name in fields} == fields, line
+    for line, fields in {
+        "resource add redis --memory 1G --disk 2G --dedicated": sizes | {"is_dedicated": True},
+        "resource attach shop-db --as A --force": {"may_displace": True},
+        "pg fork --as COPY": {"variable": "COPY_URL"},
+    }.items():
+        controller.script("POST /resource-commands", Invalid("recorded"))
+        assert "recorded" in flynn(*line.split()).err, line
+        ((_, body),) = controller.changes()
+        assert {name: body["command"]["new"][name] for name in fields} == fields, line
 
 
 def test_app_is_created_in_a_team_and_an_older_release_is_scaled(

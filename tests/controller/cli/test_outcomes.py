@@ -16,15 +16,16 @@ from msgspec.structs import replace
 from controller.cli import ssh
 from controller.cli.config import ClientConfig, ClusterProfile
 from controller.cli.resources.backups import format_gap, format_restorable
-from controller.cli.resources.operations import format_destination
 from controller.cli.session import RECONNECT_TIMEOUT_S
 from controller.model.apps import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App, DeletedApp
 from controller.model.auth import CallerInfo, Principal, PrincipalKind, UserInfo
 from controller.model.builds import ImageRegistry
 from controller.model.deployments import Deployment, RenamePlan
+from controller.model.errors import DeploymentInProgress
 from controller.model.formations import AutoscaleChange, AutoscaleRule, AutoscaleStatus, SleepStatus
 from controller.model.jobs import AppJob
 from controller.model.metrics import DeployMark, MetricSeries
+from controller.model.progress import format_destination
 from controller.model.releases import HIDDEN_VALUE, IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY, ProcessType
 from controller.model.resources import BackupKey, BackupReport, ResourceInfo, StoredBackup
 from controller.model.routes import RouteUrl
@@ -193,12 +194,13 @@ def test_failed_restart_or_rename_is_an_error(flynn: FlynnRunner, controller: Sc
         ("restart", f"POST {APP}/restart", DEPLOYMENT, "/deployments/d/events"),
         ("volume backups create a", f"POST {APP}/volumes/a/backups", None, f"{APP}/volume-backups"),
         ("volume move a b", f"PUT {APP}/volumes/a/node", [AppVolume(name="a", host_id="a")], f"{APP}/volumes"),
-        ("resource add postgres", f"POST {APP}/resources", replace(DATABASE, state="copying"), "/resources/shop-db"),
+        ("pg fork", f"POST {APP}/resources", replace(DATABASE, state="copying"), "/resources/shop-db"),
     ],
 )
 def test_wait_ends_after_a_long_outage(
     flynn: FlynnRunner, controller: ScriptedController, line: str, change: str, response: object, path: str
 ) -> None:
+    controller.resources["shop-db"] = DATABASE
     controller.script(change, response)
     controller.script(f"GET {path}", *[DOWN] * 200, Invalid("waited too long"))
     failure(flynn, line, 69)
@@ -271,8 +273,6 @@ def test_resource_commands_wait_for_the_server_and_never_repeat_a_fork(
     controller.script("GET /resources/shop-db", replace(DATABASE, state="failed", message="crash"))
     for line, request in {
         "pg promote -y": "POST /resources/shop-db/promotions",
-        "resource attach postgres": f"PUT {APP}/resources/shop-db",
-        "resource rotate": "POST /resources/shop-db/logins",
         "pg restore --at 1970-01-02 --dedicated": f"POST {APP}/resources",
     }.items():
         controller.script(request, replace(DATABASE, state="unavailable"))
@@ -283,26 +283,18 @@ def test_resource_commands_wait_for_the_server_and_never_repeat_a_fork(
         {"resource": "shop-db", "is_from_backup": True, "target_at": 86400},
     )
     controller.add_release("shop")
-    for line, code, deployment_count in (("pg fork", 69, 0), ("pg fork --as COPY", 0, 1)):
-        controller.script(f"POST {APP}/resources", DOWN, DATABASE)
-        assert (flynn(*line.split()).code, len(controller.deployments)) == (code, deployment_count)
+    controller.script(f"POST {APP}/resources", DOWN, DATABASE)
+    assert flynn("pg", "fork").code == 69
     flynn.ok("pg", "fork")
-    assert len(controller.deployments) == 1
+    assert not controller.deployments
 
 
-def test_resize_waits_until_every_member_is_up_in_a_new_job(flynn: FlynnRunner, controller: ScriptedController) -> None:
-    controller.resources["shop-db"] = DATABASE
-    first, second = replace(JOB, id="j3"), replace(JOB, id="j2", type="other")
-    steps = [
-        [JOB, second],
-        [first, second],
-        [first, replace(second, id="j4", state="starting")],
-        [first, replace(second, id="j4")],
-    ]
-    controller.script("GET /resources/shop-db/jobs", *steps)
-    controller.script("POST /resources/shop-db/limits", replace(DATABASE, memory_bytes=2**32))
-    assert lines(flynn, "resource resize --memory 4G") == ["shop-db has memory 4G and disk 2G"]
-    assert sum(request.line.endswith("/jobs") for request in controller.received) == len(steps)
+def test_command_waits_for_the_lock_and_names_its_holder(flynn: FlynnRunner, controller: ScriptedController) -> None:
+    locked = DeploymentInProgress("locked", lock_holder="change 1 by alice")
+    controller.script(f"POST {APP}/restart", locked, locked, Invalid("its turn"))
+    result = flynn("restart")
+    assert result.err.count("Waiting for change 1 by alice") == 1
+    assert "its turn" in result.err
 
 
 def test_scale_waits_for_healthy_jobs_of_the_current_release(

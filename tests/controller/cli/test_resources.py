@@ -163,20 +163,6 @@ def test_dump_and_restore_refuse_a_terminal(
         assert "a terminal" in flynn("pg", command).err
 
 
-def test_rotation_revokes_the_old_login_only_after_every_app_was_deployed(
-    flynn: FlynnRunner, controller: FakeControllerApi, app: None
-) -> None:
-    controller.add_app("worker")
-    controller.add_release("worker")
-    controller.add_resource("shop-redis", "redis", {"shop": "CACHE_URL", "worker": "REDIS_URL"})
-    controller.faults.add("deployment_fails")
-    assert "both logins still work" in flynn("resource", "rotate", "CACHE").err
-    controller.faults.clear()
-    flynn.ok("resource", "rotate", "CACHE")
-    assert [request for request in controller.requests if "DELETE" in request] == controller.requests[-1:]
-    assert len({item.app_id for item in controller.deployments if item.status == "complete"}) == 2
-
-
 def test_env_shows_resource_variables_and_refuses_to_change_them(
     flynn: FlynnRunner, controller: FakeControllerApi, app: None
 ) -> None:

@@ -15,6 +15,7 @@ from controller.model.deployments import NewDeployment, RenamePlan
 from controller.model.errors import AppProtected, TlsRequired
 from controller.model.formations import Scale
 from controller.model.jobs import NewJob
+from controller.model.permissions import Permission
 from controller.model.releases import NewRelease, ProcessType, Release, ReleaseRef
 from controller.model.routes import NewRoute, RouteChange
 from controller.model.schedules import NewSchedule
@@ -138,7 +139,7 @@ async def test_cluster_key_cannot_change_system_apps(
         ("POST", "/apps/{app}/routes/{route}"): RouteChange(is_sticky=True),
         ("DELETE", "/apps/{app}/routes/{route}"): None,
     }
-    table = [endpoint for endpoint in ENDPOINTS if "{app}" in endpoint.path]
+    table = [item for item in ENDPOINTS if "{app}" in item.path and item.permission is not Permission.CODE_DEPLOY]
     mutating_endpoints = [endpoint for endpoint in table if endpoint.method != "GET" or endpoint.kind == "websocket"]
     assert {(endpoint.method, endpoint.path) for endpoint in mutating_endpoints} == bodies.keys()
     names = dict.fromkeys(("job", "name", "resource", "route", "schedule", "type", "user", "volume"), "x")

@@ -19,6 +19,7 @@ from controller.model.apps import NewApp
 from controller.model.auth import RoleGrant
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES
+from controller.model.endpoints.changes import LIST_CHANGES
 from controller.model.jobs import NewJob
 from controller.model.logs import LogDrainInfo
 from controller.model.rehearsals import RehearsalReport, TableImpact
@@ -50,7 +51,8 @@ async def apply(web: PageClient, client: FullControllerClient, **form: object) -
 
 async def deployed_env(client: FullControllerClient) -> dict[str, str]:
     async def is_finished() -> bool:
-        return all(deployment.finished_at for deployment in await client.deployments("example"))
+        has_change = any(change.state == "running" for change in await client.send(LIST_CHANGES()))
+        return not has_change and all(deployment.finished_at for deployment in await client.deployments("example"))
 
     await async_wait_until("the deployment has finished", is_finished)
     return (await client.release("example", (await client.app("example")).release_id)).env

@@ -50,7 +50,7 @@ async def test_build_survives_a_reload_is_private_and_can_be_retried(
 ) -> None:
     images, may_end = [], asyncio.Event()
 
-    async def build(app: App, new: NewBuild, requester: str) -> AsyncIterator[BuildEvent]:
+    async def build(app: App, new: NewBuild, requester: str, **_: bool) -> AsyncIterator[BuildEvent]:
         images.append(new.image_reference)
         yield BuildEvent(lines=("\x1b[1m<b>pulling</b>",))
         await may_end.wait()
@@ -160,7 +160,7 @@ async def test_attempt_is_private_and_keeps_its_token_only_for_the_same_reposito
 ) -> None:
     builds = []
 
-    def build(app: App, new: NewBuild, requester: str) -> None:
+    def build(app: App, new: NewBuild, requester: str, **_: bool) -> None:
         builds.append(new)
         raise Invalid("no such repository")
 

@@ -163,7 +163,7 @@ async def set_up_app(request: ApiRequest[AppSetup]) -> AppSetupResult:
     return await setup.set_up_app(request.backend.store, request.backend.resources, request.app, request.body)
 
 
-@endpoints.add(RENAME_APP)
+@endpoints.add(RENAME_APP, takes_app_lock=True)
 async def rename_app(request: ApiRequest[AppRename]) -> Deployment:
     """Start the deployment that renames an app."""
     request.check_stored_bytes()

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from controller import tables
+from controller.model.auth import PrincipalKind
 from controller.model.changes import Change, ChangeEvent
 from controller.model.config_patch import ConfigPatch
 from controller.model.endpoints.changes import CANCEL_CHANGE, GET_CHANGE, LIST_CHANGES, PATCH_CONFIG, WATCH_CHANGE
@@ -29,7 +30,9 @@ async def submit(
 ) -> Change:
     """Validate a change with `prepare` and store it. A repeated request only returns the change of the first one."""
     store, submitter, app = request.backend.store.raw, request.submitter, request.target_app
-    id = records.change_id(submitter, f"{kind} {app.id if app else ''}", request_id)
+    # git-receive acts for all teams, and one of them must not use up the budget of the others.
+    team_id = (app.team_id or "") if app and request.principal.kind is PrincipalKind.PUSH_KEY else ""
+    id = records.change_id(submitter, f"{kind} {app.id if app else ''}", request_id, team_id=team_id)
     if existing := await tables.CHANGES.get(store, id):
         request.audit.details["change"] = id
         return await records.with_whole_outcome(store, existing.change)
@@ -97,4 +100,5 @@ async def cancel_change(request: ApiRequest[None]) -> None:
     store, id = request.backend.store.raw, request.http.path["change"]
     if not is_own_change(request, await records.read_change(store, id)):
         check_permission(request.principal, Permission.DEPLOYMENT_CREATE, request.target)
-    await records.cancel_change(store, id)
+    if not (request.http.query_flag("if_harmless") and await records.has_effects(store, id)):
+        await records.cancel_change(store, id)

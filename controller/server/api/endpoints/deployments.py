@@ -35,7 +35,7 @@ from controller.state.rollout import begin_restart
 from discovery.wire.errors import Invalid
 
 PUSH_DIAGNOSIS_WINDOW_S = 600.0
-"""git-receive may not read an app's log, except for the end of that of a job which is at most this old."""
+"""git-receive may not read an app's log. A deploy quotes the end of that of a job which is at most this old."""
 
 endpoints = EndpointGroup()
 
@@ -46,7 +46,7 @@ async def list_deployments(request: ApiRequest[None]) -> list[Deployment]:
     return await request.backend.deployments.list_deployments(request.app.id)
 
 
-@endpoints.add(CREATE_DEPLOYMENT)
+@endpoints.add(CREATE_DEPLOYMENT, takes_app_lock=True)
 async def create_deployment(request: ApiRequest[NewDeployment]) -> Deployment:
     """Deploy a release."""
     backend, app, new = request.backend, request.app, request.body
@@ -76,7 +76,7 @@ async def create_deployment(request: ApiRequest[NewDeployment]) -> Deployment:
         return await rollout.begin(backend.store, app, release, new)
 
 
-@endpoints.add(RESTART_JOBS)
+@endpoints.add(RESTART_JOBS, takes_app_lock=True)
 async def restart_jobs(request: ApiRequest[NewRestart]) -> Deployment:
     """Replace an app's jobs one at a time, without a new release."""
     await request.backend.jobs.wait_for_hosts()
@@ -104,7 +104,7 @@ async def diagnose_release(request: ApiRequest[None]) -> ReleaseDiagnosis:
     if not (release_id := request.http.query.get("release") or app.release_id):
         return ReleaseDiagnosis()
     release = await backend.store.release(app.id, release_id)
-    age_max_s = PUSH_DIAGNOSIS_WINDOW_S if request.principal.kind is PrincipalKind.PUSH_KEY else math.inf
+    age_max_s = PUSH_DIAGNOSIS_WINDOW_S if request.principal.kind is PrincipalKind.CODE_DEPLOY else math.inf
     job = failing_job(backend.hosts, release, has_answered=bool(status), age_max_s=age_max_s)
     if job is None:
         return ReleaseDiagnosis()

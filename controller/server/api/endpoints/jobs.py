@@ -7,9 +7,8 @@ from starlette.responses import Response
 
 from controller.model.builds import DEPLOY_JOB_TIMEOUT_S
 from controller.model.endpoints.jobs import ATTACH_JOB, EXEC_IN_JOB, GET_JOB, LIST_JOBS, RUN_JOB, STOP_JOB, WATCH_JOB
-from controller.model.jobs import AppJob, NewJob
+from controller.model.jobs import POSTDEPLOY_PURPOSE, AppJob, NewJob
 from controller.model.releases import RELEASE_PROCESS
-from controller.server.api.push_access import PUSH_JOB_PURPOSES
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
 from controller.server.execs import relay_exec
 from controller.server.pulls import registry_files
@@ -34,7 +33,8 @@ async def run_job(request: ApiRequest[NewJob]) -> AppJob:
     if new.release_id and RELEASE_PROCESS in (new.labels.get("purpose"), new.process_type):
         await check_rehearsed(store, app, await store.release(app.id, new.release_id))
     files = await registry_files(request.backend.store, request.body)
-    is_deploy_job = request.body.labels.get("purpose") in PUSH_JOB_PURPOSES
+    is_script = new.labels.get("purpose") in (RELEASE_PROCESS, POSTDEPLOY_PURPOSE)
+    is_deploy_job = is_script or new.labels.get("purpose") == "build"
     if request.body.inherits_env and not is_deploy_job and (references := references_in(request.body.env)):
         store, release_id = request.backend.store, request.body.release_id or request.app.release_id
         release = await store.release(request.app.id, release_id) if release_id else None
@@ -45,7 +45,8 @@ async def run_job(request: ApiRequest[NewJob]) -> AppJob:
         from controller.state.restore_points import record_restore_point  # Many clusters have no release command.
 
         notices = await record_restore_point(request.backend.store, request.app, request.body.release_id)
-    job = await request.backend.jobs.run(request.app, request.body, files, timeout_s=timeout_s)
+    is_migration = is_script or (request.is_local and bool(new.process_type))  # A change runs compose's tasks.
+    job = await request.backend.jobs.run(app, new, files, timeout_s=timeout_s, is_migration=is_migration)
     return replace(job, notices=tuple(notices))
 
 

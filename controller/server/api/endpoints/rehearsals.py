@@ -38,7 +38,7 @@ async def create_rehearsal(request: ApiRequest[NewRehearsal]) -> Change:
         if not release.artifact_ids or release.number <= (await current_release(store, app)).number:
             hint = "only a release with code that is newer than the current one can be rehearsed"
             raise Invalid(f"v{release.number} cannot be rehearsed", hint=hint)
-        # The change that deploys the release may be waiting for this one, so this one must not wait for it.
+        # It only reads the app, and its fork has a lock of its own.
         new = replace(request.body, release_id=release.id)
         return NewChange(summary=f"rehearse v{release.number}", input=new, app=app, is_queued=False)
 

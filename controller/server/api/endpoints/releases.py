@@ -82,8 +82,8 @@ async def admit_release(request: ApiRequest[NewRelease], forecast: PlanForecast 
     release = await with_referenced_values(
         request, release, current, team_references({name: text} for name, text in added)
     )
-    # git-receive only copies admitted variables. Compose fetches an app's code before it adds the resources.
-    if request.principal.kind is not PrincipalKind.PUSH_KEY and PLACEHOLDER_PROCESS not in release.processes:
+    # New code only copies admitted variables. Compose fetches an app's code before it adds the resources.
+    if request.principal.kind is not PrincipalKind.CODE_DEPLOY and PLACEHOLDER_PROCESS not in release.processes:
         planned = forecast.providers_by_variable(app.id) if forecast else {}
         await check_references(store, app, added, planned, release)
     reason = release_history.creation_reason(release, current)
@@ -110,7 +110,7 @@ async def get_current_release(request: ApiRequest[None]) -> Release:
     return _for_caller(request, await current_release(request.backend.store, request.app))
 
 
-@endpoints.add(SET_CURRENT_RELEASE)
+@endpoints.add(SET_CURRENT_RELEASE, takes_app_lock=True)
 async def set_current_release(request: ApiRequest[ReleaseRef]) -> Release:
     """Set an app's current release without deploying it."""
     release = await prepare_release(request)
@@ -183,7 +183,8 @@ async def prepare_release(request: ApiRequest[ReleaseRef] | ApiRequest[NewDeploy
                 f"v{entry.number} never served traffic: {entry.error}",
                 hint="run `flynn release` to find a release that was deployed successfully",
             )
-    rollback_release = rollout.rollback_release(app, release, current, new_id())
+    restores_settings = isinstance(ref, NewDeployment) and bool(ref.restores_settings)
+    rollback_release = rollout.rollback_release(app, release, current, new_id(), restores_settings=restores_settings)
     rollback_release = await with_referenced_values(request, rollback_release, current, release.referenced_values or ())
     request.check_stored_bytes(is_recovery=True)
     await _admit_again(backend, app, rollback_release)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
 from controller.appliances.providers.registry import find_provider
+from controller.model.changes import Change
 from controller.model.endpoints.resources import (
     ADD_LOGIN,
     ADD_RESOURCE,
@@ -28,12 +30,14 @@ from controller.model.endpoints.resources import (
     RESIZE_RESOURCE,
     RESTART_SERVER,
     REVOKE_OLD_LOGIN,
+    RUN_RESOURCE_COMMAND,
     RUN_RESOURCE_JOB,
     UPDATE_PROVIDER_IMAGE,
 )
 from controller.model.jobs import AppJob
 from controller.model.permissions import Permission
 from controller.model.releases import HIDDEN_VALUE
+from controller.model.resource_commands import RESOURCE_KIND, ResourceRequest
 from controller.model.resources import (
     ApplianceResize,
     BackupKey,
@@ -45,9 +49,11 @@ from controller.model.resources import (
     NewResourceJob,
     ResourceInfo,
 )
+from controller.server.api.endpoints.changes import submit
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.api.targets import resource_owners
 from controller.server.api.tenancy import is_root_transfer
+from controller.server.changes.resources import prepare_command
 from discovery.wire.errors import Forbidden
 
 endpoints = EndpointGroup()
@@ -72,7 +78,7 @@ async def add_resource(request: ApiRequest[NewResource]) -> ResourceInfo:
     return await _for_caller(request, await request.backend.resources.add(request.app, request.body))
 
 
-@endpoints.add(ATTACH_RESOURCE)
+@endpoints.add(ATTACH_RESOURCE, takes_app_lock=True)
 async def attach_resource(request: ApiRequest[NewAttachment]) -> ResourceInfo:
     """Attach a resource to an app, or recover a removed one."""
     return await _for_caller(
@@ -80,12 +86,18 @@ async def attach_resource(request: ApiRequest[NewAttachment]) -> ResourceInfo:
     )
 
 
-@endpoints.add(DETACH_RESOURCE)
+@endpoints.add(DETACH_RESOURCE, takes_app_lock=True)
 async def detach_resource(request: ApiRequest[None]) -> ResourceInfo:
     """Detach a resource from an app. A resource that no app uses is deleted after seven days."""
     return await _for_caller(
         request, await request.backend.resources.detach(request.app, request.http.path["resource"])
     )
+
+
+@endpoints.add(RUN_RESOURCE_COMMAND)
+async def run_resource_command(request: ApiRequest[ResourceRequest]) -> Change:
+    """Start a change that adds, attaches, removes, rotates, resizes or restarts a resource, and restarts its apps."""
+    return await submit(request, RESOURCE_KIND, request.body.request_id, partial(prepare_command, request.body))
 
 
 @endpoints.add(RUN_RESOURCE_JOB)
@@ -125,7 +137,7 @@ async def purge_resource(request: ApiRequest[None]) -> None:
     await request.backend.resources.purge(request.http.path["resource"])
 
 
-@endpoints.add(RESIZE_RESOURCE)
+@endpoints.add(RESIZE_RESOURCE, takes_app_lock=True)
 async def resize_resource(request: ApiRequest[ApplianceResize]) -> ResourceInfo:
     """Change the memory limit or the volume size of a resource's server."""
     await check_server_access(request)
@@ -134,7 +146,7 @@ async def resize_resource(request: ApiRequest[ApplianceResize]) -> ResourceInfo:
     )
 
 
-@endpoints.add(RESTART_SERVER)
+@endpoints.add(RESTART_SERVER, takes_app_lock=True)
 async def restart_server(request: ApiRequest[None]) -> ResourceInfo:
     """Restart a resource's server, one member at a time."""
     await check_server_access(request)
@@ -156,13 +168,13 @@ async def recover_resource(request: ApiRequest[NewRecovery]) -> ResourceInfo:
     return await _for_caller(request, info)
 
 
-@endpoints.add(ADD_LOGIN)
+@endpoints.add(ADD_LOGIN, takes_app_lock=True)
 async def add_login(request: ApiRequest[None]) -> ResourceInfo:
     """Add a second login and give it to the resource's apps."""
     return await _for_caller(request, await request.backend.resources.add_login(request.http.path["resource"]))
 
 
-@endpoints.add(REVOKE_OLD_LOGIN)
+@endpoints.add(REVOKE_OLD_LOGIN, takes_app_lock=True)
 async def revoke_old_login(request: ApiRequest[None]) -> ResourceInfo:
     """Revoke the older login and end its sessions."""
     return await _for_caller(request, await request.backend.resources.revoke_old_login(request.http.path["resource"]))

@@ -27,14 +27,14 @@ async def list_volumes(request: ApiRequest[None]) -> list[AppVolume]:
     return await request.backend.volumes.list_volumes(request.app)
 
 
-@endpoints.add(RESET_VOLUME)
+@endpoints.add(RESET_VOLUME, takes_app_lock=True)
 async def reset_volume(request: ApiRequest[None]) -> None:
     """Replace a volume with an empty one."""
     await request.backend.jobs.wait_for_hosts()
     await request.backend.volumes.reset(request.app, request.http.path["volume"])
 
 
-@endpoints.add(MOVE_VOLUME)
+@endpoints.add(MOVE_VOLUME, takes_app_lock=True)
 async def move_volume(request: ApiRequest[MoveVolume]) -> list[AppVolume]:
     """Start moving a volume to another node."""
     await request.backend.jobs.wait_for_hosts()
@@ -71,7 +71,7 @@ async def request_volume_verification(request: ApiRequest[None]) -> None:
     await request.backend.volume_backups.request(request.app, request.http.path["volume"], "verify")
 
 
-@endpoints.add(REQUEST_VOLUME_RESTORE)
+@endpoints.add(REQUEST_VOLUME_RESTORE, takes_app_lock=True)
 async def request_volume_restore(request: ApiRequest[NewVolumeRestore]) -> None:
     """Request that a volume be replaced with one of its backups."""
     await request.backend.volume_backups.restore(request.app, request.http.path["volume"], request.body)

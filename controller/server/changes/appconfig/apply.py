@@ -105,7 +105,7 @@ async def run_apply(run: ChangeRun) -> None:
     if run.is_resumed:
         await _delete_trial_app(run)
     if app := await find_app(api, request.app or request.config.name):
-        await operations.wait_for_deployments(run, app.id)
+        await operations.wait_until_idle(run, app.id)
     if run.change.app_id not in ("", app and app.id):  # It must not create a deleted or renamed app again.
         raise _outdated(run.change.app)
     plan = await plan_request(api, request)
@@ -204,10 +204,10 @@ async def apply_plan(run: ChangeRun, plan: ConfigPlan, *, team: str = "", upload
         await run.perform(name, [ChangeStep(_CREATION, create)], later=describe_plan(plan)[1:])
         run.print(f"Created {name}")
         plan = _with_snapshot(plan, await read_snapshot(api, name))
+        await run.lock_new_app(plan.snapshot.app.id)
     elif plan.target.resources:  # Another app's plan may have created a shared resource.
         snapshot = dataclasses.replace(plan.snapshot, resources=await api.send(LIST_RESOURCES()))
         plan = dataclasses.replace(plan, snapshot=snapshot)
-    await operations.wait_for_deployments(run, plan.snapshot.app.id)
     if (await api.send(GET_APP(plan.snapshot.app.id))).release_id != plan.snapshot.app.release_id:
         raise _outdated(name)
     steps = [ChangeStep(step.description, partial(step.action, run)) for step in plan_steps(plan, upload_id)]

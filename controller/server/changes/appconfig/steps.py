@@ -46,7 +46,9 @@ from controller.server.changes.appconfig.diff import route_label
 from controller.server.changes.appconfig.planning import RESTART_META_KEY, ConfigPlan
 from controller.server.changes.appconfig.reading import read_counts
 from controller.server.changes.appconfig.snapshot import convert, route_config, route_request, target_release
+from controller.server.changes.code import deploy_build
 from controller.server.changes.operations import WITHOUT_SECRETS
+from controller.server.changes.pipeline import deploy_release
 from controller.server.changes.run import ChangeRun
 from router.types import Route
 
@@ -182,11 +184,11 @@ def _release_steps(plan: ConfigPlan, upload_id: str) -> Iterator[PlannedStep]:
         action = partial(deploy_staged, app, new, build)
         if plan.fetched_release:
             new = with_image_of(new, plan.fetched_release)
-            action = partial(operations.deploy_release, app_id=app.id, current=old, new=new)
+            action = partial(deploy_release, app_id=app.id, current=old, new=new)
         yield PlannedStep(description, CREATE_BUILD(app.id, body=build), action)
     elif _needs_restart(plan) or (new.env, new.processes) != (old.env, old.processes):
         call = CREATE_DEPLOYMENT(app.id, body=NewDeployment(release_id="")) if old.artifact_ids else None
-        deploy = partial(operations.deploy_release, app_id=app.id, current=old, new=new)
+        deploy = partial(deploy_release, app_id=app.id, current=old, new=new)
         yield PlannedStep("release the variables and process types", call, deploy)
 
 
@@ -203,7 +205,7 @@ async def deploy_staged(
     """Deploy settings together with new code, because the old code may not run with them."""
     settings = replace(new, artifact_ids=(), meta={STAGED_ON_META_KEY: app.release_id})
     staged = await operations.create_release(run.api, app.id, app.release_id, settings)
-    await operations.deploy_build(run, app.id, replace(build, staged_release_id=staged.id), on_line)
+    await deploy_build(run, app.id, replace(build, staged_release_id=staged.id), on_line)
 
 
 def _count_steps(plan: ConfigPlan) -> Iterator[PlannedStep]:

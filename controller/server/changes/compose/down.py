@@ -64,7 +64,6 @@ async def run_down(run: ChangeRun) -> None:
 
 async def stop_types(run: ChangeRun, app_id: str, types: Collection[str] | None = None) -> None:
     """Scale some or all process types to zero, and wait until their jobs have ended."""
-    await operations.wait_for_deployments(run, app_id)
     if not (release_id := (await run.api.send(GET_APP(app_id))).release_id):
         return
     release = await run.api.send(GET_RELEASE(app_id, release_id, query=operations.WITHOUT_SECRETS))

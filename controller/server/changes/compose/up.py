@@ -163,7 +163,7 @@ class _ProjectDeployer:
 
     async def _plan(self) -> ProjectPlan:
         for main, app in (await self._apps()).items():
-            await operations.wait_for_deployments(self._run, app.id)
+            await operations.wait_until_idle(self._run, app.id)
             if self._is_new(app) or self._run.recall(f"pulled {main}"):
                 self._planner.pulled_services.add(main)
         plan = await self._planner.plan()
@@ -238,7 +238,8 @@ class _ProjectDeployer:
         for main, plan in project.apps.items():
             config = plan.target
             if not plan.snapshot.app.id:
-                await self._api.send(CREATE_APP(body=self._new_app(config.name, main)))
+                app = await self._api.send(CREATE_APP(body=self._new_app(config.name, main)))
+                await self._run.lock_new_app(app.id)
             # A single deployment fails harmlessly by itself. A trial build would have no cache.
             is_harmless = is_one_change and not plan.has_early_changes
             checks_image = config.source and config.source.image and not is_harmless

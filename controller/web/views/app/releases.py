@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from controller.model.deployments import NewDeployment
-from controller.model.endpoints.deployments import CREATE_DEPLOYMENT
+from controller.model.config_patch import ConfigPatch, Rollback
+from controller.model.endpoints.changes import PATCH_CONFIG
 from controller.model.endpoints.formations import GET_WAITING_REASONS
 from controller.model.endpoints.jobs import LIST_JOBS
 from controller.model.endpoints.rehearsals import LIST_REHEARSALS
@@ -53,8 +53,8 @@ def _rollback_question(current: Release | None, target: Release) -> str:
 @pages.add("POST", "/apps/{app}/releases/{release}/rollback", Permission.DEPLOYMENT_CREATE)
 async def roll_back(request: PageRequest) -> Response:
     """The controller refuses the rollback unless `base_id`, for which the user confirmed it, is still current."""
-    new = NewDeployment(release_id=request.http.path["release"], base_id=request.text("base_id"))
-    if new.release_id == request.app.release_id:
+    rollback = Rollback(release_id=request.http.path["release"], base_id=request.text("base_id"))
+    if rollback.release_id == request.app.release_id:
         raise Conflict("this is already the current release", hint="choose an earlier one")
-    await request.api.send(CREATE_DEPLOYMENT(request.app.id, body=new))
+    await request.api.send(PATCH_CONFIG(request.app.id, body=ConfigPatch(rollback=rollback)))
     return request.redirect(fill_path("/apps/{}/releases", request.app.name), "The rollback has started.")

@@ -7,16 +7,15 @@ from typing import Any
 
 import pytest
 
-from buildpack.receive.pipeline.types import BuildSettings, BuildSource
+from buildpack.receive.pipeline.release import Releaser
+from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource, ProgressCallback
+from buildpack.types import BuildResult
 from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App, NewApp
-from controller.model.endpoints.base import JsonCall
-from controller.model.endpoints.routes import PROBE_APP
-from controller.model.releases import NewArtifact
-from controller.model.routes import AppProbe
-from discovery.wire.errors import ServiceError
-from hostd.types import JobSpec
+from controller.model.endpoints.artifacts import CREATE_ARTIFACT
+from controller.model.releases import NewArtifact, Release
+from hostd.types import ImageDefaults, JobSpec
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import (  # noqa: F401 — fixtures and a hook
     PUSH_KEY,
@@ -24,11 +23,13 @@ from tests.controller.conftest import (  # noqa: F401 — fixtures and a hook
     controller,
     discovery,
     host,
+    probes,
     pytest_asyncio_loop_factories,
     short_dir,
     signer_in_process,
 )
-from tests.controller.fake_host import LAYERS, FakeHost
+from tests.controller.fake_host import DIGEST, LAYERS, FakeHost
+from tests.controller.probes import ScriptedProbes
 from tests.rootfs.tars import file, tar_of
 from tests.support.waiting import async_wait_until
 
@@ -40,30 +41,14 @@ class ProgressLines(list[str]):
         self.append(line)
 
 
-class ScriptedProbeClient(ControllerClient):
-    """Answers probes from a list and repeats its last entry, because the jobs of a fake host serve no requests."""
-
-    def __init__(self, address: str, *probes: AppProbe | ServiceError) -> None:
-        super().__init__(address, PUSH_KEY)
-        self.probes = list(probes)
-
-    async def send(self, call: JsonCall[Any], *, timeout_s: float | None = None) -> Any:
-        if call.endpoint is not PROBE_APP or not self.probes:
-            return await super().send(call, timeout_s=timeout_s)
-        probe = self.probes.pop(0) if len(self.probes) > 1 else self.probes[0]
-        if isinstance(probe, ServiceError):
-            raise probe
-        return probe
-
-
 @pytest.fixture
 def report() -> ProgressLines:
     return ProgressLines()
 
 
 @pytest.fixture
-async def push_client(controller: ControllerDaemon) -> AsyncIterator[ControllerClient]:  # noqa: F811
-    async with ScriptedProbeClient(f"http://127.0.0.1:{controller.port}", AppProbe()) as push_client:
+async def push_client(controller: ControllerDaemon, probes: ScriptedProbes) -> AsyncIterator[ControllerClient]:  # noqa: F811
+    async with ControllerClient(f"http://127.0.0.1:{controller.port}", PUSH_KEY) as push_client:
         yield push_client
 
 
@@ -92,3 +77,23 @@ async def next_job(fake_host: FakeHost) -> JobSpec:
     )
     spec: JobSpec = jobs[0].spec
     return spec
+
+
+async def built_image(
+    api: ControllerClient, processes: dict[str, str], postdeploy: str = "", boot_s: int = 1
+) -> BuildOutput:
+    image = ImageDefaults(entrypoint=("up-after", str(boot_s)), cmd=("default",), volumes=("/data",))
+    result = BuildResult(buildpack="", processes=processes, image=image, image_digest=DIGEST)
+    artifact = await api.send(CREATE_ARTIFACT(body=NewArtifact(kind="slug", layers=LAYERS, config=image)))
+    return BuildOutput(result, artifact, {}, postdeploy)
+
+
+async def deploy_code(
+    releaser: Releaser, source: BuildSource, output: BuildOutput, report: ProgressCallback
+) -> Release:
+    """Deploy a build, and return its release."""
+    outcome = await releaser.deploy(source, output, report)
+    release = await releaser.current_release(source.app)
+    assert release is not None
+    assert release.number == outcome.release_number
+    return release

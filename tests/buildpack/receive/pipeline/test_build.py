@@ -6,18 +6,19 @@ import asyncio
 import io
 import json
 from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from buildpack.errors import AppBuildFailed, PushInProgress
-from buildpack.receive.bundles import RENEW_INTERVAL_S, BundleStore, StoredChain
+from buildpack.receive.bundles import RENEW_INTERVAL_S, BundleStore, GitLock, StoredChain
 from buildpack.receive.fair_queue import FairSemaphore
 from buildpack.receive.pipeline.build import Builder
 from buildpack.receive.pipeline.jobs import JobRunner
 from buildpack.receive.pipeline.types import BuildSettings
-from buildpack.receive.remote.deploys import RemoteDeploys
+from buildpack.receive.remote.deploys import BuildOrder, RemoteDeploys
 from buildpack.receive.remote.fetch import BranchFetcher
 from buildpack.receive.repositories import Repositories
 from controller import tables
@@ -46,11 +47,12 @@ from discovery.client import Store
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Unavailable
 from hostd.types import JobSpec
-from tests.buildpack.receive.pipeline.conftest import ProgressLines, ScriptedProbeClient, new_source, next_job
+from tests.buildpack.receive.pipeline.conftest import ProgressLines, new_source, next_job
 from tests.controller.blobstore.test_transfer_limits import upload
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 from tests.controller.fake_host import FakeHost
+from tests.controller.probes import ScriptedProbes
 from tests.rootfs.ociimages import sha256_digest
 from tests.rootfs.tars import file, tar_of
 from tests.support.memory_store import MemoryDiscovery
@@ -257,16 +259,12 @@ async def test_controller_stops_the_job_of_a_dead_git_receive_at_its_deadline(
     assert (host.stops, task.state, "hidden" in repr(task)) == ([job.id], "timed_out", False)
 
 
-async def test_only_jobs_of_an_undeployed_release_are_stopped_as_orphans(
-    client: FullControllerClient, host: FakeHost, app: App
-) -> None:
+async def test_only_builds_are_stopped_as_orphans(client: FullControllerClient, host: FakeHost, app: App) -> None:
     current, undeployed = await new_release(client, app), await new_release(client, app)
     await client.create_deployment(app.id, NewDeployment(release_id=current.id, processes={"web": 1}))
     await asyncio.sleep(5)
-    _, orphan = [
-        await client.run_job(app.id, NewJob(args=("serve",), release_id=release.id, is_detached=True))
-        for release in (current, undeployed)
-    ]
+    await client.run_job(app.id, NewJob(args=("migrate",), release_id=undeployed.id, is_detached=True))
+    orphan = await client.run_job(app.id, NewJob(args=BUILD_COMMAND, is_detached=True))
     await asyncio.sleep(1)
     await JobRunner(client, timeout_s=5).stop_orphans(await client.app(app.id))
     assert host.stops == [orphan.id]
@@ -288,20 +286,23 @@ def deploys(
     return RemoteDeploys(push_client, builder, fetcher, bundle_store, FairSemaphore(1, 1))
 
 
-async def test_push_lock_outlives_its_lease_and_excludes_only_the_same_app(
+async def test_lock_outlives_its_lease_and_excludes_only_the_same_app_and_kind(
     bundle_store: BundleStore, report: ProgressLines
 ) -> None:
-    async with bundle_store.push_lock("a", report.append), bundle_store.push_lock("b", report.append):
+    def lock(kind: GitLock, app_id: str) -> AbstractAsyncContextManager[None]:
+        return bundle_store.lock(kind, app_id, f"a push to {app_id}", report, timeout_s=20)
+
+    async with lock(GitLock.PUSH, "a"), lock(GitLock.PUSH, "b"), lock(GitLock.BUILD, "a"):
         started_s = clock.monotonic_s()
-        with pytest.raises(PushInProgress):
-            async with bundle_store.push_lock("a", report.append):
+        with pytest.raises(PushInProgress, match="a push to a"):
+            async with lock(GitLock.PUSH, "a"):
                 pass
         assert clock.monotonic_s() - started_s == pytest.approx(20, abs=1)
-        assert [await bundle_store.is_locked(id) for id in "abc"] == [True, True, False]
-    assert (len(report), await bundle_store.is_locked("a")) == (1, False)
+    async with lock(GitLock.PUSH, "a"):
+        assert report == ["-----> Waiting for a push to a"]
 
 
-async def test_image_deploy_waits_for_a_long_push_and_reports_that_the_app_runs(
+async def test_image_deploy_waits_for_a_long_build_and_reports_that_the_app_runs(
     deploys: RemoteDeploys,
     bundle_store: BundleStore,
     client: FullControllerClient,
@@ -314,10 +315,10 @@ async def test_image_deploy_waits_for_a_long_push_and_reports_that_the_app_runs(
     )
     new = NewBuild(image_reference="a.test/b", staged_release_id=staged.id)
     async with asyncio.TaskGroup() as tasks:
-        async with bundle_store.push_lock(app.id, report.append):
-            deploy = tasks.create_task(deploys.deploy(app.id, "alice", new, report))
+        async with bundle_store.lock(GitLock.BUILD, app.id, "a build by bob", report):
+            deploy = tasks.create_task(deploys.deploy(BuildOrder(app.id, "alice"), new, report))
             await asyncio.sleep(22)
-            assert (report, host.starts) == (["-----> Waiting for another deploy of this app"], [])
+            assert (report, host.starts) == (["-----> Waiting for a build by bob"], [])
         spec = await finish_job(host, **IMAGE_FIELDS, processes={"web": ""})
     release = await client.current_release(app.id)
     assert (spec.env["PULL_IMAGE"], report[1]) == ("a.test/b", "-----> Deploying shop...")
@@ -326,11 +327,11 @@ async def test_image_deploy_waits_for_a_long_push_and_reports_that_the_app_runs(
 
 
 async def test_app_in_maintenance_is_not_reported_as_deployed(
-    deploys: RemoteDeploys, push_client: ScriptedProbeClient, host: FakeHost, app: App, report: ProgressLines
+    deploys: RemoteDeploys, probes: ScriptedProbes, host: FakeHost, app: App, report: ProgressLines
 ) -> None:
-    push_client.probes = [AppProbe(obstacle="visitors see the maintenance page")]
+    probes.answers = [AppProbe(obstacle="visitors see the maintenance page")]
     outcome, _ = await asyncio.gather(
-        deploys.deploy(app.id, "alice", NewBuild(image_reference="a.test/b"), report),
+        deploys.deploy(BuildOrder(app.id, "alice"), NewBuild(image_reference="a.test/b"), report),
         finish_job(host, **IMAGE_FIELDS, processes={"web": ""}),
     )
     assert (bool(host.up_jobs()), outcome.is_running) == (True, False)
@@ -338,7 +339,7 @@ async def test_app_in_maintenance_is_not_reported_as_deployed(
 
 async def test_upload_with_staged_settings_ignores_app_json_and_a_one_off_job_is_not_a_running_app(
     deploys: RemoteDeploys,
-    push_client: ScriptedProbeClient,
+    probes: ScriptedProbes,
     client: FullControllerClient,
     host: FakeHost,
     app: App,
@@ -349,7 +350,7 @@ async def test_upload_with_staged_settings_ignores_app_json_and_a_one_off_job_is
         await client.run_job(app.id, NewJob(args=("serve",), release_id=other.id, is_detached=True))
         return await finish_job(host, **IMAGE_FIELDS, processes={"worker": "work"})
 
-    push_client.probes = []
+    probes.answers = []
     other = await new_release(client, app)
     staged = await client.create_release(
         app.id, NewRelease(artifact_ids=(), env={"A": "1"}, meta={STAGED_ON_META_KEY: ""})
@@ -357,7 +358,7 @@ async def test_upload_with_staged_settings_ignores_app_json_and_a_one_off_job_is
     info = UploadInfo(commit="c" * 40, digest="d1", staged_release_id=staged.id)
     archive = io.BytesIO(tar_of(file("app.json", b"malformed")))
     outcome, spec = await asyncio.gather(
-        deploys.deploy_upload(app.id, "alice", info, archive, report), build_beside_a_one_off_job()
+        deploys.deploy_upload(BuildOrder(app.id, "alice"), info, archive, report), build_beside_a_one_off_job()
     )
     release = await client.current_release(app.id)
     assert outcome == BuildOutcome(commit=info.commit, release_number=release.number, is_running=False)
@@ -384,7 +385,7 @@ async def test_push_retries_an_unavailable_store_longer_once_its_release_is_serv
         bundles = BundleStore(store, BlobClient("", ""), Repositories(short_dir, short_dir, reserve_bytes=0))
         started_s = clock.monotonic_s()
         with pytest.raises(Unavailable):
-            async with bundles.push_lock("a", report.append):
+            async with bundles.lock(GitLock.PUSH, "a", "a push", report):
                 pass
         assert 10 <= clock.monotonic_s() - started_s < 20
         with pytest.raises(Unavailable):

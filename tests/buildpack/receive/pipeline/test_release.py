@@ -5,30 +5,31 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
+from pathlib import Path
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from buildpack.errors import AppBuildFailed, AppNotServing, DeploymentFailed, PushRefused
+from buildpack.errors import PushRefused
 from buildpack.receive.pipeline import images
-from buildpack.receive.pipeline.jobs import JobRunner, reconnecting
+from buildpack.receive.pipeline.jobs import reconnecting
 from buildpack.receive.pipeline.release import Releaser, _procfile_text
-from buildpack.receive.pipeline.types import BuildOutput, BuildSettings
-from buildpack.receive.pipeline.verification import verify
+from buildpack.receive.pipeline.types import BuildSettings
 from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.setup.first_deploy import set_up_app
-from buildpack.types import BuildResult
 from controller.client.asynchronous import ControllerClient
-from controller.daemon import ControllerDaemon
-from controller.model import masking
-from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, AppChange, ReviewResource
+from controller.model import masking, release_notices
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, AppChange, NewApp, ReviewResource
+from controller.model.config_patch import ConfigPatch, EnvEdit
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.apps import UPDATE_APP
-from controller.model.endpoints.artifacts import CREATE_ARTIFACT
 from controller.model.endpoints.base import JsonCall
+from controller.model.endpoints.changes import PATCH_CONFIG, WATCH_CHANGE
 from controller.model.endpoints.deployments import DIAGNOSE_RELEASE, WATCH_DEPLOYMENT
 from controller.model.endpoints.review_apps import LIST_REVIEW_RESOURCES
+from controller.model.endpoints.routes import LIST_ROUTES, REMOVE_ROUTE
+from controller.model.errors import AppNotServing, DeploymentFailed
 from controller.model.jobs import NewJob
 from controller.model.release_history import process_notices
 from controller.model.releases import (
@@ -37,7 +38,6 @@ from controller.model.releases import (
     IMAGE_REFERENCE_META_KEY,
     PROCFILE_META_KEY,
     STAGED_ON_META_KEY,
-    NewArtifact,
     NewRelease,
     ProcessType,
     Release,
@@ -45,12 +45,13 @@ from controller.model.releases import (
 from controller.model.routes import AppProbe, RouteUrl
 from controller.server.api.endpoints.deployments import PUSH_DIAGNOSIS_WINDOW_S
 from discovery import clock
-from discovery.wire.errors import ServiceError, Unavailable
+from discovery.wire.errors import Invalid, Unavailable
 from hostd.types import HealthCheck, ImageDefaults, Port, Resources, SecretFile, VolumeMount
-from tests.buildpack.receive.pipeline.conftest import ProgressLines, ScriptedProbeClient, new_source, next_job
+from tests.buildpack.receive.pipeline.conftest import ProgressLines, built_image, deploy_code, new_source, next_job
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
-from tests.controller.fake_host import DIGEST, LAYERS, FakeHost
+from tests.controller.fake_host import DIGEST, FakeHost
+from tests.controller.probes import ScriptedProbes
 from tests.support.waiting import async_wait_until
 
 SHOP = App(id="1", name="shop")
@@ -59,16 +60,15 @@ URL = RouteUrl(route_id="1", url="http://a.test", local_url="http://a.localhost"
 
 @pytest.fixture
 def releaser(push_client: ControllerClient, settings: BuildSettings) -> Releaser:
-    return Releaser(push_client, JobRunner(push_client, timeout_s=60), settings)
+    return Releaser(push_client, settings)
 
 
-async def built_image(
-    client: ControllerClient, processes: dict[str, str], postdeploy: str = "", boot_s: int = 1
-) -> BuildOutput:
-    image = ImageDefaults(entrypoint=("up-after", str(boot_s)), cmd=("default",), volumes=("/data",))
-    result = BuildResult(buildpack="", processes=processes, image=image, image_digest=DIGEST)
-    artifact = await client.send(CREATE_ARTIFACT(body=NewArtifact(kind="slug", layers=LAYERS, config=image)))
-    return BuildOutput(result, artifact, {}, postdeploy)
+async def stopped_app(client: FullControllerClient, **meta: str) -> App:
+    app = await client.create_app(NewApp(name="stopped", meta=meta))
+    await client.create_deployment(app.id, NewDeployment(release_id=(await new_release(client, app)).id))
+    for route in await client.send(LIST_ROUTES(app.id)):  # Otherwise its count of 0 would be an obstacle.
+        await client.send(REMOVE_ROUTE(app.id, route.id))
+    return app
 
 
 async def test_image_runs_its_scripts_and_then_starts_without_the_stack(
@@ -81,8 +81,8 @@ async def test_image_runs_its_scripts_and_then_starts_without_the_stack(
             host.end(spec.id, status="done", exit_status=0)
 
     output = await built_image(client, {"web": "", "worker": "work", "release": "migrate"}, postdeploy="seed")
-    (release, _), _ = await asyncio.gather(
-        releaser.deploy(new_source(app, image_reference="a.test/b"), output, report), finish_scripts()
+    release, _ = await asyncio.gather(
+        deploy_code(releaser, new_source(app, image_reference="a.test/b"), output, report), finish_scripts()
     )
     web, worker = release.processes["web"], release.processes["worker"]
     assert (release.artifact_ids, web.args, worker.ports) == ((output.slug.id,), (), ())
@@ -99,28 +99,30 @@ async def test_image_runs_its_scripts_and_then_starts_without_the_stack(
 async def test_staged_settings_are_deployed_and_their_own_command_replaces_the_default_web(
     releaser: Releaser, client: FullControllerClient, app: App, report: ProgressLines
 ) -> None:
-    with pytest.raises(AppBuildFailed, match="shop has nothing to run"):
+    with pytest.raises(Invalid, match="shop has nothing to run"):
         await releaser.deploy(new_source(app), await built_image(client, {"release": "migrate"}), report)
     processes = {"queue": ProcessType(command=("consume",)), "removed": ProcessType()}
     new = NewRelease(artifact_ids=(), env={"A": "1"}, processes=processes, meta={STAGED_ON_META_KEY: ""})
     source = new_source(app, staged_release_id=(await client.create_release(app.id, new)).id)
-    release, _ = await releaser.deploy(source, await built_image(client, {"web": ""}), report)
+    release = await deploy_code(releaser, source, await built_image(client, {"web": ""}), report)
     assert (release.env, release.processes) == ({"A": "1"}, {"queue": processes["queue"]})
 
 
-async def test_release_is_rebased_on_a_deployment_that_overtakes_it(
+async def test_variable_that_is_set_during_a_migration_waits_and_is_deployed_with_the_new_code(
     releaser: Releaser, client: FullControllerClient, host: FakeHost, app: App, report: ProgressLines
 ) -> None:
     output = await built_image(client, {"worker": "work", "release": "migrate"})
     async with asyncio.TaskGroup() as tasks:
-        deploy = tasks.create_task(releaser.deploy(new_source(app), output, report))
+        tasks.create_task(releaser.deploy(new_source(app), output, report))
         script = await next_job(host)
-        other = await new_release(client, app, "up-after", "2", env={"A": "set meanwhile"})
-        await client.create_deployment(app.id, NewDeployment(release_id=other.id, processes={"web": 1}))
+        change = await client.send(PATCH_CONFIG(app.id, body=ConfigPatch(env=EnvEdit(values={"A": "meanwhile"}))))
+        await asyncio.sleep(5)
         host.end(script.id, status="done", exit_status=0)
-    release = deploy.result()[0]
-    assert (release.env, release.artifact_ids) == (other.env, (output.slug.id,))
-    assert (await client.current_release(app.id)).id == release.id
+    first, *_ = [line.text async for event in client.stream(WATCH_CHANGE(change.id)) for line in event.lines]
+    assert first.startswith("Waiting for change")
+    assert first.endswith(f"(deploy {'a' * 12} for alice)")
+    release = await client.current_release(app.id)
+    assert (release.env, release.artifact_ids) == ({"A": "meanwhile"}, (output.slug.id,))
 
 
 @pytest.mark.parametrize(("port", "failure_count", "release_count"), [(3000, 1, 2), (3000, 2, 2), (0, 1, 1)])
@@ -149,23 +151,27 @@ async def test_first_web_job_that_ignores_port_is_retried_once_with_its_own_port
             with pytest.raises(DeploymentFailed):
                 await releaser.deploy(new_source(app), output, report)
         else:
-            releases = [(await releaser.deploy(new_source(app), output, report))[0] for _ in range(2)]
+            releases = [await deploy_code(releaser, new_source(app), output, report) for _ in range(2)]
             assert [release.meta[DETECTED_PORT_META_KEY] for release in releases] == ["3000", "3000"]
         failures.cancel()
     assert sum("ignores $PORT" in line for line in report) == release_count - 1
 
 
 @pytest.mark.parametrize(
-    ("probes", "lines"),
+    ("answers", "lines"),
     [
         (
-            [*[AppProbe(status=502)] * 10, *[Unavailable("down")] * 40, AppProbe(url=URL, path="/", status=404)],
-            ["=====> Done", "http://a.test (on a node: http://a.localhost)", "GET / answered 404 Not Found"],
+            [*[AppProbe(url=URL, status=502)] * 10, AppProbe(url=URL, path="/", status=404)],
+            [
+                "=====> Application is up to date",
+                "http://a.test (on a node: http://a.localhost)",
+                "GET / answered 404 Not Found",
+            ],
         ),
         ([AppProbe(obstacle="web is scaled to 0")], ["=====> The release is current, but web is scaled to 0"]),
         (
             [AppProbe(is_asleep=True)],
-            ["=====> Done", "The app passed its health check, and sleeps until the next request."],
+            ["=====> Application is up to date", "The app passed its health check, and sleeps until the next request."],
         ),
         (
             [AppProbe(stopped_type="queue")],
@@ -174,29 +180,36 @@ async def test_first_web_job_that_ignores_port_is_retried_once_with_its_own_port
     ],
 )
 async def test_deploy_ends_with_the_apps_status(
-    probes: list[AppProbe | ServiceError], lines: list[str], report: ProgressLines
-) -> None:
-    await verify(ScriptedProbeClient("", *probes), SHOP, report, "Done")
-    assert [line.strip() for line in report] == lines
-
-
-@pytest.mark.parametrize(
-    ("probe", "error", "duration_s"),
-    [(AppProbe(status=500), AppNotServing, 15), (Unavailable("down"), Unavailable, 60)],
-)
-async def test_app_that_does_not_answer_in_time_fails_the_deploy(
-    controller: ControllerDaemon,
-    probe: AppProbe | ServiceError,
-    error: type[Exception],
-    duration_s: float,
+    releaser: Releaser,
+    client: FullControllerClient,
+    probes: ScriptedProbes,
+    answers: list[AppProbe],
+    lines: list[str],
     report: ProgressLines,
 ) -> None:
+    probes.answers = answers
+    await releaser.verify(await stopped_app(client), "", "alice", report)
+    assert [line.strip() for line in report if "Still waiting" not in line] == lines
+
+
+async def test_app_that_does_not_answer_in_time_fails_the_deploy(
+    releaser: Releaser, client: FullControllerClient, probes: ScriptedProbes, report: ProgressLines
+) -> None:
+    app, started_s, probes.answers = await stopped_app(client), clock.monotonic_s(), [AppProbe(url=URL, status=500)]
+    with pytest.raises(AppNotServing):
+        await asyncio.wait_for(releaser.verify(app, "", "alice", report), 100)
+    assert clock.monotonic_s() - started_s == pytest.approx(15, abs=1.5)
+    assert not any(line.startswith("=====>") for line in report)
+
+
+async def test_deploy_fails_once_no_controller_has_answered_for_a_minute(
+    settings: BuildSettings, short_dir: Path, report: ProgressLines
+) -> None:
     started_s = clock.monotonic_s()
-    async with ScriptedProbeClient(f"http://127.0.0.1:{controller.port}", probe) as pusher:
-        with pytest.raises(error):
-            await asyncio.wait_for(verify(pusher, SHOP, report, "Done"), 100)
-    assert clock.monotonic_s() - started_s == pytest.approx(duration_s, abs=1.1)
-    assert not report
+    async with ControllerClient(f"unix://{short_dir}/missing", "key") as unreachable:
+        with pytest.raises(Unavailable):
+            await asyncio.wait_for(Releaser(unreachable, settings).verify(SHOP, "", "alice", report), 200)
+    assert 60 <= clock.monotonic_s() - started_s < 100
 
 
 async def test_stream_is_resumed_until_the_controller_has_been_silent_for_a_minute() -> None:
@@ -244,15 +257,16 @@ async def test_release_command_keeps_its_settings_and_web_survives_another_types
     staged = await client.create_release(
         app.id, NewRelease(artifact_ids=(), processes=processes, meta={STAGED_ON_META_KEY: ""})
     )
-    source = new_source(replace(app, meta={COMPOSE_PROJECT_META_KEY: "project"}), staged_release_id=staged.id)
+    await client.send(UPDATE_APP(app.id, body=AppChange(meta={COMPOSE_PROJECT_META_KEY: "project"})))
+    source = new_source(app, staged_release_id=staged.id)
     output = await built_image(client, {"web": "", "release": "migrate"})
     async with asyncio.TaskGroup() as tasks:
-        deploy = tasks.create_task(releaser.deploy(source, output, report))
+        deploy = tasks.create_task(deploy_code(releaser, source, output, report))
         spec = await next_job(host)
         host.end(spec.id, status="done", exit_status=0)
     assert (spec.env["STEP"], spec.resources.pids_max) == ("1", 77)
-    assert deploy.result()[0].processes.keys() == processes.keys()
-    assert IMAGE_REFERENCE_META_KEY not in deploy.result()[0].meta
+    assert deploy.result().processes.keys() == processes.keys()
+    assert IMAGE_REFERENCE_META_KEY not in deploy.result().meta
     assert not any("VOLUME" in line or line.endswith(" is ") for line in report)
     assert len(report) == len(set(report))
 
@@ -271,9 +285,11 @@ async def test_any_single_section_of_app_json_starts_the_setup(
         assert bool(report) == (content != b"{}")
 
 
-async def test_stopped_compose_service_gets_no_advice_to_scale(report: ProgressLines) -> None:
-    service = replace(SHOP, meta={COMPOSE_PROJECT_META_KEY: "project"})
-    await verify(ScriptedProbeClient("", AppProbe(stopped_type="web")), service, report, "Done")
+async def test_stopped_compose_service_gets_no_advice_to_scale(
+    releaser: Releaser, client: FullControllerClient, probes: ScriptedProbes, report: ProgressLines
+) -> None:
+    probes.answers = [AppProbe(stopped_type="web")]
+    await releaser.verify(await stopped_app(client, **{COMPOSE_PROJECT_META_KEY: "project"}), "", "alice", report)
     assert report == ["=====> The release is current, but no processes are running"]
 
 
@@ -295,7 +311,7 @@ def test_notices_ignore_the_release_command_and_types_with_their_own_check() -> 
         "release": ProcessType(ports=(Port(),), volumes=(VolumeMount(name="a", path="/_"),)),
     }
     image = ImageDefaults(health_check=HealthCheck(kind="command", command=("check",)), volumes=("/_",))
-    check, _, advice = images.image_notices(
+    check, _, advice = release_notices.image_notices(
         "shop", Release(app_id="1", number=1, artifact_ids=(), processes=processes), image
     )
     assert check.strip().startswith("web uses the image's HEALTHCHECK")
@@ -324,7 +340,7 @@ async def test_only_a_usual_port_is_adopted_before_a_slow_app_is_up(
         host.emit("down", replace(job, detected_port=port))
 
     output = await built_image(client, {"web": "serve"}, boot_s=20)
-    (release, _), _ = await asyncio.gather(releaser.deploy(new_source(app), output, report), listen())
+    release, _ = await asyncio.gather(deploy_code(releaser, new_source(app), output, report), listen())
     assert release.number == release_count
 
 
@@ -376,26 +392,33 @@ async def test_failed_rollout_and_its_diagnosis_quote_no_variable_or_file(
 
 
 async def test_failed_request_quotes_the_masked_log_of_a_new_job_and_offers_only_a_real_rollback(
-    controller: ControllerDaemon, client: FullControllerClient, host: FakeHost, app: App, report: ProgressLines
+    releaser: Releaser,
+    client: FullControllerClient,
+    host: FakeHost,
+    app: App,
+    probes: ScriptedProbes,
+    report: ProgressLines,
 ) -> None:
-    async with ScriptedProbeClient(f"http://127.0.0.1:{controller.port}", AppProbe(status=500)) as pusher:
-        for is_first in (True, False):
-            release = await new_release(client, app, env={"TOKEN": "sesame"})
-            await client.create_deployment(app.id, NewDeployment(release_id=release.id, processes={"web": 1}))
-            await asyncio.sleep(10)
-            host.write_log(host.up_jobs()[0].spec.id, "sesame KeyError: 'REDIS_URL'")
-            with pytest.raises(AppNotServing, match=r"\(hidden:TOKEN\) KeyError") as failure:
-                await verify(pusher, app, report, "Done")
-            assert failure.value.hint.endswith("To fix it, run: flynn -a shop resource add redis")
-            assert ("rollback" in failure.value.hint) != is_first
-        await asyncio.sleep(PUSH_DIAGNOSIS_WINDOW_S)
-        assert not (await pusher.send(DIAGNOSE_RELEASE(app.id))).lines
-        assert (await client.send(DIAGNOSE_RELEASE(app.id))).lines
+    probes.answers = [AppProbe(status=500)]
+    for is_first in (True, False):
+        release = await new_release(client, app, env={"TOKEN": "sesame"})
+        await client.create_deployment(app.id, NewDeployment(release_id=release.id, processes={"web": 1}))
+        await asyncio.sleep(10)
+        host.write_log(host.up_jobs()[0].spec.id, "sesame KeyError: 'REDIS_URL'")
+        with pytest.raises(AppNotServing, match=r"\(hidden:TOKEN\) KeyError") as failure:
+            await releaser.verify(app, "", "alice", report)
+        assert failure.value.hint.endswith("To fix it, run: flynn -a shop resource add redis")
+        assert ("rollback" in failure.value.hint) != is_first
+    await asyncio.sleep(PUSH_DIAGNOSIS_WINDOW_S)
+    with pytest.raises(AppNotServing) as failure:
+        await releaser.verify(app, "", "alice", report)
+    assert "KeyError" not in failure.value.message
+    assert (await client.send(DIAGNOSE_RELEASE(app.id))).lines
 
 
 def test_volume_over_a_directory_with_programs_gets_a_warning() -> None:
     volumes = tuple(VolumeMount(name=name, path=f"/app/{name}") for name in ("src", "uploads"))
     meta = {"build.survey": '{"code_dir": "/app", "directories": ["src"]}'}
     release = Release(app_id="1", number=1, artifact_ids=(), processes={"web": ProcessType(volumes=volumes)}, meta=meta)
-    (notice,) = images.hidden_code_notices(release, ImageDefaults())
+    (notice,) = release_notices.hidden_code_notices(release, ImageDefaults())
     assert "/app/src" in notice

@@ -1,4 +1,4 @@
-"""The release command and the postdeploy script decide whether git-receive deploys, with a real controller."""
+"""The release command and the postdeploy script decide whether a build is deployed, with a real controller."""
 
 from __future__ import annotations
 
@@ -8,18 +8,17 @@ from typing import NoReturn
 
 import pytest
 
-from buildpack.errors import DeploymentFailed
-from buildpack.receive.pipeline.jobs import JobRunner
 from buildpack.receive.pipeline.release import Releaser
 from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource
 from buildpack.types import BuildResult
 from controller.model.apps import App, AppSetup, NewApp
-from controller.model.errors import NoRelease
+from controller.model.errors import DeploymentFailed, NoRelease
 from controller.model.releases import NewArtifact, Release
 from hostd.errors import LaunchFailed
 from hostd.types import JobSpec
+from tests.buildpack.receive.pipeline.conftest import deploy_code
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import new_release
+from tests.controller.conftest import PUSH_KEY, new_release
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.support.waiting import async_wait_until
 
@@ -51,9 +50,8 @@ async def deploy(client: FullControllerClient, app: App, script: str) -> Release
         postdeploy="seed" if script == POSTDEPLOY_SCRIPT else "",
     )
     source = BuildSource(app=app, commit="a" * 40, branch="main", pusher="", content=empty_archive())
-    releaser = Releaser(client, JobRunner(client, timeout_s=60), settings)
-    release, _ = await releaser.deploy(source, output, discard_output)
-    return release
+    async with FullControllerClient(client.address, PUSH_KEY) as push_client:
+        return await deploy_code(Releaser(push_client, settings), source, output, discard_output)
 
 
 async def end_script(host: FakeHost, exit_status: int) -> None:
@@ -75,7 +73,7 @@ async def test_script_that_cannot_start_prevents_the_deployment(
         raise LaunchFailed("no layer", step="storage")
 
     monkeypatch.setattr(host, "_launch", fail_launch)
-    with pytest.raises(DeploymentFailed, match=f"{script} could not start: .*no layer"):
+    with pytest.raises(DeploymentFailed, match=f"{script} failed: .*no layer"):
         await deploy(client, app, script)
     await assert_not_deployed(client, app)
 

@@ -55,11 +55,14 @@ def _example(info: inspect.Type) -> object:
         case inspect.Metadata():
             return _example(info.type)
         case inspect.StructType():
-            return {field.encode_name: _example(field.type) for field in info.fields if field.required}
+            tag = {info.tag_field: info.tag} if info.tag_field else {}
+            return tag | {field.encode_name: _example(field.type) for field in info.fields if field.required}
+        case inspect.UnionType():
+            return _example(info.types[0])
         case inspect.LiteralType():
             return info.values[0]
         case inspect.CollectionType():
-            return []
+            return [_example(info.item_type)] * (info.min_length or 0)
     return {inspect.StrType: "x", inspect.BoolType: False, inspect.DictType: {}}.get(type(info), 1)
 
 

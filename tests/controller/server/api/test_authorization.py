@@ -41,15 +41,12 @@ PUSH_KEY_SYSTEM_APP_ENDPOINTS = PUBLIC_ENDPOINTS | {
 }
 PUSH_KEY_ORDINARY_APP_ENDPOINTS = PUSH_KEY_SYSTEM_APP_ENDPOINTS | {
     "GET /apps/{app}/jobs",
-    "GET /apps/{app}/probe",
-    "GET /apps/{app}/diagnosis",
     "GET /apps/{app}/release",
-    "POST /apps/{app}/rehearsals",
+    "POST /apps/{app}/code",
     "GET /apps/{app}/review-apps",
     "PUT /apps/{app}/review-apps",
     "GET /apps/{app}/review-resources",
     "PUT /apps/{app}/setup",
-    "GET /deployments/{deployment}/events",
 }
 JOB_ACCESS_ENDPOINTS = {
     "GET /apps/{app}/jobs/{job}/attach",

@@ -8,23 +8,26 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from buildpack.receive.pipeline.build import Builder
+from buildpack.receive.pipeline.release import Releaser
 from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource
 from buildpack.types import BuildResult
-from controller.blobstore.client import BlobClient
 from controller.daemon import ControllerDaemon
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, NewApp
-from controller.model.builds import BUILD_COMMAND, PULL_COMMAND, RegistryChange
+from controller.model.builds import BUILD_COMMAND, PULL_COMMAND, BuiltCode, NewCodeDeploy, RegistryChange
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.builds import DEPLOY_CODE
+from controller.model.endpoints.changes import WATCH_CHANGE
 from controller.model.jobs import POSTDEPLOY_PURPOSE, NewJob
-from controller.model.releases import RELEASE_COMMAND, STAGED_ON_META_KEY, NewArtifact, NewRelease, ProcessType
+from controller.model.releases import RELEASE_COMMAND, STAGED_ON_META_KEY, NewArtifact, ProcessType
 from controller.server.pulls import registry_files
 from controller.server.registries import change_registry
 from discovery.wire.errors import Forbidden
-from hostd.types import LayerRef, Port, VolumeMount
+from hostd.types import LayerRef, VolumeMount
+from tests.buildpack.receive.pipeline.conftest import deploy_code
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import PUSH_KEY, new_release, running_app
+from tests.controller.conftest import PUSH_KEY, new_release, next_release, running_app
 from tests.controller.fake_host import DIGEST, FakeHost
+from tests.controller.probes import ScriptedProbes
 
 LAYERS = (LayerRef(digest=DIGEST, size_bytes=1),)
 
@@ -64,53 +67,31 @@ async def test_push_key_deploys_code_and_keeps_the_settings(
         pass
 
     source = BuildSource(app=app, commit="a" * 40, branch="main", pusher="", content=empty_archive())
-    release, _ = await Builder(push_client, BlobClient("", ""), settings).releaser.deploy(
-        source, BuildOutput(result, slug, {}), discard_output
-    )
-    assert (await client.current_release(app.id)).id == release.id
+    release = await deploy_code(Releaser(push_client, settings), source, BuildOutput(result, slug, {}), discard_output)
+    assert (release.env, release.processes["web"].volumes) == ({"A": "b"}, first_release.processes["web"].volumes)
 
-    allowed_release = NewRelease(artifact_ids=release.artifact_ids, env=release.env, processes=release.processes)
-    changes: list[dict[str, Any]] = [
-        {"volumes": ()},
-        {"ports": (Port(number=5000, is_public=True),)},
-        {"env": {"B": "c"}},
-    ]
-    changes += [{"volumes": (VolumeMount(name="other", path="/other"),)}]
-    for forbidden_release in (
-        replace(allowed_release, env={"A": "changed"}),
-        *(
-            replace(allowed_release, processes={"web": replace(release.processes["web"], **change)})
-            for change in changes
-        ),
-    ):
-        with pytest.raises(Forbidden):
-            await push_client.create_release(app.id, forbidden_release)
-    release_without_env = await client.create_release(app.id, replace(allowed_release, env={}))
-    for request in (
-        NewDeployment(release_id=release_without_env.id, base_id=release.id),
-        NewDeployment(release_id=release.id),
-        NewDeployment(release_id=release.id, base_id=release.id, processes={"web": 50}),
-    ):
-        with pytest.raises(Forbidden):
-            await push_client.create_deployment(app.id, request)
+    with pytest.raises(Forbidden):
+        await push_client.create_release(app.id, next_release(release, release.env))
+    with pytest.raises(Forbidden):
+        await push_client.create_deployment(app.id, NewDeployment(release_id=first_release.id, base_id=release.id))
     with pytest.raises(Forbidden):
         await push_client.create_artifact(NewArtifact(id="chosen", kind="slug", layers=LAYERS))
 
 
-async def test_push_key_runs_only_builds_and_release_commands(
-    client: FullControllerClient, push_client: FullControllerClient
-) -> None:
+async def test_push_key_runs_only_builds(client: FullControllerClient, push_client: FullControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     release = await new_release(client, app, processes={"release": ProcessType(args=("migrate",))})
     build_job = new_build_job(release.artifact_ids)
     release_job = NewJob(args=RELEASE_COMMAND, release_id=release.id, is_detached=True, labels={"purpose": "release"})
     data_mount = VolumeMount(name="data", path="/cache")
     changes: list[dict[str, Any]] = [{"args": ("sh",)}, {"volumes": (data_mount,)}, {"labels": {}}]
-    for request in (build_job, release_job):
-        for change in changes:
-            with pytest.raises(Forbidden):
-                await push_client.run_job(app.id, replace(request, **change))
-        await push_client.stop_job(app.id, (await push_client.run_job(app.id, request)).id)
+    for request in (release_job, *(replace(build_job, **change) for change in changes)):
+        with pytest.raises(Forbidden):
+            await push_client.run_job(app.id, request)
+    await push_client.stop_job(app.id, (await push_client.run_job(app.id, build_job)).id)
+    migration = await client.run_job(app.id, release_job)
+    with pytest.raises(Forbidden):
+        await push_client.stop_job(app.id, migration.id)
 
 
 async def test_only_an_unmodified_pull_job_gets_registry_passwords(
@@ -169,7 +150,7 @@ async def test_push_key_deletes_only_review_apps(
 
 
 async def test_push_key_cannot_extend_a_job_or_stage_settings(
-    client: FullControllerClient, push_client: FullControllerClient, host: FakeHost
+    probes: ScriptedProbes, client: FullControllerClient, push_client: FullControllerClient, host: FakeHost
 ) -> None:
     app = await client.create_app(NewApp(name="new"))
     release = await new_release(client, app)
@@ -186,14 +167,16 @@ async def test_push_key_cannot_extend_a_job_or_stage_settings(
     }
     for job in (
         *(replace(build, **{name: value}) for name, value in changes.items()),
-        replace(script, env={"A": "b"}),
-        replace(script, args=RELEASE_COMMAND, labels={"purpose": "release"}),
+        script,
     ):
         with pytest.raises(Forbidden):
             await push_client.run_job(app.id, job)
-    await push_client.run_job(app.id, script)
-    with pytest.raises(Forbidden):
-        await push_client.create_release(app.id, NewRelease(artifact_ids=(), meta={STAGED_ON_META_KEY: ""}))
     deployed = await running_app(client, host, 1)
-    with pytest.raises(Forbidden):
-        await push_client.run_job(deployed.id, replace(script, release_id=deployed.release_id))
+    meta = {STAGED_ON_META_KEY: deployed.release_id}
+    code = BuiltCode(artifact_ids=(slug.id,), process_args={"web": ("serve",)}, meta=meta, postdeploy="marker")
+    change = await push_client.send(DEPLOY_CODE(deployed.id, body=NewCodeDeploy(code=code, commit="", requester="")))
+    *_, last = [event async for event in push_client.stream(WATCH_CHANGE(change.id))]
+    assert last.outcome
+    assert not last.outcome.error
+    assert STAGED_ON_META_KEY not in (await client.current_release(deployed.id)).meta
+    assert not any("marker" in spec.args for spec in host.starts)

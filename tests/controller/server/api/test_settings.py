@@ -206,7 +206,7 @@ async def test_image_defaults_have_no_secrets(call: RawRequester) -> None:
 async def test_audit_entry_names_the_result(
     call: RawRequester, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def build(app: App, new: NewBuild, requester: str) -> AsyncIterator[BuildEvent]:
+    async def build(app: App, new: NewBuild, requester: str, **_: bool) -> AsyncIterator[BuildEvent]:
         yield BuildEvent(lines=("building",))
         if not new.image_reference:
             raise Invalid("no image")

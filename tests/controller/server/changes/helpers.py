@@ -6,11 +6,16 @@ import msgspec
 
 from controller.client.asynchronous import ControllerClient
 from controller.model.app_config import AppConfig, ApplyRequest
+from controller.model.builds import BuiltCode, NewCodeDeploy
 from controller.model.changes import Change, ChangeOutcome
 from controller.model.config_patch import ConfigPatch, EnvEdit
 from controller.model.endpoints.app_config import PLAN_CONFIG
+from controller.model.endpoints.builds import DEPLOY_CODE
 from controller.model.endpoints.changes import PATCH_CONFIG, WATCH_CHANGE
+from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.endpoints.routes import LIST_ROUTES
+from controller.model.releases import Release
+from discovery.wire.errors import ServiceError
 from tests.controller.fake_host import FakeHost
 
 SECRET = "hunter2hunter2"
@@ -38,6 +43,17 @@ async def outcome_of(client: ControllerClient, change: Change) -> ChangeOutcome:
     assert [event.number for event in events] == list(range(1, len(events) + 1))
     assert events[-1].outcome is not None
     return events[-1].outcome
+
+
+async def deploy_artifacts(
+    pusher: ControllerClient, app: str, artifact_ids: tuple[str, ...], staged_release_id: str = ""
+) -> Release:
+    """Deploy a build as git-receive does, and return its release. Raises the change's error."""
+    code = BuiltCode(artifact_ids=artifact_ids, process_args={"web": ("serve",)}, staged_release_id=staged_release_id)
+    change = await pusher.send(DEPLOY_CODE(app, body=NewCodeDeploy(code=code, commit="", requester="")))
+    if error := (await outcome_of(pusher, change)).error:
+        raise ServiceError.from_body(error)
+    return await pusher.send(GET_CURRENT_RELEASE(app))
 
 
 async def error_code_of(client: ControllerClient, change: Change) -> str | None:

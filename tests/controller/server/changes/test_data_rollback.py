@@ -38,6 +38,7 @@ from controller.model.resources import (
     database_digest,
 )
 from controller.model.restore_points import DataRollbackPlan, NewDataRollback
+from controller.state import rollout
 from controller.state.resources import records
 from discovery import clock
 from discovery.wire.errors import Conflict, Forbidden, NotFound
@@ -286,18 +287,16 @@ async def test_end_before_the_switch_leaves_no_copy(shop: Shop, fault: str) -> N
     change = await shop.start_slow_rollback()
     if fault == "cancellation":
         await shop.client.send(CANCEL_CHANGE(change.id))
-    elif fault == "deploy":  # The switch waits for a push, which may already have migrated the current data.
-        await tables.PUSH_LOCKS.put(shop.store.raw, shop.app.id, b"")
-        shop.restores = True
+    elif fault == "deploy":  # A controller of release 1.0.0 takes no lock for such a request.
+        release = await new_release(shop.client, shop.app)
+        await rollout.begin(shop.store, shop.app, release, NewDeployment(release_id=release.id))
         await asyncio.sleep(20)
         copy = f"shop-postgres-restored-{change.id[-6:]}"
-        with pytest.raises(Conflict, match="belongs to a rollback"):
+        with pytest.raises(Conflict, match="is locked by change"):
             await shop.client.send(ATTACH_RESOURCE("shop", copy, body=NewAttachment()))
-        await shop.migrate()
-        await tables.PUSH_LOCKS.delete(shop.store.raw, shop.app.id)
     elif fault == "sharing":
-        await shop.client.create_app(NewApp(name="other"))
-        await shop.client.send(ATTACH_RESOURCE("other", "shop-postgres", body=NewAttachment()))
+        other = await shop.client.create_app(NewApp(name="other"))
+        await shop.servers.controller.backend.resources.attach(other, "shop-postgres", NewAttachment())
     pair, shop.restores, shop.restore_error = await shop.pair(), True, "no space" if fault == "failed-restore" else ""
     outcome = await outcome_of(shop.client, change)
     assert (bool(outcome.error), outcome.changed, outcome.interrupted) == (True, (), "")

@@ -170,10 +170,13 @@ async def test_migrations_do_not_overlap(client: FullControllerClient, host: Fak
     first = await promote(client, release)
     await running_migration(host)
     await client.send(CANCEL_CHANGE(first.id))
-    error = (await outcome_of(client, await promote(client, release))).error
-    assert error
-    assert "is still running" in error.message
-    assert len(host.running_jobs("")) == 1
+    second = await promote(client, release)
+    await asyncio.sleep(30)
+    (orphan,) = host.running_jobs("")
+    host.end(orphan.spec.id, status="done", exit_status=0)
+    host.end(await running_migration(host), status="done", exit_status=0)
+    assert f"Waiting for the migration in job {orphan.spec.id}" in await output_of(client, second)
+    assert not (await outcome_of(client, second)).error
 
 
 async def test_source_needs_access_to_secrets(

@@ -9,12 +9,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from buildpack.errors import DeploymentFailed
-from buildpack.receive.pipeline.jobs import JobRunner
 from buildpack.receive.pipeline.release import Releaser
 from buildpack.receive.pipeline.types import BuildSettings
 from controller import tables
 from controller.appliances.providers.registry import find_provider
+from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App, NewApp
 from controller.model.auth import RoleGrant
@@ -29,7 +28,7 @@ from controller.model.endpoints.rehearsals import (
     SET_REHEARSAL_RULE,
 )
 from controller.model.endpoints.releases import SET_CURRENT_RELEASE
-from controller.model.errors import RehearsalRequired
+from controller.model.errors import DeploymentFailed, RehearsalRequired
 from controller.model.jobs import release_command_job
 from controller.model.rehearsals import OBSERVER_FINISHED, OBSERVER_READY, NewRehearsal, RehearsalRule, TableImpact
 from controller.model.releases import ProcessType, Release, ReleaseRef
@@ -38,12 +37,12 @@ from controller.server.changes import rehearsal
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Forbidden, Invalid
 from hostd.types import MIB, Job
-from tests.buildpack.receive.pipeline.conftest import ProgressLines, ScriptedProbeClient, new_source
-from tests.buildpack.receive.pipeline.test_release import built_image
+from tests.buildpack.receive.pipeline.conftest import ProgressLines, built_image, deploy_code, new_source
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import PUSH_KEY, new_release
 from tests.controller.fake_host import FakeHost
 from tests.controller.fork_cluster import PROCESSES, agents, connect, create_shop, deploy, up_types
+from tests.controller.probes import ScriptedProbes
 from tests.controller.server.changes.helpers import error_code_of, outcome_of, set_env
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until
@@ -108,17 +107,17 @@ async def migrations(host: FakeHost, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
 
 
 @pytest.fixture
-async def shop(client: FullControllerClient, migrations: FakeMigrations) -> App:
+async def shop(client: FullControllerClient, migrations: FakeMigrations, probes: ScriptedProbes) -> App:
     return await deploy(client, await create_shop(client), PROCESSES, {"PASSWORD": PASSWORD})
 
 
 async def push(controller: ControllerDaemon, app: App, output: ProgressLines | None = None, **fields: Any) -> Release:
-    async with ScriptedProbeClient(f"http://127.0.0.1:{controller.port}", AppProbe()) as client:
-        releaser = Releaser(client, JobRunner(client, 60), BuildSettings(build_artifact="", stack_artifact=""))
+    async with ControllerClient(f"http://127.0.0.1:{controller.port}", PUSH_KEY) as client:
+        releaser = Releaser(client, BuildSettings(build_artifact="", stack_artifact=""))
         image = await built_image(client, {"web": "", "worker": "work", "release": "migrate"})
-        return (await releaser.deploy(new_source(app, **fields), image, ProgressLines() if output is None else output))[
-            0
-        ]
+        return await deploy_code(
+            releaser, new_source(app, **fields), image, ProgressLines() if output is None else output
+        )
 
 
 async def submit(client: FullControllerClient, release: Release) -> Change:

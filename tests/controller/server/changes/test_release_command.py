@@ -18,7 +18,7 @@ from controller.server.changes.output import ChangeOutput
 from controller.server.changes.run import ChangeRun
 from discovery.wire.errors import Forbidden
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, PUSH_KEY, new_release
+from tests.controller.conftest import KEY, new_release
 from tests.controller.fake_host import FakeHost
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until
@@ -54,11 +54,10 @@ async def started_job_id(host: FakeHost) -> str:
     return host.running_jobs("")[0].spec.id
 
 
-@pytest.mark.parametrize("caller", ["deployer", "git-receive"])
 async def test_failure_has_the_status_and_the_last_lines(
-    controller: ControllerDaemon, host: FakeHost, release: Release, caller: str
+    controller: ControllerDaemon, host: FakeHost, release: Release
 ) -> None:
-    key = PUSH_KEY if caller == "git-receive" else await sign_in(controller, "alice", RoleGrant(role="deployer"))
+    key = await sign_in(controller, "alice", RoleGrant(role="deployer"))
     task = asyncio.ensure_future(attempt(controller, key, release))
     job_id = await started_job_id(host)
     host.write_log(job_id, "column exists")
@@ -83,7 +82,7 @@ async def test_later_attempt_follows_the_same_job(
     await asyncio.sleep(1)
     first.cancel()
     if not is_id_recorded:
-        journal = ChangeJournal(values={f"release command {release.app_id}": "(starting)"})
+        journal = ChangeJournal(values={f"release command {release.app_id} {release.artifact_ids[-1]}": "(starting)"})
         await tables.CHANGE_JOURNALS.put(controller.store.raw, "one", journal)
     second = asyncio.ensure_future(attempt(controller, KEY, release))
     await asyncio.sleep(1)

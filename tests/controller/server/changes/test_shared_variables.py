@@ -45,8 +45,9 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, PUSH_KEY, next_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.controller.fork_cluster import fork
+from tests.controller.probes import ScriptedProbes
 from tests.controller.server.api.access import client_of, connect
-from tests.controller.server.changes.helpers import SECRET, outcome_of
+from tests.controller.server.changes.helpers import SECRET, deploy_artifacts, outcome_of
 from tests.controller.server.changes.test_leader_loss import cut_off_after
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
@@ -193,7 +194,7 @@ async def test_role_on_one_app_gives_no_further_value(
 
 
 async def test_push_keeps_and_takes_staged_values_but_adds_none(
-    controller: ControllerDaemon, client: FullControllerClient, team: Team
+    probes: ScriptedProbes, controller: ControllerDaemon, client: FullControllerClient, team: Team
 ) -> None:
     current = await client.current_release("one")
     env = current.env | {"NEW": "${{shared.OTHER}}"}
@@ -204,9 +205,11 @@ async def test_push_keeps_and_takes_staged_values_but_adds_none(
         processes = {"web": ProcessType(args=("serve",), ports=(Port(service="one-web"),))}
         new = NewRelease(artifact_ids=current.artifact_ids, env=env, processes=processes)
         await client.create_release("one", new)
-        assert (await pusher.create_release("one", new)).referenced_values == {"shared.TOKEN": SECRET}
-        await client.create_release("one", NewRelease(artifact_ids=(), env=env, meta={STAGED_ON_META_KEY: current.id}))
-        values = (await pusher.create_release("one", new)).referenced_values
+        current = await deploy_artifacts(pusher, "one", current.artifact_ids)
+        assert current.referenced_values == {"shared.TOKEN": SECRET}
+        settings = NewRelease(artifact_ids=(), env=env, meta={STAGED_ON_META_KEY: current.id})
+        staged = await client.create_release("one", settings)
+        values = (await deploy_artifacts(pusher, "one", current.artifact_ids, staged.id)).referenced_values
         assert values == {"shared.TOKEN": SECRET, "shared.OTHER": "other-secret"}
 
 
@@ -235,11 +238,11 @@ async def test_release_staged_in_another_team_grants_nothing(
     current, env = await client.current_release("moved"), {"KEY": TOKEN}
     processes = {"web": ProcessType(args=("serve",), ports=(Port(service="moved-web"),))}
     new = NewRelease(artifact_ids=current.artifact_ids, env=env, processes=processes)
-    await client.create_release("moved", msgspec.structs.replace(new, meta={STAGED_ON_META_KEY: current.id}))
+    staged = await client.create_release("moved", msgspec.structs.replace(new, meta={STAGED_ON_META_KEY: current.id}))
     await client.send(MOVE_APP("moved", body=AppMove(team="shop")))
     async with client_of(controller, PUSH_KEY) as pusher:
         with pytest.raises(ReleaseOutdated, match="has changed since"):
-            await pusher.create_release("moved", new)
+            await deploy_artifacts(pusher, "moved", current.artifact_ids, staged.id)
 
 
 async def test_review_app_keeps_what_it_was_given(

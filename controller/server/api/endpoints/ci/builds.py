@@ -9,11 +9,21 @@ from typing import Any
 
 import msgspec
 
-from controller.model.builds import SOURCE_KIND, BuildEvent, NewBuild, SourceRequest, UploadInfo, UploadReceipt
+from controller.model.builds import (
+    CODE_KIND,
+    SOURCE_KIND,
+    BuildEvent,
+    NewBuild,
+    NewCodeDeploy,
+    SourceRequest,
+    UploadInfo,
+    UploadReceipt,
+)
 from controller.model.changes import Change
-from controller.model.endpoints.builds import CREATE_BUILD, DEPLOY_SOURCE, STORE_UPLOAD, UPLOAD_BUILD
+from controller.model.endpoints.builds import CREATE_BUILD, DEPLOY_CODE, DEPLOY_SOURCE, STORE_UPLOAD, UPLOAD_BUILD
 from controller.server.api.endpoints.changes import submit
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
+from controller.server.changes.code import prepare_code
 from controller.server.changes.source import prepare_source
 from controller.server.uploads import add_upload, find_upload
 from discovery.wire.errors import Invalid, ServiceError
@@ -27,13 +37,14 @@ endpoints = EndpointGroup()
 async def create_build(request: ApiRequest[NewBuild]) -> SentEvents[BuildEvent]:
     """Deploy an image, or build and deploy a stored upload or a branch of a git repository."""
     new, builds, requester = request.body, request.backend.builds, request.principal.name
+    deploys = not request.is_local  # git-receive's change would wait for the one that makes this request.
     if not new.upload_id:
-        return await _relay(request, builds.build(request.app, new, requester))
+        return await _relay(request, builds.build(request.app, new, requester, deploys=deploys))
     if new.image_reference or new.git:
         raise Invalid("a build of an upload cannot also have an image reference or a git branch")
     upload = await find_upload(request.backend.store.raw, request.principal, new.upload_id)
     info = msgspec.structs.replace(upload.info, staged_release_id=new.staged_release_id, is_rehearsed=new.is_rehearsed)
-    return await _relay(request, builds.build_stored(request.app, info, upload.blob_digest, requester))
+    return await _relay(request, builds.build_stored(request.app, info, upload.blob_digest, requester, deploys=deploys))
 
 
 @endpoints.add(UPLOAD_BUILD)
@@ -49,6 +60,12 @@ async def deploy_source(request: ApiRequest[SourceRequest]) -> Change:
     return await submit(
         request, SOURCE_KIND, request.body.request_id, partial(prepare_source, request.app, request.body)
     )
+
+
+@endpoints.add(DEPLOY_CODE)
+async def deploy_code(request: ApiRequest[NewCodeDeploy]) -> Change:
+    """Start a change that deploys the result of a build."""
+    return await submit(request, CODE_KIND, request.body.request_id, partial(prepare_code, request.app, request.body))
 
 
 @endpoints.add(STORE_UPLOAD)

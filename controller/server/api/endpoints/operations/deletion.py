@@ -29,7 +29,7 @@ TEMPORARY_AGE_MAX_S = 3600.0
 endpoints = EndpointGroup()
 
 
-@endpoints.add(DELETE_APP)
+@endpoints.add(DELETE_APP, takes_app_lock=True)
 async def delete_app(request: ApiRequest[None]) -> AppDeleted:
     """Delete an app. Unless it is a review app or a fork, it can be restored for seven days."""
     backend, app, has_flag = request.backend, request.app, request.http.query_flag

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App, AppSetup, AppSetupResult, NewApp
-from controller.model.deployments import NewDeployment
 from controller.model.errors import ReleaseOutdated
 from controller.model.jobs import POSTDEPLOY_PURPOSE, NewJob
 from controller.model.releases import STAGED_ON_META_KEY, NewRelease, ProcessType, Release
@@ -20,6 +19,8 @@ from hostd.types import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import PUSH_KEY, running_app
 from tests.controller.fake_host import FakeHost
+from tests.controller.probes import ScriptedProbes
+from tests.controller.server.changes.helpers import deploy_artifacts
 
 SETUP = AppSetup(defaults={"MODE": "a"}, generated=("KEY",), resources={"REDIS_URL": "redis"}, counts={"worker": 2})
 
@@ -56,7 +57,7 @@ async def test_setup_keeps_the_settings_of_the_operator(
     env = {"MODE": "own", "KEY": "own", "REDIS_URL": "redis://example.test"}
     release = await client.create_release(app.id, NewRelease(artifact_ids=(), env=env))
     await store.change_app(app.id, lambda app: replace(app, release_id=release.id))
-    await pusher.create_release(app.id, NewRelease(artifact_ids=()))  # An unused release must not hide their origin.
+    await client.create_release(app.id, NewRelease(artifact_ids=()))  # An unused release must not hide their origin.
     for _ in range(2):
         await pusher.set_up_app(app.id, SETUP)
     assert (await client.current_release(app.id)).env == env
@@ -81,7 +82,7 @@ async def test_refused_setup_changes_nothing(client: FullControllerClient, pushe
 
 
 async def test_push_key_changes_a_deployed_app_only_as_the_operator_staged_it(
-    client: FullControllerClient, pusher: FullControllerClient, host: FakeHost
+    client: FullControllerClient, pusher: FullControllerClient, host: FakeHost, probes: ScriptedProbes
 ) -> None:
     app = await running_app(client, host, 1)
     with pytest.raises(Conflict, match="already deployed"):
@@ -94,16 +95,14 @@ async def test_push_key_changes_a_deployed_app_only_as_the_operator_staged_it(
     staged_settings = replace(settings, meta={STAGED_ON_META_KEY: app.release_id})
     unstaged = await client.create_release(app.id, settings)
     artifact_ids = (await client.current_release(app.id)).artifact_ids
-    built = await pusher.create_release(app.id, replace(settings, artifact_ids=artifact_ids))
-    deployment = NewDeployment(release_id=built.id, base_id=app.release_id)
     with pytest.raises(ReleaseOutdated):
         await pusher.staged_release(app.id, unstaged.id)
     with pytest.raises(Forbidden):
         await pusher.create_release(app.id, staged_settings)
-    with pytest.raises(Forbidden):
-        await pusher.create_deployment(app.id, deployment)
-    await client.create_release(app.id, staged_settings)
-    await pusher.create_deployment(app.id, deployment)
+    with pytest.raises(ReleaseOutdated):
+        await deploy_artifacts(pusher, app.id, artifact_ids, staged_release_id=unstaged.id)
+    staged = await client.create_release(app.id, staged_settings)
+    assert (await deploy_artifacts(pusher, app.id, artifact_ids, staged_release_id=staged.id)).env == settings.env
 
 
 @pytest.mark.parametrize(
