@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from controller.blobstore.errors import BlobMalformed, BlobNotFound, InsufficientStorage
+from controller.blobstore.errors import BlobMalformed, BlobNotFound, InsufficientStorage, RangeNotSatisfiable
 from controller.blobstore.types import Blob, DiskStatus, NewTicket
 from controller.model.cluster import BucketAccess
 from discovery.client import resolve, resolve_hosts, service_of
@@ -305,23 +305,36 @@ class BlobClient:
         return blobs
 
     async def find(self, digests: Collection[str]) -> set[str]:
-        """Return those of `digests` that a reachable instance has, without listing all blobs."""
-        missing = set(digests)
+        """Return those of `digests` that an instance has, without listing all blobs.
+
+        Raises `ServiceError` if a blob is not found and an instance failed, because that instance may have it.
+        """
+        missing, failures = set(digests), list[ServiceError]()
         for url in await self.instance_urls() if missing else ():
-            with contextlib.suppress(ServiceError, TimeoutError):
+            try:
                 for digest in sorted(missing):
                     if await self._has(url, digest):
                         missing.remove(digest)
+            except ServiceError as error:
+                failures.append(error)
+        if missing and failures:
+            raise failures[0]
         return set(digests) - missing
 
     async def _has(self, url: str, digest: str) -> bool:
+        """Read a blob's first byte. A response to HEAD would not say why the blob cannot be served."""
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_S), self._connect(url) as http:
-                # The HTTP client would wait for the body of a response to HEAD.
-                async with http.stream("GET", _blob_url_path(digest), headers={"Range": "bytes=0-0"}):
-                    return True
+                async with http.stream("GET", _blob_url_path(digest), headers={"Range": "bytes=0-0"}) as chunks:
+                    async for _ in chunks:
+                        pass
         except NotFound:
             return False
+        except RangeNotSatisfiable:
+            pass  # The blob is empty.
+        except TimeoutError:
+            raise Unavailable(f"the blob store at {url} did not respond within {PROBE_TIMEOUT_S:g} s") from None
+        return True
 
     async def all_digests(self) -> set[str]:
         """Return the digests of the permanent blobs on all reachable instances."""

@@ -40,8 +40,8 @@ from starlette.responses import FileResponse, Response, StreamingResponse
 from starlette.types import Message, Receive, Scope, Send
 
 from controller.blobstore.client import BlobClient
-from controller.blobstore.disk import CHUNK_BYTES, BlobDisk, Upload, parse_hex_digest, parse_temp_name
-from controller.blobstore.errors import QuotaExceeded, TooManyTransfers
+from controller.blobstore.disk import CHUNK_BYTES, BlobDisk, Upload, parse_hex_digest, parse_temp_name, read_in_thread
+from controller.blobstore.errors import QuotaExceeded, RangeNotSatisfiable, TooManyTransfers
 from controller.blobstore.replication import Replicator
 from controller.blobstore.tickets import Ticket, TicketRegistry
 from controller.blobstore.transfer_limits import AppQuotas, TransferPool
@@ -87,6 +87,7 @@ UPLOAD_STALL_TIMEOUT_S = 300.0
 """The stall timeout of uploads with the key. It is long because git sends nothing while it compresses a bundle."""
 _SEND_BUFFER_BYTES = 128 * 1024
 _OCTET_STREAM = "application/octet-stream"
+_RANGE = re.compile(r"bytes=(?P<first>[0-9]{1,15})-(?P<last>[0-9]{0,15})")
 
 
 class _BlobResponse(FileResponse):
@@ -251,22 +252,28 @@ class BlobStore:
             return await _send(request, await self._blob_response(request, hex_digest), report_progress)
 
     async def _blob_response(self, request: RequestContext, hex_digest: str) -> Response:
-        headers = {"Cache-Control": "private, max-age=31536000, immutable", "Accept-Ranges": "bytes"}
+        """Serve a blob or one range of it. Other forms of `Range` are ignored, as RFC 9110, 14.2 permits."""
+        byte_range = _RANGE.fullmatch(request.raw.headers.get("Range", "")) if request.method == "GET" else None
+        start = int(byte_range["first"]) if byte_range else 0
         if self._bucket and not self._disk.has(hex_digest):
-            range_match = re.fullmatch(r"bytes=([0-9]{1,15})-", request.raw.headers.get("Range", ""))
-            offset_bytes = int(range_match[1]) if range_match and request.method == "GET" else 0
-            size_bytes, chunks = await self._bucket.read(hex_digest, offset_bytes)
-            headers["Content-Length"] = str(size_bytes - offset_bytes)
-            if request.method == "HEAD":
-                return Response(headers=headers, media_type=_OCTET_STREAM)
-            if offset_bytes:
-                headers["Content-Range"] = f"bytes {offset_bytes}-{size_bytes - 1}/{size_bytes}"
-            return StreamingResponse(chunks, 206 if offset_bytes else 200, headers=headers, media_type=_OCTET_STREAM)
-        path = self._disk.find(hex_digest)
-        if request.method == "HEAD" or "Range" in request.raw.headers:
-            return _BlobResponse(path, headers=headers, media_type=_OCTET_STREAM)
-        headers["Content-Length"] = str(path.stat().st_size)
-        return StreamingResponse(self._disk.read(hex_digest), headers=headers, media_type=_OCTET_STREAM)
+            size_bytes, chunks = await self._bucket.read(hex_digest, start)
+        else:
+            size_bytes = self._disk.find(hex_digest).stat().st_size
+            chunks = read_in_thread(self._disk.read(hex_digest, start))
+        end = min(size_bytes, int(byte_range["last"]) + 1) if byte_range and byte_range["last"] else size_bytes
+        headers = {
+            "Cache-Control": "private, max-age=31536000, immutable",
+            "Accept-Ranges": "bytes",
+            "Content-Length": str(end - start),
+        }
+        if request.method == "HEAD":
+            return Response(headers=headers, media_type=_OCTET_STREAM)
+        if not byte_range:
+            return StreamingResponse(chunks, headers=headers, media_type=_OCTET_STREAM)
+        if start >= end:
+            raise RangeNotSatisfiable(f"blob sha256:{hex_digest} has {size_bytes} bytes, and none is in the range")
+        headers["Content-Range"] = f"bytes {start}-{end - 1}/{size_bytes}"
+        return StreamingResponse(_first_bytes(chunks, end - start), 206, headers=headers, media_type=_OCTET_STREAM)
 
     async def _store(self, request: RequestContext) -> Blob:
         hex_digest, stored_at = parse_hex_digest(request.path["hex"]), request.query_int("stored_at", 0) or None
@@ -279,9 +286,8 @@ class BlobStore:
     async def _delete(self, request: RequestContext) -> None:
         hex_digest, min_age_s = parse_hex_digest(request.path["hex"]), request.query_int("min_age_s", 0)
         stored_before_s = clock.now_s() - min_age_s if min_age_s else math.inf
-        if self._bucket:
-            await self._bucket.delete(hex_digest, stored_before_s=stored_before_s)
-        if not self._bucket or self._disk.has(hex_digest):
+        was_in_bucket = self._bucket and await self._bucket.expire(hex_digest, stored_before_s=stored_before_s)
+        if not was_in_bucket or self._disk.has(hex_digest):
             self._disk.delete(hex_digest, stored_before_s=stored_before_s)
 
     async def _read_temp(self, request: RequestContext) -> Response:
@@ -343,6 +349,14 @@ class BlobStore:
         """Delete expired temporary blobs."""
         if count := await asyncio.to_thread(self._disk.delete_expired, clock.now_s(), TEMP_TTL_S):
             log.info("deleted %d expired temporary blobs", count)
+
+
+async def _first_bytes(chunks: AsyncIterator[bytes], remaining_bytes: int) -> AsyncIterator[bytes]:
+    async for chunk in chunks:
+        yield chunk[:remaining_bytes]
+        remaining_bytes -= len(chunk)
+        if remaining_bytes <= 0:
+            return
 
 
 async def _send(request: RequestContext, response: Response, report_progress: Callable[[], None]) -> Response:

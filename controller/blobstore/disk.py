@@ -1,4 +1,4 @@
-"""Store blobs in a local directory. All functions block.
+"""Store blobs in a local directory. All functions but `read_in_thread` block.
 
     sha256/XX/HEX   a permanent blob, whose mtime is the time it was stored (XX is the first two digits of HEX)
     temp/NAME.HEX   a temporary blob, whose mtime is its expiry time
@@ -11,6 +11,7 @@ would use the disk's reserve.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import hashlib
@@ -20,7 +21,7 @@ import os
 import re
 import secrets
 import threading
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Self
 
@@ -235,8 +236,8 @@ class BlobDisk:
             raise BlobNotFound(f"blob sha256:{hex_digest} not found")
         return self._path(hex_digest)
 
-    def read(self, hex_digest: str) -> Iterator[bytes]:
-        """Yield a permanent blob in chunks, and verify its digest before the last one.
+    def read(self, hex_digest: str, offset_bytes: int = 0) -> Iterator[bytes]:
+        """Yield a permanent blob in chunks, and verify its digest before the last one, unless there is an offset.
 
         Raises:
             BlobNotFound: the blob does not exist.
@@ -244,6 +245,10 @@ class BlobDisk:
         """
         path, verifier = self.find(hex_digest), DigestVerifier(hex_digest)
         with path.open("rb") as file:
+            if offset_bytes:
+                file.seek(offset_bytes)
+                yield from iter(lambda: file.read(CHUNK_BYTES), b"")
+                return
             while chunk := file.read(CHUNK_BYTES):
                 if previous_chunk := verifier.add(chunk):
                     yield previous_chunk
@@ -297,6 +302,12 @@ class BlobDisk:
         for path in expired_paths:
             path.unlink(missing_ok=True)
         return len(expired_paths)
+
+
+async def read_in_thread(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
+    """Yield the chunks of `BlobDisk.read` without blocking the event loop."""
+    while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
+        yield chunk
 
 
 def _sync_directory(directory: Path) -> None:

@@ -26,6 +26,13 @@ class DigestMismatch(Invalid):
     code = "digest_mismatch"
 
 
+class RangeNotSatisfiable(Invalid):
+    """The blob exists, but has no byte in the requested range."""
+
+    code = "range_not_satisfiable"
+    http_status = 416
+
+
 class BlobMalformed(Invalid):
     """A temporary blob is not the JSON document that its reader expects."""
 

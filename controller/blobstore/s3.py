@@ -26,11 +26,12 @@ from obstore.store import S3Store
 
 from controller.blobstore import encryption
 from controller.blobstore.client import BlobClient
-from controller.blobstore.disk import CHUNK_BYTES, BlobDisk, DigestVerifier
-from controller.blobstore.errors import BlobCorrupt, BlobKeyMissing, BlobNotFound
+from controller.blobstore.disk import CHUNK_BYTES, BlobDisk, DigestVerifier, read_in_thread
+from controller.blobstore.errors import BlobCorrupt, BlobKeyMissing, BlobNotFound, RangeNotSatisfiable
 from controller.blobstore.replication import Replicator
 from controller.blobstore.types import Blob, BucketObject
 from controller.model.cluster import BlobKey, BucketAccess
+from discovery import clock
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Unavailable
@@ -47,6 +48,7 @@ _CONCURRENT_COPIES_MAX = 8
 _COPY_BYTES_MAX = 1024**3
 """Larger objects are copied through this process, because S3 limits the size and the client the time of a copy."""
 _WHOLE_OBJECT_BYTES_MAX = 2 * 1024**3
+_SMALL_OBJECT_BYTES_MAX = 2 * 1024**2
 _UPLOAD_MIN_BYTES_PER_S = 50_000
 _PROBE_KEY = "probe"
 _REASON_PATTERNS = (
@@ -240,8 +242,9 @@ class Bucket:
     async def _upload(self, version: _BlobVersion, chunks: AsyncIterator[bytes]) -> None:
         if version.key_id:
             chunks = encryption.encrypt(await self._key_of(version), version.hex_digest, chunks)
+        content = await _whole_if_small(chunks)
         with self._translate_errors():
-            await self._s3_store.put_async(version.name, chunks, max_concurrency=_CONCURRENT_PARTS_MAX)
+            await self._s3_store.put_async(version.name, content, max_concurrency=_CONCURRENT_PARTS_MAX)
 
     async def move_from_disk(self, disk: BlobDisk, hex_digest: str) -> None:
         """Move a permanent blob from the disk to the bucket. Skip the upload if the bucket's version is not older.
@@ -254,8 +257,9 @@ class Bucket:
         versions = await self._list_versions(hex_digest)
         if not versions or versions[-1].stored_at < int(stored_at):
             version = _BlobVersion(hex_digest, int(stored_at), await self.current_key_id())
-            await self._upload(version, _read_in_thread(disk.read(hex_digest)))
-            await self.delete(hex_digest, stored_before_s=int(stored_at))
+            await self._upload(version, read_in_thread(disk.read(hex_digest)))
+            for older_version in versions:
+                await self._delete_version(older_version)
         if disk.has(hex_digest):
             disk.delete(hex_digest, stored_before_s=math.nextafter(stored_at, math.inf))
 
@@ -267,6 +271,7 @@ class Bucket:
         Raises:
             BlobNotFound: the blob does not exist.
             BlobKeyMissing: the blob's key is unknown.
+            RangeNotSatisfiable: the blob ends before the offset.
             BlobCorrupt: the object was altered. The iterator raises this.
         """
         for _ in range(2):  # a newer version may replace the listed one before it is read
@@ -276,6 +281,8 @@ class Bucket:
         raise BlobNotFound(f"blob sha256:{hex_digest} not found")
 
     async def _download(self, version: _BlobVersion, offset_bytes: int = 0) -> AsyncIterator[bytes]:
+        if offset_bytes and offset_bytes >= version.size_bytes:
+            raise RangeNotSatisfiable(f"blob sha256:{version.hex_digest} has only {version.size_bytes} bytes")
         key = await self._key_of(version) if version.key_id else None
         options: Any = {"range": {"offset": offset_bytes}} if offset_bytes and not key else None
         with self._translate_errors():
@@ -304,6 +311,18 @@ class Bucket:
             if version.stored_at < stored_before_s:
                 await self._delete_version(version)
 
+    async def expire(self, hex_digest: str, *, stored_before_s: float) -> bool:
+        """Like `delete`, but give a version from the future the current time. Return whether the blob existed."""
+        versions, now_s = await self._list_versions(hex_digest), int(clock.now_s())
+        for version in versions:
+            if version.stored_at < stored_before_s:
+                await self._delete_version(version)
+            elif version.stored_at > now_s:  # stored while the clock was ahead
+                item = BucketObject(path=version.name, size_bytes=version.size_bytes, stored_at=version.stored_at)
+                await self.copy_objects([item], version.name, version._replace(stored_at=now_s).name)
+                await self._delete_version(version)
+        return bool(versions)
+
     async def _delete_version(self, version: _BlobVersion) -> None:
         await self.delete_object(version.name)
 
@@ -330,9 +349,20 @@ class Bucket:
             raise corruption
 
 
-async def _read_in_thread(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
-    while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
-        yield chunk
+async def _whole_if_small(chunks: AsyncIterator[bytes]) -> bytes | AsyncIterator[bytes]:
+    """Return small content as bytes. Uploading a stream takes three requests, and Garage refuses an empty one."""
+    head = bytearray()
+
+    async def stream() -> AsyncIterator[bytes]:
+        yield bytes(head)
+        async for chunk in chunks:
+            yield chunk
+
+    async for chunk in chunks:
+        head += chunk
+        if len(head) > _SMALL_OBJECT_BYTES_MAX:
+            return stream()
+    return bytes(head)
 
 
 async def _skip(chunks: AsyncIterator[bytes], skip_bytes: int) -> AsyncIterator[bytes]:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
+from urllib.parse import urlsplit
+
+import msgspec
 
 from controller.blobstore import daemon
 from controller.blobstore.client import BlobClient
+from controller.model.cluster import BucketAccess
 
 BLOBSTORE_URL = "http://blobstore.discoverd"
 
@@ -73,3 +78,22 @@ async def store_blob(url: str, content: bytes, name: str = "some-slug", *, servi
     client = BlobClient(service_url, "key")
     await client.put_temp(url, name, chunks())
     return (await client.commit_temp(url, name)).digest
+
+
+def encode_access(access: BucketAccess) -> str:
+    return msgspec.json.encode(access).decode()
+
+
+@asynccontextmanager
+async def truncating_proxy(base_url: str, after_bytes: int, *, supports_ranges: bool = True) -> AsyncIterator[str]:
+    """Yield the URL of a proxy to a blob store that truncates every response after `after_bytes`."""
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", urlsplit(base_url).port)
+        with closing(writer), closing(upstream_writer):
+            head = (await reader.readuntil(b"\r\n\r\n"))[:-2] + b"Connection: close\r\n\r\n"
+            upstream_writer.write(head if supports_ranges else head.replace(b"Range:", b"Ignored:"))
+            writer.write((await upstream_reader.read())[:after_bytes])
+
+    async with await asyncio.start_server(relay, "127.0.0.1") as server:
+        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"

@@ -11,7 +11,7 @@ import pytest
 from starlette.responses import Response, StreamingResponse
 
 from controller.blobstore.client import STALL_TIMEOUT_S, BlobClient
-from controller.blobstore.errors import BlobNotFound, InsufficientStorage
+from controller.blobstore.errors import InsufficientStorage
 from discovery import clock
 from discovery.wire.errors import Invalid, Unavailable
 from discovery.wire.http.server import Endpoint, RequestContext, application, listen_tcp
@@ -49,14 +49,6 @@ async def test_requests_share_a_connection_inside_the_context_manager() -> None:
     assert first == second
 
 
-async def test_streaming_a_missing_blob_raises_not_found(stores: BlobStoreCluster) -> None:
-    await stores.start("one")
-    client = BlobClient(BLOBSTORE_URL, "key", instances=[stores.url("one")])
-    with pytest.raises(BlobNotFound):
-        async with client.stream(f"sha256:{'0' * 64}", [stores.url("one")]):
-            pass
-
-
 async def test_locating_all_blobs_fails_if_an_instance_is_unreachable(stores: BlobStoreCluster) -> None:
     """A backup relies on this error, because a partial listing would silently omit blobs."""
     await stores.start("one")
@@ -78,6 +70,9 @@ async def test_client_skips_full_and_unreachable_instances_and_refuses_unregiste
     assert (tmp_path / "blob").read_bytes() == CONTENT
     with pytest.raises(Unavailable):  # The unreachable instance may have it.
         await client.fetch(f"sha256:{'0' * 64}", tmp_path / "blob")
+    assert await client.find([digest]) == {digest}
+    with pytest.raises(Unavailable, match=r"127\.0\.0\.1:1"):
+        await client.find([digest, f"sha256:{'0' * 64}"])
     with pytest.raises(InsufficientStorage):
         await BlobClient(full, "key").pick_instance()
     with pytest.raises(Unavailable, match="no longer registered"):

@@ -1,14 +1,11 @@
-"""The HTTP API of a single blob store instance, and the client's resumed downloads."""
+"""The HTTP API of a single blob store instance. `test_contract.py` covers permanent blobs."""
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
-import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
 from pathlib import Path
-from urllib.parse import urlsplit
 
 import pytest
 from starlette.types import Message
@@ -20,13 +17,12 @@ from controller.blobstore.errors import (
     BlobMalformed,
     BlobNotFound,
     BlobTooLarge,
-    DigestMismatch,
     InsufficientStorage,
     TicketRefused,
 )
-from controller.blobstore.types import Blob
-from discovery.wire.errors import Invalid, Unauthorized, Unavailable
+from discovery.wire.errors import Invalid, Unavailable
 from discovery.wire.http.client import HttpClient
+from tests.controller.blobstore.cluster import truncating_proxy
 from tests.support.virtual_time import step_wall_clock
 from tests.support.web import HttpSession
 
@@ -46,46 +42,11 @@ async def _body(raw: bytes) -> AsyncIterator[bytes]:
         yield raw[start : start + 100_000]
 
 
-async def test_store_read_list_and_delete_require_the_key(base_url: str) -> None:
-    async with HttpClient(base_url, key="old") as authorized_client, HttpClient(base_url) as anonymous_client:
-        with pytest.raises(Unauthorized):
-            await anonymous_client.request("PUT", f"/sha256/{DIGEST_HEX}", data=_body(CONTENT))
-        with pytest.raises(BlobNotFound):
-            await authorized_client.request("GET", f"/sha256/{DIGEST_HEX}")
-        blob = await authorized_client.request("PUT", f"/sha256/{DIGEST_HEX}", into=Blob, data=_body(CONTENT))
-        assert blob == Blob(digest=f"sha256:{DIGEST_HEX}", size_bytes=len(CONTENT))
-        assert await authorized_client.request("GET", f"/sha256/{DIGEST_HEX}") == CONTENT
-        with pytest.raises(Unauthorized):
-            await anonymous_client.request("GET", f"/sha256/{DIGEST_HEX}")
-        with pytest.raises(Unauthorized):
-            await anonymous_client.request("GET", "/sha256")
-        with pytest.raises(Unauthorized):
-            await anonymous_client.request("DELETE", f"/sha256/{DIGEST_HEX}")
-        assert await authorized_client.request("GET", "/sha256", into=list[Blob]) == [blob]
-        await authorized_client.request("DELETE", f"/sha256/{DIGEST_HEX}")
-        assert await authorized_client.request("GET", "/sha256", into=list[Blob]) == []
-
-
-async def test_head_and_range_requests_are_served_with_a_bearer_key(base_url: str) -> None:
-    session, url = HttpSession(), f"{base_url}/sha256/{DIGEST_HEX}"
-    async with session.request("PUT", url, CONTENT, headers={"Authorization": "Bearer new"}) as response:
-        assert response.status == 200
-    async with session.request("HEAD", url, headers={"Authorization": "Bearer new"}) as response:
-        assert (response.status, response.headers["content-length"]) == (200, str(len(CONTENT)))
-        assert "immutable" in response.headers["cache-control"]
-    async with session.get(url, headers={"Range": "bytes=10-19", "Authorization": "Bearer new"}) as response:
-        assert (response.status, len(await response.read())) == (206, 10)
-    async with session.get(f"{base_url}/openapi.json") as response:
+async def test_every_key_is_accepted_and_the_api_is_described(base_url: str) -> None:
+    for key in ("new", "old"):
+        assert await BlobClient(base_url, key).list_blobs(base_url) == []
+    async with HttpSession().get(f"{base_url}/openapi.json") as response:
         assert "/temp/{name}" in await response.text()
-
-
-async def test_digest_mismatch_is_refused(base_url: str) -> None:
-    async with HttpClient(base_url, key="new") as authorized_client:
-        with pytest.raises(DigestMismatch):
-            await authorized_client.request("PUT", f"/sha256/{DIGEST_HEX}", data=_body(CONTENT[:-1]))
-        with pytest.raises(Invalid):
-            await authorized_client.request("PUT", "/sha256/xyz", data=_body(CONTENT))
-        assert await authorized_client.request("GET", "/sha256", into=list[Blob]) == []
 
 
 async def _request_with_ticket(method: str, url: str, data: bytes | None = None) -> tuple[int, bytes]:
@@ -152,44 +113,6 @@ async def test_daemon_refuses_to_start_without_a_key() -> None:
     with pytest.raises(Invalid, match="BLOBSTORE_KEY"):
         async with daemon.running({}):
             pass
-
-
-async def test_storing_a_blob_again_resets_its_age(base_url: str, tmp_path: Path) -> None:
-    client = BlobClient(base_url, "new")
-    for _ in range(2):
-        await client.put_temp(base_url, "some-slug", _body(CONTENT))
-        await client.commit_temp(base_url, "some-slug")
-        (path,) = (tmp_path / "sha256").glob("*/*")
-        await client.delete(base_url, f"sha256:{DIGEST_HEX}", min_age_s=600)
-        assert len(await client.list_blobs(base_url)) == 1
-        os.utime(path, (0, 0))  # the second iteration stores an old blob again
-    await client.delete(base_url, f"sha256:{DIGEST_HEX}", min_age_s=600)
-    assert await client.list_blobs(base_url) == []
-    await client.delete(base_url, f"sha256:{DIGEST_HEX}", min_age_s=600)
-
-
-@asynccontextmanager
-async def truncating_proxy(base_url: str, after_bytes: int, *, supports_ranges: bool = True) -> AsyncIterator[str]:
-    """Yield the URL of a proxy to a blob store that truncates every response after `after_bytes`."""
-
-    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", urlsplit(base_url).port)
-        with closing(writer), closing(upstream_writer):
-            head = (await reader.readuntil(b"\r\n\r\n"))[:-2] + b"Connection: close\r\n\r\n"
-            upstream_writer.write(head if supports_ranges else head.replace(b"Range:", b"Ignored:"))
-            writer.write((await upstream_reader.read())[:after_bytes])
-
-    async with await asyncio.start_server(relay, "127.0.0.1") as server:
-        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-
-
-async def test_interrupted_download_is_resumed(base_url: str, tmp_path: Path) -> None:
-    content = os.urandom(1_000_000)
-    digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
-    await BlobClient(base_url, "new").store(digest, _body(content), timeout_s=30)
-    async with truncating_proxy(base_url, 300_000) as proxy_url:
-        await BlobClient(proxy_url, "new").fetch(digest, tmp_path / "fetched")
-    assert (tmp_path / "fetched").read_bytes() == content
 
 
 async def test_download_is_not_resumed_if_the_server_ignores_the_range(base_url: str, tmp_path: Path) -> None:

@@ -21,11 +21,7 @@ from discovery.client import Store
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
-from tests.controller.blobstore.cluster import BlobStoreCluster, store_blob
-from tests.controller.blobstore.test_daemon import truncating_proxy
-from tests.controller.blobstore.test_s3 import CONTENT, DIGEST, encode_access
-from tests.controller.blobstore.test_s3 import s3 as s3
-from tests.controller.blobstore.test_s3 import shared_s3 as shared_s3
+from tests.controller.blobstore.cluster import BlobStoreCluster, encode_access, store_blob
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.s3 import S3Server
 from tests.support.secret_scan import find_secrets
@@ -68,17 +64,6 @@ async def test_plaintext_is_converted_once_there_is_a_key(
     assert scan(s3) == []
     await blobs.fetch(digest, tmp_path / "blob")
     assert (tmp_path / "blob").read_bytes() == SLUG
-
-
-async def test_sizes_are_those_of_the_plaintext_and_a_download_is_resumed(
-    blobs: BlobClient, raw_store: Store, tmp_path: Path
-) -> None:
-    await tables.BLOB_KEYS.put(raw_store, "k", KEY)
-    sizes = {await store_blob(blobs.address, CONTENT[:size]): size for size in (0, 16383, 16384, 16385, len(CONTENT))}
-    assert await blobs.list_bucket() == sizes
-    async with truncating_proxy(blobs.address, len(CONTENT) // 2) as proxy_url:
-        await BlobClient(proxy_url, "key").fetch(DIGEST, tmp_path / "blob")
-    assert (tmp_path / "blob").read_bytes() == CONTENT
 
 
 async def test_altered_object_and_missing_key_are_distinct_errors(
