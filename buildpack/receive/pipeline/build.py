@@ -30,9 +30,11 @@ from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobMalformed, BlobNotFound
 from controller.blobstore.types import part_name
 from controller.client.asynchronous import ControllerClient
-from controller.model.apps import App
+from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App
 from controller.model.builds import BUILD_COMMAND, build_variables
+from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.artifacts import CREATE_ARTIFACT
+from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.jobs import AppJob, NewJob
 from controller.model.releases import APP_ENV_MAX_BYTES, Artifact, NewArtifact, Release
 from discovery.wire.errors import ServiceError
@@ -119,15 +121,14 @@ class Builder:
         env, postdeploy = await self.releaser.app_env(source), ""
         if env.get("DOCKERFILE_PATH") and not source.image_reference:  # the file can have any name
             source = replace(source, has_dockerfile=True)
+        await self._report_missing_variables(source, env, report)
         prefix = secrets.token_hex(16)
         instance, lfs_instances = (
             await self._blobstore.pick_instance(),
             await self._blobstore.instance_urls() if source.lfs_objects else [],
         )
-        current_slug = await slug_of(self._controller, current_release)
-        known_layers = await stored_layers(
-            self._blobstore, current_slug.layers if current_slug and source.may_be_image else ()
-        )
+        current_slug = await slug_of(self._controller, current_release, report)
+        known_layers = await self._known_layers(current_slug, report) if source.may_be_image else {}
         blobs = _TemporaryBlobs(
             instance,
             f"{prefix}-source",
@@ -177,6 +178,27 @@ class Builder:
                     return_exceptions=True,
                 )
 
+    async def _report_missing_variables(
+        self, source: BuildSource, env: Mapping[str, str], report: ProgressCallback
+    ) -> None:
+        """Name the variables that a review app lacks, because its template got them later."""
+        if source.repository_id in ("", source.app.id):
+            return
+        with contextlib.suppress(ServiceError):  # This is only a notice.
+            parent = await self._controller.send(GET_APP(source.repository_id))
+            if template_id := parent.meta.get(REVIEW_TEMPLATE_META_KEY):
+                template = await self._controller.send(GET_CURRENT_RELEASE(template_id))
+                if names := ", ".join(sorted(template.env.keys() - env.keys())):
+                    await report(f"-----> {source.app.name} lacks these variables of its template: {names}")
+
+    async def _known_layers(self, slug: Artifact | None, report: ProgressCallback) -> dict[str, LayerRef]:
+        """Return the current release's layers that need no upload, by digest."""
+        try:
+            return await stored_layers(self._blobstore, slug.layers if slug else ())
+        except ServiceError as error:
+            await report(f"-----> Not reusing the stored layers, because {error.message}")
+            return {}
+
     def _dependency_scope(self, source: BuildSource, env: Mapping[str, str]) -> str:
         inputs = [source.app.id, env, self._settings.build_artifact, self._settings.stack_artifact]
         return hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()
@@ -190,9 +212,13 @@ class Builder:
         if record.scope != self._dependency_scope(source, env):
             await report("-----> Not reusing the dependencies, because the variables or the platform have changed")
             return {}
-        layers = await stored_layers(self._blobstore, record.layers)
+        try:
+            layers = await stored_layers(self._blobstore, record.layers)
+        except ServiceError as error:
+            await report(f"-----> Not reusing the dependencies, because {error.message}")
+            return {}
         if len(layers) < len(record.layers):
-            await report("-----> Not reusing the dependencies, because no reachable blob store has them")
+            await report("-----> Not reusing the dependencies, because the blob store no longer has them")
             return {}
         return layers
 

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 import msgspec
 
 from buildpack.errors import AppBuildFailed
+from buildpack.receive.pipeline.types import ProgressCallback
 from buildpack.types import BuiltLayer
 from controller.blobstore.client import BlobClient
 from controller.blobstore.types import Blob
@@ -46,18 +47,22 @@ class DependencyRecord(msgspec.Struct, frozen=True):
         return {_DEPENDENCIES_META_KEY: msgspec.json.encode(self).decode()} if self.layers else {}
 
 
-async def slug_of(controller: ControllerClient, release: Release | None) -> Artifact | None:
+async def slug_of(
+    controller: ControllerClient, release: Release | None, report: ProgressCallback | None = None
+) -> Artifact | None:
     """Return the topmost artifact of a release, or None if it cannot be read. A build then reuses nothing."""
     if release is None or not release.artifact_ids:
         return None
     try:
         return await controller.send(GET_ARTIFACT(release.artifact_ids[-1]))
-    except (RecordUnreadable, NotFound):
+    except (RecordUnreadable, NotFound) as error:
+        if report:
+            await report(f"-----> Not reusing the previous build, because {error.message}")
         return None
 
 
 async def stored_layers(blobstore: BlobClient, layers: Sequence[LayerRef]) -> dict[str, LayerRef]:
-    """Return the layers that a reachable blob store has, by digest."""
+    """Return the layers that the blob store has, by digest. Raises `ServiceError` if it cannot tell."""
     digests = await blobstore.find({layer.digest for layer in layers})
     return {layer.digest: layer for layer in layers if layer.digest in digests}
 

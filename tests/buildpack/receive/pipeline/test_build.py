@@ -26,7 +26,7 @@ from controller.blobstore import daemon
 from controller.blobstore.client import BlobClient
 from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
-from controller.model.apps import App, AppSetup, BundleChain, NewApp
+from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App, AppChange, AppSetup, BundleChain, NewApp, NewReviewApp
 from controller.model.builds import (
     BUILD_COMMAND,
     PULL_COMMAND,
@@ -37,6 +37,7 @@ from controller.model.builds import (
     UploadInfo,
 )
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.review_apps import ENSURE_REVIEW_APP
 from controller.model.jobs import NewJob
 from controller.model.releases import STAGED_ON_META_KEY, Artifact, NewRelease, ProcessType
 from controller.model.routes import AppProbe
@@ -196,6 +197,44 @@ async def test_clean_build_can_neither_read_nor_claim_the_dependency_layers(
         next(tmp_path.glob(f"sha256/*/{sha256_digest(DEPENDENCIES[1])[7:]}")).unlink()
     with pytest.raises(AppBuildFailed, match="ended without a slug"):
         await asyncio.gather(builder.build(new_source(app, is_rebuild=cause == "rebuild"), ProgressLines()), run_jobs())
+
+
+@pytest.mark.parametrize("has_dockerfile", [False, True])
+async def test_error_that_prevents_reuse_is_reported(
+    builder: Builder,
+    host: FakeHost,
+    app: App,
+    report: ProgressLines,
+    layered_slug: Artifact,
+    monkeypatch: pytest.MonkeyPatch,
+    has_dockerfile: bool,
+) -> None:
+    async def fail(*_: object) -> None:
+        raise Unavailable("the S3 bucket cannot be used")
+
+    monkeypatch.setattr(daemon.BlobStore, "_blob_response", fail)
+    source = new_source(app, has_dockerfile=has_dockerfile)
+    await asyncio.gather(builder.build(source, report), finish_job(host, **SLUG_FIELDS))
+    subject = "stored layers" if has_dockerfile else "dependencies"
+    assert f"-----> Not reusing the {subject}, because the S3 bucket cannot be used" in report
+
+
+async def test_build_of_a_review_app_names_the_variables_that_it_lacks(
+    builder: Builder,
+    client: FullControllerClient,
+    host: FakeHost,
+    app: App,
+    report: ProgressLines,
+    layered_slug: Artifact,
+) -> None:
+    template = await client.create_app(NewApp(name="staging"))
+    await make_current(client, template, layered_slug, OLD="1")
+    await client.change_app(app.id, AppChange(meta={REVIEW_TEMPLATE_META_KEY: template.id}))
+    review = await client.send(ENSURE_REVIEW_APP(app.id, body=NewReviewApp(branch="topic")))
+    await make_current(client, template, layered_slug, OLD="1", NEW="secret")
+    source = new_source(review, "{}", repository_id=app.id)
+    await asyncio.gather(builder.build(source, report), finish_job(host, **SLUG_FIELDS))
+    assert f"-----> {review.name} lacks these variables of its template: NEW" in report
 
 
 async def test_dockerfile_build_restarts_after_its_private_images_are_pulled(
