@@ -70,6 +70,7 @@ BENCHMARKS = {
     "install": Benchmark(1, ("install",)),
     "push_to_200": Benchmark(6, ("push_to_200",)),
     "push_change": Benchmark(3, ("push_django", "push_django_all", "push_nodejs", "push_nodejs_all")),
+    "push_kit": Benchmark(5, ("push_three_web", "push_kit_release", "push_kit_cost")),
     "dockerfile": Benchmark(2, ("dockerfile_build", "dockerfile_disk", "dockerfile_disk_all", "dockerfile_change")),
     "compose": Benchmark(2, ("compose_shared_build",)),
     "dashboard": Benchmark(3, ("overview_paint", "overview_transfer", "open_pages_p99")),

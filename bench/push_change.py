@@ -56,6 +56,9 @@ class ShopRepository:
         self._change_count = 0
         lab.run("git", "push", "flynn", "main", cwd=self._directory)
 
+    def scale(self, web_count: int) -> None:
+        self._lab.run("flynn", "scale", f"web={web_count}", cwd=self._directory)
+
     def push_change(self) -> PushTimeline:
         """Change the headline in the app's code, push it, and request the page until git exits."""
         old, new = HEADLINE.format(self._change_count), HEADLINE.format(self._change_count + 1)
