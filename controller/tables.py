@@ -390,7 +390,6 @@ CLUSTER_RESTORE = CATALOG.add(
 """The ID of the backup or the prefix of the kit that is being restored, and `PREFIX@VERSION` once apps may start."""
 RESTORE_PREFIXES = CATALOG.add(Table("/controller/restore_prefixes", list[str], owner=Owner.CLUSTER, backup=OMIT))
 """The prefixes in the bucket that the attempts of an unfinished restore have created."""
-ROTATION_LOCK = CATALOG.add(Table("/discoverd/rotation/lock", bytes, owner=Owner.CLUSTER, backup=OMIT, is_json=False))
 PREVIOUS_SECRETS = CATALOG.add(
     Table("/discoverd/rotation/previous-keys", dict[str, list[str]], owner=Owner.CLUSTER, backup=OMIT)
 )

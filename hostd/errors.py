@@ -83,6 +83,18 @@ class StaleLeader(Conflict):
     code = "stale_leader"
 
 
+class ClusterBusy(Conflict):
+    """Another operation has the cluster's lock."""
+
+    code = "cluster_busy"
+
+
+class ClusterLockLost(Conflict):
+    """The cluster's lock has expired or was taken away while the operation ran."""
+
+    code = "cluster_lock_lost"
+
+
 class LaunchFailed(Internal):
     """A launch step failed, and all earlier steps were undone. `detail["step"]` names the step."""
 

@@ -96,19 +96,14 @@ FORWARDED_PORTS = CATALOG.add(
 )
 """By host address, the ports that its internal routes lead to. They stay reserved, also while its hostd is down."""
 
-UPDATE_LOCK = CATALOG.add(
+UPDATING_NODE = CATALOG.add(
     Table("/update/lock", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True)
 )
-"""The name of the node that is restarting, under a lease. Its database primaries hand over to a standby.
-
-During a patch run it is `hostd patch`, without a lease.
-"""
-REBASE_OWNER_PREFIX = "hostd rebase "
-"""Starts the value of `UPDATE_LOCK` while that command holds it."""
-UPDATE_COMMAND = CATALOG.add(
+"""The name of the node that switches its version, under a lease. Its database primaries hand over to a standby."""
+CLUSTER_LOCK = CATALOG.add(
     Table("/update/command", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True)
 )
-"""The name of the node on which `hostd update` runs, under a lease. No patch run starts meanwhile."""
+"""The operation that is changing the cluster, with its node and start time. See `hostd.cluster_lock`."""
 UPDATE_VERSION = CATALOG.add(
     Table("/update/version", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True)
 )

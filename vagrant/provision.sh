@@ -483,7 +483,7 @@ start_stopped_node() {
 platform() {
     identify_version
     "$version_dir/bin/hostd" image build
-    "$version_dir/bin/hostd-bootstrap" --hide-key --default-domain "$domain"
+    "$version_dir/bin/hostd-bootstrap" --hide-key --default-domain "$domain" --within-update
 }
 
 # Concurrent runs would overwrite each other's files. --close keeps hostd from inheriting the lock.

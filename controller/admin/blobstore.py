@@ -34,7 +34,7 @@ from hostd.types import MIB
 
 
 class BlobLocation:
-    """Read and change where the cluster stores its blobs."""
+    """Read and change where the cluster stores its blobs. The caller of a change holds the cluster's lock."""
 
     def __init__(self, clients: RootClients) -> None:
         self._clients = clients
@@ -148,7 +148,8 @@ async def _report_location(run_dir: Path, change: Callable[[BlobLocation], Await
     async with rootcommand.connect(run_dir) as clients:
         location = BlobLocation(clients)
         if change:
-            await change(location)
+            async with clients.cluster_lock("blobstore"):
+                await change(location)
         print_line(await location.describe())
 
 

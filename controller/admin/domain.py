@@ -218,7 +218,8 @@ def _run(run_dir: Path, action: Callable[[Store], Awaitable[None]] | None = None
     async def run() -> None:
         async with rootcommand.connect(run_dir) as clients:
             if action:
-                await action(clients.store)
+                async with clients.cluster_lock("domain"):
+                    await action(clients.store)
             if is_json:
                 settings = await current_settings(clients.store)
                 fields = ("domain", "previous_domains", "alias_domains", "dashboard_domain")

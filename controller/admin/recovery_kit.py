@@ -206,7 +206,8 @@ def set_up(run_dir: Path, url: str | None, region: str, ca_file: Path | None, wa
                 f"the cluster already has a recovery kit, with the key ID {previous.key_id}",
                 hint="`hostd kit` shows its state, and `hostd kit replace-key` replaces a lost key",
             )
-        await BlobLocation(clients).use_bucket(access or await require_bucket(store))
+        async with clients.cluster_lock("blobstore"):
+            await BlobLocation(clients).use_bucket(access or await require_bucket(store))
         await _confirm_protection(store, await _install_new_key(store, previous), wait_s)
 
     _run(run_dir, run)

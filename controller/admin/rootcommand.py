@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import socket
 import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,7 +19,9 @@ from discovery.client import Services, Store
 from discovery.kit.cli import EXIT_INTERRUPTED, require_socket_access, run_cli
 from discovery.wire.errors import Unavailable
 from discovery.wire.tls.services import CA_FILE, ServicePeer, TlsFiles
+from hostd import cluster_lock
 from hostd.client import HostClient
+from hostd.cluster_lock import ClusterLock, ClusterOperation
 
 BLOBSTORE_SERVICE = "blobstore"
 BLOB_UPLOAD_TIMEOUT_S = 3600.0
@@ -36,6 +40,19 @@ class RootClients(NamedTuple):
     def node(self, id: str) -> HostClient:
         """Return a client for the hostd of any node."""
         return HostClient(f"unix://{self.run_dir}/api/nodes/{id}.sock")
+
+    @asynccontextmanager
+    async def cluster_lock(
+        self, operation: ClusterOperation, *, within: ClusterOperation | None = None
+    ) -> AsyncIterator[ClusterLock]:
+        """Hold the cluster's lock in this node's name. See `hostd.cluster_lock.hold`."""
+        try:
+            node = (await self.host.status()).host_id
+        except Unavailable:  # The name is only for messages, and some commands need only the store.
+            node = socket.gethostname()
+        report = partial(print, file=sys.stderr, flush=True)
+        async with cluster_lock.hold(self.store, operation, node, report, within=within) as lock:
+            yield lock
 
     def service_peer(self, service: str) -> ServicePeer:
         """Return the TLS settings that verify a platform service, such as `controller`, with the node's CAs."""

@@ -43,7 +43,6 @@ from controller.admin.bootstrap.steps import (
     references,
     substitute,
 )
-from controller.admin.lock import hold_lock
 from controller.admin.rootcommand import RootClients, print_line
 from controller.admin.rotate_databases import print_remaining_steps, replace_database_credentials
 from controller.client.blocking import SyncControllerClient
@@ -53,12 +52,12 @@ from controller.state.dashboard import dashboard_app
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery import clock
-from discovery.client import compare_value
 from discovery.kit.cli import CliCommand
 from discovery.types import Put
 from discovery.wire.errors import Conflict, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.client import HostClient
+from hostd.cluster_lock import ClusterLock
 from hostd.silences import planned_work
 from hostd.tables import PROBLEMS
 from hostd.types import DATABASE_RESTART_NOTICE, Condition, JobSpec, NewCa, NodeStatus
@@ -106,10 +105,10 @@ def _app_plans(manifest: BootstrapManifest) -> list[AppPlan]:
 
 
 class KeyRotation:
-    """One run of `hostd rotate`. `owner` is the value of the lock that it holds."""
+    """One run of `hostd rotate`."""
 
     def __init__(
-        self, clients: RootClients, bootstrapper: Bootstrapper, manifest: BootstrapManifest, owner: bytes
+        self, clients: RootClients, bootstrapper: Bootstrapper, manifest: BootstrapManifest, lock: ClusterLock
     ) -> None:
         self._clients = clients
         self._store = clients.store
@@ -117,7 +116,7 @@ class KeyRotation:
         self._outputs = bootstrapper.outputs
         self._manifest = manifest
         self._secret_steps = [step for step in manifest.steps if isinstance(step, SecretStep)]
-        self._owner = owner
+        self._lock = lock
         self._nodes: list[NodeStatus] = []
 
     async def prepare(self) -> None:
@@ -136,7 +135,7 @@ class KeyRotation:
         print_line(DATABASE_RESTART_NOTICE)
         message = "A key rotation is running or was interrupted, so old keys may still be valid."
         condition = Condition("rotation", message, "If `hostd rotate` is not running, run it again.")
-        await self._write_under_lock(Put(ROTATION_UNFINISHED_KEY, PROBLEMS.encode([condition])))
+        await self._lock.write(Put(ROTATION_UNFINISHED_KEY, PROBLEMS.encode([condition])))
         old_key = self._outputs["controller-key"]["value"]
         await self.replace_ca()
         await self.replace_keys()
@@ -237,9 +236,7 @@ class KeyRotation:
         await self._begin_phase("[5/7] Switching to the new keys, SSH host key and controller certificate")
         outputs = tables.BOOTSTRAP_OUTPUTS  # No field of a replaced secret may survive.
         records = [Put(outputs.key(id), outputs.encode(output)) for id, output in new_outputs.items()]
-        await self._write_under_lock(
-            Put(tables.PREVIOUS_SECRETS.key(), tables.PREVIOUS_SECRETS.encode(old_keys)), *records
-        )
+        await self._lock.write(Put(tables.PREVIOUS_SECRETS.key(), tables.PREVIOUS_SECRETS.encode(old_keys)), *records)
         self._outputs.update(new_outputs)
         await self._deploy_keys({id: [new_outputs[id]["value"], *keys] for id, keys in old_keys.items()})
         for step in self._manifest.steps:
@@ -316,16 +313,11 @@ class KeyRotation:
 
     async def _begin_phase(self, phase: str) -> None:
         """Print a phase, after checking that this run still holds the lock and that the membership is unchanged."""
-        await self._write_under_lock()
+        await self._lock.write()
         initial_nodes = {(node.id, node.uuid) for node in self._nodes}
         if changed_nodes := initial_nodes ^ {(node.id, node.uuid) for node in await self._clients.host.nodes()}:
             raise Conflict(f"node {min(changed_nodes)[0]} joined or was removed during the rotation")
         print_line(phase)
-
-    async def _write_under_lock(self, *puts: Put) -> None:
-        """Write atomically. Raises `Conflict` if the lock was lost."""
-        if not (await self._store.txn([compare_value(tables.ROTATION_LOCK.key(), self._owner)], puts)).succeeded:
-            raise Conflict("this rotation lost its lock")
 
     async def _on_nodes(self, action: Callable[[HostClient], Awaitable[T]]) -> list[T]:
         return await _on_nodes(self._clients, self._nodes, action)
@@ -360,15 +352,11 @@ async def configure_clis(clients: RootClients) -> None:
 
 async def rotate(run_dir: Path) -> None:
     """Rotate the keys of the cluster of the host whose sockets are in `run_dir`. Raises `ServiceError`."""
-    owner = token_hex(16).encode()
-    async with (
-        rootcommand.connect(run_dir, store_timeout_s=30.0) as clients,
-        hold_lock(clients.store, tables.ROTATION_LOCK.key(), owner, "`hostd rotate` or `hostd rebase` is running"),
-    ):
+    async with rootcommand.connect(run_dir, store_timeout_s=30.0) as clients, clients.cluster_lock("rotate") as lock:
         manifest, dashboard = load_manifest(MANIFEST_PATH), await dashboard_app(ControllerStore(clients.store))
         if dashboard is None or not dashboard.release_id:
             manifest = manifest.without_dashboard()
-        rotation = KeyRotation(clients, await Bootstrapper.open(clients), manifest, owner)
+        rotation = KeyRotation(clients, await Bootstrapper.open(clients), manifest, lock)
         await rotation.prepare()
         try:
             async with planned_work(clients.store, "rotate"):
@@ -382,8 +370,8 @@ async def rotate(run_dir: Path) -> None:
     "hostd rotate",
     cls=CliCommand,
     example="hostd rotate",
-    epilog="Exits with 69 if a node is unreachable, with 70 if a deployment fails, and with 75 if another rotation "
-    "is running or a check fails.",
+    epilog="Exits with 69 if a node is unreachable, with 70 if a deployment fails, and with 75 if another operation "
+    "has the cluster's lock or a check fails.",
 )
 @rootcommand.run_dir_option
 def rotate_command(run_dir: Path) -> None:

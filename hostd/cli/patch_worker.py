@@ -186,7 +186,7 @@ class NodePatch:
 
     async def _rebase(self) -> None:
         await self._wait("a healthy cluster", self._check_cluster)
-        output = await self._hostd("rebase", timeout_s=REBASE_TIMEOUT_S)
+        output = await self._hostd("rebase", "--within-patch", timeout_s=REBASE_TIMEOUT_S)
         print(output)
         summary = output.strip().rpartition("\n")[2]  # It names the apps that stay on their old stack.
         await self._save(f"the images are patched. {summary}", nodes=())

@@ -22,17 +22,18 @@ import msgspec
 from discovery import clock
 from discovery.client import Store
 from discovery.kit.config import setting_options
-from discovery.wire.errors import Conflict, Internal, NotFound, ServiceError, Unavailable
+from discovery.kit.table import Transaction, transact
+from discovery.wire.errors import Internal, NotFound, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.contexts import client_context
+from hostd import cluster_lock
 from hostd.cli import background
 from hostd.cli.cluster import databases_without_handover
 from hostd.client import NodeRecords
 from hostd.config import SETTINGS, HostdConfig, load
 from hostd.node import compatibility, discovery_process, self_update, updates
 from hostd.node.cluster.roster import read_nodes
-from hostd.node.patching import runs
-from hostd.tables import REBASE_OWNER_PREFIX, UPDATE_LOCK
+from hostd.tables import UPDATING_NODE
 from hostd.types import HostStatus
 
 HOSTD_START_TIMEOUT_S = 30.0
@@ -150,7 +151,7 @@ class VersionSwitch:
         outcome: updates.UpdateOutcome
         try:
             await self._install()
-            async with self._cluster_lock():
+            async with self._turn():
                 outcome, error = await self._try_version()
         except Exception as exception:  # noqa: BLE001 — every failure must reach the operator
             _log(traceback.format_exc())
@@ -193,8 +194,8 @@ class VersionSwitch:
         raise NotFound(f"no reachable node has version {self._target_version} ({'; '.join(reasons)})")
 
     @contextlib.asynccontextmanager
-    async def _cluster_lock(self) -> AsyncIterator[None]:
-        """Hold the cluster's update lock and keep this node registered. Do neither if the store is unavailable."""
+    async def _turn(self) -> AsyncIterator[None]:
+        """Exclude other nodes and operations, and keep this node registered. Do neither if the store is unavailable."""
         with contextlib.suppress(Internal):
             await retry_check("no store", lambda: updates.check_store(self._config), 2 * updates.PROBE_TIMEOUT_S)
             self._was_store_healthy = True
@@ -205,7 +206,7 @@ class VersionSwitch:
         lease = await self._store.lease_grant(_LOCK_TTL_S)
         try:
             async with background_task(self._renew_lease(lease)):
-                await retry_check("cannot take the update lock", lambda: self._acquire_lock(lease), LOCK_TIMEOUT_S)
+                await retry_check("the update has not begun", lambda: self._begin_turn(lease), LOCK_TIMEOUT_S)
                 async with background_task(updates.keep_registered(self._store, self._config.host_id)):
                     await self._wait_for_switchovers()
                     yield
@@ -213,7 +214,7 @@ class VersionSwitch:
             await _succeeds(lambda: self._store.lease_revoke(lease))
 
     async def _wait_for_switchovers(self) -> None:
-        """Wait for this node's database primaries to hand over, which the controller requests when it sees the lock.
+        """Wait for this node's database primaries to hand over, which the controller requests in the node's turn.
 
         A primary cannot send its heartbeat while its node's store restarts, and its standbys would then depose it.
         The update continues after the timeout, because the new version may be what repairs the database.
@@ -238,17 +239,18 @@ class VersionSwitch:
             await asyncio.sleep(_LOCK_TTL_S / 9)
             await _succeeds(lambda: self._store.lease_keep_alive(lease))
 
-    async def _acquire_lock(self, lease: int) -> None:
-        owner, current_lock = self._config.host_id.encode(), await self._store.get(UPDATE_LOCK.key())
-        if current_lock and current_lock.value == runs.LOCK_OWNER.encode():
-            raise runs.busy_error()
-        if current_lock and current_lock.value.startswith(REBASE_OWNER_PREFIX.encode()):
-            raise Conflict("`hostd rebase` is running", hint="try again when it has finished")
-        if current_lock and current_lock.value != owner:  # a lock in this node's name is stale and can be replaced
-            raise Conflict(f"node {current_lock.value.decode()} is being updated")
-        await self._store.replace(
-            UPDATE_LOCK.key(), owner, mod_revision=current_lock.mod_revision if current_lock else 0, lease=lease
-        )
+    async def _begin_turn(self, lease: int) -> None:
+        """Name this node in `UPDATING_NODE`, alone or as a part of `hostd update`. Raises `ClusterBusy`."""
+
+        async def write(transaction: Transaction) -> None:
+            holder, node = await cluster_lock.current_holder(transaction), await transaction.get(UPDATING_NODE)
+            if holder and holder.operation != "update":
+                raise holder.busy_error()
+            if node and node != self._config.host_id:  # a record in this node's name is stale and can be replaced
+                raise cluster_lock.LockHolder.parse(node).busy_error()
+            await transaction.put(UPDATING_NODE, "", self._config.host_id, lease=lease)
+
+        await transact(self._store, write)
 
     async def _try_version(self) -> tuple[updates.UpdateOutcome, str]:
         # A check that already fails, on a full disk for example, cannot be attributed to the new version.

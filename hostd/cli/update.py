@@ -20,7 +20,7 @@ from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Internal, Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.version import MAX_CLUSTER_VERSION
-from hostd import cluster_version
+from hostd import cluster_lock, cluster_version
 from hostd.cli import background, release_file, switch
 from hostd.cli.target import DaemonTarget
 from hostd.client import NodeRecords
@@ -28,7 +28,6 @@ from hostd.config import HostdConfig
 from hostd.node import compatibility, discovery_process, self_update, state_format, updates
 from hostd.node.cluster.roster import read_nodes
 from hostd.node.identity import node_uuid, retirement
-from hostd.node.patching.runs import excluding_patches
 from hostd.node.updates import UpdateAttempt, UpdateRequest, UpdateStatus
 from hostd.silences import planned_work
 from hostd.tables import PENDING_UPDATES, UPDATE_VERSION
@@ -302,6 +301,33 @@ class ClusterUpdate:
         return Internal(f"{error.message}\n{result}", hint=error.hint)
 
 
+async def run_update(
+    config: HostdConfig,
+    node_ids: Sequence[str] = (),
+    *,
+    location: str | None = None,
+    allows_downgrade: bool = False,
+    version_id: str | None = None,
+) -> None:
+    """Roll out the release file at `location` or the running version, or switch only this node to `version_id`."""
+    async with (
+        updates.open_store(config) as store,
+        cluster_lock.hold(store, "update", config.host_id, _print_progress, needs_store=False),
+    ):
+        rollout, installed_id = ClusterUpdate(config, store), ""
+        if location is not None:
+            rollout.check_names(node_ids)
+            installed_id = await asyncio.to_thread(
+                release_file.install, location, config.state_dir, allows_downgrade=allows_downgrade
+            )
+        async with planned_work(store, "update"):
+            if version_id:
+                await rollout.update_local_node(version_id)
+            else:
+                await rollout.update_cluster(node_ids, installed_id)
+                await rollout.print_cluster_version()
+
+
 @click.command("update", cls=CliCommand, example="hostd update --to hostd-1.0.1-x86_64.run")
 @click.argument("node_ids", nargs=-1, metavar="[NODE]...")
 @click.option(
@@ -336,19 +362,6 @@ def update(
         # A lost terminal must not leave the unpacked release behind.
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGINT))
 
-    async def run() -> None:
-        async with updates.open_store(config) as store, excluding_patches(store, config.host_id):
-            rollout, installed_id = ClusterUpdate(config, store), ""
-            if location is not None:
-                rollout.check_names(node_ids)
-                installed_id = await asyncio.to_thread(
-                    release_file.install, location, config.state_dir, allows_downgrade=allow_downgrade
-                )
-            async with planned_work(store, "update"):
-                if version_id:
-                    await rollout.update_local_node(version_id)
-                else:
-                    await rollout.update_cluster(node_ids, installed_id)
-                    await rollout.print_cluster_version()
-
-    asyncio.run(run())
+    asyncio.run(
+        run_update(config, node_ids, location=location, allows_downgrade=allow_downgrade, version_id=version_id)
+    )

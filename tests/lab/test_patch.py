@@ -107,7 +107,7 @@ def test_three_reboots_fail_no_request_lose_no_commit_and_send_no_alert(cluster:
             a.run("hostd", "patch", "--no-images", "--detach")
             for machine, other in ((b, a), (c, a), (a, b)):
                 power_off_on_request(machine)
-                assert "is being patched" in other.try_run("hostd", "update").err
+                assert "locked by `hostd patch`" in other.try_run("hostd", "update").err
                 time.sleep(POWER_OFF_S)
                 machine.power_on()
             print(b.run("hostd", "patch", "status", "--follow", timeout_s=900))

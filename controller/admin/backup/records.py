@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 
 import msgspec
@@ -23,6 +24,14 @@ def read_records(entries: ArchiveEntries) -> list[BackupRecord]:
     """Consume the first entry of `archive.read_entries`, which holds the store's keys."""
     _, chunks = next(entries)
     return [msgspec.json.decode(line, type=BackupRecord) for line in b"".join(chunks).splitlines()]
+
+
+async def without_blocking(entries: ArchiveEntries) -> AsyncIterator[tuple[str, Iterator[bytes]]]:
+    """Yield the entries. Skipping their content can take minutes, during which the cluster's lock must be renewed."""
+    for name, chunks in entries:
+        yield name, chunks
+        for _ in chunks:
+            await asyncio.sleep(0)
 
 
 def saved_settings(records: Sequence[BackupRecord], default: EdgeSettings) -> EdgeSettings:

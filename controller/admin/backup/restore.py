@@ -36,6 +36,7 @@ from controller.admin.backup.records import (
     read_records,
     saved_settings,
     with_local_image,
+    without_blocking,
 )
 from controller.admin.backup.restore_app import restore_app
 from controller.admin.backup.restore_kit import KitRestore, KitSource
@@ -173,6 +174,7 @@ class ClusterRestore:
             StepPrinter(is_json=False),
             manifest=load_manifest(MANIFEST_PATH).without_dashboard(),
             should_configure_cli=True,
+            within="restore",
         )
         # A controller must be running first. A repeated restore waits for it to finish this deletion.
         await release_names(self._records)
@@ -200,7 +202,7 @@ class ClusterRestore:
         blobs = await self._clients.blobstore()
         placement: dict[str, str] = {}
         volumes = volumes_by_entry(records)
-        for name, chunks in entries:
+        async for name, chunks in without_blocking(entries):
             kind, _, rest = name.partition("/")
             if kind == "volumes":
                 host_id = placement.setdefault(volumes[name].host_id, host_ids[len(placement) % len(host_ids)])
@@ -227,7 +229,9 @@ class ClusterRestore:
         """Deploy the dashboard. This comes last, because an app in an older backup may have one of its names."""
         steps = [step for step in load_manifest(MANIFEST_PATH).steps if isinstance(step, GenRandom | DeployDashboard)]
         printer = StepPrinter(is_json=False, hides_key=True)
-        await bootstrap(self._clients.run_dir, "", printer, manifest=BootstrapManifest(steps=tuple(steps)))
+        await bootstrap(
+            self._clients.run_dir, "", printer, manifest=BootstrapManifest(steps=tuple(steps)), within="restore"
+        )
 
 
 async def upload_volume(
@@ -273,7 +277,7 @@ async def restore(
     """
     index = await asyncio.to_thread(archive.verify, path, identity)
     print_line(f"Verified {path}; {index}" + "".join(f"\nmissing: {description}" for description in index.missing))
-    async with rootcommand.connect(run_dir) as clients, AsyncExitStack() as stack:
+    async with rootcommand.connect(run_dir) as clients, clients.cluster_lock("restore"), AsyncExitStack() as stack:
         cluster_restore = ClusterRestore(clients)
         with archive.read_entries(path, identity, index.partial_names) as entries:
             records = _select(read_records(entries), with_new_keys=with_new_keys, is_drill=is_drill)
@@ -314,7 +318,7 @@ async def restore_from_kit(
     Raises `ServiceError` for a kit that cannot be used before changing anything. Raises `Unavailable` after the restore
     if some data was not restored.
     """
-    async with rootcommand.connect(run_dir) as clients:
+    async with rootcommand.connect(run_dir) as clients, clients.cluster_lock("restore"):
         store, cluster = clients.store, ClusterRestore(clients)
         can_resume = not may_remove_apps and is_drill == await is_cluster_a_drill(store)
         if can_resume and (committed := await source.open_committed(store)):

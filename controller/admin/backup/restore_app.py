@@ -36,6 +36,7 @@ from controller.admin.backup.records import (
     read_records,
     saved_settings,
     with_local_image,
+    without_blocking,
 )
 from controller.admin.backup.restore_resources import AppResourceRestore, saved_inventory
 from controller.admin.backup.selection import BackupRecord, volumes_by_entry
@@ -459,7 +460,7 @@ class AppRestore:
             *volumes,
             *(f"blobs/{digest.removeprefix('sha256:')}" for digest in saved_app.digests()),
         } & saved_app.entries
-        for entry, chunks in entries:
+        async for entry, chunks in without_blocking(entries):
             if volume := volumes.get(entry):
                 print_line(f"Copying volume {volume.name} to node {volume.host_id}")
                 async with self._clients.node(volume.host_id) as host:
@@ -673,7 +674,7 @@ async def restore_app(
     step failed, or after the restore if the backup lacked a volume or a blob of the app.
     """
     index = await asyncio.to_thread(archive.verify, path, identity)
-    async with rootcommand.connect(run_dir) as clients:
+    async with rootcommand.connect(run_dir) as clients, clients.cluster_lock("restore"):
         await refuse_in_drill(clients.store, "restore an app with its workers and schedules")
         edge = await current_settings(clients.store)
         with archive.read_entries(path, identity, index.partial_names) as entries:

@@ -15,7 +15,7 @@ from secrets import token_hex
 from controller import tables
 from controller.admin.backup.dumps import RootControllerClient, completion_entry, dump_entry
 from controller.admin.backup.inventory import readable_inventory, restorable_inventory, switch_variables
-from controller.admin.backup.records import ArchiveEntries
+from controller.admin.backup.records import ArchiveEntries, without_blocking
 from controller.admin.backup.selection import BackupRecord
 from controller.admin.rootcommand import RootClients, print_line
 from controller.appliances.store_keys import APPLIANCE_DATA_PREFIX, patroni_prefix
@@ -223,7 +223,7 @@ class AppResourceRestore:
             pending[dump_entry(resource.name)], variables[name] = name, resource.attachments[self._app.id]
         if failures := await self._client.wait_until_ready(variables):
             raise Unavailable("; ".join(f"database {name} did not start ({text})" for name, text in failures.items()))
-        for entry, chunks in entries:
+        async for entry, chunks in without_blocking(entries):
             if name := pending.pop(entry, ""):
                 print_line(f"Loading database {name}")
                 try:

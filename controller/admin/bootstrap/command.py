@@ -13,6 +13,7 @@ import logging
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import click
@@ -41,6 +42,7 @@ from discovery import clock
 from discovery.client import Store
 from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
+from hostd.cluster_lock import ClusterOperation
 from router.names import is_host_name
 from router.settings import read_settings
 
@@ -162,14 +164,18 @@ async def bootstrap(
     should_configure_cli: bool = False,
     should_run_steps: bool = True,
     default_domain: str = DEFAULT_DOMAIN,
+    within: ClusterOperation | None = None,
 ) -> None:
     """Start the platform on the host whose sockets are in `run_dir`. A failed step is printed, then raised.
 
     `should_configure_cli` also adds the cluster to the current user's `flynn` configuration. If `should_run_steps` is
-    false, the steps are skipped, and the cluster must already be bootstrapped.
+    false, the steps are skipped, and the cluster must already be bootstrapped. `within` is the operation that
+    has started this one.
     """
-    async with rootcommand.connect(run_dir, store_timeout_s=HOST_TIMEOUT_S) as clients:
+    async with rootcommand.connect(run_dir, store_timeout_s=HOST_TIMEOUT_S) as clients, AsyncExitStack() as stack:
         bootstrapper = await Bootstrapper.open(clients)
+        if should_run_steps:
+            await stack.enter_async_context(clients.cluster_lock("bootstrap", within=within))
         await ensure_domain(bootstrapper, clients.store, domain, default_domain)
         bootstrapper.outputs["cluster"] = await cluster_outputs(bootstrapper)
         if should_run_steps:
@@ -238,6 +244,7 @@ def parse_domain(text: str) -> str:
 @click.option("--no-steps", is_flag=True, help="Skip the steps, because the platform is already running.")
 @click.option("--hide-key", "hides_key", is_flag=True, help="Omit the cluster key and the `flynn cluster add` command.")
 @click.option("--json", "is_json", is_flag=True, help="Print one JSON object per line.")
+@click.option("--within-update", "is_within_update", is_flag=True, hidden=True, help="Run under the update's lock.")
 def bootstrap_command(
     run_dir: Path,
     domain: str,
@@ -248,6 +255,7 @@ def bootstrap_command(
     no_steps: bool,
     hides_key: bool,
     is_json: bool,
+    is_within_update: bool,
 ) -> None:
     """Start the platform: controller, router, git-receive, blob store and dashboard.
 
@@ -267,6 +275,7 @@ def bootstrap_command(
                 should_configure_cli=should_configure_cli,
                 should_run_steps=not no_steps,
                 default_domain=parse_domain(default_domain),
+                within="update" if is_within_update else None,
             )
         )
 

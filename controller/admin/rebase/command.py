@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from secrets import token_hex
 from typing import TypeVar
 
 import click
@@ -22,7 +21,6 @@ from controller.admin import patched_layers, rootcommand
 from controller.admin.bootstrap.actions import Bootstrapper
 from controller.admin.bootstrap.command import MANIFEST_PATH, load_manifest
 from controller.admin.bootstrap.steps import DeployApp, RunApp
-from controller.admin.lock import hold_lock
 from controller.admin.rebase.apps import BUSY_TIMEOUT_S, AppNotMoved, StackMover, poll
 from controller.admin.rootcommand import RootClients, print_line
 from controller.admin.rotate import DATABASE_RESTART_TIMEOUT_S
@@ -38,8 +36,9 @@ from discovery.errors import RecordUnreadable
 from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Conflict, NotFound, ServiceError, Unavailable
 from hostd.client import HostClient
+from hostd.cluster_lock import ClusterLock
 from hostd.silences import planned_work
-from hostd.tables import NODES, REBASE_OWNER_PREFIX, UPDATE_LOCK, UPDATE_VERSION
+from hostd.tables import NODES, UPDATE_VERSION
 from hostd.types import DATABASE_RESTART_NOTICE, ImageContent, JobSpec, LayerRef
 
 T = TypeVar("T")
@@ -59,15 +58,15 @@ async def _builder_artifact(records: ControllerStore, image: str) -> Artifact:
 
 
 class ClusterRebase:
-    """One run of `hostd rebase`. `owner` is the value of the locks that it holds."""
+    """One run of `hostd rebase`."""
 
-    def __init__(self, clients: RootClients, owner: bytes) -> None:
+    def __init__(self, clients: RootClients, lock: ClusterLock) -> None:
         self._clients = clients
         self._store = clients.store
         self._records = ControllerStore(clients.store)
         self._inventory = InventoryStore(clients.store)
         self._appliance_images = ApplianceImages(self._records)
-        self._owner = owner
+        self._lock = lock
 
     async def run(self) -> None:
         """Raises `ServiceError`, but not for an app that cannot be moved."""
@@ -103,10 +102,7 @@ class ClusterRebase:
             print_line(f"These apps do not use them: {', '.join(unmoved_names)}")
 
     async def _begin_phase(self, title: str) -> None:
-        for table in (tables.ROTATION_LOCK, UPDATE_LOCK):
-            lock = await self._store.get(table.key())
-            if lock is None or lock.value != self._owner:
-                raise Conflict("the command's lock has expired", hint=_RETRY_HINT)
+        await self._lock.write()
         print_line(title)
 
     async def _on_nodes(self, action: Callable[[HostClient], Awaitable[T]]) -> list[T]:
@@ -256,15 +252,13 @@ async def _remove_replaced_images(needed_layers: set[tuple[LayerRef, ...]], host
                 await host.remove_image(image.name)
 
 
-async def rebase(run_dir: Path) -> None:
+async def rebase(run_dir: Path, *, is_within_patch: bool = False) -> None:
     """Patch the images of the cluster of the host whose sockets are in `run_dir`. Raises `ServiceError`."""
-    owner = f"{REBASE_OWNER_PREFIX}{token_hex(4)}".encode()
     async with (
         rootcommand.connect(run_dir, store_timeout_s=30.0) as clients,
-        hold_lock(clients.store, tables.ROTATION_LOCK.key(), owner, "`hostd rotate` or `hostd rebase` is running"),
-        hold_lock(clients.store, UPDATE_LOCK.key(), owner, "a node is being updated or patched"),
+        clients.cluster_lock("rebase", within="patch" if is_within_patch else None) as lock,
     ):
-        await ClusterRebase(clients, owner).run()
+        await ClusterRebase(clients, lock).run()
 
 
 async def rebase_app(run_dir: Path, name: str) -> None:
@@ -287,7 +281,8 @@ async def rebase_app(run_dir: Path, name: str) -> None:
 )
 @rootcommand.run_dir_option
 @click.option("--app", metavar="APP", help="Build nothing, and move only this app, even if it has failed before.")
-def rebase_command(run_dir: Path, app: str | None) -> None:
+@click.option("--within-patch", "is_within_patch", is_flag=True, hidden=True, help="Run under the patch run's lock.")
+def rebase_command(run_dir: Path, app: str | None, is_within_patch: bool) -> None:
     """Rebuild the images with current Debian packages, and move apps and databases onto them.
 
     Only images with newer packages are rebuilt, and only their jobs restart. Apps are deployed without a build or a
@@ -296,7 +291,7 @@ def rebase_command(run_dir: Path, app: str | None) -> None:
 
     Every node must be up. After an interruption, run the command again on any node.
     """
-    asyncio.run(rebase(run_dir) if app is None else rebase_app(run_dir, app))
+    asyncio.run(rebase(run_dir, is_within_patch=is_within_patch) if app is None else rebase_app(run_dir, app))
 
 
 def main(argv: Sequence[str] | None = None) -> int:

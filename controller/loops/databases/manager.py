@@ -41,7 +41,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.stored_task import TaskRunner
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table, Transaction, transact
-from hostd.tables import INTERNAL_ROUTES, REDUNDANT_VOLUMES, UPDATE_LOCK
+from hostd.tables import INTERNAL_ROUTES, REDUNDANT_VOLUMES, UPDATING_NODE
 from hostd.types import TERMINAL_JOB_STATUSES, Condition
 
 log = logging.getLogger(__name__)
@@ -51,7 +51,7 @@ FAILOVER_GRACE_S = 30.0
 _Databases = dict[str, Database | None]
 """By database name. `None` stands for an unreadable one."""
 _DROPPED_RECORDS_MAX = 100
-_SETTING_TABLES: tuple[Table[Any], ...] = (tables.APPLIANCE_IMAGES, tables.BUCKET, UPDATE_LOCK)
+_SETTING_TABLES: tuple[Table[Any], ...] = (tables.APPLIANCE_IMAGES, tables.BUCKET, UPDATING_NODE)
 _CONFIG_TABLES: tuple[Table[Any], ...] = (tables.APPLIANCE_CONFIGS, tables.DATABASE_CONFIGS)
 _REPORT_TABLES: tuple[Table[Any], ...] = (
     tables.MEMBER_REPORTS,
@@ -139,7 +139,7 @@ class ResourceManager:
     async def _reconcile(self, name: str) -> float | None:
         await self._hosts.wait_reported()
         await self._desired.wait_synced()
-        await self._informers.wait_synced(UPDATE_LOCK, *INVENTORY_TABLES)
+        await self._informers.wait_synced(UPDATING_NODE, *INVENTORY_TABLES)
         inventory = cached_inventory(self._informers)
         if (appliance := inventory.appliances.get(name)) is None:
             await self._withdraw_reports(name)
@@ -229,7 +229,7 @@ class ResourceManager:
                 leaving, waiting_reason = await self._deployer.deploy(
                     appliance, running_members, artifact_ids, is_failing_over=lacks_primary and not overdue
                 )
-        updating_host_id = self._informers.of(UPDATE_LOCK).last_known.get("")
+        updating_host_id = self._informers.of(UPDATING_NODE).last_known.get("")
         leaving |= {member.number for member in members if member.host_id == updating_host_id}
         addresses = {member.number: self._hosts.node_address(member.host_id) for member in members}
         await self._publish_config(inventory, appliance, addresses, leaving, unrecorded)

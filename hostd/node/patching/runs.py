@@ -1,40 +1,27 @@
 """Start, change and cancel the cluster's patch run.
 
-The run, the update lock and the run's problem always change in one transaction. The lock has no lease, because it must
-outlast a reboot. An active run holds it until the last step, in which `hostd rebase` takes the lock itself.
+The run, the cluster's lock and the run's problem always change in one transaction. An active run holds the lock without
+a lease, because it must outlast a reboot.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import secrets
-from collections.abc import AsyncIterator
 
 from msgspec.structs import replace
 
-from discovery import clock
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
-from discovery.kit.leased import LeasedRecords
-from discovery.kit.supervisor import supervise
 from discovery.kit.table import Transaction, transact
-from discovery.wire.errors import Conflict, NotFound, ServiceError
+from discovery.wire.errors import NotFound
+from hostd import cluster_lock
 from hostd.client import NodeRecords
-from hostd.silences import COMMAND_TTL_S, silence_drain
-from hostd.tables import PATCH_RUN, PROBLEMS, UPDATE_COMMAND, UPDATE_LOCK
+from hostd.silences import silence_drain
+from hostd.tables import PATCH_RUN, PROBLEMS
 from hostd.types import Condition, PatchOptions, PatchRun
 
-LOCK_OWNER = "hostd patch"
-"""No node can have this name."""
 _PROBLEM_SOURCE = "patch"
-_STORE_TIMEOUT_S = 5.0
-
-
-def busy_error() -> Conflict:
-    """Return the error for work that must wait for the active run."""
-    hint = "follow it with `hostd patch status --follow`, or end it with `hostd patch cancel`"
-    return Conflict("the cluster is being patched", hint=hint)
 
 
 def failure_condition(run: PatchRun) -> Condition:
@@ -52,10 +39,8 @@ def failure_condition(run: PatchRun) -> Condition:
 
 async def _put(transaction: Transaction, run: PatchRun) -> None:
     await transaction.put(PATCH_RUN, "", run)
-    if run.is_active and run.step != "images":
-        await transaction.put(UPDATE_LOCK, "", LOCK_OWNER)
-    elif await transaction.get(UPDATE_LOCK) == LOCK_OWNER:
-        transaction.delete(UPDATE_LOCK)
+    if not run.is_active:
+        await cluster_lock.release(transaction, "patch")
     if run.error:
         await transaction.put(PROBLEMS, _PROBLEM_SOURCE, [failure_condition(run)])
     elif await transaction.exists(PROBLEMS, _PROBLEM_SOURCE):
@@ -65,20 +50,13 @@ async def _put(transaction: Transaction, run: PatchRun) -> None:
 async def begin(
     store: Store, local_id: str, options: PatchOptions, transaction: Transaction, *, closes_at: float = 0
 ) -> PatchRun:
-    """Add a new run to a transaction. Raises `Conflict` during another run or an update.
+    """Add a new run to a transaction. Raises `ClusterBusy`.
 
     The local node is last, so that the operator can watch for as long as possible. If the previous run stopped while
     it had a node out of service, that node is first, and must pass the same checks.
     """
+    await cluster_lock.take(transaction, cluster_lock.LockHolder.new("patch", local_id))
     previous = await transaction.get(PATCH_RUN)
-    if previous and previous.is_active:
-        raise busy_error()
-    for table in (UPDATE_COMMAND, UPDATE_LOCK):
-        owner = await transaction.get(table)
-        if owner == LOCK_OWNER:
-            raise busy_error()
-        if owner:
-            raise Conflict(f"an update is running ({owner})", hint="try again when it has finished")
     names = sorted((await NodeRecords(store).roster()).members, key=lambda name: (name == local_id, name))
     run = PatchRun(id=secrets.token_hex(8), options=options, nodes=tuple(names), closes_at=closes_at)
     if previous and previous.has_unchecked_node and previous.nodes[0] in names:
@@ -113,8 +91,7 @@ async def cancel(store: Store) -> None:
     async def delete(transaction: Transaction) -> PatchRun | None:
         transaction.delete(PATCH_RUN)
         transaction.delete(PROBLEMS, _PROBLEM_SOURCE)
-        if await transaction.get(UPDATE_LOCK) == LOCK_OWNER:
-            transaction.delete(UPDATE_LOCK)
+        await cluster_lock.release(transaction, "patch")
         with contextlib.suppress(RecordUnreadable):
             return await transaction.get(PATCH_RUN)
         return None
@@ -130,31 +107,3 @@ async def release_node(store: Store, run: PatchRun) -> None:
         with contextlib.suppress(NotFound):
             await NodeRecords(store).set_draining(run.nodes[0], False)
     await silence_drain(store, run.nodes[0], is_draining=False)
-
-
-@contextlib.asynccontextmanager
-async def excluding_patches(store: Store, local_id: str) -> AsyncIterator[None]:
-    """Keep runs from starting during an update, which releases the lock between nodes. Raises `Conflict` if one has.
-
-    An unavailable store does not stop the update, which may be what repairs it.
-    """
-    records, run = LeasedRecords(store, UPDATE_COMMAND, COMMAND_TTL_S), None
-
-    async def renew() -> float | None:
-        with contextlib.suppress(ServiceError):
-            return await records.publish({"": local_id})
-        return clock.until_tick_s(_STORE_TIMEOUT_S)
-
-    try:
-        with contextlib.suppress(ServiceError, TimeoutError):
-            async with asyncio.timeout(_STORE_TIMEOUT_S):
-                await records.publish({"": local_id})  # First, so that no run can start after the read.
-                run = await PATCH_RUN.get(store)
-        if run and run.is_active:
-            raise busy_error()
-        async with supervise() as supervisor:
-            supervisor.loop("update command", renew)
-            yield
-    finally:
-        with contextlib.suppress(ServiceError):
-            await records.publish({})

@@ -30,7 +30,7 @@ from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, Unavailable
 from discovery.wire.http.server import Endpoint, RequestContext, send_events
 from hostd.client import NodeRecords
-from hostd.tables import PROBLEMS, SUSPENSIONS, UPDATE_LOCK, UPDATE_VERSION
+from hostd.tables import PROBLEMS, SUSPENSIONS, UPDATE_VERSION
 from hostd.types import HostImage, ImageDefaults, ImageSet, JobSpec, LayerList, LayerRef, Node
 from router.routes import Routes
 from router.settings import update_policy
@@ -289,10 +289,6 @@ async def test_nothing_is_built_during_an_update_or_while_a_node_is_down(
     node: PatchingHost, store: ControllerStore, short_dir: Path
 ) -> None:
     node.outdated = ("stack",)
-    await UPDATE_LOCK.put(store.raw, "", "one")
-    with pytest.raises(Conflict, match="being updated"):
-        await rebase(short_dir)
-    await UPDATE_LOCK.delete(store.raw, "")
     await UPDATE_VERSION.put(store.raw, "", "older")
     with pytest.raises(Conflict, match="does not run the cluster's version"):
         await rebase(short_dir)

@@ -106,10 +106,10 @@ class StoredKit:
         await write_kit(self.s3.access(), KEY, [BackupRecord(*item) for item in values.items()], sequence=2)
 
     async def assert_refused(self, error: type[Exception], message: str, **options: Any) -> None:
-        before = (await self.cluster.store.range("/")).revision, self.s3.objects()
+        before = (await self.cluster.store.range("/")).items, self.s3.objects()
         with pytest.raises(error, match=message):
             await restore.restore_from_kit(self.cluster.run_dir, self.source(**options))
-        assert ((await self.cluster.store.range("/")).revision, self.s3.objects()) == before
+        assert ((await self.cluster.store.range("/")).items, self.s3.objects()) == before
 
 
 @pytest.fixture(scope="module")

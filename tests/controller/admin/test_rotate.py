@@ -21,7 +21,6 @@ from controller.admin.backup import restore
 from controller.admin.backup.selection import BackupRecord
 from controller.admin.bootstrap import command
 from controller.admin.bootstrap.steps import BootstrapManifest, LogStep, SecretStep
-from controller.admin.lock import LOCK_TTL_S
 from controller.appliances import store_keys
 from controller.cli import config
 from controller.client.asynchronous import ControllerClient
@@ -33,6 +32,8 @@ from controller.state.resources.inventory import InventoryStore
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Unauthorized, Unavailable
 from discovery.wire.http import server
+from hostd import cluster_lock
+from hostd.tables import CLUSTER_LOCK
 from hostd.types import Job, JobSpec, NewCa, NodeStatus
 from router.routes import Routes
 from router.settings import read_settings
@@ -194,7 +195,7 @@ async def test_rotation_sends_the_ca_key_only_to_sign_and_waits_until_the_old_ke
 ) -> None:
     old_key = (await host.output("controller-key"))["value"]
     host.accepted_keys = [old_key]
-    host.on_step["trust"] = lambda: asyncio.sleep(2 * LOCK_TTL_S)
+    host.on_step["trust"] = lambda: asyncio.sleep(2 * cluster_lock.TTL_S)
     await host.store.put(tables.CLUSTER_CA.key(), b"old")
     await rotate.rotate(host.run_dir)
     assert host.steps == [
@@ -208,7 +209,7 @@ async def test_rotation_sends_the_ca_key_only_to_sign_and_waits_until_the_old_ke
     ]
     assert host.router_requests == [(await host.output("controller-key"))["value"], old_key] * 2
     for key in (
-        tables.ROTATION_LOCK.key(),
+        CLUSTER_LOCK.key(),
         tables.PREVIOUS_SECRETS.key(),
         rotate.ROTATION_UNFINISHED_KEY,
         tables.CLUSTER_CA.key(),
@@ -217,11 +218,13 @@ async def test_rotation_sends_the_ca_key_only_to_sign_and_waits_until_the_old_ke
 
 
 @pytest.mark.usefixtures("without_apps")
-@pytest.mark.parametrize("message", ["lost its lock", "node one joined or was removed", "node one: old CA accepted"])
+@pytest.mark.parametrize(
+    "message", ["lost the cluster's lock", "node one joined or was removed", "node one: old CA accepted"]
+)
 async def test_interrupted_rotation_is_reported_and_keeps_the_keys(host: RotatingHost, message: str) -> None:
     async def interfere() -> None:
         if "lock" in message:
-            await host.store.put(tables.ROTATION_LOCK.key(), b"other")
+            await host.store.put(CLUSTER_LOCK.key(), b"other")
         elif "joined" in message:
             host.nodes = [replace(NODE, uuid="2")]
         else:
@@ -236,11 +239,7 @@ async def test_interrupted_rotation_is_reported_and_keeps_the_keys(host: Rotatin
 
 
 @pytest.mark.usefixtures("without_apps")
-async def test_rotation_does_not_begin_while_another_runs_or_a_node_is_down(host: RotatingHost) -> None:
-    await host.store.put(tables.ROTATION_LOCK.key(), b"other")
-    with pytest.raises(Conflict, match="`hostd rotate` or `hostd rebase` is running"):
-        await rotate.rotate(host.run_dir)
-    await host.store.put(tables.ROTATION_LOCK.key(), b"interrupted", lease=await host.store.lease_grant(5))
+async def test_rotation_does_not_begin_while_a_node_is_down(host: RotatingHost) -> None:
     host.nodes.append(replace(NODE, id="two"))
     with pytest.raises(Unavailable, match="node two: "):
         await rotate.rotate(host.run_dir)
@@ -352,10 +351,10 @@ async def test_rotation_warns_about_certificates_that_it_cannot_replace(
 async def test_old_keys_stay_recorded_if_the_rotation_is_interrupted_after_the_switch(host: RotatingHost) -> None:
     async def take_lock_after_switch() -> None:
         await async_wait_until("the old keys are recorded", lambda: host.store.get(tables.PREVIOUS_SECRETS.key()), 30)
-        await host.store.put(tables.ROTATION_LOCK.key(), b"other")
+        await host.store.put(CLUSTER_LOCK.key(), b"other")
 
     old_key = (await host.output("controller-key"))["value"]
-    with pytest.raises(Conflict, match="lost its lock"):
+    with pytest.raises(Conflict, match="lost the cluster's lock"):
         await asyncio.gather(rotate.rotate(host.run_dir), take_lock_after_switch())
     stored = await host.store.get(tables.PREVIOUS_SECRETS.key())
     assert stored

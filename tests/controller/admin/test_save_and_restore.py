@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from controller import tables
 from controller.admin.backup import archive, restore, save
 from controller.admin.backup.dumps import RootControllerClient, completion_entry, dump_entry
-from controller.admin.backup.records import read_records
+from controller.admin.backup.records import read_records, without_blocking
 from controller.admin.backup.restore_app import restore_app
 from controller.admin.backup.restore_resources import AppResourceRestore, ClusterResourceRestore, saved_inventory
 from controller.admin.backup.selection import portable_records
@@ -117,6 +117,19 @@ async def test_cluster_is_restored_with_its_database_volumes_and_blobs(shop: Sho
     assert [shop.host.contents[volume.name_on_host] for volume in volumes] == [b"files", b"lines"]
     assert {(volume.host_id, volume.state, volume.id == "0" * 16) for volume in volumes} == {("one", "ready", False)}
     assert await shop.is_started()
+
+
+async def test_skipping_an_entry_lets_the_lock_be_renewed() -> None:
+    events: list[str] = []
+
+    def chunks() -> Iterator[bytes]:
+        asyncio.get_running_loop().call_soon(events.append, "renewed")
+        yield b""
+        events.append("skipped")
+
+    async for _ in without_blocking(iter([("volumes/other", chunks())])):
+        pass
+    assert events == ["renewed", "skipped"]
 
 
 async def test_incomplete_backup_names_everything_that_it_lacks(shop: ShopCluster) -> None:

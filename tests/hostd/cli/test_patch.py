@@ -13,11 +13,11 @@ from msgspec.structs import replace
 from controller.state.alerts.problems import from_condition, merge_by_id
 from discovery import clock
 from discovery.kit.informer import Informers
-from discovery.wire.errors import Conflict, DeadlineExceeded, Internal
+from discovery.wire.errors import DeadlineExceeded, Internal
 from hostd.cli import background, patch_worker
 from hostd.conditions import Conditions
 from hostd.node.patching import agent, packages, runs
-from hostd.tables import DRILL, PATCH_RUN, PATCH_WINDOW, PROBLEMS, STANDBYS, UPDATE_LOCK, VOLUMES
+from hostd.tables import CLUSTER_LOCK, DRILL, PATCH_RUN, PATCH_WINDOW, PROBLEMS, STANDBYS, UPDATING_NODE, VOLUMES
 from hostd.types import (
     DATABASE_RESTART_NOTICE,
     PLATFORM_SERVICES,
@@ -71,6 +71,7 @@ class PatchRig:
             return f"UnitFileState={self.unit_state}\n"
         for action in {"upgrade", "reboot", "run", "rebase", "restart"}.intersection(command):
             if "--download-only" not in command:
+                assert action != "rebase" or "--within-patch" in command
                 self.actions.append(action)
                 if action in self.failing:
                     raise Internal(f"{action} failed")
@@ -137,13 +138,10 @@ async def test_run_holds_the_lock_across_the_reboot_and_restores_the_drain(rig: 
     await rig.start("--reboot always")
     assert ((await rig.work()).step, await rig.is_drained()) == ("reboot", True)
     await asyncio.sleep(120)
-    assert await UPDATE_LOCK.get(rig.store) == runs.LOCK_OWNER
-    assert "is being patched" in (await rig.node.hostd("patch")).stderr
-    with pytest.raises(Conflict, match="is being patched"):
-        await rig.node.enter(runs.excluding_patches(rig.store, "b"))
+    assert "locked by `hostd patch` on node a" in (await rig.node.hostd("patch")).stderr
     await rig.work()
     assert rig.actions == ["upgrade", "down", "reboot", "run", "rebase"]
-    assert (await rig.is_drained(), await UPDATE_LOCK.get(rig.store)) == (was_drained, None)
+    assert (await rig.is_drained(), await CLUSTER_LOCK.get(rig.store)) == (was_drained, None)
     assert "is complete" in (await rig.node.hostd("patch status --follow")).stdout
 
 
@@ -184,22 +182,22 @@ async def test_run_resumes_although_the_store_is_slow(rig: PatchRig, monkeypatch
     assert not (await worker).nodes
 
 
-async def test_update_excludes_a_run(rig: PatchRig) -> None:
-    async with runs.excluding_patches(rig.store, "b"):
-        await asyncio.sleep(120)
-        assert "an update is running (b)" in (await rig.node.hostd("patch")).stderr
-    await UPDATE_LOCK.put(rig.store, "", "a")
+async def test_cancel_ends_only_the_lock_of_a_run(rig: PatchRig) -> None:
+    await CLUSTER_LOCK.put(rig.store, "", "b")
+    await UPDATING_NODE.put(rig.store, "", "hostd patch")  # as release 1.0.0 stores it
     await rig.node.hostd("patch cancel")
-    assert "an update is running (a)" in (await rig.node.hostd("patch")).stderr
+    assert await CLUSTER_LOCK.get(rig.store) == "b"
+    assert await UPDATING_NODE.get(rig.store) is None
 
 
-async def test_run_leaves_the_lock_to_the_rebase(rig: PatchRig) -> None:
+async def test_rebase_runs_under_the_lock_of_the_run(rig: PatchRig) -> None:
     await rig.start()
-    run = await rig.stored()
+    run, lock = await rig.stored(), await CLUSTER_LOCK.get(rig.store)
     await runs.swap(rig.store, run, replace(run, step="images"))
-    await rig.store.create(UPDATE_LOCK.key(), b"rebase")
+    assert await CLUSTER_LOCK.get(rig.store) == lock
     await rig.work()
-    assert (rig.actions, await UPDATE_LOCK.get(rig.store)) == (["rebase"], "rebase")
+    assert rig.actions == ["rebase"]
+    assert await CLUSTER_LOCK.get(rig.store) is None
 
 
 async def test_current_node_is_only_checked(rig: PatchRig) -> None:
@@ -313,7 +311,7 @@ async def test_failure_keeps_the_node_drained_until_a_new_run_has_checked_it(rig
     await rig.work()
     assert f"{action} failed" in (await rig.work()).error
     assert ("up" in rig.actions) == (action == "reboot")
-    assert (await rig.is_drained(), await UPDATE_LOCK.get(rig.store)) == (True, None)
+    assert (await rig.is_drained(), await CLUSTER_LOCK.get(rig.store)) == (True, None)
     rig.failing = set()
     (problem,) = await PROBLEMS.get(rig.store, "patch") or []
     await rig.node.hostd(" ".join([*hint_command(problem.hint, "patch")[1:], "--detach"]))
@@ -330,7 +328,7 @@ async def test_cancel_undrains_and_ends_the_worker(rig: PatchRig) -> None:
     assert await rig.is_drained()
     await rig.node.hostd("patch cancel")
     await worker
-    assert (rig.actions, await rig.is_drained(), await UPDATE_LOCK.get(rig.store)) == ([], False, None)
+    assert (rig.actions, await rig.is_drained(), await CLUSTER_LOCK.get(rig.store)) == ([], False, None)
 
 
 async def test_cancel_removes_an_unreadable_run(rig: PatchRig) -> None:

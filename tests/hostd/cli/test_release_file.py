@@ -15,10 +15,10 @@ import pytest
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.version import MAX_CLUSTER_VERSION, VERSION
 from hostd.cli import release_file
+from hostd.cluster_lock import LockHolder
 from hostd.node import self_update
 from hostd.node.compatibility import VERSION_FILE
-from hostd.tables import PATCH_RUN, UPDATE_COMMAND
-from hostd.types import PatchRun
+from hostd.tables import CLUSTER_LOCK
 from tests.hostd.stand_in import OLD, StandInNode
 from tests.support.releases import download_site, flip_bit, sign_tree
 from vagrant.lab.sandbox import ROOT
@@ -147,14 +147,14 @@ def test_temporary_directory_needs_space_but_may_be_noexec(site: ReleaseSite, op
 
 
 @pytest.mark.needs_root
-@pytest.mark.parametrize(("arguments", "error"), [("typo", "node 'typo' not found"), ("", "is being patched")])
+@pytest.mark.parametrize(("arguments", "error"), [("typo", "node 'typo' not found"), ("", "locked by `hostd patch`")])
 async def test_update_that_cannot_start_installs_nothing(
     site: ReleaseSite, stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch, arguments: str, error: str
 ) -> None:
     monkeypatch.setattr(self_update, "require_installed", lambda: OLD)
     monkeypatch.setattr(signal, "getsignal", lambda _: signal.SIG_IGN)  # The command's thread cannot set a handler.
     if not arguments:
-        await PATCH_RUN.put(stand_in.store, "", PatchRun(id="1", nodes=("a",)))
+        await CLUSTER_LOCK.put(stand_in.store, "", LockHolder.new("patch", "a").value)
     path = site.publish().rename(site.directory / "release")
     assert error in (await stand_in.hostd(f"update --to {path} {arguments}")).stderr
     assert not site.marker.exists()
@@ -178,7 +178,7 @@ sys.exit(main())
     assert await process.wait() > 0
     assert site.marker.read_text() == "install\n"
     assert not list((site.directory / "tmp").iterdir())
-    assert await UPDATE_COMMAND.get(stand_in.store) is None
+    assert await CLUSTER_LOCK.get(stand_in.store) is None
 
 
 @pytest.mark.needs_root

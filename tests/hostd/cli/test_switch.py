@@ -16,10 +16,11 @@ from discovery.wire.http.server import application, listen_tcp
 from discovery.wire.tls.contexts import server_context
 from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.cli import background, switch
+from hostd.cluster_lock import ClusterOperation, LockHolder
 from hostd.node import ca, compatibility, discovery_process, self_update, state_format, updates
 from hostd.node.cluster import roster as rosters
 from hostd.node.updates import UpdateAttempt
-from hostd.tables import UPDATE_LOCK
+from hostd.tables import CLUSTER_LOCK, UPDATING_NODE
 from hostd.types import HostStatus, Node, Roster
 from tests.hostd.stand_in import HOST_STATUS, NEW, OLD, StandInNode, write_script
 
@@ -82,7 +83,7 @@ class SwitchRig:
         if self.faults:
             await asyncio.sleep(2)  # fewer retries cost less CPU
         if self.node.has_quorum:
-            lock = await self.node.store.get(UPDATE_LOCK.key())
+            lock = await self.node.store.get(UPDATING_NODE.key())
             self.lock_holders.add(lock.value if lock else None)
             if pid != self._registered_pid and not self._fault("registration", version):
                 await self.node.register("a", ttl_s=10)
@@ -137,7 +138,7 @@ async def test_boot_version_changes_last_and_the_lock_is_held_throughout(rig: Sw
     steps = ("restarting hostd; jobs keep running", "restarting the store", "checking the node")
     assert attempt == UpdateAttempt(id="request", version_id=NEW, outcome="updated", steps=steps)
     assert (rig.events(), rig.versions()) == (SUCCESSFUL_EVENTS, (NEW, NEW, NEW))
-    assert (rig.lock_holders, await rig.node.store.get(UPDATE_LOCK.key())) == ({b"a"}, None)
+    assert (rig.lock_holders, await rig.node.store.get(UPDATING_NODE.key())) == ({b"a"}, None)
     assert [request.rpartition("-")[0] for request in rig.node.api.changes()] == ["DELETE /jobs/update-check"] * 2
 
 
@@ -202,9 +203,20 @@ async def test_store_restart_is_postponed_until_the_other_voters_have_a_quorum(r
 @pytest.mark.parametrize(("holder", "has_waited"), [(b"b", True), (b"a", False)])
 async def test_update_waits_only_for_the_lock_of_another_node(rig: SwitchRig, holder: bytes, has_waited: bool) -> None:
     store, loop = rig.node.store, asyncio.get_running_loop()
-    await store.put(UPDATE_LOCK.key(), holder, lease=await store.lease_grant(8))
+    await store.put(UPDATING_NODE.key(), holder, lease=await store.lease_grant(8))
     started_s = loop.time()
     assert ((await rig.run()).outcome, rig.lock_holders) == ("updated", {b"a"})
+    assert (loop.time() - started_s > 8) == has_waited
+
+
+@pytest.mark.parametrize(("operation", "has_waited"), [("rotate", True), ("update", False)])
+async def test_node_that_catches_up_waits_for_other_operations(
+    rig: SwitchRig, operation: ClusterOperation, has_waited: bool
+) -> None:
+    store, loop = rig.node.store, asyncio.get_running_loop()
+    await CLUSTER_LOCK.put(store, "", LockHolder.new(operation, "b").value, lease=await store.lease_grant(8))
+    started_s = loop.time()
+    assert (await rig.run()).outcome == "updated"
     assert (loop.time() - started_s > 8) == has_waited
 
 

@@ -48,7 +48,7 @@ from discovery.types import Delete
 from discovery.wire.errors import Conflict, Forbidden, Invalid
 from discovery.wire.http.client import HttpClient
 from hostd.errors import ImageNotFound
-from hostd.tables import INTERNAL_ROUTES, PRIMARIES, PROBLEMS, REDUNDANT_VOLUMES, SUSPENSIONS, UPDATE_LOCK
+from hostd.tables import INTERNAL_ROUTES, PRIMARIES, PROBLEMS, REDUNDANT_VOLUMES, SUSPENSIONS, UPDATING_NODE
 from hostd.types import MIB, Job, LayerRef, LogLine, Suspension
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
@@ -359,7 +359,7 @@ async def test_member_runs_with_its_own_keys_until_its_database_is_removed(serve
     assert int(spec.env["MEMORY_BYTES"]) == spec.resources.memory_bytes == appliance.memory_bytes
     await store.put(store_keys.heartbeat_key(appliance.id, 1), encode(MemberReport(job_id=spec.id, role="primary")))
     assert (await published_config(servers, appliance)).leaving_members == ()
-    await store.put(UPDATE_LOCK.key(), b"one")
+    await store.put(UPDATING_NODE.key(), b"one")
     assert (await published_config(servers, appliance)).leaving_members == (1,)
     assert (await servers.inventory.status(appliance.id)).has_primary
     assert await store.get(INTERNAL_ROUTES.key(str(appliance.port)))
