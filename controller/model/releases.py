@@ -36,8 +36,15 @@ RESOURCE_REFERENCE = re.compile(
 )
 """In a variable's value, `${{DATABASE_URL}}` is a resource's current URL, and `${{DATABASE_URL.host}}` a part."""
 SHARED_PREFIX = "shared."
-TEAM_REFERENCE = re.compile(r"\$\{\{(shared\.[A-Za-z_][A-Za-z0-9_]{0,255}|apps\.[a-z0-9-]{1,63}\.url)\}\}")
-"""`${{shared.NAME}}` is a variable of the app's team, and `${{apps.NAME.url}}` the URL of one of the team's apps."""
+OWN_URL_KEY, OWN_HOST_KEY = "self.url", "self.host"
+OWN_KEYS = frozenset({OWN_URL_KEY, OWN_HOST_KEY})
+TEAM_REFERENCE = re.compile(
+    r"\$\{\{(shared\.[A-Za-z_][A-Za-z0-9_]{0,255}|apps\.[a-z0-9-]{1,63}\.url|self\.(?:url|host))\}\}"
+)
+"""`${{shared.NAME}}` is a variable of the app's team, and `${{apps.NAME.url}}` the URL of one of the team's apps.
+
+`${{self.url}}` and `${{self.host}}` are the app's own URL and its host name.
+"""
 _REFERENCE = re.compile(f"{RESOURCE_REFERENCE.pattern}|{TEAM_REFERENCE.pattern}")
 HIDDEN_VALUE = "(hidden)"
 """Replaces a secret in a response. In a new release, it stands for the value in the current release."""

@@ -30,7 +30,7 @@ from controller.model.errors import AppNotFound, BudgetExceeded, NoRelease, Sche
 from controller.model.forks import FORKS_MAX, ForkAllowance, ForkSettings, NewFork, StoredFork
 from controller.model.formations import DEFAULT_SLEEP_AFTER_S
 from controller.model.names import is_web
-from controller.model.releases import RELEASE_PROCESS, Release, inherited_values
+from controller.model.releases import OWN_KEYS, RELEASE_PROCESS, Release, inherited_values
 from controller.model.resources import CopySource, Inventory, NewAttachment, NewResource, Resource
 from controller.model.schedules import NewSchedule
 from controller.state import fork_settings, validation
@@ -44,6 +44,7 @@ from controller.state.resources import records
 from controller.state.resources.inventory import resource_url, with_app_logins
 from controller.state.resources.service import ResourceService
 from controller.state.schedules import ScheduleStore
+from controller.state.shared_variables import with_own_values
 from controller.state.store import ControllerStore, add_app, event_put, outcome_put, require_app
 from discovery import clock
 from discovery.kit.table import Transaction, transact
@@ -144,7 +145,7 @@ class ForkService:
                 await self.resources.list_resources(original)  # It raises if the app has one of them.
             source = await self._source_release(original, new)
             resources = {item.attachments[original.id]: item for item in records.used_by(inventory, original.id)}
-            release = _copied_release(inventory, app, source)
+            release = await self._with_own_url(_copied_release(inventory, app, source), original, app)
             mounted = {mount.name for process in source.processes.values() for mount in process.volumes}
             volumes = await self.store.volumes(original.id)
             copies.append(
@@ -158,6 +159,12 @@ class ForkService:
                 )
             )
         return copies
+
+    async def _with_own_url(self, release: Release, original: App, app: App) -> Release:
+        """Replace the original's URL with that of the copy `app`, which may not have its routes yet."""
+        if OWN_KEYS.isdisjoint(release.referenced_values or ()):
+            return release
+        return await with_own_values(self.store, release, await self._new_routes(original, app, ""), is_copy=True)
 
     async def _source_release(self, original: App, new: NewFork) -> Release:
         if new.target_at and (
@@ -244,6 +251,7 @@ class ForkService:
     async def add_release(self, app: App, source: Release) -> Release:
         """Give an app of a fork a copy of another release of its original, without deploying it."""
         release = _copied_release((await self.resources.inventory.read()).complete(), app, source)
+        release = await self._with_own_url(release, await self.store.app(source.app_id), app)
         return await self.store.create_release(replace(release, reason=f"copy of v{source.number}"))
 
     async def _copy_schedules(self, copy: AppCopy) -> None:

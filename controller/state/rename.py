@@ -109,7 +109,7 @@ async def begin_rename(store: ControllerStore, app: App, name: str) -> Deploymen
         id=new_id(),
         app_id=app.id,
         old_release_id=app.release_id,
-        new_release_id=(await _create_release(store, app, name)).id if app.release_id else "",
+        new_release_id=(await _create_release(store, app, rename)).id if app.release_id else "",
         status="pending",
         timeout_s=app.deploy_timeout_s,
         processes=counts,
@@ -122,8 +122,10 @@ async def begin_rename(store: ControllerStore, app: App, name: str) -> Deploymen
     return deployment
 
 
-async def _create_release(store: ControllerStore, app: App, name: str) -> Release:
-    release = await store.release(app.id, app.release_id)
+async def _create_release(store: ControllerStore, app: App, rename: RenamePlan) -> Release:
+    name, settings = rename.new_name, await read_settings(store.raw)
+    routes = [renamed_route(route, rename, settings) for route in await Routes(store.raw).list(app.id)]
+    release = await shared_variables.with_own_values(store, await store.release(app.id, app.release_id), routes)
     return await store.create_release(
         replace(
             release,

@@ -37,6 +37,7 @@ from controller.model.releases import BUILT_SOURCE_PREFIX, NewRelease, Release, 
 from controller.state import ownership
 from controller.state.admission import specs
 from controller.state.provisioning import AppProvisioner
+from controller.state.shared_variables import with_own_values
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.wire.errors import AlreadyExists, Conflict
@@ -152,7 +153,8 @@ class ReviewApps:
             return app
         new = initial_release(app, template, copy_env=bool(parent.meta[REVIEW_TEMPLATE_META_KEY]))
         release = specs.validate_settings(new, app, clock.now_s())
-        release = await self._store.create_release(replace(release, referenced_values=inherited_values(new, template)))
+        release = replace(release, referenced_values=inherited_values(new, template))
+        release = await self._store.create_release(await with_own_values(self._store, release, is_copy=True))
 
         def set_release(app: App) -> App:
             return replace(app, release_id=app.release_id or release.id, deploy_timeout_s=parent.deploy_timeout_s)

@@ -1,26 +1,34 @@
-"""Look up what `${{shared.NAME}}` and `${{apps.NAME.url}}` stand for, and find the apps that use them.
+"""Look up what `${{shared.NAME}}`, `${{apps.NAME.url}}` and `${{self.url}}` stand for, and find the apps that use them.
 
 A *key* is the text between the braces. A release stores the values of its keys, so its jobs never see another value,
 and an app has access to exactly the keys that its current release stores. An empty team ID selects the apps without a
-team. Review apps and forks keep the values that they were given, so they do not count as users.
+team. Review apps and forks keep the values that they were given, so they do not count as users. Only their
+own URL is never copied.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from urllib.parse import urlsplit
+
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from controller import tables
 from controller.model.apps import REVIEW_PARENT_META_KEY, App, is_system
 from controller.model.errors import AppNotFound
-from controller.model.releases import SHARED_PREFIX
+from controller.model.releases import OWN_HOST_KEY, OWN_KEYS, OWN_URL_KEY, SHARED_PREFIX, Release, team_references
 from controller.state import domains
 from controller.state.provisioning import AppProvisioner
 from controller.state.store import ControllerStore
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Conflict
+from hostd import cluster_version
 from hostd.client import NodeRecords
 from router.routes import Routes
+from router.settings import read_settings
+from router.types import EdgeSettings, Route
 
 _NAMED_APPS_MAX = 10
 
@@ -53,17 +61,42 @@ async def current_values(
     shared_keys = {key for key in keys if key.startswith(SHARED_PREFIX)}
     variables = await read_variables(store, team_id) if shared_keys else {}
     values = {SHARED_PREFIX + name: value for name, value in variables.items() if SHARED_PREFIX + name in shared_keys}
-    if url_keys := sorted({*keys} - shared_keys):
-        nodes = await NodeRecords(store.raw).list()
-        settings = domains.with_aliases(await provisioner.edge_settings(), nodes)
-        address = domains.choose_address(nodes, ())  # A URL must not change whenever a node is down.
+    if url_keys := sorted({*keys} - shared_keys - OWN_KEYS):
+        settings = await provisioner.edge_settings()
         for key in url_keys:
             app = await referenced_app(store, team_id, key)
-            routes = await Routes(store.raw).list(app.id) if app else []
-            urls = await domains.route_urls(store.raw, routes, settings, address)
-            if url := next((url.url for url in urls if not url.is_wildcard), ""):
+            if app and (url := await _main_url(store, await Routes(store.raw).list(app.id), settings)):
                 values[key] = url
     return values
+
+
+async def _main_url(store: ControllerStore, routes: Sequence[Route], settings: EdgeSettings) -> str:
+    nodes = await NodeRecords(store.raw).list()
+    address = domains.choose_address(nodes, ())  # A URL must not change whenever a node is down.
+    urls = await domains.route_urls(store.raw, routes, domains.with_aliases(settings, nodes), address)
+    return next((url.url for url in urls if not url.is_wildcard), "")
+
+
+async def own_values(store: ControllerStore, app_id: str, routes: Sequence[Route] | None = None) -> dict[str, str]:
+    """Return the values of `OWN_KEYS`, or none for an app without a URL. `routes` are those that it is about to get."""
+    routes = await Routes(store.raw).list(app_id) if routes is None else routes
+    url = await _main_url(store, routes, await read_settings(store.raw))
+    return {OWN_URL_KEY: url, OWN_HOST_KEY: urlsplit(url).netloc} if url else {}
+
+
+async def with_own_values(
+    store: ControllerStore, release: Release, routes: Sequence[Route] | None = None, *, is_copy: bool = False
+) -> Release:
+    """Return a release in which `${{self.url}}` and `${{self.host}}` have their current values. Raises `Conflict`.
+
+    An app without a URL keeps its last one, unless the release `is_copy` of another app's.
+    """
+    if not (keys := OWN_KEYS.intersection(team_references(release.all_envs))):
+        return release
+    await cluster_version.require(store.raw, cluster_version.RELEASE_1_1, "${{self.url}} and ${{self.host}}")
+    values = {key: value for key, value in (release.referenced_values or {}).items() if not (is_copy and key in keys)}
+    values |= {key: value for key, value in (await own_values(store, release.app_id, routes)).items() if key in keys}
+    return replace(release, referenced_values=values or UNSET)
 
 
 async def users_in(store: ControllerStore, team_id: str) -> tuple[list[tuple[App, Mapping[str, str]]], list[App]]:

@@ -16,7 +16,7 @@ from controller.model.apps import REVIEW_PARENT_META_KEY
 from controller.model.auth import PrincipalKind, Team
 from controller.model.errors import ReleaseOutdated
 from controller.model.permissions import Permission
-from controller.model.releases import SHARED_PREFIX, STAGED_ON_META_KEY, Release, inherited_values
+from controller.model.releases import OWN_KEYS, SHARED_PREFIX, STAGED_ON_META_KEY, Release, inherited_values
 from controller.server.api.routing import ApiRequest
 from controller.state import shared_variables
 from controller.state.admission.references import check_expanded_size
@@ -37,8 +37,8 @@ async def with_referenced_values(
     if added_keys and request.principal.kind is PrincipalKind.CODE_DEPLOY:
         values = await _staged_values(request, release, values.keys()) | values
         added_keys = ()  # A deploy of code only copies variables. It grants nothing.
-    new_keys = {*added_keys} - values.keys()
-    if sum(not key.startswith(SHARED_PREFIX) for key in {*new_keys, *values}) > URL_REFERENCES_MAX:
+    new_keys = {*added_keys} - values.keys() - OWN_KEYS
+    if sum(not key.startswith(SHARED_PREFIX) for key in {*new_keys, *values} - OWN_KEYS) > URL_REFERENCES_MAX:
         raise Invalid(f"an app can refer to the URLs of at most {URL_REFERENCES_MAX} apps", hint="remove some")
     for key in sorted(new_keys):
         await _check_access(request, team_id, key)
@@ -46,8 +46,9 @@ async def with_referenced_values(
     values |= await shared_variables.current_values(backend.store, backend.provisioner, team_id, keys)
     if missing_keys := new_keys - values.keys():
         raise _unknown(min(missing_keys))
-    check_expanded_size(release.all_envs, values)
-    return replace(release, referenced_values=values or UNSET)
+    release = await shared_variables.with_own_values(backend.store, replace(release, referenced_values=values or UNSET))
+    check_expanded_size(release.all_envs, release.referenced_values or {})
+    return release
 
 
 async def _staged_values(request: ApiRequest[Any], release: Release, held_keys: Collection[str]) -> dict[str, str]:
@@ -91,7 +92,7 @@ async def check_move(request: ApiRequest[Any], team: Team | None) -> None:
     own_key = shared_variables.url_key(app.name)
     await shared_variables.check_unused(backend.store, app.team_id or "", [own_key], except_id=app.id)
     release = await backend.store.release(app.id, app.release_id) if app.release_id else None
-    keys = {*((release and release.referenced_values) or ())} - {own_key}
+    keys = {*((release and release.referenced_values) or ())} - {own_key} - OWN_KEYS
     for key in sorted(keys):
         await _check_access(request, team_id, key)
     values = await shared_variables.current_values(backend.store, backend.provisioner, team_id, keys)

@@ -17,13 +17,15 @@ from controller.state.store import ControllerStore
 from discovery.wire.errors import Invalid
 
 _INTENDED_REFERENCE = re.compile(
-    r"\$\{\{ {0,9}(?:(?P<team>(?:shared|apps)\.[\w.-]{0,300})"
+    r"\$\{\{ {0,9}(?:(?P<team>(?:shared|apps)\.[\w.-]{0,300}|self\.(?i:url|host|domain)\w{0,9})"
     r"|(?P<variable>\w{1,128}_(?i:UR[LI]))(?:[.:](?P<part>[\w-]{0,30}))?"
     r"|(?:[\w-]{1,64}\.)?PG(?P<libpq_part>HOST|PORT|USER|PASSWORD|DATABASE)"
     r"|[\w-]{1,64}\.(?P<qualified>(?:DATABASE|REDIS|MYSQL)_URL)) {0,9}\}\}?",
     re.ASCII,
 )
 """Also matches misspellings and Railway's `${{Postgres.DATABASE_URL}}`, but no other text such as `${{ job.id }}`."""
+_TEAM_HINT = "only `flynn env set` and the like can add ${{shared.NAME}} or ${{apps.NAME.url}}, in exactly this form"
+_OWN_HINT = "an app with an HTTP route has ${{self.url}} and ${{self.host}}, in exactly this form"
 _PARTS = ("user", "password", "host", "port", "database", "read_url", "read_port")
 _PARTS_BY_SYNONYM = {"db": "database", "dbname": "database", "name": "database", "pwd": "password", "url": ""}
 
@@ -75,9 +77,7 @@ async def check_references(
         if is_resolved(text, urls):
             continue
         if (match := _INTENDED_REFERENCE.fullmatch(text)) and match["team"]:
-            hint = (
-                "only `flynn env set` and the like can add ${{shared.NAME}} or ${{apps.NAME.url}}, in exactly this form"
-            )
+            hint = _OWN_HINT if match["team"].startswith("self.") else _TEAM_HINT
             raise Invalid(f"{name} contains {text}, for which {app.name} has no value", hint=hint)
         raise Invalid(f"{name} contains {text}, which no resource of {app.name} provides", hint=_hint(text, urls))
 

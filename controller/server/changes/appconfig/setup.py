@@ -22,6 +22,7 @@ from controller.state.admission import specs
 from controller.state.admission.references import check_expanded_size, check_references, references_of
 from controller.state.resources import records
 from controller.state.resources.service import ResourceService
+from controller.state.shared_variables import with_own_values
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.wire.errors import Conflict, Invalid
@@ -53,7 +54,7 @@ async def set_up_app(store: ControllerStore, service: ResourceService, app: App,
     _check_required(app, setup, provided)
     release = specs.validate_settings(_release_with_setup(base, current, setup, provided), app, clock.now_s())
     validation.check_env_size(release.env, current.env)
-    release = replace(release, referenced_values=inherited_values(release, current))
+    release = await with_own_values(store, replace(release, referenced_values=inherited_values(release, current)))
     check_expanded_size(release.all_envs, release.referenced_values or {})
     await check_references(store, app, references_of(release) - references_of(current), new_resources, release)
     if (release.env, release.processes) != (current.env, current.processes):

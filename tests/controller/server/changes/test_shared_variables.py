@@ -39,8 +39,9 @@ from controller.model.shared_variables import SharedEnvEdit
 from controller.state.rollout import rollback_release
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
-from hostd.tables import CONTROLLER_LEADER
-from hostd.types import Port
+from hostd.cluster_version import OLDEST_SUPPORTED
+from hostd.tables import CLUSTER_VERSION, CONTROLLER_LEADER
+from hostd.types import ClusterVersion, Port
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, PUSH_KEY, next_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
@@ -51,8 +52,10 @@ from tests.controller.server.changes.helpers import SECRET, deploy_artifacts, ou
 from tests.controller.server.changes.test_leader_loss import cut_off_after
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
+from tests.support.waiting import async_wait_until
 
 TOKEN = "${{shared.TOKEN}}"
+OWN_LINKS = "${{self.url}}/login ${{self.host}}"
 
 
 async def edit(client: FullControllerClient, *unset: str, team: str = "shop", **values: str) -> ChangeOutcome:
@@ -166,6 +169,68 @@ async def test_url_of_another_app(client: FullControllerClient, host: FakeHost, 
     await client.delete_app("idle", purges=True)
     await set_env(client, "one", A="1")
     assert job_values(host, "API")["one"] == "http://api.example.org/v1"
+
+
+def own_values(url: str) -> dict[str, str]:
+    return {"self.url": url, "self.host": url.partition("://")[2]}
+
+
+async def test_own_url_follows_a_rename_a_rollback_a_move_and_new_routes(
+    client: FullControllerClient, host: FakeHost, team: Team
+) -> None:
+    await set_env(client, "idle", LINKS=OWN_LINKS)
+    old_url = (await client.urls("idle"))[0].url
+    assert job_values(host, "LINKS")["idle"] == f"{old_url}/login {old_url.removeprefix('http://')}"
+    before_rename = await client.current_release("idle")
+    await client.send(RENAME_APP("idle", body=AppRename(name="api")))
+    await async_wait_until("the app is renamed", lambda: "idle" not in job_values(host), 60)
+    await asyncio.sleep(30)
+    url = (await client.urls("api"))[0].url
+    assert url == old_url.replace("idle", "api")
+    assert job_values(host, "LINKS")["api"] == f"{url}/login {url.removeprefix('http://')}"
+
+    rollback = ConfigPatch(rollback=Rollback(release_id=before_rename.id))
+    assert (await outcome_of(client, await client.send(PATCH_CONFIG("api", body=rollback)))).error is None
+    assert (await client.current_release("api")).referenced_values == own_values(url)
+
+    [default_route] = await client.routes("api")
+    await client.add_route("api", NewRoute(domain="api.example.org"))
+    await client.remove_route("api", default_route.id)
+    await edit(client)
+    assert job_values(host, "LINKS")["api"] == "http://api.example.org/login api.example.org"
+    await client.send(MOVE_APP("api", body=AppMove(team="")))
+
+
+async def test_review_app_and_fork_get_their_own_url(
+    controller: ControllerDaemon, client: FullControllerClient, host: FakeHost, team: Team
+) -> None:
+    await set_env(client, "idle", LINKS=OWN_LINKS)
+    await client.change_app("one", AppChange(meta={REVIEW_TEMPLATE_META_KEY: (await client.app("idle")).id}))
+    review = await controller.backend.review_apps.ensure(await client.app("one"), "topic")
+    for app in (review, await fork(client, "copy", "idle")):
+        url, release = (await client.urls(app.id))[0].url, await client.current_release(app.id)
+        assert f"//{app.name}." in url
+        assert (release.number, release.referenced_values) == (1, own_values(url))
+    assert (job_values(host, "LINKS")["copy"] or "").startswith(f"{url}/login")
+
+
+async def test_own_url_needs_a_route_the_exact_form_and_updated_nodes(
+    client: FullControllerClient, raw_store: Store, team: Team
+) -> None:
+    [route] = await client.routes("one")
+    await client.remove_route("one", route.id)
+    for app, text in (("one", "${{self.url}}"), ("two", "${{ self.url }}"), ("two", "${{self.hostname}}")):
+        with pytest.raises(Invalid, match="has no value"):
+            await set_env(client, app, URL=text)
+    await CLUSTER_VERSION.put(raw_store, "", ClusterVersion(number=OLDEST_SUPPORTED))
+    with pytest.raises(Conflict, match="until every node is updated"):
+        await set_env(client, "two", URL="${{self.url}}")
+
+
+async def test_app_json_can_refer_to_the_own_url(client: FullControllerClient) -> None:
+    await client.create_app(NewApp(name="new"))
+    await client.send(SET_UP_APP("new", body=AppSetup(defaults={"LINKS": OWN_LINKS})))
+    assert (await client.current_release("new")).referenced_values == own_values((await client.urls("new"))[0].url)
 
 
 async def test_role_on_one_app_gives_no_further_value(
