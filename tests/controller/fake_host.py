@@ -113,6 +113,7 @@ class FakeHost:
         self.starts: list[JobSpec] = []
         self.stops: list[str] = []
         self.attach_delay_s = 0.0
+        self.memory_bytes_per_job = 0
         self.lines: dict[str, list[LogLine]] = {}
         self.images = {
             name: HostImage(name=name, digest=DIGEST, layers=LAYERS)
@@ -182,6 +183,11 @@ class FakeHost:
 
     def running_jobs(self, type: str = "web") -> list[Job]:
         return [job for job in self.jobs.values() if job.status == "running" and job.spec.labels.get("type") == type]
+
+    def fail_check(self, job_id: str, *, is_up: bool = False) -> None:
+        """Report a job as unhealthy or, with `is_up`, as failing its visitors."""
+        job = msgspec.structs.replace(self.jobs[job_id], is_up=is_up, health_problem="GET / responds with status 500")
+        self.emit("up" if is_up else "down", job)
 
     def end(
         self, job_id: str, *, status: str = "crashed", exit_status: int = 137, is_stop_requested: bool = False
@@ -390,7 +396,7 @@ class FakeHost:
         return self._active_jobs()
 
     async def stats(self, _: RequestContext) -> Stats:
-        usage = Usage(cpu_s=self.cpu_cores_per_job * clock.monotonic_s())
+        usage = Usage(cpu_s=self.cpu_cores_per_job * clock.monotonic_s(), memory_bytes=self.memory_bytes_per_job)
         job_ids = [job.spec.id for job in self.jobs.values() if job.status == "running"]
         jobs = (JobStats(id=job_id, usage=usage, memory_limit_bytes=0, pids_limit=0) for job_id in job_ids)
         node = NodeStats(**{field.name: 0 for field in msgspec.structs.fields(NodeStats) if field.required})  # type: ignore[arg-type]

@@ -84,7 +84,7 @@ class RenameRollout(Rollout):
             if type in self._crashing_types:
                 await self._replace_crashing_type(type)
             elif is_exclusive:
-                await self._replace_incrementally(type, is_exclusive=True)
+                await self._replace_exclusively(type)
             else:
                 await self._set_count(release.id, type, counts[type])
                 await self._wait_up(release.id, type, counts[type])

@@ -1,4 +1,7 @@
-"""Deploy a release with a rolling update: start a new job, then stop an old one, and repeat.
+"""Deploy a release with a rolling update: start new jobs, then stop old ones, and repeat.
+
+One new job of a type starts alone. If there is room, several more start as soon as it is up. Workers are replaced last,
+so that a release whose web jobs fail never runs a task, and their types proceed together if there is room.
 
 The formations of the two releases record the progress, so another controller can resume a rollout. The first new job of
 each type must run for a few seconds before any old job stops. If a new job exits or does not come up in time, the
@@ -9,11 +12,13 @@ Singletons and types with a fixed port cannot overlap, so the old job stops befo
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
 from typing import Literal, Protocol
 
+from controller.loops.rollouts.room import has_room_for_copy
 from controller.model.apps import DEFAULT_DEPLOY_TIMEOUT_S
 from controller.model.deployments import Deployment
 from controller.model.errors import ArtifactNotFound
@@ -36,6 +41,8 @@ MIN_UPTIME_S = 3.0
 """How long the first new job of a type must have been running before an old job is stopped. Its boot counts."""
 MIN_SERVING_S = 1.0
 """How long that job must also have been up, however long it took to boot."""
+SPARE_JOBS_MAX = 4
+"""How many more jobs than desired a type runs if there is room. Each boots, and connects to its database."""
 DRAIN_TIMEOUT_S = 2.0
 """How long a deployment waits for the last old job to end. Until then, the router may still send it requests."""
 LAUNCH_TIMEOUT_S = 600.0
@@ -89,7 +96,7 @@ class Rollout:
         self._global_types: dict[str, Mapping[str, str]] = {}
         self._start_timeouts_s: dict[str, float] = {}
         self._started_s = clock.monotonic_s()
-        self._reported_wait_reason = ""
+        self._reported_wait_reasons: dict[str, str] = {}
         self._is_first_web = False
         self._progress_event_count = 0
 
@@ -112,11 +119,7 @@ class Rollout:
         log.info("deployment %s: release v%d of app %s", deployment.id, new.number, deployment.app_id)
         self._crashing_types = set(filter(self._was_crashing, deployment.old_processes))
         try:
-            for type in sorted({*deployment.processes, *deployment.old_processes}):
-                if type in self._crashing_types and old and old.artifact_ids_of(type) == new.artifact_ids_of(type):
-                    await self._replace_crashing_type(type)
-                else:
-                    await self._replace_incrementally(type, is_exclusive=cannot_overlap(type, (new, old)))
+            await self._replace_all(new, old)
         except RolloutFailed as failure:
             await self._roll_back(str(failure), new, old)
             return
@@ -161,6 +164,28 @@ class Rollout:
 
     # Rolling forward
 
+    async def _replace_all(self, new: Release, old: Release | None) -> None:
+        deployment = self._deployment
+        has_room = old is not None and await has_room_for_copy(self._store, self._hosts, new, deployment.processes)
+
+        async def replace_type(type: str) -> None:
+            if type in self._crashing_types and old and old.artifact_ids_of(type) == new.artifact_ids_of(type):
+                await self._replace_crashing_type(type)
+            elif cannot_overlap(type, (new, old)):
+                await self._replace_exclusively(type)
+            else:
+                await self._replace_overlapping(type, spare_count=SPARE_JOBS_MAX if has_room else 1)
+
+        types = sorted({*deployment.processes, *deployment.old_processes})
+        workers = [type for type in types if deployment.old_processes.get(type) and _is_worker(type, (new, old))]
+        steps = [[type] for type in types if type not in workers]
+        steps += [workers] if has_room else [[type] for type in workers]
+        for step in steps:
+            # No type is cancelled, because its last write could then arrive after the rollback's.
+            for error in await asyncio.gather(*map(replace_type, step), return_exceptions=True):
+                if error:
+                    raise error
+
     async def _replace_crashing_type(self, type: str) -> None:
         """Replace a crashing type without waiting for it to come up, because a fix may take several config changes."""
         deployment = self._deployment
@@ -168,27 +193,46 @@ class Rollout:
         await self._wait_down(deployment.old_release_id, type, 0, must_end=True)
         await self._set_count(deployment.new_release_id, type, deployment.processes.get(type, 0))
 
-    async def _replace_incrementally(self, type: str, *, is_exclusive: bool) -> None:
-        """Replace the jobs of one type, one at a time."""
+    async def _replace_exclusively(self, type: str) -> None:
+        """Replace the jobs of one type one at a time, each after an old one has ended."""
         deployment = self._deployment
         target = deployment.processes.get(type, 0)
         while True:
             new_count = await self._count(deployment.new_release_id, type)
-            if not is_exclusive:
-                await self._wait_up(deployment.new_release_id, type, new_count)
             old_count = await self._count(deployment.old_release_id, type)
             if new_count >= target and old_count == 0:
                 break
-            if is_exclusive and old_count:
+            if old_count:
                 await self._set_count(deployment.old_release_id, type, old_count - 1)
                 await self._wait_down(deployment.old_release_id, type, old_count - 1, must_end=True)
             if new_count < target:
                 await self._set_count(deployment.new_release_id, type, new_count + 1)
                 await self._wait_up(deployment.new_release_id, type, new_count + 1)
-            if not is_exclusive and old_count:
-                await self._set_count(deployment.old_release_id, type, old_count - 1)
-                await self._wait_down(deployment.old_release_id, type, old_count - 1, must_end=False)
         await self._wait_up(deployment.new_release_id, type, target)
+
+    async def _replace_overlapping(self, type: str, *, spare_count: int) -> None:
+        """Stop one old job for each new one that is up. In a resumed rollout, the finished steps change nothing."""
+        new_id, target = self._deployment.new_release_id, self._deployment.processes.get(type, 0)
+        replaced_count = 0
+        await self._start_new(type, min(1, target))
+        await self._wait_started(new_id, type, min(1, target))
+        while replaced_count < target:
+            await self._start_new(type, min(replaced_count + spare_count, target))
+            await self._wait_up(new_id, type, replaced_count + 1)
+            replaced_count = max(replaced_count + 1, min(sum(map(_is_up, self._jobs(new_id, type))), target))
+            await self._report_jobs(new_id, type, "up")
+            await self._stop_old(type, max(0, self._deployment.old_processes.get(type, 0) - replaced_count))
+        await self._stop_old(type, 0)
+        await self._wait_up(new_id, type, target)
+
+    async def _start_new(self, type: str, count: int) -> None:
+        if await self._count(self._deployment.new_release_id, type) < count:
+            await self._set_count(self._deployment.new_release_id, type, count)
+
+    async def _stop_old(self, type: str, remaining_count: int) -> None:
+        if await self._count(self._deployment.old_release_id, type) > remaining_count:
+            await self._set_count(self._deployment.old_release_id, type, remaining_count)
+            await self._wait_down(self._deployment.old_release_id, type, remaining_count, must_end=False)
 
     async def _count(self, release_id: str, type: str) -> int:
         if not release_id:
@@ -205,22 +249,32 @@ class Rollout:
         group = JobGroup(self._deployment.app_id, release_id, type)
         return [job for job in self._hosts.jobs_of(group.app_id) if group_of(job) == group]
 
+    def _is_healthy(self, release_id: str, type: str, count: int) -> bool:
+        if count and type in self._global_types and release_id == self._deployment.new_release_id:
+            count = len(self._hosts.fleet.with_tags(self._global_types[type], only_reachable=True))
+        return sum(map(_is_up, self._jobs(release_id, type))) >= count and self._first_failure(release_id, type) is None
+
     async def _wait_up(self, release_id: str, type: str, count: int) -> None:
-        """Wait until `count` jobs are up (for a global type, one per node) and the first is stable.
+        """Like `_wait_started`, and also wait until the first job is stable."""
+        await self._wait_started(release_id, type, count)
+        # A job without a port is up as soon as it starts, which does not show that it works.
+        is_unchecked = any(not job.spec.ports for job in self._jobs(release_id, type))
+        if count and type not in self._stable_types and (is_unchecked or self._deployment.old_processes.get(type)):
+            remaining_s = max(MIN_UPTIME_S - self._shortest_uptime_s(release_id, type), MIN_SERVING_S)
+            if await self._hosts.notifier.wait_until(
+                lambda: not self._is_healthy(release_id, type, count), remaining_s
+            ):
+                await self._wait_up(release_id, type, count)
+            self._stable_types.add(type)
+
+    async def _wait_started(self, release_id: str, type: str, count: int) -> None:
+        """Wait until `count` jobs are up, or one per node for a global type.
 
         Raises `RolloutFailed` if a job ends or the start timeout expires.
         """
-
-        def is_healthy() -> bool:
-            required_count = count
-            if count and type in self._global_types and release_id == self._deployment.new_release_id:
-                required_count = len(self._hosts.fleet.with_tags(self._global_types[type], only_reachable=True))
-            are_up = sum(map(_is_up, self._jobs(release_id, type))) >= required_count
-            return are_up and self._first_failure(release_id, type) is None
-
         timeout_s = self._start_timeouts_s.get(type, self._deployment.timeout_s)
         deadline_s, launch_deadline_s = clock.monotonic_s() + timeout_s, clock.monotonic_s() + LAUNCH_TIMEOUT_S
-        while not is_healthy():
+        while not self._is_healthy(release_id, type, count):
             self._note_running_jobs(release_id, type)
             if self._launching_job(release_id, type):
                 deadline_s = min(clock.monotonic_s(), launch_deadline_s) + timeout_s
@@ -235,13 +289,6 @@ class Rollout:
             await self._report_waiting(release_id, type)
             await self._hosts.notifier.wait(self._hosts.notifier.version, POLL_INTERVAL_S)
         await self._report_jobs(release_id, type, "up")
-        # A job without a port is up as soon as it starts, which does not show that it works.
-        is_unchecked = any(not job.spec.ports for job in self._jobs(release_id, type))
-        if count and type not in self._stable_types and (is_unchecked or self._deployment.old_processes.get(type)):
-            remaining_s = max(MIN_UPTIME_S - self._shortest_uptime_s(release_id, type), MIN_SERVING_S)
-            if await self._hosts.notifier.wait_until(lambda: not is_healthy(), remaining_s):
-                await self._wait_up(release_id, type, count)
-            self._stable_types.add(type)
 
     def _check_port(self, release_id: str) -> None:
         """Raise `RolloutFailed` if a web job ignores `PORT`. git-receive then deploys again with the job's port."""
@@ -316,10 +363,10 @@ class Rollout:
         """Record why the next job cannot be placed, whenever the reason changes."""
         group = JobGroup(self._deployment.app_id, release_id, type)
         reason = self._scheduler.waiting_reasons.get(group.app_id, {}).get(group, "")
-        if reason and reason != self._reported_wait_reason:
+        if reason and reason != self._reported_wait_reasons.get(type):
             event = self._deployments.event(self._deployment, "running", job_type=type, wait_reason=reason)
             await self._report_progress([event])
-        self._reported_wait_reason = reason
+        self._reported_wait_reasons[type] = reason
 
     async def _wait_down(self, release_id: str, type: str, count: int, *, must_end: bool) -> None:
         """Wait until at most `count` jobs remain. Stopping jobs count as remaining only if `must_end` is set."""
@@ -446,6 +493,12 @@ def cannot_overlap(type: str, releases: Iterable[Release | None]) -> bool:
         for release in releases
         if release is not None and (process := release.processes.get(type)) is not None
     )
+
+
+def _is_worker(type: str, releases: Iterable[Release | None]) -> bool:
+    """Return whether a type has no port, so that no other type can need it to start."""
+    processes = [release.processes[type] for release in releases if release and type in release.processes]
+    return not is_web(type) and not any(process.ports for process in processes)
 
 
 def _is_up(job: Job) -> bool:

@@ -16,12 +16,13 @@ from msgspec.structs import replace
 from controller import tables
 from controller.daemon import ControllerDaemon
 from controller.loops.rollouts.deployer import Deployer
-from controller.loops.rollouts.rollout import LAUNCH_TIMEOUT_S
+from controller.loops.rollouts.rollout import LAUNCH_TIMEOUT_S, SPARE_JOBS_MAX
 from controller.loops.scheduler.loop import Scheduler
 from controller.model.apps import App, AppChange, NewApp
 from controller.model.deployments import Deployment, DeploymentEvent, NewDeployment
 from controller.model.errors import DeploymentInProgress
 from controller.model.formations import Formation, Scale
+from controller.model.quotas import Quota
 from controller.model.releases import Artifact, NewRelease, ProcessType, Release
 from controller.state.deployments import DeploymentStore
 from controller.state.rollout import begin, begin_restart, is_noop, plan
@@ -82,7 +83,11 @@ async def test_first_release_becomes_current_only_if_it_comes_up(client: FullCon
         await client.create_deployment("example", NewDeployment(release_id=release.id, processes={"nosuch": 1}))
 
 
-async def test_each_new_job_is_up_before_an_old_one_stops(client: FullControllerClient, host: FakeHost) -> None:
+@pytest.mark.parametrize("has_room", [True, False])
+async def test_each_new_job_is_up_before_an_old_one_stops(
+    client: FullControllerClient, host: FakeHost, has_room: bool
+) -> None:
+    host.memory_bytes_per_job = 0 if has_room else 2**30
     app = await running_app(client, host, count=3)
     old_job_ids, history_start = [job.spec.id for job in host.up_jobs()], len(host.history)
     release = await new_release(client, app, "up-after", "0.05")
@@ -98,8 +103,78 @@ async def test_each_new_job_is_up_before_an_old_one_stops(client: FullController
     assert [f.release_id for f in await client.formations("example")] == [release.id]
     assert (await client.current_release("example")).id == release.id
     transitions = [(event.job_type, event.job_state) for event in events if event.job_id]
-    assert transitions == [("web", "up"), ("web", "down")] * 3
+    up, down = [("web", "up")], [("web", "down")]
+    assert transitions == (up * 3 + down * 3 if has_room else (up + down) * 3)
     assert (events[0].status, events[-1].status) == ("pending", "complete")
+
+
+async def deploy_with_workers(
+    client: FullControllerClient, web_args: tuple[str, ...], web_count: int = 3
+) -> tuple[Deployment, dict[str, float]]:
+    """Replace an app with two types of workers. Return the time until the last old job of each type was stopped."""
+    processes = {type: ProcessType(args=("serve",)) for type in ("celery", "web", "worker")}
+    app = await client.app("example")
+    first = await new_release(client, app, processes=processes)
+    request = NewDeployment(release_id=first.id, processes={"celery": 2, "web": web_count, "worker": 2})
+    await wait_finished(client, await client.create_deployment(app.id, request))
+    second = await new_release(client, app, processes=processes | {"web": ProcessType(args=web_args)})
+    deployment, events = await wait_finished(
+        client, await client.create_deployment(app.id, NewDeployment(release_id=second.id))
+    )
+    return deployment, {
+        item.job_type: item.timestamp - events[0].timestamp for item in events if item.job_state == "down"
+    }
+
+
+def most_extra_jobs(host: FakeHost, count: int) -> int:
+    running_ids, highest_count = set(), 0
+    for job_id, _, kind in host.history:
+        if kind == "started":
+            running_ids.add(job_id)
+        elif kind in ("stopping", "ended"):
+            running_ids.discard(job_id)
+        highest_count = max(highest_count, len(running_ids))
+    return highest_count - count
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "durations_s", "extra_count"),
+    [("", [7, 4, 7], 4), ("memory", [10, 7, 13], 1), ("quota", [10, 7, 13], 1)],
+)
+async def test_jobs_start_together_only_if_there_is_room(
+    client: FullControllerClient,
+    host: FakeHost,
+    store: ControllerStore,
+    obstacle: str,
+    durations_s: list[int],
+    extra_count: int,
+) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    host.memory_bytes_per_job = 2**30 if obstacle == "memory" else 0
+    if obstacle == "quota":
+        await store.change_app(app.id, lambda app: replace(app, team_id="red"))
+        await tables.QUOTAS.put(store.raw, "red", Quota())
+    _, stopped_after_s = await deploy_with_workers(client, ("up-after", "2"))
+    assert [stopped_after_s[type] for type in ("celery", "web", "worker")] == pytest.approx(durations_s, abs=0.5)
+    assert most_extra_jobs(host, 7) == extra_count
+
+
+async def test_large_app_has_a_limited_number_of_spare_jobs(client: FullControllerClient, host: FakeHost) -> None:
+    await client.create_app(NewApp(name="example"))
+    deployment, _ = await deploy_with_workers(client, ("up-after", "2"), web_count=11)
+    assert (deployment.status, most_extra_jobs(host, 15)) == ("complete", SPARE_JOBS_MAX)
+
+
+@pytest.mark.parametrize("web_args", [("crash", "7"), ("killed-after", "2")])
+async def test_release_with_a_broken_web_process_starts_no_worker(
+    client: FullControllerClient, host: FakeHost, web_args: tuple[str, ...]
+) -> None:
+    await client.create_app(NewApp(name="example"))
+    deployment, stopped_after_s = await deploy_with_workers(client, web_args)
+    assert (deployment.status, stopped_after_s) == ("failed", {})
+    assert {spec.labels["type"] for spec in host.starts if spec.labels["release"] == deployment.new_release_id} == {
+        "web"
+    }
 
 
 async def test_crashing_release_is_rolled_back_and_its_log_is_reported(
