@@ -72,6 +72,7 @@ MEMORY_SCALED_APPS = ("controller", "router")
 PLATFORM_BASE_MEMORY_BYTES = 256 * MIB
 VOLUME_MIN_BYTES, VOLUME_MAX_BYTES = 16 * MIB, 2**24 * MIB
 JOB_PORTS_MAX = 64
+ROUTED_URLS_MAX = 32
 OPEN_FILES_PER_MIB = 64
 ArgumentList = Annotated[tuple[TextStr, ...], max_items(4096)]
 Variables = Annotated[dict[str, TextStr], max_entries(4096)]
@@ -121,7 +122,7 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
       the Host header and defaults to the job's address.
     - `https`: like `http`, over TLS. The check sends no secret, so it does not verify the certificate.
     - `http-any`: healthy once a request for `path` gets any HTTP response within `start_timeout_s`. After that, it
-      behaves like `tcp`.
+      behaves like `tcp`, and also fails if the job hangs. See `hostd.jobs.health`.
     - `command`: runs inside the job as the job's user. Healthy if it exits 0 within `timeout_s`. With
       `requires_connection`, the `tcp` check must pass first, because the command may only test localhost.
     - `none`: always healthy.
@@ -146,8 +147,8 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_default(self) -> bool:
-        """Whether the check has only default settings, ignoring its start timeout."""
-        return self == HealthCheck(start_timeout_s=self.start_timeout_s)
+        """Whether the check has only default settings, ignoring its start and down timeouts."""
+        return self == HealthCheck(start_timeout_s=self.start_timeout_s, down_timeout_s=self.down_timeout_s)
 
     @property
     def is_passive(self) -> bool:
@@ -207,6 +208,14 @@ class Port(msgspec.Struct, frozen=True, kw_only=True):
     is_shared: bool = False
     ranges: Annotated[tuple[tuple[int, int], ...], max_items(2048)] = ()
     target: int = 0
+
+
+class RoutedUrl(msgspec.Struct, frozen=True, kw_only=True):
+    """A URL at which visitors reach a service. It `is_alias` unless the app's owner has chosen its host name."""
+
+    service: NameStr
+    url: LineStr
+    is_alias: bool = False
 
 
 class JobLink(msgspec.Struct, frozen=True, kw_only=True):
@@ -437,7 +446,9 @@ class ImageDefaults(msgspec.Struct, frozen=True, kw_only=True):
         if self.health_check is msgspec.UNSET or not port.check.is_default or port.protocol != "tcp":
             return port.check
         start_timeout_s = port.check.start_timeout_s or self.health_check.start_timeout_s
-        return msgspec.structs.replace(self.health_check, start_timeout_s=start_timeout_s)
+        return msgspec.structs.replace(
+            self.health_check, start_timeout_s=start_timeout_s, down_timeout_s=port.check.down_timeout_s
+        )
 
     def unmounted_volumes(self, mount_paths: Sequence[str]) -> tuple[str, ...]:
         """Return the image's volume paths that no mount covers. Data written there is deleted with the job."""
@@ -685,6 +696,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     has_log: bool = True
     attach_timeout_s: float = 30.0
     ports: Annotated[tuple[Port, ...], max_items(JOB_PORTS_MAX)] = ()
+    routed_urls: Annotated[tuple[RoutedUrl, ...], max_items(ROUTED_URLS_MAX)] | msgspec.UnsetType = msgspec.UNSET
+    """The URLs that the health checks request from the job, the most important first."""
     links: Annotated[tuple[JobLink, ...], max_items(LINKS_MAX)] | msgspec.UnsetType = msgspec.UNSET
     volumes: Annotated[tuple[VolumeMount, ...], max_items(64)] = ()
     mounts: Annotated[tuple[BindMount, ...], max_items(64)] = ()
@@ -753,6 +766,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     """The only reachable TCP port of a job that did not listen on its `PORT`, while it started or was stopped."""
     loopback_ports: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
     """The lowest TCP ports of a job that listened only on loopback while it started."""
+    health_problem: str | msgspec.UnsetType = msgspec.UNSET
+    """Why a job that was up no longer is. With `is_up`, why it fails its visitors, if no other job does better."""
 
 
 class Pressure(msgspec.Struct, frozen=True, kw_only=True):
@@ -1091,6 +1106,8 @@ class Condition(msgspec.Struct, frozen=True):
     app: str = ""
     subject: str = ""
     causes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    is_outage: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the app serves nothing, which makes a problem of any kind critical."""
 
 
 def node_cause(node: str) -> str:

@@ -49,6 +49,8 @@ def list_checks(session: Session, is_json: bool) -> None:
             if any(getattr(check, field) != default for field, default in _DEFAULT_TIMING.items()):
                 timing = f"every {check.interval_s:g} s with a timeout of {check.timeout_s:g} s"
                 print(f"{name} is checked {timing}, and is down after {check.failures_until_down} failures")
+            if check.down_timeout_s:
+                print(f"{name} is replaced when it has been unhealthy for {check.down_timeout_s:g} s")
 
 
 def _columns(check: HealthCheck) -> tuple[str, ...]:
@@ -60,7 +62,7 @@ def _columns(check: HealthCheck) -> tuple[str, ...]:
 
 @group.command("set", example="flynn healthcheck set web --path /health --start-timeout 300")
 @click.argument("process_type", metavar="TYPE", shell_complete=completion.process_types)
-@click.option("--path", metavar="PATH", help="Path to request. '' resets all but the start timeout.")
+@click.option("--path", metavar="PATH", help="Path to request. '' resets all but the start and down timeouts.")
 @click.option("--host", metavar="HOST", help="Host header to send, for apps that check it. '' resets it.")
 @click.option("--status", metavar="CODE", help="Require exactly this HTTP status. '' accepts any status below 400.")
 @click.option("--command", metavar="COMMAND", help="Run this in the job instead of a request. '' resets like --path.")
@@ -79,6 +81,13 @@ def _columns(check: HealthCheck) -> tuple[str, ...]:
     metavar="SECONDS",
     type=WholeNumber(0, 9999),
     help="Time that a new job has to become healthy, if it needs longer than the deployment timeout. 0 resets it.",
+)
+@click.option(
+    "--down-timeout",
+    "down_timeout_s",
+    metavar="SECONDS",
+    type=WholeNumber(0, 86400),
+    help="Time after which an unhealthy job is replaced. 0 resets it, to 120 for a web process.",
 )
 @with_app
 def set_check(

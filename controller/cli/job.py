@@ -51,8 +51,8 @@ def ps(
 ) -> None:
     """List an app's jobs.
 
-    STATE is pending, starting, up (healthy) or stopping, and with --all also down, crashed or failed. Process types
-    that are waiting for a node, and schedules that recently failed or missed a run, are reported below the table.
+    STATE is pending, starting, up (healthy), unhealthy or stopping, and with --all also down, crashed or failed.
+    Below the table are failing jobs, process types that wait for a node, and schedules that failed or missed a run.
     """
     jobs = session.send(LIST_JOBS(session.app, query={"all": "1"} if show_all else {}))
     jobs = [job for job in jobs if process_type in (None, job.type or "run")]
@@ -65,6 +65,9 @@ def ps(
             print(job.id)
         return
     print_jobs(session, jobs, show_exit=show_all, show_command=show_command)
+    for job in jobs:
+        if job.health_problem:
+            print(f"{job.id} fails: {job.health_problem}")
     for name, reason in waiting_reasons(session).items():
         if process_type in (None, name):
             print(f"{name} is waiting: {reason}")
@@ -83,7 +86,7 @@ def print_jobs(session: Session, jobs: list[AppJob], *, show_exit: bool, show_co
     columns = {
         "ID": [job.id for job in jobs],
         "TYPE": [job.type or "run" for job in jobs],
-        "STATE": [str(job.state) for job in jobs],
+        "STATE": [job.shown_state for job in jobs],
         "CREATED": [output.format_age(job.created_at) for job in jobs],
         "RELEASE": [release_label(releases, job.release_id) for job in jobs],
     }

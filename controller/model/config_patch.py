@@ -42,7 +42,8 @@ class LimitsEdit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class HealthCheckEdit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Change the check of a process type's first port. `None` keeps a value.
 
-    An empty `host`, `status` or `start_timeout_s` is reset. An empty `path` or `command` resets all but the last.
+    An empty `host`, `status`, `start_timeout_s` or `down_timeout_s` is reset. An empty `path` or `command` resets
+    all but the last two.
     """
 
     process_type: NameStr
@@ -51,6 +52,7 @@ class HealthCheckEdit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     status: int | None = None
     command: Annotated[tuple[TextStr, ...], max_items(4096)] | None = None
     start_timeout_s: float | None = None
+    down_timeout_s: float | None = None
     interval_s: float | None = None
     timeout_s: float | None = None
     failures_until_down: int | None = None

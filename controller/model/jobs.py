@@ -43,8 +43,15 @@ class AppJob(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     detected_port: int | msgspec.UnsetType = msgspec.UNSET
     """See `hostd.types.Job`."""
+    health_problem: str | msgspec.UnsetType = msgspec.UNSET
+    """Why a job that was up is `starting` again, or why a job that is `up` fails its visitors."""
     notices: tuple[str, ...] = ()
     """Lines for the user, such as on a release command's restore point. Only the response to its start has them."""
+
+    @property
+    def shown_state(self) -> str:
+        """The state for people. `state` cannot be `unhealthy`, because clients of 1.0.0 refuse an unknown value."""
+        return "unhealthy" if self.state == "starting" and self.health_problem else self.state
 
 
 class NewJob(msgspec.Struct, frozen=True, kw_only=True):

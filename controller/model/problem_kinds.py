@@ -8,6 +8,7 @@ PROBLEM_KINDS: dict[str, ProblemSeverity] = {
     "acme-job": "warning",
     "alert-channel": "warning",
     "app-degraded": "warning",
+    "app-down": "critical",
     "app-failing": "critical",
     "app-suspended": "warning",
     "app-waiting": "warning",

@@ -6,10 +6,9 @@ The request goes directly to a job. A router could answer it without the app, wi
 from __future__ import annotations
 
 import asyncio
-import string
 from collections.abc import Iterable, Sequence
-from contextlib import closing, suppress
-from urllib.parse import quote, urljoin, urlsplit
+from contextlib import suppress
+from urllib.parse import urlsplit
 
 import h11
 from msgspec.structs import replace
@@ -17,23 +16,14 @@ from msgspec.structs import replace
 from controller.model.formations import Formation
 from controller.model.names import is_web
 from controller.model.releases import RELEASE_PROCESS, Release
-from controller.model.routes import HOST_REFUSAL_STATUSES, AppProbe, RouteUrl
+from controller.model.routes import AppProbe, RouteUrl
 from controller.state.fleet import translate
 from hostd.types import Job
+from hostd.visits import visit
 from router.types import Route
 
 TIMEOUT_S = 20.0
-REDIRECTS_MAX = 5
-_READ_BYTES = 65536
-_PAGE_TIMEOUT_S, _OTHER_URLS_TIMEOUT_S = 2.0, 10.0
-_HOST_SETTINGS_BY_PAGE_TEXT = {
-    b"DisallowedHost": "Django's ALLOWED_HOSTS",
-    b"<h1>Bad Request (400)</h1>": "Django's ALLOWED_HOSTS",
-    b"Invalid host header": "TrustedHostMiddleware",
-    b"Blocked request. This host": "Vite's allowedHosts",
-    b"Blocked host": "Rails' config.hosts",
-}
-"""The default pages for a refused host name. The status alone proves nothing, as an API may answer `/` with 400."""
+_OTHER_URLS_TIMEOUT_S = 10.0
 
 
 async def probe_release(
@@ -125,8 +115,8 @@ async def _request_first_url(jobs: Iterable[Job], routes: Sequence[Route], urls:
         if check.kind == "http-any":  # The port has no URL, and this check accepts a first release that answers 500.
             with suppress(OSError, h11.ProtocolError):
                 async with asyncio.timeout(TIMEOUT_S):
-                    response, _ = await _request(host, port, "http://localhost", "/")
-                    return AppProbe(path="/", status=response.status_code)
+                    seen = await visit(host, port, "http://localhost", "/", timeout_s=TIMEOUT_S)
+                    return AppProbe(path=seen.path, status=seen.status)
             break
     return AppProbe()
 
@@ -139,66 +129,11 @@ def _describe(error: Exception) -> str:
 
 async def _follow_redirects(host: str, port: int, url: RouteUrl, path: str) -> AppProbe:
     """Request a path and follow its redirects within `url`, because a home page often only leads to a login page."""
-    base_url, target, has_cookie = url.url, path, False
-    secure_url = base_url.replace("http://", "https://", 1)
     async with asyncio.timeout(TIMEOUT_S):
-        response, page = await _request(host, port, base_url, target)
-        for _ in range(REDIRECTS_MAX):
-            has_cookie = has_cookie or b"set-cookie" in dict(response.headers)
-            if dict(response.headers).get(b"location", b"").startswith(secure_url.encode()):
-                base_url = secure_url
-            if not (next_target := _redirect_target(response, base_url, target)):
-                break
-            target = next_target
-            response, page = await _request(host, port, base_url, target)
-    probe = AppProbe(url=url, path=target.partition("?")[0], status=response.status_code)  # A query can hold a token.
-    if _redirect_target(response, base_url, target) and not has_cookie:  # A browser would send the cookie back.
-        return replace(probe, obstacle=f"GET {path} reaches no page after {REDIRECTS_MAX} redirects")
-    for text, setting in _HOST_SETTINGS_BY_PAGE_TEXT.items():
-        if text in page:
-            return replace(probe, error=f"it refuses its host name (see {setting}): {probe.answer}")
+        seen = await visit(host, port, url.url, path, timeout_s=TIMEOUT_S)
+    probe = AppProbe(url=url, path=seen.path, status=seen.status)
+    if seen.is_redirect_loop:
+        return replace(probe, obstacle=f"GET {path} {seen.outcome}")
+    if seen.host_setting:
+        return replace(probe, error=f"it refuses its host name (see {seen.host_setting}): {probe.answer}")
     return probe
-
-
-def _redirect_target(response: h11.Response, url: str, target: str) -> str:
-    """Return the path and query that a response redirects to, or an empty string unless that is below `url`."""
-    location, origin = dict(response.headers).get(b"location"), urljoin(url, "/").removesuffix("/")
-    if not location or not 300 <= response.status_code < 400:
-        return ""
-    try:
-        destination = urljoin(origin + target, quote(location, safe=string.punctuation)).partition("#")[0]
-    except ValueError:
-        return ""
-    return destination.removeprefix(origin) if destination.startswith(url.rstrip("/") + "/") else ""
-
-
-async def _request(host: str, port: int, url: str, target: str) -> tuple[h11.Response, bytes]:
-    """Send the request that a router would forward for `url`. Return the response's head, and a refusal's page."""
-    parts, connection = urlsplit(url), h11.Connection(h11.CLIENT, max_incomplete_event_size=_READ_BYTES)
-    headers = {"Host": parts.netloc, "X-Forwarded-Proto": parts.scheme, "Accept": "*/*", "User-Agent": "hostd"}
-    reader, writer = await asyncio.open_connection(host, port)
-    with closing(writer):
-        headers |= dict.fromkeys(("X-Forwarded-For", "X-Real-IP"), writer.get_extra_info("sockname")[0])
-        writer.write(connection.send(h11.Request(method="GET", target=target, headers=list(headers.items()))))
-        while not isinstance(event := connection.next_event(), h11.Response):
-            await asyncio.sleep(0)  # A job that floods interim responses must not block the event loop.
-            if event is h11.NEED_DATA:
-                connection.receive_data(await reader.read(_READ_BYTES))
-        return event, await _read_page(connection, reader) if event.status_code in HOST_REFUSAL_STATUSES else b""
-
-
-async def _read_page(connection: h11.Connection, reader: asyncio.StreamReader) -> bytes:
-    """Return the start of a response's body, or as much of it as arrives in time."""
-    page = b""
-    with suppress(OSError, h11.ProtocolError):
-        async with asyncio.timeout(_PAGE_TIMEOUT_S):
-            while len(page) < _READ_BYTES:
-                await asyncio.sleep(0)
-                event = connection.next_event()
-                if event is h11.NEED_DATA:
-                    connection.receive_data(await reader.read(_READ_BYTES))
-                elif isinstance(event, h11.Data):
-                    page += event.data
-                else:
-                    break
-    return page

@@ -52,7 +52,8 @@ def process_state(counts: Mapping[str, int], up_counts: Mapping[str, int], *, is
     ]
     if not missing_types:
         return "asleep" if is_asleep else "up"
-    return "degraded" if is_asleep or any(up_counts.get(type) for type in counts) else "down"
+    visited_types = list(filter(is_web, counts)) or counts  # A worker does not serve visitors.
+    return "degraded" if is_asleep or any(up_counts.get(type) for type in visited_types) else "down"
 
 
 def _is_preparing_release(job: Job) -> bool:
@@ -88,7 +89,7 @@ async def app_statuses(store: ControllerStore, hosts: HostTracker, urls: Mapping
         if policies.readable.get(app.id, AppPolicy()).is_in_maintenance:
             return "maintenance"
         sleep_state = sleep_states.readable.get(app.id)
-        up_counts = Counter(job.group.type for job in hosts.fleet.jobs_of(app.id) if job.state == "up")
+        up_counts = Counter(job.group.type for job in hosts.fleet.jobs_of(app.id) if job.is_serving)
         return process_state(app_counts, up_counts, is_asleep=sleep_state is not None and sleep_state.phase == "asleep")
 
     return [

@@ -51,7 +51,15 @@ _BLOCKING_KINDS = (
     *("node-down", "node-unreachable", "removed", "network", "store", "leader", "service"),
     *("version", "rotation", "restore-unfinished"),
 )
-_APP_OUTAGE_KINDS = ("app-degraded", "app-failing", "app-waiting", "database-down", "database-lost", "volume-missing")
+_APP_OUTAGE_KINDS = (
+    "app-degraded",
+    "app-down",
+    "app-failing",
+    "app-waiting",
+    "database-down",
+    "database-lost",
+    "volume-missing",
+)
 
 
 class _RunEnded(Exception):

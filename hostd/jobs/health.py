@@ -5,9 +5,12 @@ either connects from the host to the job's address or executes a command in the 
 that a job is up milliseconds after it starts listening. After that there is one every `interval_s`.
 
 With the check kind `http-any`, a port comes up once it responds to a request, because many servers listen before they
-have loaded the app. It then stays up as long as it accepts connections, so that a busy app keeps receiving traffic.
-A 5xx status counts as a failure only if another instance of the service passes the check. This keeps a broken release
-from taking traffic from the previous one.
+have loaded the app. It then stays up while it accepts connections and does not hang, so that a busy app keeps receiving
+traffic. A request every few seconds shows whether it still serves its visitors.
+
+A job gives way only to a better one. An error or a refused host name counts as a failure if another instance of the
+service answers the same request. This keeps a broken release from taking traffic from the previous one. If all
+instances fail alike, as when their database is down, they stay up and report the problem.
 """
 
 from __future__ import annotations
@@ -18,9 +21,11 @@ import logging
 import re
 import socket
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, cached_property
+from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -28,8 +33,9 @@ from discovery import clock
 from discovery.types import Instance
 from discovery.wire.errors import ServiceError
 from hostd.jobs.execs import ExecManager, ExecProcess
+from hostd.jobs.visitor import JobVisitor
 from hostd.node.registry import Registry
-from hostd.types import ExecSpec, HealthCheck
+from hostd.types import ExecSpec, HealthCheck, RoutedUrl
 
 log = logging.getLogger(__name__)
 
@@ -49,9 +55,28 @@ _REASON_STATUS_500 = _REASON_SERVER_ERROR + "500"
 _REASON_MISSING_PROGRAM = "exit status 127"
 _MISSING_PROGRAM = re.compile(rf"{_REASON_MISSING_PROGRAM}|exit status \d+: \S*sh: .*: (?:command )?not found$")
 """A check such as `curl URL || exit 1` hides status 127, which leaves only the shell's message."""
-_STATUS_500_GRACE_S = 5.0
-"""The grace period in which a new job may respond with status 500 while other instances of its service are healthy."""
+_REGRESSION_GRACE_S = 5.0
+"""The grace period in which a new job may fail a request that another instance of its service answers."""
 _PROBED_PEERS_MAX = 3
+VISIT_INTERVAL_S = 10.0
+SLOW_RESPONSE_S = 15.0
+"""After this long without a response, the job is reported as failing its visitors. It keeps its traffic."""
+HUNG_AFTER_S = 60.0
+"""Until then, a job that does not respond may be busy with a long request. Nothing but time tells the two apart."""
+_MISSING_PATH = "/.well-known/hostd-health-check"
+
+
+class _Verdict(NamedTuple):
+    """The result of a probe. `problem` is empty if the job works. A tolerated problem does not withdraw traffic."""
+
+    problem: str = ""
+    is_tolerated: bool = False
+    is_regression: bool = False
+    """Whether another instance does better, and waiting is unlikely to help."""
+
+    @property
+    def is_failure(self) -> bool:
+        return bool(self.problem) and not self.is_tolerated
 
 
 async def probe(host: str, port: int, check: HealthCheck) -> str:
@@ -64,14 +89,16 @@ async def probe(host: str, port: int, check: HealthCheck) -> str:
         if check.kind == "tcp" and not check.is_passive:
             await _probe_tcp((host, port), timeout_s)
         return ""
-    except TimeoutError:
-        return f"no response in {timeout_s:g} s"
-    except ConnectionRefusedError:
-        return _REASON_REFUSED
     except OSError as error:
-        return str(error) or type(error).__name__
+        return _describe(error, timeout_s)
     except ValueError:  # The status line or its number is too long.
         return "the response is not HTTP"
+
+
+def _describe(error: OSError, timeout_s: float) -> str:
+    if isinstance(error, TimeoutError):
+        return f"no response in {timeout_s:g} s"
+    return _REASON_REFUSED if isinstance(error, ConnectionRefusedError) else str(error) or type(error).__name__
 
 
 async def _probe_tcp(address: tuple[str, int], timeout_s: float) -> None:
@@ -89,6 +116,13 @@ async def _probe_tcp(address: tuple[str, int], timeout_s: float) -> None:
         except BlockingIOError:
             async with asyncio.timeout(timeout_s):
                 await asyncio.get_running_loop().sock_connect(connection, address)
+
+
+def is_stopped_process(pid: int) -> bool:
+    """Return whether a signal has stopped a process, which is state `T` in proc_pid_stat(5)."""
+    with contextlib.suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].startswith(b" T")
+    return False
 
 
 @cache
@@ -184,7 +218,7 @@ class ExecProbe:
 
 @dataclass(frozen=True, kw_only=True)
 class HealthChecker:
-    """Monitors one service port of one job. `is_up` is the port's initial state."""
+    """Monitors one service port of one job. `is_up` and `has_been_up` are the port's initial state."""
 
     host: str
     port: int
@@ -192,21 +226,29 @@ class HealthChecker:
     instance: Instance
     registry: Registry
     on_change: Callable[[bool, str], None]
+    urls: Sequence[RoutedUrl] = ()
     is_up: bool = False
+    has_been_up: bool = False
     is_listening: Callable[[], bool] = lambda: True
+    is_suspended: Callable[[], bool] = lambda: False
+    """Whether a signal has stopped one of the job's processes."""
     on_timeout: Callable[[str], None] = lambda _: None
     exec_probe: Callable[[HealthCheck], Awaitable[str]] | None = None
     was_paused: Callable[[float], bool] = lambda _: False
     """Whether a snapshot has paused the job after a time on the monotonic clock."""
 
     async def run(self) -> None:
-        """Monitor the port until cancelled. `on_change(is_up, reason)` is called after discovery is updated."""
+        """Monitor the port until cancelled.
+
+        `on_change(is_up, problem)` is called after discovery is updated, and repeatedly while the port is up. A port
+        that is up has a problem if it fails its visitors.
+        """
         if self.check.kind == "none":
             await self.registry.register(self.instance)
             self.on_change(True, "")
             return
         if not self.is_up:
-            await self._wait_until_up(has_been_up=False)
+            await self._wait_until_up(has_been_up=self.has_been_up)
         # An overloaded job passes a probe now and then. Uptime therefore offsets downtime instead of resetting it.
         downtime_s = 0.0
         while True:
@@ -214,48 +256,109 @@ class HealthChecker:
             downtime_s = max(0.0, downtime_s - uptime_s)
             downtime_s += await self._wait_until_up(earlier_downtime_s=downtime_s)
 
-    async def _probe(self, check: HealthCheck) -> str:
+    # Probes
+
+    @cached_property
+    def _visitor(self) -> JobVisitor:
+        return JobVisitor(self.host, self.port, self.urls)
+
+    @cached_property
+    def _path_visitor(self) -> JobVisitor:
+        own_urls = [RoutedUrl(service="", url=f"https://{self.check.host}")] if self.check.host else self.urls
+        return JobVisitor(self.host, self.port, own_urls, path=self.check.path)
+
+    async def _probe(self, check: HealthCheck, *, is_new: bool = False) -> _Verdict:
         """Probe until the job passes, or fails without having been paused."""
         while True:
             started_s = clock.monotonic_s()
-            problem = await self._probe_once(check)
-            if not problem or not self.was_paused(started_s):
-                return problem
+            try:
+                verdict = await self._probe_once(check, is_new=is_new)
+            except Exception as error:  # one job's check must not end hostd
+                log.exception("failed to probe %s", self.instance.id)
+                verdict = _Verdict(f"the check failed with {error!r}")
+            if not verdict.problem or not self.was_paused(started_s):
+                return verdict
             await asyncio.sleep(check.interval_s)
 
-    async def _probe_once(self, check: HealthCheck) -> str:
+    async def _probe_once(self, check: HealthCheck, *, is_new: bool) -> _Verdict:
         """Probe once. On a shared port another job could respond, so first check that this job listens."""
-        try:
-            if not self.is_listening():
-                return "the job is not listening"
-            if check.requires_connection and (problem := await probe(self.host, self.port, HealthCheck())):
-                return problem
-            if check.kind == "command" and self.exec_probe is not None:
-                return await self.exec_probe(check)
-            return await probe(self.host, self.port, check)
-        except Exception as error:  # one job's check must not end hostd
-            log.exception("failed to probe %s", self.instance.id)
-            return f"the check failed with {error!r}"
+        if not self.is_listening():
+            return _Verdict("the job is not listening")
+        if check.requires_connection and (problem := await probe(self.host, self.port, HealthCheck())):
+            return _Verdict(problem)
+        if check.kind == "http-any":
+            return await (self._probe_urls(check, is_new=is_new) if self.urls else self._probe_unrouted(check))
+        if check.kind == "command" and self.exec_probe is not None:
+            problem = await self.exec_probe(check)
+        elif check.kind == "http" and self.urls:
+            problem = await self._probe_path()
+        else:
+            problem = await probe(self.host, self.port, check)
+        if not problem and is_new and self.urls and check.kind in ("http", "command") and await self._peers():
+            verdict = await self._probe_urls(check, is_new=True)  # The check may pass while all pages fail.
+            return _Verdict() if verdict.is_tolerated else verdict
+        return _Verdict(problem)
 
-    async def _has_healthy_peer(self) -> bool:
+    async def _peers(self) -> list[Instance]:
         instances = await self.registry.instances(self.instance.service)
-        peers = [peer for peer in instances if peer.id != self.instance.id][:_PROBED_PEERS_MAX]
-        probes = (probe(peer.host, peer.port, self.check) for peer in peers)
-        return "" in await asyncio.gather(*probes, return_exceptions=True)
+        return [peer for peer in instances if peer.id != self.instance.id][:_PROBED_PEERS_MAX]
+
+    async def _probe_unrouted(self, check: HealthCheck) -> _Verdict:
+        problem = await probe(self.host, self.port, check)
+        if not problem.startswith(_REASON_SERVER_ERROR):
+            return _Verdict(problem)
+        probes = (probe(peer.host, peer.port, check) for peer in await self._peers())
+        if "" not in await asyncio.gather(*probes, return_exceptions=True):
+            return _Verdict()  # The error may be a refusal of the name `localhost`.
+        return _Verdict(problem, is_regression=problem == _REASON_STATUS_500)
+
+    async def _probe_urls(self, check: HealthCheck, *, is_new: bool) -> _Verdict:
+        """Visit the job, and compare its failures with the other instances. A new job is visited under all names."""
+        timeout_s = check.effective_start_timeout_s
+        try:
+            if not is_new and await self._visitor.revisit(timeout_s):
+                return _Verdict()
+            visits = await self._visitor.visit_all(timeout_s)
+        except OSError as error:
+            return _Verdict(_describe(error, timeout_s), is_tolerated=check.kind != "http-any")
+        best = self._visitor.choose(visits)
+        peers = await self._peers() if any(seen.is_error or seen.is_refusal for seen in visits.values()) else []
+        if url := await self._visitor.find_regression(visits, peers, timeout_s if is_new else check.timeout_s):
+            is_starting = visits[url].status in (0, 502, 503, 504)
+            return _Verdict(f"{url.url} {visits[url].outcome}", is_regression=not is_starting)
+        if not best.status and check.kind == "http-any":  # The job may use another protocol.
+            return await self._probe_unrouted(check)
+        return _Verdict(f"GET {best.path} {best.outcome}" if best.is_error else "", is_tolerated=True)
+
+    async def _probe_path(self) -> str:
+        """Run an `http` check as a visitor. An app may also hide its path from visitors, and answer it directly."""
+        check, visitor = self.check, self._path_visitor
+        try:
+            seen = await visitor.revisit(check.timeout_s) or visitor.choose(await visitor.visit_all(check.timeout_s))
+        except OSError as error:
+            return _describe(error, check.timeout_s)
+        is_redirected = seen.path != check.path.partition("?")[0]
+        is_success = not seen.is_error and (seen.status < 400 or is_redirected)  # A login page may answer 401.
+        if seen.status == check.status or (is_success and not check.status):
+            return ""
+        direct_check = msgspec.structs.replace(check, status=check.status or 200)
+        if seen.status < 500 and not await probe(self.host, self.port, direct_check):
+            return ""
+        return f"GET {check.path} {seen.outcome}"
+
+    # States
 
     async def _wait_until_up(self, *, has_been_up: bool = True, earlier_downtime_s: float = 0) -> float:
         """Return how long the port took to pass a probe, without the time that discovery took to register it."""
         started_at_s = clock.monotonic_s()
-        next_report_s, has_reported_timeout, status_500_since_s = _FIRST_REPORT_DELAY_S, False, 0.0
-        while problem := await self._probe(self.check):
-            now_s = clock.monotonic_s()
+        next_report_s, has_reported_timeout, regression_since_s = _FIRST_REPORT_DELAY_S, False, 0.0
+        while (verdict := await self._probe(self.check, is_new=not has_been_up)).is_failure:
+            problem, now_s = verdict.problem, clock.monotonic_s()
             waited_s = now_s - started_at_s
-            if problem.startswith(_REASON_SERVER_ERROR) and not await self._has_healthy_peer():
-                break
-            if problem == _REASON_STATUS_500:  # 502 and 503 often mean that the app is still starting.
-                status_500_since_s = status_500_since_s or now_s
-                if now_s - status_500_since_s > _STATUS_500_GRACE_S and not has_been_up:
-                    status_500_since_s = now_s
+            if verdict.is_regression:
+                regression_since_s = regression_since_s or now_s
+                if now_s - regression_since_s > _REGRESSION_GRACE_S and not has_been_up:
+                    regression_since_s = now_s
                     self.on_change(False, f"{problem}, unlike other instances of {self.instance.service}")
                     self.on_timeout("start-timeout")
             # A job that already accepts connections will not install the check's program any more.
@@ -280,20 +383,74 @@ class HealthChecker:
             await asyncio.sleep(max(PROBE_DELAY_MIN_S, min(delay_s, self.check.interval_s)))
         downtime_s = clock.monotonic_s() - started_at_s
         await self.registry.register(self.instance)
-        self.on_change(True, "")
+        self.on_change(True, verdict.problem)
         return downtime_s
 
     async def _wait_until_down(self) -> float:
-        """Return the uptime, which is one interval for each passed probe."""
+        """Return the uptime, without the probes that ended it."""
+        started_at_s = clock.monotonic_s()
+        async with asyncio.TaskGroup() as group:
+            monitors = [group.create_task(self._poll_until_down())]
+            if self.check.kind == "http-any":
+                monitors.append(group.create_task(self._visit_until_down()))
+            done, _ = await asyncio.wait(monitors, return_when=asyncio.FIRST_COMPLETED)
+            for monitor in monitors:
+                monitor.cancel()
+        problem, failing_since_s = done.pop().result()
+        await self.registry.deregister(self.instance.service, self.instance.id)
+        self.on_change(False, problem)
+        return failing_since_s - started_at_s
+
+    async def _poll_until_down(self) -> tuple[str, float]:
+        """Return the problem, and the time of the last passed probe."""
         check = msgspec.structs.replace(self.check, kind="tcp") if self.check.kind == "http-any" else self.check
-        failure_count, uptime_s = 0, 0.0
+        failure_count, passed_s = 0, clock.monotonic_s()
         while failure_count < self.check.failures_until_down:
             # Passing TCP checks share one wake-up. Requests and commands stay spread out, because they load the jobs.
             is_batched = check.kind == "tcp" and not failure_count
             await asyncio.sleep(clock.until_tick_s(check.interval_s) if is_batched else check.interval_s)
-            problem = await self._probe(check)
-            failure_count = failure_count + 1 if problem else 0
-            uptime_s += 0 if problem else check.interval_s
-        await self.registry.deregister(self.instance.service, self.instance.id)
-        self.on_change(False, problem)
-        return uptime_s
+            problem = (await self._probe(check)).problem
+            failure_count, passed_s = (failure_count + 1, passed_s) if problem else (0, clock.monotonic_s())
+        return problem, passed_s
+
+    async def _visit_until_down(self) -> tuple[str, float]:
+        """Like `_poll_until_down`, for a job that hangs, or fails requests that another instance answers."""
+        failure_count, passed_s = 0, clock.monotonic_s()
+        while True:
+            is_confirming = 0 < failure_count < self.check.failures_until_down
+            await asyncio.sleep(self.check.interval_s if is_confirming else VISIT_INTERVAL_S)
+            if (not self.urls or self._visitor.is_refused) and not (failure_count or self.is_suspended()):
+                passed_s = clock.monotonic_s()
+                continue  # Django would send its admins a mail about each request.
+            verdict, is_hung = await self._visit_patiently()
+            failure_count, passed_s = (failure_count + 1, passed_s) if verdict.problem else (0, clock.monotonic_s())
+            is_confirmed = failure_count >= self.check.failures_until_down
+            if is_hung or (is_confirmed and verdict.is_failure):
+                return verdict.problem, passed_s
+            if is_confirmed or not verdict.problem or clock.monotonic_s() - passed_s > SLOW_RESPONSE_S:
+                self.on_change(True, verdict.problem)
+
+    async def _visit_patiently(self) -> tuple[_Verdict, bool]:
+        """Return the verdict on one request, and whether the job hangs. A busy server answers its queue eventually."""
+        started_s = clock.monotonic_s()
+        check = msgspec.structs.replace(self.check, start_timeout_s=2 * HUNG_AFTER_S)
+        async with asyncio.TaskGroup() as group:
+            request = group.create_task(self._probe(check))
+            while not (await asyncio.wait([request], timeout=SLOW_RESPONSE_S / 3))[0]:
+                waited_s = clock.monotonic_s() - started_s
+                if self.was_paused(started_s):
+                    started_s = clock.monotonic_s()
+                elif self.is_suspended():
+                    request.cancel()
+                    return _Verdict("the job does not respond, and a signal has stopped it"), True
+                elif waited_s >= HUNG_AFTER_S - SLOW_RESPONSE_S:
+                    # Only this page may be blocked, for example by a lock in the database.
+                    other = HealthCheck(kind="http-any", path=_MISSING_PATH, start_timeout_s=SLOW_RESPONSE_S)
+                    problem = await probe(self.host, self.port, other)
+                    if not request.done():
+                        request.cancel()
+                        is_hung = bool(problem) and not problem.startswith(_REASON_SERVER_ERROR)
+                        return _Verdict(f"no response in {HUNG_AFTER_S:g} s", is_tolerated=True), is_hung
+                elif waited_s >= SLOW_RESPONSE_S:
+                    self.on_change(True, f"no response in {SLOW_RESPONSE_S:g} s")
+        return request.result(), False

@@ -28,7 +28,7 @@ from hostd.errors import JobNotFound, LaunchFailed, SpawnerUnavailable
 from hostd.jobs import drain
 from hostd.jobs.context import HostContext
 from hostd.jobs.execs import ExecManager
-from hostd.jobs.health import ExecProbe, HealthChecker
+from hostd.jobs.health import ExecProbe, HealthChecker, is_stopped_process
 from hostd.logs.pump import InputPump, OutputPump
 from hostd.runtime.cgroup.classes import priority_of
 from hostd.runtime.cgroup.tree import LimitEvents
@@ -92,6 +92,7 @@ class JobRun:
         """The counts as of the last call to `poll_limits`."""
         self._is_disk_full = False
         self._is_port_up: dict[int, bool] = {}
+        self._port_problems: dict[int, str] = {}
         self._health_changes: asyncio.Queue[tuple[int, bool, str] | None] = asyncio.Queue()
 
     @property
@@ -413,6 +414,7 @@ class JobRun:
         if job.status != "running":
             return []
         self._is_port_up = {index: job.is_up for index, _ in self._service_ports()}
+        self._port_problems = dict.fromkeys(self._is_port_up, job.health_problem or "")
         if self._stop_requested.is_set():  # A check that keeps raising must not prevent the stop.
             return []
         return [self._health_checker(job, index, port) for index, port in self._service_ports()]
@@ -425,8 +427,11 @@ class JobRun:
             instance=self.instance(index, port),
             registry=self._context.registry,
             on_change=lambda is_up, reason: self._health_changes.put_nowait((index, is_up, reason)),
+            urls=[url for url in self.spec.routed_urls or () if url.service == port.service],
             is_up=job.is_up,
+            has_been_up=bool(job.health_problem),
             is_listening=self._listener_check(index, port),
+            is_suspended=lambda: any(map(is_stopped_process, self._context.cgroups.pids(self.spec.id))),
             on_timeout=self._on_health_timeout,
             exec_probe=ExecProbe(self._execs, self.spec.id),
             was_paused=lambda since_s: self._context.storage.volumes.was_paused(self.spec.id, since_s),
@@ -442,19 +447,32 @@ class JobRun:
     async def _record_health_changes(self) -> None:
         while (item := await self._health_changes.get()) is not None:
             index, is_up, reason = item
-            if self._is_port_up[index] and not is_up:
-                self._log(f"port {self._target_port(index)} is down: {reason}")
+            was_up, port_number = self._is_port_up[index], self._target_port(index)
+            if was_up and not is_up:
+                self._log(f"port {port_number} is down: {reason}")
             elif not is_up:
-                self._log(f"port {self._target_port(index)}: {reason}{self._listening_hint(index)}")
+                self._log(f"port {port_number}: {reason}{self._listening_hint(index)}")
+            elif reason and reason != self._port_problems[index]:
+                self._log(f"port {port_number} keeps its traffic, but fails: {reason}")
             self._is_port_up[index] = is_up
-            all_ports_up = all(self._is_port_up.values())
-            if self._job.status == "running" and (self._job.is_up != all_ports_up or not is_up):
-                if all_ports_up:
-                    await self._context.records.change(
-                        self.spec.id, "up", is_up=True, detected_port=0, loopback_ports=msgspec.UNSET
-                    )
-                else:
-                    await self._context.records.change(self.spec.id, "down", is_up=False)
+            if was_up or is_up:
+                self._port_problems[index] = reason
+            job, all_ports_up = self._job, all(self._is_port_up.values())
+            problem = next(filter(None, self._port_problems.values()), msgspec.UNSET)
+            if job.status != "running":
+                continue
+            if all_ports_up and (not job.is_up or problem != job.health_problem):
+                await self._context.records.change(
+                    self.spec.id,
+                    "up",
+                    is_up=True,
+                    detected_port=0,
+                    loopback_ports=msgspec.UNSET,
+                    health_problem=problem,
+                )
+            elif not is_up:
+                problem = problem if job.is_up else job.health_problem
+                await self._context.records.change(self.spec.id, "down", is_up=False, health_problem=problem)
 
     def _target_port(self, index: int) -> int:
         return self.spec.ports[index].target or self._job.ports[index]

@@ -43,6 +43,7 @@ JOB_CODE_PATHS = (
     "hostd/limits.py",
     "hostd/problems.py",
     "hostd/silences.py",
+    "hostd/visits.py",
     "discovery/clock.py",
     "discovery/kit",
     "discovery/wire",

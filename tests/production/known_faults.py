@@ -55,22 +55,6 @@ def _restart_hostd(operator: ClusterOperator) -> None:
 
 KNOWN_FAULTS = (
     KnownFault(
-        name="broken-release-takes-over",
-        issue=66,
-        reproduction="push_broken_views",
-        during="push_broken_views",
-        symptom="recovery: .*the shop fails: status 500",
-        consequences="errors: .* shop .*{'status 500'}|(doctor|alerts): .*the shop",
-        workaround=lambda operator: operator.run("flynn release rollback -y"),
-    ),
-    KnownFault(
-        name="failing-app-is-listed-as-up",
-        issue=66,
-        reproduction="push_broken_views",
-        during="push_broken_views cut_node_power cut_all_power isolate_node fill_disk lose_node",
-        symptom="apps: flynn apps says that the shop is up",
-    ),
-    KnownFault(
         name="stopped-worker-loses-tasks",
         issue=66,
         reproduction="restart",
@@ -78,15 +62,6 @@ KNOWN_FAULTS = (
         "restore_database set_shared_variable",
         # A step replaces up to two workers, with four tasks each. A task can be killed before it has set its status.
         symptom="tasks: orders stay (printing: [1-8]|queued: [12]),",
-    ),
-    KnownFault(
-        name="hung-job-is-not-replaced",
-        issue=66,
-        reproduction="hang_process",
-        during="hang_process",
-        symptom="recovery: .*the shop (is not listed as up|fails: The read operation timed out)",
-        consequences="(apps|doctor|alerts): .*the shop",
-        workaround=lambda operator: operator.run("flynn restart web"),
     ),
     KnownFault(
         name="kit-lacks-earlier-state",

@@ -329,6 +329,8 @@ def _node_failure(operator: ClusterOperator, choice: int, cause: str) -> Iterato
 
 @operation(1)
 def hang_process(operator: ClusterOperator, _: int) -> None:
+    if any("hang_process" in step.operations for step in operator.history.steps[:-1]):
+        operator.run("flynn restart web")  # A second replacement within ten minutes would wait twice as long.
     operator.begin_fault("a web job hangs", apps=("shop",))
     operator.run("flynn exec web -- sh -c 'kill -STOP -1'")
 

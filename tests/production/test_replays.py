@@ -12,6 +12,7 @@ from tests.production.known_faults import KNOWN_FAULTS
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 REGRESSIONS = {
+    "broken-views-and-hung-jobs": "push_broken_views hang_process",
     "interruptions-are-announced": "restore_volume drain_node:1 drain_node:2 rotate_keys update",
     "nodes-fail": "migrate+cut_all_power isolate_node:2 fill_disk:2 lose_node:1 lose_node:0 lose_cluster",
 }

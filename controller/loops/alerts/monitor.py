@@ -35,9 +35,10 @@ SOURCE_WAIT_S = 10.0
 SILENCES_WAIT_S = 3.0
 """How long a new leader waits for the silences. Without them, it reports everything."""
 _CLUSTER = ""
-_DATABASE_DEPENDENT_KINDS = ("app-degraded", "app-failing", "cron-failed")
+_DATABASE_DEPENDENT_KINDS = ("app-degraded", "app-down", "app-failing", "cron-failed")
 _VOLUME_DEPENDENT_KINDS = (
     "app-degraded",
+    "app-down",
     "app-waiting",
     "cron-failed",
     "volume-backup-failed",

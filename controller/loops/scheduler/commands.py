@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -21,15 +24,18 @@ from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.kit.backoff import Backoff
-from discovery.kit.informer import Informers
+from discovery.kit.informer import Informer, Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import DeadlineExceeded, NotFound, ServiceError
-from hostd import admission
+from hostd import admission, cluster_version
 from hostd.errors import HostFull, StaleLeader
+from hostd.tables import CLUSTER_VERSION
 from hostd.types import Job, JobSpec
-from router.tables import ROUTES
+from router.tables import ROUTES, SETTINGS
+from router.types import EdgeSettings, Route
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 START_ATTEMPTS_MAX = 4
 STOP_TIMEOUT_S = 10.0
 """How long a host may take to acknowledge a stop request."""
@@ -76,7 +82,10 @@ class JobCommands:
         self._stopping_job_ids: set[str] = set()
         self._planned_stops: dict[str, Sequence[StopAction]] = {}
         self._spec_lock = asyncio.Lock()
-        self._services_by_tcp_route: dict[str, str] = {}
+        self._routes_by_service: defaultdict[str, dict[str, Route]] = defaultdict(dict)
+        self._services_by_route: dict[str, str] = {}
+        self._edge_settings = informers.of(SETTINGS)
+        self._cluster_version = informers.of(CLUSTER_VERSION)
         self._routes = informers.of(ROUTES)
         self._routes.subscribe(self._route_changed)
         supervisor.on_cancel(hosts.drop_unconfirmed_jobs)  # a later term must not wait for this term's requests
@@ -147,30 +156,49 @@ class JobCommands:
             self._record_rejection(job.host_id, spec, error)
 
     async def _build_spec(self, start: JobStart) -> JobSpec:
-        type, tcp_services = start.job.group.type, await self._tcp_services()
+        type = start.job.group.type
         release = replace(start.release, processes={type: start.release.processes[type]})
+        ports = translate.ports_of(start.app.name, type, release.processes[type])
+        routes = await self._routes_to({port.service for port in ports})
         async with self._spec_lock:
             await asyncio.sleep(0)  # With the lock, the event loop serves requests between any two specs.
-            return translate.job_spec(
+            spec = translate.job_spec(
                 app=start.app,
                 release=translate.with_resource_env(release, start.resource_env),
                 type=type,
                 artifacts=start.artifacts,
                 host=start.host,
                 id=start.job.id,
-                tcp_services=tcp_services,
+                tcp_services={route.service for route in routes if route.kind == "tcp"},
             )
+        if not routes or is_system(start.app):
+            return spec
+        version = await self._record_of(self._cluster_version)
+        if cluster_version.number_of(version) < cluster_version.RELEASE_1_1:
+            return spec
+        urls = translate.routed_urls(routes, await self._record_of(self._edge_settings) or EdgeSettings())
+        return replace(spec, routed_urls=urls) if urls else spec
+
+    async def _record_of(self, informer: Informer[T]) -> T | None:
+        """Return a table's only record. Neither a failing watch nor an unreadable record may prevent a start."""
+        if not informer.synced.is_set():
+            with suppress(RecordUnreadable):
+                return await informer.table.get(self._store.raw)
+        return informer.last_known.get("")
 
     def _route_changed(self, name: str) -> None:
-        self._services_by_tcp_route.pop(name, None)
-        route = self._routes.last_known.get(name)
-        if route and route.kind == "tcp":
-            self._services_by_tcp_route[name] = route.service
+        if (service := self._services_by_route.pop(name, None)) is not None:
+            del self._routes_by_service[service][name]
+            if not self._routes_by_service[service]:
+                del self._routes_by_service[service]
+        if route := self._routes.last_known.get(name):
+            self._services_by_route[name] = route.service
+            self._routes_by_service[route.service][name] = route
 
-    async def _tcp_services(self) -> Collection[str]:
-        if self._routes.synced.is_set():
-            return self._services_by_tcp_route.values()
-        return [route.service for route in (await ROUTES.list(self._store.raw, "tcp/")).readable.values()]
+    async def _routes_to(self, services: set[str]) -> list[Route]:
+        if self._routes.synced.is_set() or not services:
+            return [route for service in services for route in self._routes_by_service.get(service, {}).values()]
+        return [route for route in (await ROUTES.list(self._store.raw)).readable.values() if route.service in services]
 
     async def _with_ports(self, app: App, host_id: str, spec: JobSpec) -> JobSpec:
         """Confine an app's job to its reserved ports. The network policy protects only those.

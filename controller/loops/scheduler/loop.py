@@ -18,6 +18,7 @@ from controller import tables
 from controller.loops.scheduler.balance import Balancer, constraints_of
 from controller.loops.scheduler.commands import JobCommands, JobStart
 from controller.loops.scheduler.events import JobEventWriter
+from controller.loops.scheduler.healing import Healer
 from controller.loops.scheduler.volume_manager import VolumeManager
 from controller.model.apps import is_system
 from controller.model.jobs import ROOT_TRANSFER_PURPOSE
@@ -107,6 +108,7 @@ class Scheduler:
         self._commands = JobCommands(supervisor, informers, self._store, self._hosts, self.ports, volumes.check_soon)
         self._balancer = Balancer(self._desired, self._hosts, self._process_of, self._queue.add)
         self._balancer.start(supervisor)
+        Healer(self._desired, self._hosts, self._process_of).start(supervisor)
         JobEventWriter(self._store, self._hosts).start(supervisor)
         self.waiting_changes.add(supervisor, supervisor.queue("waiting reasons", self._publish_waiting_reasons).add)
         for job in self._hosts.jobs():

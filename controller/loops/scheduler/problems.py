@@ -1,7 +1,8 @@
 """Publish the apps that are not running as desired, for `hostd doctor`. Runs in the controller leader.
 
 A rollout or a change of scale is not a problem. A process type is reported if its jobs cannot be placed, keep failing,
-or stay below the desired count for longer than their start timeout. All durations are on the monotonic clock.
+or stay below the desired count for longer than their start timeout. A job that fails its visitors does not count. All
+durations are on the monotonic clock.
 """
 
 from __future__ import annotations
@@ -9,7 +10,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 
+from msgspec import UNSET
+
 from controller.model.apps import APPLIANCE_META_KEY, App, is_system
+from controller.model.names import is_web
 from controller.state.desired import DesiredState
 from controller.state.fleet.diff import JobGroup, ObservedJob
 from controller.state.fleet.hosts import HostTracker, group_of
@@ -30,6 +34,8 @@ RECHECK_INTERVAL_S = 5.0
 """How often an app is checked while it has a problem, or lacks jobs after the grace period."""
 WAITING_GRACE_S = 5.0
 START_GRACE_S = 60.0
+UNHEALTHY_GRACE_S = 15.0
+"""The grace period instead of the start timeout, if a job fails that has been up."""
 CRASH_LOOP_FAILURES_MIN = 3
 FAILURE_WINDOW_S = 300.0
 FAILURE_HOLD_S = 15.0
@@ -85,7 +91,8 @@ class AppProblems:
         """Return when time alone may give an app a problem. Polling would make a start of all apps quadratic."""
         if app_id not in self._degraded_since_s:
             return None
-        grace_s = WAITING_GRACE_S if self._waiting_reasons().get(app_id) else START_GRACE_S
+        is_failing = any(job.health_problem for job in self._hosts.fleet.jobs_of(app_id))
+        grace_s = WAITING_GRACE_S if self._waiting_reasons().get(app_id) or is_failing else START_GRACE_S
         return max(RECHECK_INTERVAL_S, min(self._degraded_since_s[app_id].values()) + grace_s - clock.monotonic_s())
 
     async def _process_problems(self, app: App) -> list[Condition]:
@@ -94,9 +101,11 @@ class AppProblems:
         jobs_by_group: defaultdict[JobGroup, list[ObservedJob]] = defaultdict(list)
         for job in self._hosts.fleet.jobs_of(app.id):
             jobs_by_group[job.group].append(job)
+        serving_types = {job.group.type for job in self._hosts.fleet.jobs_of(app.id) if job.is_serving}
         for group, count in self._desired.counts(app.id).items():
             jobs, failures = jobs_by_group[group], failures_by_group[group]
-            up_count = sum(job.state == "up" for job in jobs)
+            up_count = sum(job.is_serving for job in jobs)
+            is_outage = is_web(group.type) and group.type not in serving_types and not is_system(app)
             waiting = self._waiting_reasons().get(app.id, {}).get(group, "")
             desired_count = max(count, len(jobs))  # a global process has count 1, and a job on each node
             is_degraded = up_count < desired_count or bool(waiting)
@@ -109,21 +118,29 @@ class AppProblems:
                 kind, reason = "app-failing", f"keeps failing, most recently {_describe_failure(failures[-1])}"
             elif waiting and degraded_s >= WAITING_GRACE_S:
                 kind, reason = "app-waiting", f"is waiting: {waiting}"
-            elif (
-                (self._desired.is_frozen(app.id) or not self._desired.active_deployment(app.id))
-                and degraded_s > START_GRACE_S
-                and degraded_s > await self._start_timeout_s(group)
-            ):
-                kind, reason = "app-degraded", f"has only {up_count} of {desired_count} jobs up"
+            elif await self._is_overdue(group, jobs, degraded_s, is_outage=is_outage):
+                kind = "app-down" if is_outage else "app-degraded"
+                reason = _describe_shortfall(jobs, up_count, desired_count)
             else:
                 continue
             message = f"Process {group.type} of app {app.name} {reason}."
             hint = self._process_hint(app, group.type, kind, up_count)
-            problems.append(Condition(kind, message, hint, app=app.name, subject=group.type))
+            problems.append(
+                Condition(kind, message, hint, app=app.name, subject=group.type, is_outage=is_outage or UNSET)
+            )
         self._degraded_since_s.pop(app.id, None)
         if degraded_since_s:
             self._degraded_since_s[app.id] = degraded_since_s
         return problems
+
+    async def _is_overdue(
+        self, group: JobGroup, jobs: list[ObservedJob], degraded_s: float, *, is_outage: bool
+    ) -> bool:
+        """Return whether missing jobs are more than a start or a rollout explains."""
+        is_deploying = self._desired.active_deployment(group.app_id) and not self._desired.is_frozen(group.app_id)
+        if any(job.health_problem for job in jobs) and (is_outage or not is_deploying):
+            return degraded_s > UNHEALTHY_GRACE_S
+        return not is_deploying and degraded_s > START_GRACE_S and degraded_s > await self._start_timeout_s(group)
 
     def _process_hint(self, app: App, type: str, kind: str, up_count: int) -> str:
         command = f"flynn -a {app.name}"
@@ -135,6 +152,8 @@ class AppProblems:
             if drained := self._hosts.draining_nodes():
                 hint += f" To use node {drained[0]} again, run `hostd undrain {drained[0]}`."
             return f"{hint} To do without the waiting jobs, run `{command} scale {type}={up_count}`."
+        if kind != "app-failing":
+            hint += f" To replace the jobs now, run `{command} restart {type}`."
         return f"{hint} If the last release is the cause, run `{command} release rollback`."
 
     def _missing_volumes(self, app_id: str) -> list[Condition]:
@@ -167,6 +186,12 @@ class AppProblems:
             if has_failed and now_s - self._hosts.times(job).changed_s < FAILURE_WINDOW_S:
                 failures[group_of(job)].append(job)
         return failures
+
+
+def _describe_shortfall(jobs: list[ObservedJob], serving_count: int, desired_count: int) -> str:
+    if failing := next((job for job in jobs if job.health_problem), None):
+        return f"has only {serving_count} of {desired_count} jobs that work: {failing.health_problem}"
+    return f"has only {serving_count} of {desired_count} jobs up"
 
 
 def _describe_failure(job: Job) -> str:

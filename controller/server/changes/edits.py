@@ -209,7 +209,7 @@ def _check_changes(edit: HealthCheckEdit) -> dict[str, Any]:
     if edit.path:
         changes["path"] = edit.path
     changes |= {name: value or UNSET for name, value in _given(edit, ("host", "status", "start_timeout_s")).items()}
-    return changes | _given(edit, _TIMING_FIELDS)
+    return changes | _given(edit, (*_TIMING_FIELDS, "down_timeout_s"))
 
 
 def _with_volume(release: NewRelease, edit: VolumeEdit) -> NewRelease:

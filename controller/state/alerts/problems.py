@@ -17,7 +17,7 @@ from controller.model.schedules import Schedule
 from hostd.types import Condition, Job, node_cause, server_cause
 
 TEXT_CHARS_MAX = 1000
-PROCESS_KINDS = ("app-failing", "app-waiting", "app-degraded")
+PROCESS_KINDS = ("app-failing", "app-waiting", "app-degraded", "app-down")
 OUTAGE_KINDS = ("database-down", "database-lost")
 MOVE_CAUSE = "move"
 """The cause of a problem of an app whose volume is being moved."""
@@ -36,10 +36,11 @@ def from_condition(condition: Condition, app_id: str = "", *, job_id: str = "", 
         app_id or condition.app,
         condition.subject,
     )
+    is_critical = condition.blocks_placement or condition.is_outage
     return Problem(
         id=hashlib.sha256("\0".join(identity).encode()).hexdigest()[:16],
         kind=condition.kind,
-        severity="critical" if condition.blocks_placement else PROBLEM_KINDS.get(condition.kind, "warning"),
+        severity="critical" if is_critical else PROBLEM_KINDS.get(condition.kind, "warning"),
         message=single_line(condition.message),
         hint=single_line(condition.hint),
         node=condition.node,

@@ -51,6 +51,17 @@ class ObservedJob(NamedTuple):
     is_adoptable: bool = False
     is_singleton: bool = False
     claim: ResourceClaim = ResourceClaim()
+    health_problem: str = ""
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether the job is up, and does not fail its visitors."""
+        return self.state == "up" and not self.health_problem
+
+    @property
+    def is_unhealthy(self) -> bool:
+        """Whether the job was up, and no longer is."""
+        return self.state == "starting" and bool(self.health_problem)
 
 
 @dataclass(frozen=True)

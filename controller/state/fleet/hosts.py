@@ -17,7 +17,7 @@ from controller.model.errors import AppJobNotFound
 from controller.model.volumes import NodeState
 from controller.state.fleet.diff import JobGroup, ObservedJob
 from controller.state.fleet.observed import Fleet, HostInfo, Workload, claim_of, workload_of
-from controller.state.fleet.translate import ORIGIN_BOOTSTRAP, TargetHost, state_of, target_host_of
+from controller.state.fleet.translate import ORIGIN_BOOTSTRAP, TargetHost, health_problem_of, state_of, target_host_of
 from controller.state.leader import fencing_token
 from discovery import clock
 from discovery.client import Services, Store
@@ -127,6 +127,7 @@ def observed_job(job: Job, host_id: str, created_s: float) -> ObservedJob:
         spec.labels.get("origin") == ORIGIN_BOOTSTRAP,
         spec.is_singleton,
         claim_of(spec.ports, spec.volumes, spec.resources, is_platform=bool(spec.mounts)),
+        health_problem_of(job),
     )
 
 

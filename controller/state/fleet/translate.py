@@ -10,7 +10,7 @@ Grants are bind-mounted at their host paths, so that a socket address is valid b
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import PurePosixPath
@@ -33,6 +33,7 @@ from hostd.types import (
     MEMORY_SCALED_APPS,
     OWN_PORT_LABEL,
     ROUTE_PORTS,
+    ROUTED_URLS_MAX,
     TASK_TYPE_LABEL,
     BindMount,
     ImageDefaults,
@@ -41,9 +42,12 @@ from hostd.types import (
     JobSpec,
     LayerRef,
     Port,
+    RoutedUrl,
     SecretFile,
     platform_memory_bytes,
 )
+from router.names import host_names
+from router.types import EdgeSettings, Route
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 DEFAULT_RUN_DIR = "/run/hostd"
@@ -53,6 +57,8 @@ SLUG_RUNNER = ("/bin/sh", "/app/.hostd/start")
 _GRANT_PATHS = {"discovery": "discovery", "hostd": "api", "tls": f"tls/{SERVICES_DIR}/{{app}}"}
 PLATFORM_CODE_DIR = "/opt/hostd"
 _RESERVED_LABELS = frozenset({"app", "app_name", "release", "type", "origin", TASK_TYPE_LABEL, CONFINEMENT_LABEL})
+_PROBLEM_CHARS_MAX = 300
+_OWN_URLS_MAX, _URL_CHARS_MAX = 8, 512
 _JOB_STATE_BY_STATUS: Mapping[str, JobState] = {
     "pending": "pending",
     "starting": "starting",
@@ -114,6 +120,34 @@ def _without_connections(port: Port) -> Port:
     if port.check.kind != "tcp":
         return port
     return msgspec.structs.replace(port, check=msgspec.structs.replace(port.check, requires_connection=False))
+
+
+def is_healed(app: App, type: str) -> bool:
+    """Return whether the controller replaces the unhealthy jobs of a process type."""
+    return is_web(type) and not is_system(app)
+
+
+def _without_down_timeout(port: Port) -> Port:
+    return msgspec.structs.replace(port, check=msgspec.structs.replace(port.check, down_timeout_s=0))
+
+
+def routed_urls(routes: Iterable[Route], settings: EdgeSettings) -> tuple[RoutedUrl, ...]:
+    """Return the URLs for a job's health checks: the first of the app's own domains, and then the cluster's names.
+
+    They use HTTPS, which every route serves and no app redirects away from.
+    """
+    own_urls, aliases = list[RoutedUrl](), list[RoutedUrl]()
+    for route in sorted(routes, key=lambda route: (route.path != "/", route.created_at, route.id)):
+        if route.kind != "http" or route.redirect_host or route.backend_protocol != "http1":
+            continue
+        names = host_names(route, settings)
+        is_alias = len(names) > 1 or route.domain.startswith("*.")
+        urls = (f"https://{name.replace('*', 'www')}{route.path}" for name in names)
+        routed = [
+            RoutedUrl(service=route.service, url=url, is_alias=is_alias) for url in urls if len(url) < _URL_CHARS_MAX
+        ]
+        (aliases if is_alias else own_urls).extend(routed)
+    return (*own_urls[:_OWN_URLS_MAX], *aliases)[:ROUTED_URLS_MAX]
 
 
 def _docker_port_variable(env: Mapping[str, str], artifacts: Sequence[Artifact]) -> str | None:
@@ -274,6 +308,8 @@ def job_spec(
     env = {"PATH": DEFAULT_PATH} | config.env | _commit_env(release) | release.env | process.env
     env.pop(COMPOSE_ARGS_VARIABLE, None)
     ports = ports_of(app.name, type, with_image_check(process, config), tcp_services=tcp_services)
+    if is_healed(app, type):  # hostd would kill all jobs at once if their database is down.
+        ports = tuple(map(_without_down_timeout, ports))
     is_compose_server = COMPOSE_PROJECT_META_KEY in app.meta and ports and ports[0].target
     ports = tuple(map(_without_connections, ports)) if is_compose_server else ports
     if is_compose_server and (own_port := _docker_port_variable(release.env | process.env, artifacts)) is not None:
@@ -391,6 +427,12 @@ def state_of(job: Job) -> JobState:
     return "up" if job.status == "running" and job.is_up else _JOB_STATE_BY_STATUS[job.status]
 
 
+def health_problem_of(job: Job) -> str:
+    """Return why a running job fails, as one line. The app can influence the text."""
+    problem = job.health_problem if job.status == "running" and job.health_problem else ""
+    return "".join(char if char.isprintable() else " " for char in problem[:_PROBLEM_CHARS_MAX])
+
+
 def app_job_of(job: Job) -> AppJob:
     """Convert a host's job to its representation in the controller's API."""
     labels = job.spec.labels
@@ -409,5 +451,6 @@ def app_job_of(job: Job) -> AppJob:
         ended_at=job.ended_at,
         exit_status=job.exit_status,
         detected_port=job.detected_port or msgspec.UNSET,
+        health_problem=health_problem_of(job) or msgspec.UNSET,
         error=job.error.message if job.error else "",
     )

@@ -78,6 +78,16 @@ def test_health_check_can_be_a_command(
     assert latest_release(controller).processes["web"].ports == WEB_PROCESS.ports
 
 
+def test_down_timeout_keeps_the_default_check(
+    flynn: FlynnRunner, controller: FakeControllerApi, initial_release: Release
+) -> None:
+    flynn.ok("healthcheck", "set", "web", "--down-timeout", "600")
+    assert latest_release(controller).processes["web"].ports[0].check.is_default
+    assert "web is replaced when it has been unhealthy for 600 s" in flynn.ok("healthcheck")
+    flynn.ok("healthcheck", "set", "web", "--down-timeout", "0")
+    assert latest_release(controller).processes["web"].ports == WEB_PROCESS.ports
+
+
 def test_start_timeout_of_30_seconds_differs_from_the_default(flynn: FlynnRunner, initial_release: Release) -> None:
     assert flynn.ok("healthcheck").split()[-1] == "default"
     assert "Created release" in flynn.ok("healthcheck", "set", "web", "--start-timeout", "30")

@@ -12,8 +12,9 @@ from msgspec.structs import replace
 from controller.model.formations import Formation
 from controller.model.releases import ProcessType, Release
 from controller.model.routes import AppProbe, RouteUrl
-from controller.server.probe import REDIRECTS_MAX, find_obstacle, probe_release
+from controller.server.probe import find_obstacle, probe_release
 from hostd.types import HealthCheck, Job, JobSpec, Port
+from hostd.visits import REDIRECTS_MAX
 from router.types import Route
 
 RELEASE = Release(

@@ -24,6 +24,7 @@ from tests.controller.state.test_store import APP, RELEASE
         ({"web": 2, "worker": 1}, False, "up"),
         ({"web": 3}, False, "degraded"),
         ({"": 1}, False, "down"),
+        ({"worker": 1}, False, "down"),
         ({"worker": 1}, True, "asleep"),
         ({}, True, "degraded"),
     ],

@@ -119,7 +119,7 @@ async def test_http_any_check_requires_a_response_in_any_protocol(response: byte
 async def test_status_500_is_accepted_only_if_no_other_instance_is_healthy(
     peer_status: str, is_accepted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(health, "_STATUS_500_GRACE_S", 0.2)
+    monkeypatch.setattr(health, "_REGRESSION_GRACE_S", 0.2)
     registry, outcomes = InMemoryRegistry(), asyncio.Queue[str]()
     async with (
         raw_server(b"HTTP/1.1 500 Error\r\n\r\n") as port,

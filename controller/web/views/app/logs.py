@@ -41,7 +41,7 @@ async def show_logs(request: PageRequest) -> Response:
     search, moment = _search_of(request), _key_of(request, "at")
     jobs = await request.api.send(LIST_JOBS(request.app.id, query={"all": "1"}))
     processes = {job.type or "run" for job in jobs} | {request.http.query.get("process", "")}
-    job_labels = {job.id: f"{job.type or 'run'}.{job.id[-10:]} ({job.state})" for job in reversed(jobs)}
+    job_labels = {job.id: f"{job.type or 'run'}.{job.id[-10:]} ({job.shown_state})" for job in reversed(jobs)}
     return request.render(
         "app/logs.html",
         processes=sorted(processes - {""}),

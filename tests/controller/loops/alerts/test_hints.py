@@ -98,6 +98,25 @@ async def test_extending_the_ports_ends_the_warning_about_them(
     await operator.wait_for("limit", is_present=False)
 
 
+@ends_problem("app-down", "app-degraded")
+@pytest.mark.parametrize(
+    ("kind", "count", "is_up"), [("app-down", 1, True), ("app-down", 1, False), ("app-degraded", 2, False)]
+)
+async def test_restart_ends_the_problem_of_a_failing_job(
+    app: App, client: FullControllerClient, host: FakeHost, operator: Operator, kind: str, count: int, is_up: bool
+) -> None:
+    await client.scale(app.id, Scale(processes={"web": count}))
+    await async_wait_until("the jobs are up", lambda: len(host.up_jobs()) == count)
+    job_id = host.up_jobs()[0].spec.id
+    host.fail_check(job_id, is_up=is_up)
+    (problem,) = await operator.wait_for(kind)
+    assert (problem.severity == "critical") == (kind == "app-down")
+    assert f" {kind.removeprefix('app-')} " in await operator.flynn("apps")
+    jobs = await operator.flynn("-a", app.name, "ps")
+    assert (" unhealthy " in jobs, f"{job_id} fails: GET /" in jobs) == (not is_up, True)
+    await operator.follow_hint(kind, "restart")
+
+
 @ends_problem("app-failing", "app-degraded")
 @pytest.mark.parametrize(("kind", "args"), [("app-failing", ("crash", "7")), ("app-degraded", ("never-up",))])
 async def test_rollback_ends_the_problem_of_a_bad_release(

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from controller.loops.scheduler.problems import FAILURE_HOLD_S, FAILURE_WINDOW_S, AppProblems
 from controller.model.releases import ProcessType
+from controller.state.alerts.problems import from_condition
 from controller.state.deployments import DeploymentStore
 from controller.state.fleet.diff import JobGroup
 from controller.state.store import ControllerStore
@@ -39,6 +40,19 @@ async def test_missing_jobs_are_reported_after_their_start_timeout(store: Contro
         assert await problems_after(store, 30) == {"slow": "has only 0 of 3 jobs up."}
         await DeploymentStore(store).begin(APP, DEPLOYMENT, [])
         assert await problems_after(store, 6) == {}
+
+
+async def test_app_that_serves_nothing_is_critical_also_while_it_waits(store: ControllerStore, host: FakeHost) -> None:
+    await store.create_app(APP)
+    await store.set_formation(APP.id, "r1", lambda _: {"web": 1, "worker": 1})
+    waiting = {APP.id: {JobGroup(APP.id, "r1", type): "no node" for type in ("web", "worker")}}
+    async with tracking(store, host) as state, started(AppProblems(store, *state, lambda: waiting).start):
+        await asyncio.sleep(10)
+        conditions = await PROBLEMS.get(store.raw, f"controller/{APP.id}") or []
+    assert {item.subject: from_condition(item).severity for item in conditions} == {
+        "web": "critical",
+        "worker": "warning",
+    }
 
 
 async def test_starting_app_is_not_polled_during_its_grace_period(store: ControllerStore, host: FakeHost) -> None:
