@@ -19,7 +19,7 @@ from contextlib import contextmanager
 
 import msgspec
 
-from tests.e2e.test_walkthrough import HttpLoad
+from tests.support.http_load import HttpLoad
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit, new_app, set_up_user
 from vagrant.lab.sandbox import ROOT, Sandbox, open_sandbox, sh

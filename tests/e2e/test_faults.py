@@ -21,7 +21,8 @@ import pytest
 
 from discovery.types import Instance
 from discovery.wire.http.sync_client import SyncHttpClient
-from tests.e2e.test_walkthrough import HttpLoad, kill_main_process, pids_named
+from tests.e2e.test_walkthrough import kill_main_process, pids_named
+from tests.support.http_load import HttpLoad
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit
 from vagrant.lab.sandbox import ROOT, ProcessResult, Sandbox, cgroups, open_sandbox, sh

@@ -14,7 +14,7 @@ import pytest
 
 from hostd.tables import INTERNAL_ROUTES, NETWORK_POLICY
 from tests.e2e.apps import SampleApp, sample_app
-from tests.e2e.test_walkthrough import HttpLoad
+from tests.support.http_load import HttpLoad
 from tests.support.waiting import wait_until
 from vagrant.lab.sandbox import Sandbox
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import pytest
 
 from tests.e2e.apps import APPS_DIR
-from tests.e2e.test_walkthrough import HttpLoad
 from tests.support import machine
+from tests.support.http_load import HttpLoad
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import new_app, set_up_user
 from vagrant.lab.forks import fill_database, psql, state_disk

@@ -14,7 +14,6 @@ import signal
 import struct
 import subprocess
 import termios
-import threading
 import time
 import tomllib
 from collections.abc import Iterator, Mapping
@@ -23,6 +22,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.http_load import HttpLoad
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit, new_app, set_up_user
 from vagrant.lab.sandbox import ROOT, Sandbox, host_state, network_state, open_sandbox
@@ -173,59 +173,6 @@ def test_app_with_database_is_configured_before_first_release(sandbox: Sandbox, 
     sandbox.run("flynn", "healthcheck", "set", "web", "--path", "/", cwd=directory)
     assert sandbox.curl("migrated.flynn.test").out == "pushed 1 times"
     assert sandbox.run("flynn", "run", "--", "ls", "/data", cwd=directory).out == "pushes\n"
-
-
-class HttpLoad:
-    """Requests a page about 100 times per second while the context is open, and counts the responses."""
-
-    def __init__(self, sandbox: Sandbox, domain: str) -> None:
-        self.codes: dict[str, int] = {}
-        self.bodies: set[str] = set()
-        self._stop = threading.Event()
-        self._lock = threading.Lock()
-        self._sandbox, self._domain = sandbox, domain
-        self._threads = [threading.Thread(target=self._run) for _ in range(4)]
-
-    def _run(self) -> None:
-        script = (
-            "import http.client, sys, time\n"
-            "while True:\n"
-            "    started_s = time.monotonic()\n"
-            "    try:\n"
-            "        c = http.client.HTTPConnection(sys.argv[1], 80, timeout=20)\n"
-            "        c.request('GET', '/', headers={'Host': sys.argv[2]})\n"
-            "        r = c.getresponse(); body = ' '.join(r.read().decode().split(' on ')[0].split())\n"
-            "        print(r.status, body, flush=True); c.close()\n"
-            "    except Exception as error:\n"
-            "        print('error', repr(error), flush=True)\n"
-            "    time.sleep(max(0, 0.04 - (time.monotonic() - started_s)))\n"
-        )
-        process = self._sandbox.start(
-            "/usr/bin/python3", "-c", script, self._sandbox.host_ip, self._domain, stdout=subprocess.PIPE
-        )
-        with process:
-            assert process.stdout is not None
-            for line in process.stdout:
-                code, _, body = line.strip().partition(" ")
-                outcome = code if code.isdigit() else line.strip()
-                with self._lock:
-                    self.codes[outcome] = self.codes.get(outcome, 0) + 1
-                self.bodies.add(body)
-                if self._stop.is_set():
-                    break
-            process.kill()
-
-    def __enter__(self) -> HttpLoad:
-        self._started_s = time.monotonic()
-        for thread in self._threads:
-            thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stop.set()
-        for thread in self._threads:
-            thread.join(30)
-        self.requests_per_s = sum(self.codes.values()) / (time.monotonic() - self._started_s)
 
 
 def test_second_push_deploys_without_failed_requests(sandbox: Sandbox) -> None:
