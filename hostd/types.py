@@ -44,6 +44,7 @@ ROUTER_STATS_SOCKET = "/tmp/route-stats.sock"
 ROUTER_WITHDRAWAL_SOCKET = "/tmp/withdrawals.sock"
 """Another such socket. It reads a `PortWithdrawal` as a line of JSON, and sends a newline once the ports are unused."""
 WITHDRAWAL_TIMEOUT_S = 5.0
+DEFAULT_DRAIN_TIMEOUT_S = 10.0
 DATABASE_MEMBER_PREFIX = "member-"
 """Prefix, followed by a number, of the process type and the volume of each member of a database service."""
 BUILD_CACHE_VOLUME = "build-cache"
@@ -718,8 +719,13 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     is_singleton: bool = False
     stop_signal: int = 15
     stop_grace_s: float = 10.0
-    drain_timeout_s: float = 10.0
+    drain_timeout_s: float = DEFAULT_DRAIN_TIMEOUT_S
     labels: Metadata = {}
+
+    @property
+    def stop_duration_max_s(self) -> float:
+        """The longest time from a stop request until the job is killed."""
+        return self.drain_timeout_s + self.stop_grace_s
 
 
 JobStatus = Literal["pending", "starting", "running", "stopping", "done", "crashed", "failed"]

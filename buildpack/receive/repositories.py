@@ -101,7 +101,7 @@ async def _start_git(
         *arguments,
         cwd=cwd,
         env={**git_environment(), **env},
-        start_new_session=True,  # a signal to the job's process group must not interrupt git
+        start_new_session=True,  # the job's stop signal must not reach git
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=stderr,

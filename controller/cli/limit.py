@@ -103,7 +103,7 @@ def set_limits(session: Session, process_type: str, limits: tuple[str, ...]) -> 
       shm=256M         Size of /dev/shm, which counts as memory.
       processes=1024   Processes and threads.
       files=10000      Open files per process. This default grows to 64 per MiB of memory.
-      stop-timeout=30  Seconds between SIGTERM and SIGKILL.
+      stop-timeout=30  Seconds for open requests, and again between SIGTERM and SIGKILL.
 
     `flynn limit set build memory=4G` sets the memory of the app's builds, and `memory=auto` restores the default, which
     depends on the node.

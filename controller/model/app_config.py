@@ -54,6 +54,7 @@ class ProcessConfig(msgspec.Struct, frozen=True, kw_only=True):
     volumes: Annotated[tuple[VolumeMount, ...], max_items(64)] = ()
     files: Annotated[tuple[SecretFile, ...], max_items(PROCESS_FILES_MAX)] = ()
     stop_grace_s: float = 30.0
+    stop_signal: NameStr | msgspec.UnsetType = msgspec.UNSET
     restart: Literal["never", "always"] = "never"
     tags: Metadata = {}
     is_global: bool = False

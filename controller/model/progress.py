@@ -105,6 +105,10 @@ class ScaleProgress:
                 return False
         return True
 
+    @property
+    def has_stopping_jobs(self) -> bool:
+        return "stopping" in self._job_states.values()
+
     def check_failures(self) -> None:
         """Raise `ChangeFailed` for a crash loop."""
         for name, count in self._failure_counts.items():

@@ -128,6 +128,8 @@ class ProcessType(msgspec.Struct, frozen=True, kw_only=True):
     store_prefixes: Annotated[tuple[LineStr, ...], max_items(64)] = ()
     restart: Literal["never", "always"] = "never"
     stop_grace_s: float = 30.0
+    stop_signal: NameStr | msgspec.UnsetType = msgspec.UNSET
+    """The operator's replacement for the image's STOPSIGNAL, or for SIGTERM."""
     user: LineStr = "0"
     working_dir: LineStr = ""
     hostname: NameStr | msgspec.UnsetType = msgspec.UNSET

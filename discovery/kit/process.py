@@ -15,8 +15,7 @@ async def run_process(
 ) -> CompletedProcess[bytes]:
     """Run a command, and return its exit status and output. `options` are those of `subprocess.Popen`.
 
-    The child gets its own session (setsid(2)), because a job's SIGTERM goes to its whole process group, and a daemon
-    that is stopping still finishes its requests. A timeout or cancellation kills the child's process group. If the
+    The child gets its own session (setsid(2)), so that a timeout or cancellation can kill its process group. If the
     cancellation comes while asyncio is still connecting the pipes, only the child itself is killed.
 
     Raises:

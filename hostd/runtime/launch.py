@@ -11,6 +11,7 @@ import contextlib
 import logging
 import os
 import re
+import signal
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -384,10 +385,12 @@ def spawn_request(
 ) -> SpawnRequest:
     """Build the spawn request from the job's spec and the results of the earlier steps."""
     uid, gid = user_of(spec)
+    # The init removes this variable. It is not an argument, because an older spawner may build the init's arguments.
+    needs_stop_signal = spec.stop_signal != signal.SIGTERM and not storage.has_own_init
     return SpawnRequest(
         id=spec.id,
         args=spec.args,
-        env=dict(env),
+        env={**env, "HOSTD_STOP_SIGNAL": str(spec.stop_signal)} if needs_stop_signal else dict(env),
         working_dir=spec.working_dir,
         uid=uid,
         gid=gid,

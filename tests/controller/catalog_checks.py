@@ -56,6 +56,7 @@ def _lost_keys(service: dict[str, Any], app: AppConfig, process: ProcessConfig) 
         "working_dir": process.working_dir,
         "hostname": process.hostname,
         "stop_grace_period": process.stop_grace_s,
+        "stop_signal": process.stop_signal,
         "shm_size": limits.shm_bytes,
         "cpus": limits.cpu_quota_millicores,
         "mem_limit": limits.memory_bytes,

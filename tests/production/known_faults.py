@@ -55,15 +55,6 @@ def _restart_hostd(operator: ClusterOperator) -> None:
 
 KNOWN_FAULTS = (
     KnownFault(
-        name="stopped-worker-loses-tasks",
-        issue=66,
-        reproduction="restart",
-        during="push deploy_archive migrate promote set_variable push_broken_views roll_back restart rotate_password "
-        "restore_database set_shared_variable",
-        # A step replaces up to two workers, with four tasks each. A task can be killed before it has set its status.
-        symptom="tasks: orders stay (printing: [1-8]|queued: [12]),",
-    ),
-    KnownFault(
         name="kit-lacks-earlier-state",
         issue=69,
         reproduction="set_variable " * 12 + "restore_earlier_cluster:5",

@@ -47,11 +47,15 @@ done
 PATH=$PATH:/usr/sbin
 if [ -d "$app/.hostd/php/conda" ]; then # conda-forge's PHP has no FPM
     PHP_FCGI_CHILDREN=8 php-cgi -c "$app/.hostd/php/conda/php.ini" -b "$run/php.sock" &
+    php=$! php_signal=TERM
 else
     "$(compgen -c php-fpm | sort | tail -n 1)" -R -F -y "$run/php-fpm.conf" &
+    php=$! php_signal=QUIT
 fi
 until [ -S "$run/php.sock" ]; do kill -0 $! && sleep 0.05 || exit 1; done # otherwise the first request could fail
 nginx -e stderr -c "$run/nginx.conf" -g 'daemon off;' &
+# nginx and FPM finish their requests only after SIGQUIT. A script can continue after it has sent its response.
+trap 'kill -QUIT $!; wait $!; kill -$php_signal $php; wait $php; exit 0' TERM
 wait -n
 exit 1
 """
@@ -59,6 +63,7 @@ _FPM_CONFIG = """\
 [global]
 error_log = /dev/stderr
 log_limit = 8192
+process_control_timeout = 1d
 [www]
 listen = @RUN@/php.sock
 user = root

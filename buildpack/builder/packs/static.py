@@ -37,7 +37,9 @@ sed -e "s|@PORT@|${PORT:?}|" -e "s|@APP@|$app|" -e "s|@RUN@|$run|" "$app/.hostd/
 [ "$(id -u)" != 0 ] || chown www-data "$run"
 PATH=$PATH:/usr/sbin
 echo "Serving static files on port $PORT"
-exec nginx -e stderr -c "$run/nginx.conf" -g 'daemon off;'
+nginx -e stderr -c "$run/nginx.conf" -g 'daemon off;' &
+trap 'kill -QUIT $!; wait $!; exit 0' TERM # nginx finishes its responses only after SIGQUIT
+wait $!
 """  # noqa: E501
 
 _NGINX_CONFIG = """\

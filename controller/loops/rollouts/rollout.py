@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
 from typing import Literal, Protocol
@@ -278,6 +279,9 @@ class Rollout:
             self._note_running_jobs(release_id, type)
             if self._launching_job(release_id, type):
                 deadline_s = min(clock.monotonic_s(), launch_deadline_s) + timeout_s
+            if not any(job.status == "running" and not _is_up(job) for job in self._jobs(release_id, type)):
+                # The next job may need the port, the volume or the memory of a job that is still stopping.
+                deadline_s = max(deadline_s, min(clock.monotonic_s(), self._stop_deadline_s()) + timeout_s)
             if (failed_job := self._first_failure(release_id, type)) is not None:
                 raise RolloutFailed(await self._describe_failure(failed_job))
             if clock.monotonic_s() >= deadline_s:
@@ -289,6 +293,11 @@ class Rollout:
             await self._report_waiting(release_id, type)
             await self._hosts.notifier.wait(self._hosts.notifier.version, POLL_INTERVAL_S)
         await self._report_jobs(release_id, type, "up")
+
+    def _stop_deadline_s(self) -> float:
+        """Return by when the nodes will have ended the app's stopping jobs, on the monotonic clock."""
+        jobs = [job for job in self._hosts.jobs_of(self._deployment.app_id) if job.status == "stopping"]
+        return max((self._hosts.times(job).changed_s + job.spec.stop_duration_max_s for job in jobs), default=-math.inf)
 
     def _check_port(self, release_id: str) -> None:
         """Raise `RolloutFailed` if a web job ignores `PORT`. git-receive then deploys again with the job's port."""
@@ -377,8 +386,10 @@ class Rollout:
                 for job in self._jobs(release_id, type)
             )
 
-        if not await self._hosts.notifier.wait_until(lambda: remaining_count() <= count, self._deployment.timeout_s):
-            raise RolloutFailed(f"an old {type} job did not stop within {self._deployment.timeout_s:g} s")
+        stop_s = max((job.spec.stop_duration_max_s for job in self._jobs(release_id, type) if must_end), default=0.0)
+        timeout_s = self._deployment.timeout_s + stop_s
+        if not await self._hosts.notifier.wait_until(lambda: remaining_count() <= count, timeout_s):
+            raise RolloutFailed(f"an old {type} job did not stop within {timeout_s:g} s")
         await self._report_jobs(release_id, type, "down")
 
     # Rolling back

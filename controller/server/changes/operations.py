@@ -193,7 +193,11 @@ async def wait_for_jobs(
             raise ChangeFailed(message, hint=hint, **edit_detail(diagnosis)) from None
         return False
 
-    if not await api.wait_until(app_id, is_reached, timeout_s):
+    if await api.wait_until(app_id, is_reached, timeout_s):
+        return
+    # A job can use its stop timeout twice: for its connections, and after its signal.
+    stop_s = 2 * max((process.stop_grace_s for process in release.processes.values()), default=0.0)
+    if not (scale.has_stopping_jobs and await api.wait_until(app_id, is_reached, stop_s)):
         raise progress.scale_not_reached(timeout_s)
 
 

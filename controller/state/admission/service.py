@@ -28,6 +28,7 @@ from controller.state.store import ControllerStore
 from discovery.client import compare_missing
 from discovery.types import Put
 from discovery.wire.errors import Conflict, DeadlineExceeded, ServiceError
+from hostd import cluster_version
 from hostd.types import JobSpec, Resources
 
 LOCK_TTL_S = 30
@@ -72,6 +73,8 @@ class AppAdmission:
 
     async def check_processes(self, app: App, release: Release, types: Sequence[str]) -> None:
         """Check that hostd would accept the jobs of these process types, and that they respect the maximum per job."""
+        if any(release.processes[type].stop_signal for type in types):
+            await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_1, "a process type's stop signal")
         for type in types:
             specs.check_process(app, release, type, await self._store.artifacts(release.artifact_ids_of(type)))
             await asyncio.sleep(0)  # A release can have many large types.

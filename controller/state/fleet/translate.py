@@ -23,12 +23,14 @@ from controller.model.builds import BUILD_COMMAND, COMPOSE_ARGS_VARIABLE, IMAGE_
 from controller.model.jobs import AppJob, JobState, NewJob
 from controller.model.names import is_port, is_web, service_name
 from controller.model.releases import DETECTED_PORT_META_KEY, Artifact, ProcessType, Release, expand_references
+from controller.state.fleet.observed import fixed_ports
 from discovery.types import Instance
 from discovery.wire.tls.services import SERVICES_DIR
 from hostd.types import (
     CONFINED_BUILD,
     CONFINED_JOB,
     CONFINEMENT_LABEL,
+    DEFAULT_DRAIN_TIMEOUT_S,
     INTERNAL_ROUTER_HOST,
     MEMORY_SCALED_APPS,
     OWN_PORT_LABEL,
@@ -339,10 +341,22 @@ def job_spec(
         user_namespace=process.user_namespace,
         restart=process.restart,
         is_singleton=process.is_singleton,
-        stop_signal=config.stop_signal_number(),
+        stop_signal=ImageDefaults(stop_signal=process.stop_signal or config.stop_signal).stop_signal_number(),
         stop_grace_s=process.stop_grace_s,
+        drain_timeout_s=_drain_timeout_s(app, process),
         labels=labels | ({"origin": origin} if origin else {}),
     )
+
+
+def _drain_timeout_s(app: App, process: ProcessType) -> float:
+    """Return how long a job's connections may stay open before it gets its stop signal.
+
+    Many servers drop their requests on that signal, so they get the stop timeout to finish them first. The wait stays
+    short if the replacement cannot start meanwhile, and for system apps, whose clients keep idle connections open.
+    """
+    if is_system(app) or process.is_singleton or fixed_ports(process.ports):
+        return DEFAULT_DRAIN_TIMEOUT_S
+    return max(DEFAULT_DRAIN_TIMEOUT_S, process.stop_grace_s)
 
 
 def one_off_spec(

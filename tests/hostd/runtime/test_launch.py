@@ -157,6 +157,11 @@ async def test_spawn_request_reflects_spec(launcher: Launcher, recorder: CallRec
     assert (request.starts_paused, request.rows, request.columns) == (True, 9, 8)
 
 
+async def test_init_is_told_an_unusual_stop_signal(launcher: Launcher, recorder: CallRecorder) -> None:
+    await launcher.launch(spec(stop_signal=3))
+    assert recorder.requests[0].env["HOSTD_STOP_SIGNAL"] == "3"
+
+
 async def test_host_network_uses_no_namespace(launcher: Launcher, recorder: CallRecorder) -> None:
     await launcher.launch(spec(has_host_network=True))
     assert recorder.requests[0].netns == ""

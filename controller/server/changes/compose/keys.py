@@ -24,7 +24,6 @@ _IGNORED = {
     r"tty|stdin_open": "services run without a terminal",
     r"pull_policy": "an image is copied when its reference changes, or with --pull",
     r"platform|build\.platforms": "the nodes' architecture is used",
-    r"stop_signal": "jobs receive the image's STOPSIGNAL, or SIGTERM",
     r"dns|dns_search|dns_opt|domainname": "jobs use the cluster's resolver",
     r"depends_on\..+\.restart": "a service restarts only when its own settings change",
     r"deploy\.(restart_policy|update_config|rollback_config|placement|endpoint_mode)": "the scheduler decides this",

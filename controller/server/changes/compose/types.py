@@ -147,6 +147,7 @@ class ComposeService(Struct, frozen=True):
     depends_on: dict[str, ComposeDependency] = {}
     healthcheck: ComposeHealthCheck = ComposeHealthCheck()
     stop_grace_period: str = "10s"
+    stop_signal: str = ""
     ports: tuple[ComposePort, ...] = ()
     expose: tuple[str, ...] = ()
     networks: dict[str, ComposeAttachment | None] = {}

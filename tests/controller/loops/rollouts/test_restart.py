@@ -134,3 +134,17 @@ async def test_restart_of_a_crash_loop_starts_a_job_at_once_and_reports_its_fail
     await client.scale(app.id, Scale(processes={"web": 1}))
     await asyncio.sleep(2)
     assert "status 7" in (await wait_finished(client, await client.restart(app.id)))[0].error
+
+
+@pytest.mark.parametrize("is_restart", [True, False])
+async def test_singleton_may_stop_for_longer_than_the_deployment_timeout(
+    client: FullControllerClient, host: FakeHost, is_restart: bool
+) -> None:
+    process = ProcessType(args=("serve",), is_singleton=True, stop_grace_s=300)
+    app = await deployed_app(client, web=(process, 1))
+    host.stop_delay_s = 290
+    release = await new_release(client, app, processes={"web": replace(process, env={"A": "b"})})
+    new = NewDeployment(release_id=release.id)
+    deployment = await (client.restart(app.id) if is_restart else client.create_deployment(app.id, new))
+    events = [event async for event in client.deployment_events(deployment.id)]
+    assert (events[-1].status, events[-1].error) == ("complete", "")

@@ -529,7 +529,7 @@ async def test_app_that_recovered_from_crashes_keeps_its_job_until_the_new_one_i
         assert (await store.formation(APP.id, "r1")).processes == {"web": 1}
 
 
-@pytest.mark.parametrize(("is_singleton", "result"), [(True, "did not stop within 5 s"), (False, "complete")])
+@pytest.mark.parametrize(("is_singleton", "result"), [(True, "did not stop within 25 s"), (False, "complete")])
 async def test_only_a_singleton_waits_for_the_end_of_a_stopping_job(
     store: ControllerStore, host: FakeHost, is_singleton: bool, result: str
 ) -> None:

@@ -202,6 +202,13 @@ def test_an_app_has_30_s_to_stop() -> None:
     assert build_job_spec(ProcessType()).stop_grace_s == 30
 
 
+def test_requests_get_the_stop_timeout_unless_the_replacement_has_to_wait() -> None:
+    process = ProcessType(stop_grace_s=300)
+    assert build_job_spec(process).drain_timeout_s == 300
+    for fields in ({"stop_grace_s": 1}, {"is_singleton": True}, {"ports": (Port(number=2525),)}):
+        assert build_job_spec(replace(process, **fields)).drain_timeout_s == 10
+
+
 def test_dockerfile_image_runs_without_the_slug_runner() -> None:
     image = Artifact(id="i", kind="slug", layers=SLUG.layers, config=ImageDefaults(cmd=("serve",), user="5:6"))
     new_job = NewJob(args=("id",), can_bind_mount=True)

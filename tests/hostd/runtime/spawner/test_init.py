@@ -13,6 +13,7 @@ import pytest
 
 from hostd.runtime.spawner import native
 from tests.support.c_programs import SANITIZED_COMMAND
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(params=["release", "sanitized"])
@@ -101,27 +102,79 @@ def test_forwards_signals(init_path: Path, number: int) -> None:
 
 
 _SERVER_SCRIPT = """
-import signal, sys, time
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # A handler with pause() could miss an early signal.
-print("ready", flush=True)
-if signal.sigtimedwait([signal.SIGTERM], 60):
-    time.sleep(0.5)
-    sys.exit("served")
+import os, signal, subprocess, sys
+worker = subprocess.Popen(["sleep", "60"])
+signals = [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH]
+signal.pthread_sigmask(signal.SIG_BLOCK, signals)  # A handler with pause() could miss an early signal.
+for number in signals:
+    signal.signal(number, print)
+os.write(2, b"ready\\n")
+number = signal.sigtimedwait(signals, 60).si_signo
+is_disturbed = signal.sigtimedwait(signals, 0.3) or worker.poll() is not None
+print("disturbed" if is_disturbed else f"finished after signal {number}", flush=True)
 """
+"""A server whose work fails if it gets a second signal, or if its worker gets one. It leaves the worker behind."""
+
+
+def stop_server(init_path: Path, directory: Path, script: str, number: int = signal.SIGTERM, count: int = 1) -> str:
+    """Stop a shell script that runs `./server`, and return the output that was written before the init exited."""
+    (directory / "server").write_text(f"#!{sys.executable}{_SERVER_SCRIPT}")
+    (directory / "server").chmod(0o755)
+    env = {"PATH": os.environ["PATH"], "HOSTD_STOP_SIGNAL": str(int(number))}
+    with (
+        (directory / "output").open("w") as output,
+        subprocess.Popen(
+            [init_path, "--", "sh", "-c", script], cwd=directory, env=env, stdout=output, stderr=subprocess.PIPE
+        ) as process,
+    ):
+        assert process.stderr is not None
+        assert b"ready\n" in process.stderr
+        for _ in range(count):
+            process.send_signal(number)
+            wait_until("the init has the signal", lambda: not has_pending_signal(process.pid))
+        process.wait(30)
+    return (directory / "output").read_text()
+
+
+def has_pending_signal(pid: int) -> bool:
+    return "ShdPnd:\t0000000000000000" not in Path(f"/proc/{pid}/status").read_text()
 
 
 @pytest.mark.parametrize(
-    "script", ['"$0" -c "$1"; echo', '"$0" -c "$1" | cat', 'sh -c \'"$0" -c "$1" & wait\' "$0" "$1"']
+    "script",
+    [
+        "exec ./server",
+        "./server && echo next",
+        "while true; do ./server; done",
+        "./server | cat | while read -r line; do echo $line; done",
+        "sleep 600 | ./server",
+        "exec bash -c 'exec > >(cat); exec ./server'",
+        "sh -c './server & wait'; true",
+        "exec bash -c 'exec -a \"\" sleep 600 & ./server; true'",
+        "exec bash -c 'trap : EXIT; ./server'",
+        "./server & trap 'kill $!; wait' TERM; wait",
+        f"exec {sys.executable} -c 'import subprocess; subprocess.run(\"./server\")'",
+        "exec tini -s -- sh -c './server; true'",
+    ],
 )
-def test_server_started_by_a_shell_has_time_to_finish_after_sigterm(init_path: Path, script: str) -> None:
-    command = [str(init_path), "--", "sh", "-c", script, sys.executable, _SERVER_SCRIPT]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
-        assert process.stdout is not None
-        assert process.stderr is not None
-        assert process.stdout.readline() == b"ready\n"
-        process.terminate()
-        assert b"served" in process.stderr.read()
-        assert process.wait(60) in (0, 143)
+def test_only_the_main_process_gets_sigterm_and_finishes(init_path: Path, tmp_path: Path, script: str) -> None:
+    assert stop_server(init_path, tmp_path, script) == "finished after signal 15\n"
+
+
+@pytest.mark.parametrize("shell", ["sh", "bash", "busybox sh"])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH])
+def test_stop_signal_passes_through_a_shell(init_path: Path, tmp_path: Path, shell: str, number: int) -> None:
+    script = f"exec bash -c \"exec -a {shell.split()[-1]} {shell.split()[0]} -c './server; echo next'\""
+    assert stop_server(init_path, tmp_path, script, number) == f"finished after signal {int(number)}\n"
+
+
+def test_repeated_stop_does_not_signal_again(init_path: Path, tmp_path: Path) -> None:
+    """hostd repeats the signal if it restarts during a stop."""
+    assert stop_server(init_path, tmp_path, "exec ./server", count=2) == "finished after signal 15\n"
+
+
+def test_command_does_not_see_the_stop_signal_variable(init_path: Path) -> None:
+    assert run_init(init_path, "/usr/bin/env", env={"HOSTD_STOP_SIGNAL": "3", "A": "b"}).stdout == "A=b\n"
 
 
 def test_sigterm_does_not_wait_for_separate_process_group(init_path: Path) -> None:

@@ -11,8 +11,10 @@ from controller.model.endpoints.app_config import APPLY_CONFIG, EXPORT_CONFIG
 from controller.model.endpoints.changes import CANCEL_CHANGE
 from controller.model.endpoints.resources import GET_RESOURCE
 from controller.model.formations import Scale
-from controller.model.releases import IMAGE_REFERENCE_META_KEY, NewRelease
+from controller.model.releases import IMAGE_REFERENCE_META_KEY, NewRelease, ProcessType
 from controller.state.store import ControllerStore
+from discovery.wire.errors import Conflict, Invalid
+from hostd.tables import CLUSTER_VERSION
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost
@@ -78,3 +80,24 @@ async def test_apply_with_a_source_fails_for_an_app_that_is_down(client: FullCon
     await client.scale(app.id, Scale(processes={"web": 1}))
     change = await client.send(APPLY_CONFIG(body=apply_request(source={"image": "app:1"})))
     assert "not serving" in repr(await outcome_of(client, change))
+
+
+async def test_scaling_down_waits_for_a_long_stop_timeout(client: FullControllerClient, host: FakeHost) -> None:
+    await running_app(client, host, 1)
+    assert await apply(client, processes={"web": {"stop_grace_s": 300}}) is None
+    host.stop_delay_s = 290
+    assert await apply(client, processes={"web": {"stop_grace_s": 300, "count": 0}}) is None
+    assert not host.running_jobs()
+
+
+async def test_stop_signal_is_checked_and_waits_for_the_cluster_version(
+    client: FullControllerClient, host: FakeHost, store: ControllerStore
+) -> None:
+    app = await running_app(client, host, 1)
+    assert await apply(client, processes={"web": {"stop_signal": "SIGQUIT"}}) is None
+    assert [job.spec.stop_signal for job in host.up_jobs()] == [3]
+    with pytest.raises(Invalid, match="invalid stop signal"):
+        await new_release(client, app, processes={"web": ProcessType(stop_signal="NONE")})
+    await store.raw.delete(CLUSTER_VERSION.key())
+    with pytest.raises(Conflict, match="until every node is updated"):
+        await new_release(client, app, processes={"web": ProcessType(stop_signal="INT")})

@@ -110,7 +110,7 @@ def test_settings_files_and_dollar_signs_are_translated() -> None:
     Path("app.env").write_text("A='a$b'\n")
     service = {
         "command": "echo $$A", "entrypoint": "", "env_file": "app.env", "environment": ["UNSET"], "user": "0",
-        "mem_limit": "64m", "cpus": 0.5, "stop_grace_period": "90s", "read_only": True,
+        "mem_limit": "64m", "cpus": 0.5, "stop_grace_period": "90s", "stop_signal": "SIGINT", "read_only": True,
         "secrets": [{"source": "token", "mode": 0o440}], "configs": ["text"], "volumes": ["./app.env:/env", "./d:/d"],
     }  # fmt: skip
     top_level = {"secrets": {"token": {"environment": "TOKEN"}}, "configs": {"text": {"content": "$$x"}}}
@@ -118,6 +118,7 @@ def test_settings_files_and_dollar_signs_are_translated() -> None:
     process = result.apps["a"].processes["a"]
     assert result.apps["a"].env == {"A": "a$b"}
     assert (process.entrypoint, process.command, process.user, process.stop_grace_s) == ((), ("echo", "$A"), "0:0", 90)
+    assert process.stop_signal == "SIGINT"
     assert (process.limits.memory_bytes, process.limits.cpu_quota_millicores) == (64 * 2**20, 500)
     files = {file.path: (file.content, file.mode) for file in process.files}
     assert files == {"/env": ("A='a$b'\n", 0o644), "/run/secrets/token": ("t$$1", 0o440), "/text": ("$x", 0o444)}
