@@ -46,7 +46,7 @@ class BusyProcess:
 SINGLETON = {"is_singleton": True}
 PROCESSES = {
     "Python": (
-        BusyProcess("gunicorn", "gunicorn-web", "gunicorn work:wsgi", note="It ends any request after 30 s."),
+        BusyProcess("gunicorn", "gunicorn-web", "gunicorn work:wsgi", note="Its `--timeout` is 30 s."),
         BusyProcess("gunicorn", "gunicorn-timeout-web", "gunicorn work:wsgi --timeout 600"),
         BusyProcess("gunicorn", "web", "gunicorn work:wsgi --timeout 600", SINGLETON),
         BusyProcess("uvicorn", "uvicorn-web", "uvicorn work:asgi --host 0.0.0.0 --port $PORT"),
@@ -62,15 +62,15 @@ PROCESSES = {
     "Node": (
         BusyProcess("Express", "web"),
         BusyProcess("BullMQ", "bullmq", "node worker.js", note="The app must call `worker.close()` on SIGTERM."),
-        BusyProcess("BullMQ", "bullmq-npm", "npm run worker", note="The app does that."),
-        BusyProcess("BullMQ", "bullmq-pnpm", "pnpm run worker", note="The app does that."),
-        BusyProcess("BullMQ", "bullmq-yarn", "yarn run worker", note="The app does that."),
+        BusyProcess("BullMQ", "bullmq-npm", "npm run worker", note="With `worker.close()`."),
+        BusyProcess("BullMQ", "bullmq-pnpm", "pnpm run worker", note="With `worker.close()`."),
+        BusyProcess("BullMQ", "bullmq-yarn", "yarn run worker", note="With `worker.close()`."),
     ),
     "Ruby": (
         BusyProcess("Puma", "puma-web", "bundle exec puma -b tcp://0.0.0.0:$PORT"),
         BusyProcess("Puma", "web", "bundle exec puma -b tcp://0.0.0.0:$PORT -w 2", SINGLETON),
         BusyProcess(
-            "Sidekiq", "sidekiq", "bundle exec sidekiq -r ./work.rb -q sidekiq", note="It requeues tasks after 25 s."
+            "Sidekiq", "sidekiq", "bundle exec sidekiq -r ./work.rb -q sidekiq", note="Its `--timeout` is 25 s."
         ),
         BusyProcess("Sidekiq", "patient", "bundle exec sidekiq -r ./work.rb -q patient --timeout 55"),
     ),

@@ -42,7 +42,7 @@ static const char *const PACKAGE_MANAGERS[] = {"npm", "npx", "pnpm", "yarn", "uv
 struct stop {
     pid_t program;
     int signal;           /* 0 until the job is stopped */
-    int main_count;       /* the processes other than readers that the latest poll found */
+    int main_count;       /* the main processes and shells that the latest poll found */
     int polls_since_main; /* for how long only readers have been left */
 };
 
@@ -129,13 +129,14 @@ static bool runs_one_of(pid_t pid, const char *const *names) {
     return *names != NULL;
 }
 
-/* Return whether a process's standard input is a pipe, other than the job's own input. */
+/* Return whether a process's standard input is a pipe, other than the job's own. Node.js's pipes are sockets. */
 static bool reads_pipe(pid_t pid) {
     char path[64];
     struct stat input, job_input = {0};
     snprintf(path, sizeof path, "/proc/%d/fd/0", pid);
     fstat(STDIN_FILENO, &job_input);
-    return stat(path, &input) == 0 && S_ISFIFO(input.st_mode) && input.st_ino != job_input.st_ino;
+    if (stat(path, &input) < 0 || input.st_ino == job_input.st_ino) return false;
+    return S_ISFIFO(input.st_mode) || S_ISSOCK(input.st_mode);
 }
 
 static bool has_handler(pid_t pid, int number) {
@@ -157,9 +158,10 @@ static bool stop_children(struct stop *stop, pid_t parent);
 
 /* Apply the rules at the top of this file to one process. */
 static void stop_process(struct stop *stop, pid_t pid) {
-    if (!reads_pipe(pid)) stop->main_count++;
-    else if (stop->polls_since_main < READER_GRACE_POLLS) return;
+    bool is_reader = reads_pipe(pid);
+    if (is_reader && stop->polls_since_main < READER_GRACE_POLLS) return;
     if (runs_one_of(pid, PACKAGE_MANAGERS) && stop_children(stop, pid)) return;
+    if (!is_reader) stop->main_count++;
     int trap = stop->signal == SIGINT ? SIGTERM : stop->signal; /* shells catch SIGINT even without a trap */
     if (runs_one_of(pid, SHELLS) && !has_handler(pid, trap)) {
         signal_once(pid, SIGTERM);
@@ -169,7 +171,7 @@ static void stop_process(struct stop *stop, pid_t pid) {
     }
 }
 
-/* Examine the children of a process, and return whether it has any. Not every kernel has /proc/PID/task/TID/children. */
+/* Examine the children of a process, and return whether it has any. Not every kernel lists them in /proc/PID. */
 static bool stop_children(struct stop *stop, pid_t parent) {
     bool has_children = false;
     DIR *processes = opendir("/proc");

@@ -148,6 +148,7 @@ def has_pending_signal(pid: int) -> bool:
         "while true; do ./server; done",
         "./server | cat | while read -r line; do echo $line; done",
         "sleep 600 | ./server",
+        "exec bash -c \"exec -a pnpm sh -c ': | ./server'\"",
         "exec bash -c 'exec > >(cat); exec ./server'",
         "sh -c './server & wait'; true",
         "exec bash -c 'exec -a \"\" sleep 600 & ./server; true'",
