@@ -12,7 +12,6 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import PurePosixPath
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.model.app_config import SIZE_UNITS, AppConfig, ProcessConfig, ResourceConfig, SourceConfig
@@ -345,7 +344,7 @@ class _ProjectTranslator:
             volumes=volumes,
             files=tuple(mount for mount in self._mounts[name] if isinstance(mount, SecretFile)),
             stop_grace_s=network.duration_s(service.stop_grace_period),
-            stop_signal=service.stop_signal or UNSET,
+            stop_signal=service.stop_signal,
             # Docker stops a container before it starts the next, and a database relies on that.
             is_singleton=service.count <= 1 and any(not volume.is_read_only for volume in volumes),
         )

@@ -10,7 +10,7 @@ import json
 from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, TypeVar
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from controller.model.app_config import AppConfig
 from controller.model.apps import ProcessNetworks
@@ -147,7 +147,7 @@ class ComposeService(Struct, frozen=True):
     depends_on: dict[str, ComposeDependency] = {}
     healthcheck: ComposeHealthCheck = ComposeHealthCheck()
     stop_grace_period: str = "10s"
-    stop_signal: str = ""
+    stop_signal: str | UnsetType = UNSET
     ports: tuple[ComposePort, ...] = ()
     expose: tuple[str, ...] = ()
     networks: dict[str, ComposeAttachment | None] = {}
