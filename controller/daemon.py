@@ -60,6 +60,7 @@ from controller.loops.rollouts.deployer import Deployer
 from controller.loops.scheduler.gc import GarbageCollector
 from controller.loops.scheduler.loop import Scheduler
 from controller.loops.scheduler.problems import AppProblems
+from controller.loops.scheduler.volume_usage import VolumeUsageCheck
 from controller.loops.sleep import SleepManager
 from controller.loops.trash import TrashManager
 from controller.loops.webhooks.runner import DeliveryRunner
@@ -344,6 +345,7 @@ class ControllerDaemon:
         scheduler.waiting_changes.add(supervisor, problems.check)
         limits = ClusterLimitCheck(self.store.raw, informers, self.hosts.fleet, scheduler.ports, self.backend.records)
         limits.start(supervisor)
+        VolumeUsageCheck(self.store.raw, self.desired, self.hosts).start(supervisor)
         return scheduler
 
     def _start_edge(self, supervisor: Supervisor, informers: Informers, scheduler: Scheduler) -> None:

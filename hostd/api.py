@@ -36,6 +36,7 @@ from hostd.logs.reader import LogReader
 from hostd.logs.search import search_logs
 from hostd.node import rotation, self_update, updates
 from hostd.types import (
+    ALL_TIME,
     API_VERSION,
     LOG_BUFFER_MIN_BYTES,
     TERMINAL_JOB_STATUSES,
@@ -59,6 +60,7 @@ from hostd.types import (
     LayerList,
     LogDrainProgress,
     LogLine,
+    LogPeriod,
     LogSearch,
     LogTail,
     NewCa,
@@ -123,6 +125,13 @@ def _query_start(request: RequestContext) -> LogStart:
     )
 
 
+def _query_period(request: RequestContext) -> LogPeriod:
+    period = LogPeriod(request.query_int("since_ms", 0), request.query_int("until_ms", 0))
+    if period.until_ms and request.query_flag("follow"):
+        raise Invalid("until_ms cannot be combined with follow", hint="omit one of them")
+    return period
+
+
 class HostApi:
     """The API of one host."""
 
@@ -173,7 +182,10 @@ class HostApi:
         job_id = request.path["id"]
         job = self._jobs.records.get(job_id).job
         max_bytes = _line_max_bytes(_query_buffer_bytes(request))
-        reader = self._jobs.logs.reader(job_id, job.spec.labels, line_max_bytes=max_bytes, **_query_start(request))
+        start, end_time_s = _query_start(request), _query_period(request).until_ms / 1000
+        reader = self._jobs.logs.reader(
+            job_id, job.spec.labels, line_max_bytes=max_bytes, end_time_s=end_time_s, **start
+        )
 
         async def batches() -> AsyncIterator[list[LogLine]]:
             async for blocks in self._read_or_follow(request, reader.blocks):
@@ -217,6 +229,7 @@ class HostApi:
             _query_stream(request),
             prefix,
             buffer_bytes=_query_buffer_bytes(request),
+            period=_query_period(request),
         )
         if not request.query_flag("follow"):
             return await server.send_events(request, merged_log.read())
@@ -256,14 +269,18 @@ class HostApi:
 
     # volumes and disk space
 
-    async def volumes(self, _: RequestContext) -> list[Volume]:
+    async def volumes(self, request: RequestContext) -> list[Volume]:
         # The name of a per-node volume does not include its app, so take that from the jobs that used it.
         specs = (job.spec for job in self._jobs.list({}))
         apps = {mount.name: spec.labels.get("app_name", "") for spec in specs for mount in spec.volumes}
-        return [replace(volume, app=volume.app or apps.get(volume.name, "")) for volume in self._host.volumes.list()]
+        volumes = [replace(item, app=item.app or apps.get(item.name, "")) for item in self._host.volumes.list()]
+        return (
+            [await self._host.volumes.with_usage(item) for item in volumes] if request.query_flag("usage") else volumes
+        )
 
     async def get_volume(self, request: RequestContext) -> Volume:
-        return self._host.volumes.get(request.path["name"])
+        volume = self._host.volumes.get(request.path["name"])
+        return await self._host.volumes.with_usage(volume) if request.query_flag("usage") else volume
 
     async def reserve_volume(self, request: RequestContext) -> None:
         try:
@@ -407,14 +424,13 @@ class HostApi:
         stream_query = {"stream": "only this stream: 0 (hostd), 1 (stdout) or 2 (stderr)"}
         buffer_query = {"buffer_bytes": "split lines above 16 KiB so that one of each job fits into this size"}
         prefix_query = {"prefix": "only lines that start with this text"}
-        since_query = {
-            "since": "only lines after this sequence number",
-            "since_ms": "only lines written at or after this time, in milliseconds since the epoch",
-        }
+        from_query = {"since_ms": "only lines written at or after this time, in milliseconds since the epoch"}
+        until_query = {"until_ms": "only lines written before this time, in milliseconds since the epoch"}
+        since_query = {"since": "only lines after this sequence number"} | from_query
         return [
             Endpoint(
                 "GET", "/jobs/{id}/log", self.job_log, "Read a job's log", LogLine, kind="sse",
-                query=tail_query | since_query | buffer_query,
+                query=tail_query | since_query | until_query | buffer_query,
             ),
             Endpoint(
                 "GET", "/jobs/{id}/log/raw", self.job_log_raw,
@@ -423,7 +439,7 @@ class HostApi:
             ),
             Endpoint(
                 "GET", "/log", self.log, "Read the merged logs of several jobs", LogLine, kind="sse",
-                query=_LABEL_QUERY | tail_query | stream_query | prefix_query | buffer_query,
+                query=_LABEL_QUERY | tail_query | from_query | until_query | stream_query | prefix_query | buffer_query,
             ),
             Endpoint(
                 "GET", "/log/search", self.search_log, "Search the stored logs of several jobs", LogLine, kind="sse",
@@ -583,10 +599,10 @@ class HostApi:
         ]  # fmt: skip
 
     def _volume_endpoints(self) -> list[Endpoint]:
-        volumes = self._host.volumes
+        volumes, usage_query = self._host.volumes, {"usage": "also measure the usage"}
         return [
-            Endpoint("GET", "/volumes", self.volumes, "List volumes", list[Volume]),
-            Endpoint("GET", "/volumes/{name}", self.get_volume, "Get a volume", Volume),
+            Endpoint("GET", "/volumes", self.volumes, "List volumes", list[Volume], query=usage_query),
+            Endpoint("GET", "/volumes/{name}", self.get_volume, "Get a volume", Volume, query=usage_query),
             Endpoint("PUT", "/volumes/{name}", self.reserve_volume, "Create an empty volume, unless it exists"),
             Endpoint(
                 "POST", "/volumes/{name}/rename", self.rename_volume, "Rename an unused volume",
@@ -623,7 +639,7 @@ class HostApi:
             ),
             Endpoint(
                 "POST", "/volumes/{name}/resize", self.resize_volume,
-                "Grow an unused volume, or set its size limit", Volume,
+                "Grow a volume, or set the size limit of an unused one", Volume,
                 query={"size_bytes": "the new size, which cannot be smaller than the current one"},
             ),
         ]  # fmt: skip
@@ -718,7 +734,9 @@ class MergedLog:
         prefix: str = "",
         *,
         buffer_bytes: int = 0,
+        period: LogPeriod = ALL_TIME,
     ) -> None:
+        self._period = period
         self._buffer_bytes = buffer_bytes
         self._batch_bytes = _line_max_bytes(buffer_bytes)
         self._follower_count = 0
@@ -743,7 +761,13 @@ class MergedLog:
             if job.status not in TERMINAL_JOB_STATUSES:
                 self._active_ids.add(job.spec.id)
             self._readers[job.spec.id] = self._jobs.logs.reader(
-                job.spec.id, job.spec.labels, lines=line_count, stream=self._stream, line_max_bytes=max_bytes
+                job.spec.id,
+                job.spec.labels,
+                lines=line_count,
+                stream=self._stream,
+                line_max_bytes=max_bytes,
+                start_time_s=self._period.since_ms / 1000,
+                end_time_s=self._period.until_ms / 1000,
             )
 
     def _matches(self, line: LogLine) -> bool:

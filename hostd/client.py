@@ -23,6 +23,7 @@ from discovery.wire.http.client import HttpClient
 from hostd.errors import NodeHasVolumes
 from hostd.tables import NODES, REDUNDANT_VOLUMES, ROSTER, VOLUMES
 from hostd.types import (
+    ALL_TIME,
     API_VERSION,
     SNAPSHOT_OUTCOME_HEADER,
     CloneSpace,
@@ -43,6 +44,7 @@ from hostd.types import (
     LayerRef,
     LogDrainProgress,
     LogLine,
+    LogPeriod,
     LogSearch,
     NewCa,
     NewVolumeClone,
@@ -81,8 +83,9 @@ def _buffer_query(buffer_bytes: int) -> str:
     return f"buffer_bytes={buffer_bytes}" if buffer_bytes else ""
 
 
-def _log_query(follow: bool, lines: int | None) -> str:
+def _log_query(follow: bool, lines: int | None, period: LogPeriod) -> str:
     parameters = ["follow"] if follow else []
+    parameters += map("=".join, period.query().items())
     return "&".join(parameters if lines is None else [*parameters, f"lines={lines}"])
 
 
@@ -180,10 +183,16 @@ class HostClient:
     # logs and events
 
     def log(
-        self, job_id: str, *, follow: bool = False, lines: int | None = None, buffer_bytes: int = 0
+        self,
+        job_id: str,
+        *,
+        follow: bool = False,
+        lines: int | None = None,
+        buffer_bytes: int = 0,
+        period: LogPeriod = ALL_TIME,
     ) -> AsyncIterator[LogLine]:
         """Yield the last `lines` of a job's log (all if `None`), then new lines if `follow`."""
-        path = _path(_job_path(job_id) + "/log", _log_query(follow, lines), _buffer_query(buffer_bytes))
+        path = _path(_job_path(job_id) + "/log", _log_query(follow, lines, period), _buffer_query(buffer_bytes))
         return self._http.events(path, LogLine)
 
     def logs(
@@ -194,6 +203,7 @@ class HostClient:
         lines: int | None = None,
         prefix: str = "",
         buffer_bytes: int = 0,
+        period: LogPeriod = ALL_TIME,
     ) -> AsyncGenerator[LogLine, None]:
         """Yield the logs of all jobs that have all `labels`, merged by time. Following includes new jobs.
 
@@ -201,7 +211,9 @@ class HostClient:
         so that one of each job fits into that size.
         """
         prefix_query = urlencode({"prefix": prefix}) if prefix else ""
-        path = _path("/log", labels_query(labels), _log_query(follow, lines), prefix_query, _buffer_query(buffer_bytes))
+        path = _path(
+            "/log", labels_query(labels), _log_query(follow, lines, period), prefix_query, _buffer_query(buffer_bytes)
+        )
         return self._http.events(path, LogLine)
 
     def search_logs(self, labels: Mapping[str, str], search: LogSearch) -> AsyncIterator[LogLine]:
@@ -342,6 +354,21 @@ class HostClient:
     async def get_volume(self, name: str) -> Volume:
         """Return one volume. Raises `NotFound`."""
         return await self._http.request("GET", _volume_path(name), into=Volume)
+
+    async def measure_volumes(self, *, timeout_s: float) -> list[Volume]:
+        """Return all volumes with their usage, which a host of release 1.0.0 omits."""
+        return await self._http.request("GET", "/volumes", query={"usage": "1"}, into=list[Volume], timeout_s=timeout_s)
+
+    async def measure_volume(self, name: str, *, timeout_s: float) -> Volume:
+        """Like `measure_volumes`, for one volume. Raises `NotFound`."""
+        return await self._http.request(
+            "GET", _volume_path(name), query={"usage": "1"}, into=Volume, timeout_s=timeout_s
+        )
+
+    async def resize_volume(self, name: str, size_bytes: int) -> None:
+        """Enlarge a volume. Raises `VolumeInUse` if it is mounted and the host cannot enlarge it that way."""
+        query = {"size_bytes": str(size_bytes), **(self._fencing_query() or {})}
+        await self._http.request("POST", _volume_path(name) + "/resize", query=query, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def reserve_volume(self, name: str) -> None:
         """Durably create an empty volume, unless it exists."""

@@ -246,7 +246,7 @@ SETTINGS: tuple[Setting, ...] = (
         "ended_job_retention_count",
         100,
         _parse_count,
-        "number of most recently ended jobs to retain",
+        "number of older ended jobs to retain for each app; all apps together get four times as many",
         former_name="ended_keep_count",
     ),
     Setting(
@@ -255,6 +255,18 @@ SETTINGS: tuple[Setting, ...] = (
         _parse_seconds,
         "minimum time in seconds to retain an ended job",
         former_name="ended_keep_s",
+    ),
+    Setting(
+        "ended_job_max_age_s",
+        14 * 86400.0,
+        _parse_seconds,
+        "time in seconds after which an ended job is removed, unless it is a schedule's last failure",
+    ),
+    Setting(
+        "ended_job_log_bytes",
+        128 * 1024 * 1024,
+        _parse_bytes,
+        "size of the logs of older ended jobs for each app; all apps together get four times as much",
     ),
     Setting("gc_layer_keep_s", 86400.0, _parse_seconds, "time in seconds to retain an unused, unpacked layer"),
     Setting(
@@ -313,6 +325,8 @@ class HostdConfig(msgspec.Struct, frozen=True, kw_only=True):
     log_segment_bytes: int
     ended_job_retention_count: int
     ended_job_retention_s: float
+    ended_job_max_age_s: float
+    ended_job_log_bytes: int
     gc_layer_keep_s: float
     gc_disk_high_percent: int
     gc_disk_low_percent: int

@@ -6,6 +6,7 @@ filters by them and returns them. The label `app` also selects a job's network p
 
 from __future__ import annotations
 
+import math
 import operator
 import posixpath
 import re
@@ -992,6 +993,22 @@ class LogLine(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, text=f"{self.text[:-excess]} [{excess} more characters in `flynn log`]")
 
 
+class LogPeriod(NamedTuple):
+    """The log lines written from `since_ms` and before `until_ms`, in milliseconds since the epoch. 0 is no bound."""
+
+    since_ms: int = 0
+    until_ms: int = 0
+
+    def query(self) -> dict[str, str]:
+        """Return the query parameters that select this period. A server of release 1.0.0 ignores them."""
+        return {name: str(time_ms) for name, time_ms in self._asdict().items() if time_ms}
+
+    def includes(self, line: LogLine) -> bool:
+        """Return whether a line is in the period. A warning without a job ID always is."""
+        return not line.job_id or self.since_ms / 1000 <= line.timestamp < (self.until_ms / 1000 or math.inf)
+
+
+ALL_TIME = LogPeriod()
 LOG_BUFFER_MIN_BYTES = 16 * 1024
 """A line up to this size is never split, however small the buffer of a log stream is."""
 LOG_TAIL_MAX_BYTES = 32 * MIB
@@ -1499,11 +1516,26 @@ class JoinResponse(msgspec.Struct, frozen=True, kw_only=True):
     mesh_subnet: str = ""
 
 
+def is_volume_smaller(real_bytes: int, wanted_bytes: int) -> bool:
+    """Return whether a volume can still grow towards a size. ext4 omits a last block group that is very small."""
+    return wanted_bytes - real_bytes >= (MIB if real_bytes % (128 * MIB) else 16 * MIB)
+
+
+class VolumeUsage(msgspec.Struct, frozen=True, kw_only=True):
+    """The usage of a volume, as `df` and `df -i` show it in a job. The file system itself takes some of the size."""
+
+    used_bytes: int
+    available_bytes: int
+    used_percent: int
+    inodes_used_percent: int
+
+
 class Volume(msgspec.Struct, frozen=True, kw_only=True):
     """A persistent directory on this host.
 
     `used_by` lists the jobs that have it mounted. `size_bytes` is its capacity, or 0 if only the host's disk limits it.
     `is_placeholder` is set while it is only reserved. Its first mount then sets its size and initial content.
+    `usage` is set on request, if the volume has a size and can be measured.
     """
 
     name: str
@@ -1512,6 +1544,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int = 0
     app: str = ""
     is_placeholder: bool = False
+    usage: VolumeUsage | msgspec.UnsetType = msgspec.UNSET
 
 
 class VolumeName(NamedTuple):
@@ -1560,8 +1593,8 @@ class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The identity and location of an app's volume. The controller writes it, and `hostd remove` reads it.
 
     `state` is `new` until a host has durably created the volume, and no job mounts it before that. It is `missing`
-    if `host_id` responded and did not have it. `error` is the error of the last move. `obsolete_copies` maps the
-    names of replaced copies that are still to be deleted to their hosts.
+    if `host_id` responded and did not have it. `error` is the error of the last move or resize. `obsolete_copies` maps
+    the names of replaced copies that are still to be deleted to their hosts.
     """
 
     app_id: str
@@ -1575,6 +1608,13 @@ class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):
     obsolete_copies: dict[str, str] = {}
     first_app_name: str | msgspec.UnsetType = msgspec.UNSET
     """Set once the app is renamed. A mounted volume cannot be renamed, so its name on the host stays the same."""
+    growing_to_bytes: int | msgspec.UnsetType = msgspec.UNSET
+    """Set while the leader stops the volume's jobs and enlarges it, which its node cannot do while it is in use."""
+
+    @property
+    def is_offline(self) -> bool:
+        """Whether no job may mount it, because it is being moved or enlarged."""
+        return bool(self.move or self.growing_to_bytes)
 
     @property
     def is_database_member(self) -> bool:

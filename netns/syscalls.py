@@ -60,7 +60,9 @@ _FSCONFIG_SET_FLAG, _FSCONFIG_SET_STRING, _FSCONFIG_CMD_CREATE = 0, 1, 6
 _LOOP_CTL_GET_FREE, _LOOP_CONFIGURE, _LOOP_SET_DIRECT_IO, _LOOP_GET_STATUS64 = 0x4C82, 0x4C0A, 0x4C08, 0x4C05
 _LOOP_INFO64_BYTES = 232
 _LOOP_CONFIG = struct.Struct("=II52xI240x")  # struct loop_config: only fd, block_size and lo_flags are set
+_LOOP_SET_CAPACITY = 0x4C07
 _FIFREEZE, _FITHAW = 0xC0045877, 0xC0045878
+_EXT4_IOC_RESIZE_FS = 0x40086610
 _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 0xC040FF0B, 1 << 3  # _IOWR(0xFF, 11, 64 bytes)
 
 # PyDLL holds the GIL during a call. These calls are short, and a child of clone3 must not inherit the GIL in a state
@@ -199,6 +201,16 @@ def loop_set_direct_io(loop_fd: int) -> None:
     Fails with EINVAL if the backing file system does not support direct I/O at the device's block size.
     """
     _ioctl(loop_fd, _LOOP_SET_DIRECT_IO, 1, "LOOP_SET_DIRECT_IO")
+
+
+def loop_set_capacity(loop_fd: int) -> None:
+    """Give a loop device the current size of its backing file."""
+    _ioctl(loop_fd, _LOOP_SET_CAPACITY, 0, "LOOP_SET_CAPACITY")
+
+
+def ext4_resize(fd: int, block_count: int) -> None:
+    """Grow a mounted ext4. Fails with EPERM without CAP_SYS_RESOURCE, even if the size is unchanged."""
+    _ioctl(fd, _EXT4_IOC_RESIZE_FS, bytearray(struct.pack("=Q", block_count)), "EXT4_IOC_RESIZE_FS")
 
 
 def freeze(fd: int) -> None:

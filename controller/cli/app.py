@@ -12,6 +12,7 @@ from controller.cli import git, output
 from controller.cli.edge import sleep
 from controller.cli.edge.urls import get_urls, port_url, print_urls, urls_query
 from controller.cli.options import json_option, with_app, with_cluster, yes_option
+from controller.cli.pending import print_pending
 from controller.cli.session import APP_OPTION, DEFAULT_REMOTE, WITHOUT_SECRETS, Session
 from controller.model.apps import APPLIANCE_META_KEY, REVIEW_PARENT_META_KEY, App, NewApp
 from controller.model.endpoints.apps import GET_APP, LIST_APP_STATUSES
@@ -144,6 +145,7 @@ def print_info(session: Session, *, is_json: bool = False) -> None:
     print("Scale:    " + (" ".join(f"{name}={count}" for name, count in sorted(counts.items())) or "no processes"))
     if sleep_status.after_s:
         print(f"Sleep:    {sleep.describe(sleep_status)}")
+    print_pending(session)
 
 
 @click.command("delete", cls=CliCommand, example="flynn -a example delete -y")

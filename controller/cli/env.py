@@ -13,6 +13,7 @@ import click
 from controller.cli import completion, output
 from controller.cli.change import patch_config
 from controller.cli.options import json_option, with_app
+from controller.cli.pending import print_pending
 from controller.cli.session import Session
 from controller.model.config_patch import ConfigPatch, EnvEdit
 from controller.model.envfile import check_value, parse_env_file, quote_value
@@ -95,6 +96,8 @@ def _refuse_hidden(session: Session, values: Iterable[str]) -> None:
 def list_variables(session: Session, process_type: str, is_json: bool) -> None:
     """Print the app's variables, including those that its resources set."""
     print_variables(_visible_env(session, process_type), is_json=is_json)
+    if not is_json:
+        print_pending(session, "variables")
 
 
 def print_variables(env: dict[str, str], *, is_json: bool) -> None:

@@ -7,8 +7,7 @@ import click
 from controller.cli import completion, output
 from controller.cli.change import new_request_id, run_change
 from controller.cli.edge.urls import get_urls, print_urls
-from controller.cli.options import json_option, parse_duration_s, with_app, with_cluster, yes_option
-from controller.cli.resources.engines import parse_restore_time
+from controller.cli.options import json_option, parse_duration_s, parse_restore_time, with_app, with_cluster, yes_option
 from controller.cli.session import Session
 from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.forks import CREATE_FORK, GET_FORK, LIST_FORKS, UPDATE_FORK

@@ -17,6 +17,7 @@ from controller.cli.app import get_release, release_label
 from controller.cli.edge import sleep
 from controller.cli.env import parse_assignments
 from controller.cli.options import job_args, json_option, refuse_misplaced_app, user_option, with_app
+from controller.cli.pending import print_pending
 from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.model.endpoints.cluster import GET_CLUSTER
 from controller.model.endpoints.formations import GET_WAITING_REASONS
@@ -73,6 +74,7 @@ def ps(
             print(f"{name} is waiting: {reason}")
     if (sleep_status := sleep.fetch_status(session)).is_asleep and is_web(process_type or "web"):
         print(f"{session.app} is {sleep.describe(sleep_status)}")
+    print_pending(session)
     cron.report_problems(cron.get_schedules(session))
 
 

@@ -7,6 +7,7 @@ import click
 from controller.cli import output
 from controller.cli.change import patch_config
 from controller.cli.options import json_option, with_app
+from controller.cli.pending import print_pending
 from controller.cli.session import Session
 from controller.model.config_patch import ConfigPatch, LinkEdit
 from controller.model.endpoints.apps import GET_APP
@@ -30,6 +31,7 @@ def list_links(session: Session, is_json: bool) -> None:
         return
     rows = [(f"{link.hostname}:{link.port}", link.service or f"the resource in {link.variable}") for link in links]
     output.print_table(("ADDRESS", "TARGET"), rows)
+    print_pending(session, "links")
 
 
 @group.command("add", example="flynn link add api:8080 backend-web")

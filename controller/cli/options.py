@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable
+from datetime import UTC, datetime
 from itertools import pairwise
 from typing import Any
 
@@ -15,6 +16,8 @@ from controller.cli.session import APP_OPTION, CLUSTER_OPTION, Session
 from discovery.wire.errors import Invalid
 
 CommandCallback = Callable[..., int | None]
+_SECONDS_PER_UNIT = {"second": 1, "minute": 60, "hour": 3600, "day": 86400}
+_AGE_PATTERN = re.compile(r"([0-9]{1,6}) ?([a-z]+?)s? ago")
 HAS_SEPARATOR = "flynn.has_separator"
 """The key of `click.Context.meta` that is true if the command line contains `--`."""
 
@@ -44,6 +47,30 @@ def parse_duration_s(text: str | None) -> float | None:
     if not (match := re.fullmatch(r"([0-9]{1,9})([dhms])", text)):
         raise Invalid(f"invalid duration {text[:60]!r}", hint="use a number and a unit, such as 90s, 15m, 6h or 1d")
     return int(match[1]) * output.DURATION_UNITS_S[match[2]]
+
+
+def parse_restore_time(text: str, now_s: float) -> tuple[float, bool]:
+    """Parse `latest`, an age such as `10m ago`, or an ISO 8601 time. Raises `Invalid`.
+
+    Return the Unix time (0 for `latest`), and whether UTC was assumed because the time had no zone.
+    """
+    if text == "latest":
+        return 0, False
+    target_at, is_zone_assumed = 0.0, False
+    if match := _AGE_PATTERN.fullmatch(text):
+        for unit, unit_s in _SECONDS_PER_UNIT.items():
+            if unit.startswith(match[2]):
+                target_at = now_s - int(match[1]) * unit_s
+    else:
+        try:
+            moment = datetime.fromisoformat(re.sub(r" ?UTC$", "Z", text))
+            target_at, is_zone_assumed = moment.replace(tzinfo=moment.tzinfo or UTC).timestamp(), not moment.tzinfo
+        except ValueError:
+            target_at = 0
+    if target_at <= 0:
+        hint = "use a time such as 2026-11-23T08:15:00+01:00, an age such as '10m ago', or latest"
+        raise Invalid(f"invalid time {text[:60]!r}", hint=hint)
+    return target_at, is_zone_assumed
 
 
 def app_option(

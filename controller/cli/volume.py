@@ -11,15 +11,18 @@ from controller.cli.app import current_release
 from controller.cli.change import patch_config
 from controller.cli.limit import format_size, parse_size_bytes
 from controller.cli.options import json_option, with_app, yes_option
+from controller.cli.pending import print_pending
 from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
-from controller.model.config_patch import ConfigPatch, VolumeEdit
+from controller.model.config_patch import ConfigPatch, VolumeEdit, VolumeSizeEdit
 from controller.model.endpoints.volumes import LIST_VOLUMES, MOVE_VOLUME, RESET_VOLUME
 from controller.model.releases import Release
-from controller.model.volumes import AppVolume, MoveVolume
+from controller.model.volumes import AppVolume, MoveVolume, VolumeResize
 from discovery import clock
 from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.types import VolumeMount
+
+_INODES_SHOWN_PERCENT = 50
 
 group = CliGroup("volume", help="Manage an app's persistent volumes.", default_command="list")
 
@@ -28,38 +31,49 @@ group = CliGroup("volume", help="Manage an app's persistent volumes.", default_c
 @json_option
 @with_app
 def list_volumes(session: Session, is_json: bool) -> None:
-    """List the app's volumes, with their mount points, nodes and states."""
-    volumes = {volume.name: volume for volume in session.send(LIST_VOLUMES(session.app))}
+    """List the app's volumes, with their mount points, sizes, usage, nodes and states.
+
+    SIZE is the real size, once a job has used the volume. USED is as `df` shows it in a job.
+    """
+    volumes = session.send(LIST_VOLUMES(session.app, query={"usage": ""}))
     if is_json:
-        output.print_json(list(volumes.values()))
+        output.print_json(volumes)
         return
     rows = []
     if release := current_release(session, WITHOUT_SECRETS):
         for process_type, process in sorted(release.processes.items()):
             for mount in process.volumes:
                 name = _short_name(release, mount)
-                location = ("every node", "") if process.is_global else _location(volumes.get(name))
-                rows.append((name, mount.path, process_type, format_size(mount.size_bytes), *location))
+                copies = [volume for volume in volumes if volume.name == name]
+                rows += [(name, mount.path, process_type, *_columns(copy, mount.size_bytes)) for copy in copies]
+                if not copies:
+                    node = "every node" if process.is_global else "none yet"
+                    rows.append((name, mount.path, process_type, format_size(mount.size_bytes), "", node, ""))
     mounted_names = {row[0] for row in rows}
-    rows += [
-        (name, "", "none", "", *_location(volume)) for name, volume in volumes.items() if name not in mounted_names
-    ]
-    output.print_table(("NAME", "PATH", "TYPE", "SIZE", "NODE", "STATE"), rows)
-    for volume in volumes.values():
+    rows += [(volume.name, "", "none", *_columns(volume, 0)) for volume in volumes if volume.name not in mounted_names]
+    output.print_table(("NAME", "PATH", "TYPE", "SIZE", "USED", "NODE", "STATE"), rows)
+    for volume in volumes:
         if volume.problem:
             print(volume.problem)
         elif volume.error:
-            print(f"the last move of volume {volume.name} failed: {volume.error}")
+            print(f"the last move or resize of volume {volume.name} failed: {volume.error}")
+    print_pending(session, "volumes")
     for report in volume_backups.fetch_reports(session) if volumes else ():
         volume_backups.print_notes(report)
 
 
-def _location(volume: AppVolume | None) -> tuple[str, str]:
-    """Return the NODE and STATE columns."""
-    if volume is None or volume.state == "new":
-        return "none yet", ""
+def _columns(volume: AppVolume, stored_bytes: int) -> tuple[str, str, str, str]:
+    """Return the SIZE, USED, NODE and STATE columns."""
+    size_bytes, usage = volume.size_bytes or stored_bytes, volume.usage
+    size = format_size(size_bytes) if size_bytes else ""
+    if volume.state == "new":
+        return size, "", "none yet", ""
+    used = f"{output.format_bytes(usage.used_bytes)} ({usage.used_percent}%)" if usage else ""
+    if usage and usage.inodes_used_percent > max(usage.used_percent, _INODES_SHOWN_PERCENT):
+        used += f", {usage.inodes_used_percent}% of inodes"
     state = "unavailable" if volume.state == "ready" and volume.node_state != "up" else volume.state
-    return f"{volume.host_id} ({volume.node_state})", f"moving to {volume.moving_to}" if volume.moving_to else state
+    activity = f"moving to {volume.moving_to}" if volume.moving_to else "growing" if volume.growing_to_bytes else ""
+    return size, used, f"{volume.host_id} ({volume.node_state})", activity or state
 
 
 @group.command("add", example="flynn volume add data:/data")
@@ -91,6 +105,20 @@ def remove(session: Session, name: str) -> None:
     again.
     """
     patch_config(session, ConfigPatch(volume=VolumeEdit(name=name, removes=True)))
+
+
+@group.command("resize", example="flynn volume resize data 20G")
+@click.argument("name")
+@click.argument("size", help="New capacity, such as 20G. A volume cannot shrink.")
+@click.option("--stop", "may_stop_jobs", is_flag=True, help="Stop the volume's jobs meanwhile, if its node needs that.")
+@with_app
+def resize(session: Session, name: str, size: str, may_stop_jobs: bool) -> None:
+    """Enlarge a volume.
+
+    The volume grows while it is in use, if its node's kernel allows that. A release with the new size is then deployed.
+    """
+    new = VolumeResize(size_bytes=parse_size_bytes(size), may_stop_jobs=may_stop_jobs)
+    patch_config(session, ConfigPatch(volume_size=VolumeSizeEdit(name=name, resize=new)))
 
 
 @group.command("move", example="flynn volume move data node2")

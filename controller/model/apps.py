@@ -103,6 +103,17 @@ class App(msgspec.Struct, frozen=True, kw_only=True):
 AppState = Literal["new", "deploying", "up", "degraded", "down", "stopped", "asleep", "maintenance"]
 
 
+class PendingSetting(msgspec.Struct, frozen=True, kw_only=True):
+    """A setting that is stored but not yet in effect, and the command that applies it.
+
+    `kind` is `variables`, `links` or `volumes`.
+    """
+
+    kind: str
+    message: str
+    command: str
+
+
 class AppStatus(App, frozen=True, kw_only=True):
     """An app with its state and its best URL, which is empty if it has no HTTP route.
 

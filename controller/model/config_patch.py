@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
 
+from controller.model.volumes import VolumeResize
 from discovery.wire.limits import LineStr, Metadata, NameStr, TextStr, max_entries, max_items
 
 if TYPE_CHECKING:
@@ -78,6 +79,13 @@ class VolumeEdit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     removes: bool = False
 
 
+class VolumeSizeEdit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Enlarge a volume on its node, and then store the size in every process type that mounts it."""
+
+    name: NameStr
+    resize: VolumeResize
+
+
 class PlacementEdit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Change where a process type runs. A tag with an empty value is removed. `None` keeps the mode."""
 
@@ -129,6 +137,7 @@ class ConfigPatch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     port: PortEdit | None = None
     health_check: HealthCheckEdit | None = None
     volume: VolumeEdit | None = None
+    volume_size: VolumeSizeEdit | None = None
     placement: Annotated[dict[str, PlacementEdit], max_entries(64)] = {}
     redeploy: Redeploy | None = None
     link: LinkEdit | None = None

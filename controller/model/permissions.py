@@ -151,6 +151,7 @@ class Permission(StrEnum):
     """Connect to the app's resources, and to any port inside its jobs. A debugger's port runs any code."""
     VOLUME_MOVE = auto()
     VOLUME_READ = auto()
+    VOLUME_RESIZE = auto()
     VOLUME_WRITE = auto()
     WEBHOOK_READ = auto()
     WEBHOOK_WRITE = auto()
@@ -287,6 +288,7 @@ _PERMISSIONS_BY_ROLE: dict[AccessRole, set[Permission]] = {
         Permission.SCHEDULE_WRITE,
         Permission.SOURCE_UPLOAD,
         Permission.TUNNEL_OPEN,
+        Permission.VOLUME_RESIZE,
     },
 }
 """The permissions that each role adds. Every other permission needs the admin role."""

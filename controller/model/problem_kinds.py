@@ -11,6 +11,7 @@ PROBLEM_KINDS: dict[str, ProblemSeverity] = {
     "app-down": "critical",
     "app-failing": "critical",
     "app-suspended": "warning",
+    "app-volume": "warning",
     "app-waiting": "warning",
     "backup-failed": "warning",
     "backup-single-copy": "warning",

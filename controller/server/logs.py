@@ -16,7 +16,7 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextman
 from controller.state.fleet.hosts import HostTracker, TrackedHost
 from discovery import clock
 from discovery.wire.errors import ServiceError
-from hostd.types import LogLine, LogSearch, LogTail
+from hostd.types import ALL_TIME, LogLine, LogPeriod, LogSearch, LogTail
 
 log = logging.getLogger(__name__)
 _QUEUED_LINES_MAX = 4  # A line can have 1 MiB.
@@ -57,7 +57,12 @@ async def merge(sources: Sequence[tuple[float, AsyncIterator[LogLine]]]) -> Asyn
 
 
 async def history(
-    hosts: HostTracker, labels: Mapping[str, str], lines: int | None, prefix: str = "", buffer_bytes: int = 0
+    hosts: HostTracker,
+    labels: Mapping[str, str],
+    lines: int | None,
+    prefix: str = "",
+    buffer_bytes: int = 0,
+    period: LogPeriod = ALL_TIME,
 ) -> AsyncGenerator[LogLine, None]:
     """Yield a warning for each missing node, then the last `lines` lines (all if `None`), oldest first.
 
@@ -82,7 +87,7 @@ async def history(
     async def read(host: TrackedHost) -> AsyncGenerator[LogLine, None]:
         with noting_failure(host):
             async with aclosing(
-                host.client.logs(labels, lines=lines, prefix=prefix, buffer_bytes=buffer_bytes)
+                host.client.logs(labels, lines=lines, prefix=prefix, buffer_bytes=buffer_bytes, period=period)
             ) as stream:
                 async for line in stream:
                     yield line
@@ -125,13 +130,18 @@ async def search_page(hosts: HostTracker, labels: Mapping[str, str], search: Log
 
 @asynccontextmanager
 async def follow(
-    hosts: HostTracker, labels: Mapping[str, str], lines: int | None, prefix: str = "", buffer_bytes: int = 0
+    hosts: HostTracker,
+    labels: Mapping[str, str],
+    lines: int | None,
+    prefix: str = "",
+    buffer_bytes: int = 0,
+    period: LogPeriod = ALL_TIME,
 ) -> AsyncIterator[AsyncIterator[LogLine]]:
     """Open an endless stream of stored and new lines, including those of jobs and hosts that appear later."""
     queue: asyncio.Queue[LogLine] = asyncio.Queue(_QUEUED_LINES_MAX)
     async with asyncio.TaskGroup() as group:
         follower = group.create_task(
-            _follow_hosts(hosts, labels, lines, prefix, buffer_bytes, queue=queue, group=group)
+            _follow_hosts(hosts, labels, lines, prefix, buffer_bytes, period, queue=queue, group=group)
         )
         try:
             yield _drain(queue)
@@ -150,6 +160,7 @@ async def _follow_hosts(
     lines: int | None,
     prefix: str,
     buffer_bytes: int,
+    period: LogPeriod,
     *,
     queue: asyncio.Queue[LogLine],
     group: asyncio.TaskGroup,
@@ -167,7 +178,12 @@ async def _follow_hosts(
             for id, host in hosts.by_id.items():
                 if id not in tasks or tasks[id].done():
                     stream = host.client.logs(
-                        labels, follow=True, lines=0 if id in tasks else lines, prefix=prefix, buffer_bytes=buffer_bytes
+                        labels,
+                        follow=True,
+                        lines=0 if id in tasks else lines,
+                        prefix=prefix,
+                        buffer_bytes=buffer_bytes,
+                        period=period,
                     )
                     tasks[id] = group.create_task(_follow_host(host, stream, queue))
             await hosts.notifier.wait(version, _HOST_POLL_INTERVAL_S)

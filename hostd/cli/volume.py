@@ -72,7 +72,7 @@ def remove_volume(target: DaemonTarget, volume: str) -> None:
 @click.argument("size_mib", type=int, metavar="MIB")
 @click.pass_obj
 def resize_volume(target: DaemonTarget, volume: str, size_mib: int) -> None:
-    """Grow an unused volume, or set its size limit."""
+    """Grow a volume, or set the size limit of an unused one."""
     if not VOLUME_MIN_BYTES <= size_mib * MIB <= VOLUME_MAX_BYTES:
         hint = f"use {VOLUME_MIN_BYTES // MIB} to {VOLUME_MAX_BYTES // MIB} MiB"
         raise Invalid(f"invalid volume size {size_mib} MiB", hint=hint)

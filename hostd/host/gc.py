@@ -2,13 +2,13 @@
 
 A regular collection removes, once they are old enough:
 
-- the records and logs of ended jobs,
+- the records and logs of ended jobs (`hostd.jobs.retention`),
 - unpacked layers that no job or stored image needs,
 - blobs that no image references.
 
-Above the high watermark, layers are removed regardless of age, and ended jobs after ten minutes. Then unused images are
-removed, least recently used first, until usage is below the low watermark. Platform images, volumes and snapshots are
-never removed. The watermarks follow kubelet's image garbage collection (85 %).
+Above the high watermark, layers are removed regardless of age, and the logs of ended jobs get less space. Then unused
+images are removed, least recently used first, until usage is below the low watermark. Platform images, volumes and
+snapshots are never removed. The watermarks follow kubelet's image garbage collection (85 %).
 
 A dry run uses the same selection. The layers of launches in progress are checked last, on the event loop, immediately
 before removal. Each removal begins with a rename or an index update, so a crash leaves no partial object in use.
@@ -27,7 +27,8 @@ from discovery import clock
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import Supervisor
 from hostd.config import HostdConfig
-from hostd.jobs.jobs import JobManager, expired_job_ids, needs_restart
+from hostd.jobs.jobs import JobManager, needs_restart
+from hostd.jobs.retention import RetentionPolicy, expired_job_ids
 from hostd.node import self_update
 from hostd.runtime.storage.manager import StorageStep
 from hostd.types import TERMINAL_JOB_STATUSES, DiskUsageEntry, RemovedObject
@@ -41,7 +42,8 @@ BLOB_RETENTION_S = 3600.0
 """The retention time of a blob after it was uploaded or requested. The image that references it may arrive later."""
 _SLUG_AND_GIT_VOLUMES = ("blobstore", "gitreceive")
 PRESSURE_RETENTION_S = 600.0
-"""The retention time of an ended job under disk pressure, when an operator most needs its log."""
+"""The minimum age of an ended job under disk pressure, when an operator most needs its log."""
+PRESSURE_LOG_DIVISOR = 8
 _BLOCK_BYTES = 512
 
 
@@ -129,19 +131,28 @@ class DiskCollector:
         return removed_objects
 
     async def _gc_ended_jobs(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[RemovedObject]:
-        keep_count, keep_s = (
-            (0, PRESSURE_RETENTION_S)
-            if has_disk_pressure
-            else (self._config.ended_job_retention_count, self._config.ended_job_retention_s)
+        config = self._config
+        policy = RetentionPolicy(
+            min_age_s=PRESSURE_RETENTION_S if has_disk_pressure else config.ended_job_retention_s,
+            max_age_s=config.ended_job_max_age_s,
+            job_count=config.ended_job_retention_count,
+            log_bytes=config.ended_job_log_bytes // (PRESSURE_LOG_DIVISOR if has_disk_pressure else 1),
         )
-        expired_ids = expired_job_ids(self._jobs.records, now_s=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
-        removed_objects = [
-            RemovedObject(kind="logs", name=job_id, size_bytes=tree_bytes(self._jobs.logs.directory(job_id)))
-            for job_id in expired_ids
+        jobs = [
+            record.job
+            for record in self._jobs.records
+            if record.job.status in TERMINAL_JOB_STATUSES and not needs_restart(record)
         ]
-        if not is_dry_run and expired_ids:
-            await self._jobs.remove_expired(keep_count=keep_count, keep_s=keep_s)
-        return removed_objects
+        log_bytes = await asyncio.to_thread(
+            lambda: {job.spec.id: tree_bytes(self._jobs.logs.directory(job.spec.id)) for job in jobs}
+        )
+        # Measuring took time, in which a job may have been removed and its ID reused.
+        current_jobs = {record.job.spec.id: record.job for record in self._jobs.records}
+        jobs = [job for job in jobs if current_jobs.get(job.spec.id) is job]
+        expired_ids = sorted(expired_job_ids(jobs, log_bytes, policy, now_s=clock.now_s()))
+        if not is_dry_run:
+            await self._jobs.remove_ended(expired_ids)
+        return [RemovedObject(kind="logs", name=job_id, size_bytes=log_bytes[job_id]) for job_id in expired_ids]
 
     def _needed_layers(self) -> set[str]:
         """Return the layer digests of all jobs that are active or due for a restart, and of installed releases."""

@@ -71,11 +71,21 @@ class VolumeService:
             name=name, path=path, used_by=users, size_bytes=size_bytes, app=app, is_placeholder=is_placeholder
         )
 
+    async def with_usage(self, volume: Volume) -> Volume:
+        """Return a volume with its usage, if that can be measured."""
+        usage = await asyncio.to_thread(self.store.usage, volume.name) if volume.size_bytes else None
+        return msgspec.structs.replace(volume, usage=usage or msgspec.UNSET)
+
     async def resize(self, name: str, size_bytes: int) -> Volume:
-        """Grow an unused volume. Raises `Unavailable` if this host cannot mount file system images."""
+        """Grow a volume. Raises `Unavailable` if this host cannot mount file system images."""
         if self._storage.disks.unavailable_reason:
             raise Unavailable(f"this host cannot limit volume sizes: {self._storage.disks.unavailable_reason}")
-        await asyncio.to_thread(self.store.resize, name, size_bytes)
+        try:
+            async with self._storage.snapshot_lock:
+                await run_to_completion(self.store.resize, name, size_bytes)
+        except OSError as error:
+            error_class = HostFull if error.errno == errno.ENOSPC else Internal
+            raise error_class(f"cannot enlarge volume {name}: {error.strerror}", hint="run `hostd doctor`") from error
         return self.get(name)
 
     async def snapshot(self, name: str, snapshot: str, *, may_freeze: bool) -> VolumeSnapshot:

@@ -14,7 +14,6 @@ import asyncio
 import contextlib
 import logging
 import secrets
-from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import partial
 
@@ -46,7 +45,6 @@ SHUTDOWN_DRAIN_S = 1.0
 _CONCURRENT_STOPS_MAX = 8
 _RESUME_TIMEOUT_S = 2.0
 """The time that a resumed job waits for the launch of the previous one."""
-ENDED_SPECS_MAX_BYTES = 32 * 1024 * 1024
 _RESTART_TASK = "job restart"
 _ID_PREFIX_LENGTH_MAX = 54
 _LOST_OUTPUT_MESSAGE = "the job ended during recovery; its output from while hostd and the spawner were down is lost"
@@ -80,24 +78,6 @@ def resume_order(record: JobRecord) -> int:
 def successor_id(record: JobRecord, token: str) -> str:
     """Return the ID for a job's successor: the first ID of the restart chain, followed by `token`."""
     return f"{(record.first_job_id or record.job.spec.id)[:_ID_PREFIX_LENGTH_MAX]}-{token}"
-
-
-def expired_job_ids(records: Iterable[JobRecord], *, now_s: float, keep_count: int, keep_s: float) -> list[str]:
-    """Return the IDs of ended jobs that are neither among the newest `keep_count` nor younger than `keep_s`.
-
-    The jobs of one app also expire beyond `ENDED_SPECS_MAX_BYTES`, because every controller holds them in memory.
-    """
-    ended_records = [
-        record for record in records if record.job.status in TERMINAL_JOB_STATUSES and not needs_restart(record)
-    ]
-    ended_records.sort(key=lambda record: record.job.ended_at, reverse=True)
-    expired_ids, bytes_by_app = [], Counter[str]()
-    for index, job in enumerate(record.job for record in ended_records):
-        if app_id := job.spec.labels.get("app", ""):
-            bytes_by_app[app_id] += len(msgspec.json.encode(job.spec))
-        if (index >= keep_count and now_s - job.ended_at > keep_s) or bytes_by_app[app_id] > ENDED_SPECS_MAX_BYTES:
-            expired_ids.append(job.spec.id)
-    return expired_ids
 
 
 class JobManager:
@@ -432,12 +412,11 @@ class JobManager:
         run = self._runs.get(job_id)
         return LimitEvents() if run is None else run.limit_events
 
-    async def remove_expired(self, *, keep_count: int, keep_s: float) -> None:
-        """Remove the jobs selected by `expired_job_ids`, and their logs."""
-        expired_ids = expired_job_ids(self.records, now_s=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
-        for job_id in expired_ids:
+    async def remove_ended(self, job_ids: Collection[str]) -> None:
+        """Remove ended jobs and their logs, with one write."""
+        for job_id in job_ids:
             self.logs.remove(job_id)
-        await self.records.remove(expired_ids)
+        await self.records.remove(job_ids)
 
     def refuse_all(self, reason: str) -> None:
         """Stop starting and restarting jobs. Further requests fail with `reason`."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from hostd.logs.lines import LINE_MAX_BYTES
-from hostd.logs.reader import LogReader, start_at_time, start_of_tail
+from hostd.logs.reader import END_OF_LOG, LogReader, start_at_time, start_of_tail
 from hostd.logs.writer import SEGMENT_BYTES, JobLog
 
 T = TypeVar("T")
@@ -85,6 +85,7 @@ class LogManager:
         start_time_s: float = 0.0,
         lines: int | None = None,
         stream: int | None = None,
+        until_position: int = END_OF_LOG,
     ) -> int:
         """Return the position at which to start reading. The latest of the given bounds applies.
 
@@ -94,12 +95,13 @@ class LogManager:
             start_time_s: A time in seconds since the epoch, or 0 for no bound.
             lines: The number of lines from the end, or `None` for all.
             stream: Count only this stream's lines.
+            until_position: Count only the lines before this position.
         """
         directory = self.directory(job_id)
         if start_time_s > 0:
             from_position = max(from_position, start_at_time(directory, start_time_s))
         if lines is not None:
-            from_position = max(from_position, start_of_tail(directory, lines, stream))
+            from_position = max(from_position, start_of_tail(directory, lines, stream, until_position))
         return from_position
 
     def reader(
@@ -111,13 +113,23 @@ class LogManager:
         start_time_s: float = 0.0,
         lines: int | None = None,
         stream: int | None = None,
+        end_time_s: float = 0.0,
         line_max_bytes: int = LINE_MAX_BYTES,
     ) -> LogReader:
-        """Return a line reader that starts at `start_position`."""
-        position = self.start_position(
-            job_id, from_position=from_position, start_time_s=start_time_s, lines=lines, stream=stream
+        """Return a line reader that starts at `start_position`, and ends before `end_time_s` unless that is 0."""
+        directory = self.directory(job_id)
+        end = start_at_time(directory, end_time_s) if end_time_s > 0 else END_OF_LOG
+        start = self.start_position(
+            job_id,
+            from_position=from_position,
+            start_time_s=start_time_s,
+            lines=lines,
+            stream=stream,
+            until_position=end,
         )
-        return LogReader(self.directory(job_id), job_id, labels, from_position=position, line_max_bytes=line_max_bytes)
+        return LogReader(
+            directory, job_id, labels, from_position=start, until_position=end, line_max_bytes=line_max_bytes
+        )
 
     async def follow(self, job_id: str, read: Callable[[], T]) -> AsyncIterator[T]:
         """Yield the non-empty results of `read`, waiting for new output between them, until the log ends."""

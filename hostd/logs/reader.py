@@ -32,7 +32,7 @@ from hostd.logs.segments import (
 )
 from hostd.types import LogLine
 
-_END_OF_LOG = 2**62
+END_OF_LOG = 2**62
 
 
 class FileRange(NamedTuple):
@@ -79,7 +79,7 @@ class LogCursor:
         fragment = LogFragment(record.stream, record.kind, record.timestamp_us / 1e6, begin, end, b"")
         return FileRange(fragment, segment.data_file(), begin - segment.first_position, end - begin)
 
-    def read(self, until: int = _END_OF_LOG, max_bytes: int = READ_BYTES) -> list[LogFragment]:
+    def read(self, until: int = END_OF_LOG, max_bytes: int = READ_BYTES) -> list[LogFragment]:
         """Return fragments with up to `max_bytes` bytes, or none at the end of the log or at position `until`.
 
         The files are closed at the end of the log, because a node may have thousands of idle followers.
@@ -153,7 +153,7 @@ class LogCursor:
 
 
 class LogReader:
-    """Reads a job's log as lines, starting at position `from_position`. `line_max_bytes` bounds its buffers."""
+    """Reads a job's log as lines, between two positions. `line_max_bytes` bounds its buffers."""
 
     def __init__(
         self,
@@ -162,6 +162,7 @@ class LogReader:
         labels: Mapping[str, str],
         *,
         from_position: int = 0,
+        until_position: int = END_OF_LOG,
         line_max_bytes: int = LINE_MAX_BYTES,
     ) -> None:
         self._line_max_bytes = line_max_bytes
@@ -172,6 +173,7 @@ class LogReader:
         """The amount of output that rotation removed before this reader reached it."""
         self._cursor = LogCursor(directory, from_position)
         self._from_position = from_position
+        self._until_position = until_position
         self._assembler: LineAssembler | None = None
 
     def close(self) -> None:
@@ -185,7 +187,7 @@ class LogReader:
             self._assembler = LineAssembler(self._line_max_bytes)
             for fragment in unfinished_lines(self.directory, self._from_position):
                 blocks += self._assembler.feed(fragment)
-        while not blocks and (fragments := self._cursor.read(max_bytes=self._line_max_bytes // 4)):
+        while not blocks and (fragments := self._cursor.read(self._until_position, self._line_max_bytes // 4)):
             for fragment in fragments:
                 if fragment.kind == KIND_DROPPED:
                     self.dropped_bytes += fragment.end - fragment.start
@@ -286,14 +288,14 @@ def _blocks_reversed(segment: Segment, chunk: DataChunk) -> Iterator[bytes]:
         end = begin
 
 
-def start_of_tail(directory: Path, line_count: int, stream: int | None = None) -> int:
-    """Return the position where the last `line_count` lines start, or 0 if there are no more than that.
+def start_of_tail(directory: Path, line_count: int, stream: int | None = None, until: int = END_OF_LOG) -> int:
+    """Return the position where the last `line_count` lines before `until` start, or 0 if there are no more than that.
 
     With `stream`, only that stream's lines are counted.
     """
     needed_newline_count = line_count + 1
-    for segment in _segments_before(directory, _END_OF_LOG):
-        end = segment.end
+    for segment in _segments_before(directory, until):
+        end = min(segment.end, until)
         whole_segment = DataChunk(
             segment.first_position, end, IndexRecord(0, segment.first_position, 0, KIND_OUTPUT, 0)
         )
@@ -319,7 +321,7 @@ def _newline_from_end(block: bytes, count: int) -> int:
 
 def end_of_log(directory: Path) -> int:
     """Return the position after the last byte."""
-    return max((segment.end for segment in _segments_before(directory, _END_OF_LOG)), default=0)
+    return max((segment.end for segment in _segments_before(directory, END_OF_LOG)), default=0)
 
 
 def start_at_time(directory: Path, start_time_s: float) -> int:

@@ -34,7 +34,7 @@ from discovery import clock
 from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.attach import frames
-from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, ServiceError, Unavailable
+from discovery.wire.errors import AlreadyExists, Conflict, Internal, Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.http.server import (
     RESPONSE_SENT,
     Endpoint,
@@ -93,6 +93,7 @@ from hostd.types import (
     UsageSums,
     Volume,
     VolumeSource,
+    VolumeUsage,
     parse_volume_name,
     redact_secrets,
 )
@@ -121,6 +122,10 @@ class FakeHost:
         }
         self.volumes: set[str] = set()
         self.placeholders: set[str] = set()
+        self.volume_sizes: dict[str, int] = {}
+        self.used_volume_bytes: dict[str, int] = {}
+        self.can_grow_mounted_volumes = True
+        self.resize_error = ""
         self.has_stuck_volumes = False
         self.unpacked_layers: list[tuple[LayerRef, ...]] = []
         self.pulls: list[VolumeSource] = []
@@ -270,6 +275,9 @@ class FakeHost:
         used_ports = {number for job in self._active_jobs() for number in job.ports} - shared_ports
         if fixed_ports & used_ports:
             raise PortTaken(f"port {min(fixed_ports & used_ports)} is taken")
+        for mount in spec.volumes:
+            if mount.name not in self.volumes - self.placeholders:
+                self.volume_sizes[mount.name] = mount.size_bytes
         self.volumes |= volume_names
         self.placeholders -= volume_names
         return tuple(
@@ -353,6 +361,7 @@ class FakeHost:
             ("GET", "/volumes/{name}", self.get_volume, None),
             ("PUT", "/volumes/{name}", self.reserve_volume, None),
             ("PUT", "/volumes/{name}/content", self.put_volume, bytes),
+            ("POST", "/volumes/{name}/resize", self.resize_volume, None),
             ("POST", "/volumes/{name}/rename", self.rename_volume, None),
             ("POST", "/volumes/{name}/pull", self.pull_volume, VolumeSource),
             ("POST", "/volumes/{name}/clone", self.clone_volume, NewVolumeClone),
@@ -599,22 +608,46 @@ class FakeHost:
             discovery="",
         )
 
-    def _volume(self, name: str) -> Volume:
+    def _volume(self, name: str, *, has_usage: bool = False) -> Volume:
         if name not in self.volumes:
             raise NotFound(f"no volume {name}")
         users = tuple(job.spec.id for job in self._active_jobs() for mount in job.spec.volumes if mount.name == name)
         parsed_name = parse_volume_name(name)
         app = parsed_name.app if parsed_name else ""
-        return Volume(name=name, path="", used_by=users, app=app, is_placeholder=name in self.placeholders)
+        size_bytes, used_bytes = self.volume_sizes.get(name, 0), self.used_volume_bytes.get(name, 0)
+        usage = VolumeUsage(
+            used_bytes=used_bytes,
+            available_bytes=size_bytes - used_bytes,
+            used_percent=100 * used_bytes // max(1, size_bytes),
+            inodes_used_percent=0,
+        )
+        return Volume(
+            name=name,
+            path="",
+            used_by=users,
+            app=app,
+            is_placeholder=name in self.placeholders,
+            size_bytes=size_bytes,
+            usage=usage if has_usage and size_bytes else msgspec.UNSET,
+        )
+
+    async def resize_volume(self, request: RequestContext) -> Volume:
+        name = request.path["name"]
+        if self._volume(name).used_by and not self.can_grow_mounted_volumes:
+            raise VolumeInUse("the kernel refuses to enlarge a mounted file system")
+        if self.resize_error:
+            raise Internal(self.resize_error)
+        self.volume_sizes[name] = max(self._volume(name).size_bytes, request.query_int("size_bytes", 0))
+        return self._volume(name)
 
     async def unpack_layers(self, request: RequestContext) -> None:
         self.unpacked_layers.append(request.body.layers)
 
-    async def list_volumes(self, _: RequestContext) -> list[Volume]:
-        return [self._volume(name) for name in sorted(self.volumes)]
+    async def list_volumes(self, request: RequestContext) -> list[Volume]:
+        return [self._volume(name, has_usage=request.query_flag("usage")) for name in sorted(self.volumes)]
 
     async def get_volume(self, request: RequestContext) -> Volume:
-        return self._volume(request.path["name"])
+        return self._volume(request.path["name"], has_usage=request.query_flag("usage"))
 
     async def reserve_volume(self, request: RequestContext) -> None:
         name = admission.check_volume_name(request.path["name"])

@@ -12,7 +12,9 @@ import os
 import signal
 import tarfile
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -539,6 +541,24 @@ async def test_reserved_volume_is_a_placeholder_until_its_first_mount(host: Host
     volume = await host.client.get_volume(VOLUME)
     assert (volume.is_placeholder, volume.used_by) == (False, ("db",))
     assert await host.client.volumes() == [volume]
+
+
+async def test_volume_with_a_size_is_measured_and_grows_but_never_shrinks(host: HostUnderTest) -> None:
+    await host.client.reserve_volume(VOLUME)
+    await host.run("db", "exit", volumes=(VolumeMount(name=VOLUME, path="/data", size_bytes=2**26),))
+
+    async def resize(size_bytes: int) -> bool:
+        with suppress(VolumeInUse):  # The unmount follows the job's end.
+            await host.client.resize_volume(VOLUME, size_bytes)
+            return True
+        return False
+
+    for size_bytes in (2**27, 2**26):
+        await async_wait_until("the volume is resized", partial(resize, size_bytes))
+        volume = await host.client.measure_volume(VOLUME, timeout_s=5)
+        assert volume.usage
+        assert (volume.size_bytes, volume.usage.used_percent) == (2**27, 0)
+    assert not (await host.client.get_volume(VOLUME)).usage
 
 
 async def test_mounted_volume_cannot_be_removed_renamed_or_replaced(host: HostUnderTest) -> None:

@@ -30,6 +30,7 @@ from hostd.types import (
     MIB,
     VOLUME_MIN_BYTES,
     DiskUsageEntry,
+    LogPeriod,
     RemovedObject,
     Stats,
     VolumeMount,
@@ -155,7 +156,7 @@ async def test_volume_is_pulled_from_a_member_or_imported(stand_in: StandInNode)
 
 @pytest.mark.parametrize(("shutdown", "stops_jobs"), [("/shutdown", False), ("/shutdown?jobs", True)])
 async def test_query_options_select_what_the_host_does(stand_in: StandInNode, shutdown: str, stops_jobs: bool) -> None:
-    stand_in.configure(cache_dir=stand_in.directory / "cache")
+    stand_in.configure(cache_dir=stand_in.directory / "cache", ended_job_retention_count=0)
     context, path = await open_host(stand_in), stand_in.directory / "real.sock"
     daemon = HostDaemon(context, await open_supervisor(stand_in))
     await stand_in.enter_closing(daemon.fence)
@@ -210,6 +211,28 @@ async def test_merged_log_is_ordered_and_filtered_before_its_tail_is_taken(stand
     ):
         batches = MergedLog(jobs, {}, count, selected_stream, prefix).read()
         assert [line.text async for batch in batches for line in batch] == expected.split()
+
+
+async def test_merged_log_starts_and_ends_at_a_time_before_its_tail_is_taken(stand_in: StandInNode) -> None:
+    jobs = await open_jobs(stand_in, await open_host(stand_in))
+    for job_id in "ab":
+        await jobs.records.add(make_job(job_id, "done"))
+    times_ms = []
+    for number in range(6):
+        times_ms.append(int(clock.now_s() * 1000))
+        step_wall_clock(10)
+        jobs.logs.open("ab"[number % 2]).append(1, b"%d\n" % number)
+        step_wall_clock(10)
+    jobs.logs.close()
+    for count, period, expected in (
+        (None, LogPeriod(since_ms=times_ms[4]), "45"),
+        (None, LogPeriod(times_ms[1], times_ms[4]), "123"),
+        (1, LogPeriod(until_ms=times_ms[3]), "2"),
+        (5, LogPeriod(times_ms[2], times_ms[4]), "23"),
+        (1, LogPeriod(until_ms=times_ms[0]), ""),
+    ):
+        batches = MergedLog(jobs, {}, count, None, period=period).read()
+        assert [line.text async for batch in batches for line in batch] == list(expected)
 
 
 @pytest.mark.parametrize(("buffer_bytes", "part_bytes"), [(0, MIB), (MIB, MIB // 4), (1, LOG_BUFFER_MIN_BYTES)])

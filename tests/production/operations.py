@@ -280,6 +280,14 @@ def move_volume(operator: ClusterOperator, choice: int) -> None:
     operator.run(f"flynn volume move uploads {target.name}")
 
 
+@operation(2)
+def resize_volume(operator: ClusterOperator, _: int) -> None:
+    size_mib = operator.query("flynn volume")[0]["size_bytes"] // 2**20 + 128
+    operator.deploy(f"flynn volume resize uploads {size_mib}M --stop", {})
+    df_mib = int(operator.run("flynn exec web -- df -m --output=size /data").output.split()[-1])
+    operator.require(df_mib > 0.93 * size_mib, "data", f"the volume has {df_mib} MiB instead of {size_mib}")
+
+
 @operation(1)
 def drain_node(operator: ClusterOperator, choice: int) -> None:
     name = _nodes_by_role(operator)[choice].name

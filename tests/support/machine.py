@@ -79,6 +79,11 @@ def _is_on_block_device(path: str) -> bool:
     return source.startswith("/dev/")
 
 
+def _has_capability(number: int) -> bool:
+    effective = Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0]
+    return bool(int(effective, 16) >> number & 1)
+
+
 def _kernel_version() -> tuple[int, ...]:
     return tuple(int(number) for number in re.findall(r"\d+", os.uname().release)[:2])
 
@@ -147,6 +152,7 @@ X86_64 = MachineFact("needs x86_64", lambda: os.uname().machine == "x86_64")
 CGROUP_V1 = MachineFact("needs cgroup v1", lambda: cgroup_version() == 1)
 CGROUP_V2_MOUNT = MachineFact("needs a cgroup v2 mount", lambda: bool(_mount_points("cgroup2")))
 LOOP_EXT4 = MachineFact("needs loop devices and ext4", _has_loop_devices_and_ext4)
+CAP_SYS_RESOURCE = MachineFact("needs CAP_SYS_RESOURCE", lambda: _has_capability(24))
 XFS = MachineFact("needs XFS in the kernel", lambda: _has_file_system("xfs"))
 BTRFS = MachineFact("needs Btrfs in the kernel", lambda: _has_file_system("btrfs"))
 VAR_TMP_ON_DISK = MachineFact("needs /var/tmp on a block device", lambda: _is_on_block_device("/var/tmp"))

@@ -49,7 +49,7 @@ from controller.admin.bootstrap.dashboard import release_names
 from controller.admin.bootstrap.steps import BootstrapManifest, DeployDashboard, GenRandom, SecretStep
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.admin.rotate import configure_clis
-from controller.cli.resources.engines import parse_restore_time
+from controller.cli.options import parse_restore_time
 from controller.model.apps import App, is_system
 from controller.state.dashboard import DASHBOARD
 from controller.state.drill import is_drill as is_cluster_a_drill

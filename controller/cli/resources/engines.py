@@ -14,7 +14,6 @@ import re
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +21,7 @@ import click
 
 from controller.cli import output
 from controller.cli.job import attach_to_job
-from controller.cli.options import json_option, with_app, yes_option
+from controller.cli.options import json_option, parse_restore_time, with_app, yes_option
 from controller.cli.resources import backups, operations, transfer
 from controller.cli.resources.backups import resource_option
 from controller.cli.resources.selection import ENGINES, DatabaseEngine, app_name, find_resource
@@ -37,33 +36,7 @@ from discovery.kit.cli import CliCommand, CliGroup, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, ServiceError
 
 SOURCE_URL_VARIABLE = "FLYNN_SOURCE_URL"
-_SECONDS_PER_UNIT = {"second": 1, "minute": 60, "hour": 3600, "day": 86400}
-_AGE_PATTERN = re.compile(r"([0-9]{1,6}) ?([a-z]+?)s? ago")
 _URL_PATTERN = re.compile(r"[a-z][a-z0-9+]*://[!-~]+")
-
-
-def parse_restore_time(text: str, now_s: float) -> tuple[float, bool]:
-    """Parse `latest`, an age such as `10m ago`, or an ISO 8601 time. Raises `Invalid`.
-
-    Return the Unix time (0 for `latest`), and whether UTC was assumed because the time had no zone.
-    """
-    if text == "latest":
-        return 0, False
-    target_at, is_zone_assumed = 0.0, False
-    if match := _AGE_PATTERN.fullmatch(text):
-        for unit, unit_s in _SECONDS_PER_UNIT.items():
-            if unit.startswith(match[2]):
-                target_at = now_s - int(match[1]) * unit_s
-    else:
-        try:
-            moment = datetime.fromisoformat(re.sub(r" ?UTC$", "Z", text))
-            target_at, is_zone_assumed = moment.replace(tzinfo=moment.tzinfo or UTC).timestamp(), not moment.tzinfo
-        except ValueError:
-            target_at = 0
-    if target_at <= 0:
-        hint = "use a time such as 2026-11-23T08:15:00+01:00, an age such as '10m ago', or latest"
-        raise Invalid(f"invalid time {text[:60]!r}", hint=hint)
-    return target_at, is_zone_assumed
 
 
 def read_source_url() -> str:

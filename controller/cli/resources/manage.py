@@ -7,6 +7,7 @@ import click
 from controller.cli import completion, output
 from controller.cli.log import line_prefix
 from controller.cli.options import json_option, with_app, with_cluster, yes_option
+from controller.cli.pending import print_pending
 from controller.cli.resources import operations
 from controller.cli.resources.operations import poll, run_command
 from controller.cli.resources.selection import ENGINES, app_name, find_resource
@@ -74,6 +75,8 @@ def list_resources(session: Session, show_all: bool, is_json: bool) -> None:
     for resource in resources:
         if resource.state in ("unavailable", "failed") and resource.message:
             print(f"{resource.name}: {resource.message}")
+    if not show_all:
+        print_pending(session, "variables")
 
 
 @group.command("add", example="flynn resource add postgres")

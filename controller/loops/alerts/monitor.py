@@ -203,7 +203,7 @@ class ProblemMonitor:
         if problem.kind in _VOLUME_DEPENDENT_KINDS:
             volumes = self._informers.of(VOLUMES)
             for volume in filter(None, map(volumes.last_known.get, volumes.names_of(problem.app_id))):
-                causes.add(problems.MOVE_CAUSE if volume.move else node_cause(volume.host_id))
+                causes.add(problems.MOVE_CAUSE if volume.is_offline else node_cause(volume.host_id))
         if problem.kind in _NODE_DEPENDENT_KINDS:
             causes.update(map(node_cause, [*self._hosts.down_nodes(), *self._hosts.draining_nodes()]))
         return causes

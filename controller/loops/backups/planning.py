@@ -136,7 +136,7 @@ def _is_lost(observed: VolumePlanningInput, volume: VolumeRecord, grace_s: float
 
 def _is_backup_due(observed: VolumePlanningInput, name: str, status: VolumeBackupStatus) -> bool:
     policy, volume = observed.policies[name], observed.volumes.get(name)
-    if volume is not None and volume.move:  # The backup follows the move.
+    if volume is not None and volume.is_offline:  # The backup follows the move or the resize.
         return False
     if status.is_backup_requested:
         return True

@@ -1,4 +1,4 @@
-"""Locate volumes on the hosts, move them, and stop jobs that use a replaced copy. Runs in the controller leader.
+"""Locate, move and enlarge volumes, and stop jobs that use a replaced copy. Runs in the controller leader.
 
 A move has four steps. Each is idempotent, so a new leader continues where the old one stopped.
 
@@ -20,6 +20,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.model.volumes import NodeState
@@ -30,7 +31,7 @@ from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import DeadlineExceeded, NotFound, ServiceError, Unavailable
-from hostd.errors import VolumeInUse
+from hostd.errors import HostFull, VolumeInUse
 from hostd.types import (
     TERMINAL_JOB_STATUSES,
     Job,
@@ -47,6 +48,7 @@ INVENTORY_INTERVAL_S = 5.0
 IDLE_INVENTORY_INTERVAL_S = 60.0
 """How often they are listed otherwise. They are also listed whenever a host or a volume record changes."""
 POLL_INTERVAL_S = 0.2
+GROWTH_RETRY_DELAY_S = 1.0
 HOST_TIMEOUT_S = 5.0
 
 
@@ -69,11 +71,11 @@ def locate_volume(
 
 
 def _mounts_replaced_copy(job: Job, volumes: Mapping[str, VolumeRecord]) -> bool:
-    """Return whether a job has mounted a copy that is being moved or is no longer the app's volume."""
+    """Return whether a job has mounted a copy that must be offline or is no longer the app's volume."""
     for mount in job.spec.volumes:
         parsed = parse_volume_name(mount.name)
         volume = volumes.get(f"{job.spec.labels.get('app')}.{parsed.name}") if parsed else None
-        if volume and (volume.move or (volume.name_on_host, volume.host_id) != (mount.name, job.host_id)):
+        if volume and (volume.is_offline or (volume.name_on_host, volume.host_id) != (mount.name, job.host_id)):
             return True
     return False
 
@@ -93,6 +95,7 @@ class VolumeManager:
         self._supervisor = supervisor
         self._inventory_loop = supervisor.loop("volume inventory", self._check_inventory)
         self._queue = supervisor.queue("volumes", self._reconcile)
+        self._growth_queue = supervisor.queue("volume growth", self._grow)
         self._desired.subscribe(self._app_changed)
         self._hosts.subscribe_apps(supervisor, self._app_changed)
         self._hosts.subscribe_hosts(supervisor, lambda _: self.check_soon())
@@ -104,6 +107,7 @@ class VolumeManager:
     def _app_changed(self, app_id: str) -> None:
         if app_id in self._seen_volumes or self._desired.volumes_of(app_id):
             self._queue.add(app_id)
+            self._growth_queue.add(app_id)
 
     def _is_managed(self, app_id: str) -> bool:
         return app_id in self._desired.apps and not self._desired.is_held(app_id)
@@ -126,7 +130,7 @@ class VolumeManager:
     async def _stop_if_replaced(self, app_id: str, job: Job) -> None:
         if not _mounts_replaced_copy(job, await self._store.volumes(app_id)):
             return  # The job is newer than the last watch event.
-        log.info("stopping %s on %s: its volume is being moved or was replaced", job.spec.id, job.host_id)
+        log.info("stopping %s on %s: its volume must be offline or was replaced", job.spec.id, job.host_id)
         try:
             async with asyncio.timeout(HOST_TIMEOUT_S):
                 await self._hosts.stop(job.spec.id)
@@ -195,6 +199,29 @@ class VolumeManager:
         if self._hosts.node_state(host_id) != "up":
             raise Unavailable(f"node {host_id} is down")
         return self._hosts.by_id[host_id]
+
+    # Enlarging volumes
+
+    async def _grow(self, app_id: str) -> float | None:
+        """Enlarge the volumes whose records ask for it. The host refuses until `_reconcile` has stopped their jobs."""
+        await self._desired.wait_synced()
+        delay_s = None
+        for volume in list(self._desired.volumes_of(app_id).values()) if self._is_managed(app_id) else ():
+            if not volume.growing_to_bytes:
+                continue
+            error = ""
+            try:
+                if volume.has_data:  # Otherwise it was reset.
+                    await self._host(volume.host_id).client.resize_volume(volume.name_on_host, volume.growing_to_bytes)
+            except HostFull as failure:
+                error = failure.message
+            except (VolumeInUse, Unavailable, DeadlineExceeded):
+                delay_s = GROWTH_RETRY_DELAY_S
+                continue
+            except ServiceError as failure:
+                error = failure.message
+            await self._store.swap_volumes((volume, replace(volume, growing_to_bytes=UNSET, error=error)))
+        return delay_s
 
     # Moving volumes
 

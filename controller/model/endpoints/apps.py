@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.model.apps import App, AppChange, AppSetup, AppSetupResult, AppStatus, NewApp
+from controller.model.apps import App, AppChange, AppSetup, AppSetupResult, AppStatus, NewApp, PendingSetting
 from controller.model.deployments import AppRename, Deployment
 from controller.model.endpoints.base import JsonEndpoint, UrlPath
 from controller.model.endpoints.routes import URLS_QUERY
@@ -26,3 +26,6 @@ RENAME_APP = JsonEndpoint(
     "POST", UrlPath[str]("/apps/{app}/rename"), Permission.APP_RENAME, body=AppRename, response=Deployment
 )
 RESET_REPOSITORY = JsonEndpoint("DELETE", UrlPath[str]("/apps/{app}/repository"), Permission.REPOSITORY_RESET)
+LIST_PENDING_SETTINGS = JsonEndpoint(
+    "GET", UrlPath[str]("/apps/{app}/pending-settings"), Permission.RELEASE_READ, response=list[PendingSetting]
+)

@@ -6,7 +6,12 @@ from controller.model.endpoints.base import StreamEndpoint, UrlPath
 from controller.model.permissions import Permission
 from hostd.types import LogLine
 
-LINES_QUERY = {"follow": "keep streaming new lines", "lines": "start with at most this many of the most recent lines"}
+LINES_QUERY = {
+    "follow": "keep streaming new lines",
+    "lines": "start with at most this many of the most recent lines",
+    "since_ms": "show only lines written at or after this time, in milliseconds since the epoch",
+    "until_ms": "show only lines written before this time",
+}
 _LOG_QUERY = LINES_QUERY | {
     "type": "show only this process type",
     "job": "show only this job",

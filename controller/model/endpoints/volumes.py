@@ -5,10 +5,17 @@ from __future__ import annotations
 from controller.model.endpoints.base import JsonEndpoint, UrlPath
 from controller.model.permissions import Permission
 from controller.model.volume_backups import NewVolumeBackupPolicy, NewVolumeRestore, VolumeBackupReport
-from controller.model.volumes import AppVolume, MoveVolume
+from controller.model.volumes import AppVolume, MoveVolume, VolumeResize
 
 LIST_VOLUMES = JsonEndpoint(
-    "GET", UrlPath[str]("/apps/{app}/volumes"), Permission.VOLUME_READ, response=list[AppVolume]
+    "GET",
+    UrlPath[str]("/apps/{app}/volumes"),
+    Permission.VOLUME_READ,
+    response=list[AppVolume],
+    query={"usage": "add each volume's real size and usage, and the per-node volumes of global process types"},
+)
+RESIZE_VOLUME = JsonEndpoint(
+    "PUT", UrlPath[str, str]("/apps/{app}/volumes/{volume}/size"), Permission.VOLUME_RESIZE, body=VolumeResize
 )
 RESET_VOLUME = JsonEndpoint("POST", UrlPath[str, str]("/apps/{app}/volumes/{volume}/reset"), Permission.VOLUME_WRITE)
 MOVE_VOLUME = JsonEndpoint(

@@ -26,6 +26,7 @@ from controller.model.permissions import AccessTarget, Permission, check_permiss
 from controller.model.releases import NewRelease
 from controller.model.resources import ApplianceResize, NewAttachment, NewResource
 from controller.model.routes import NewRoute
+from controller.model.volumes import VolumeResize
 from controller.server.api import auditing, fork_access, suspension
 from controller.server.api.app import ENDPOINTS, call_endpoint, check_content, check_target, flow_name
 from controller.server.api.endpoints import apps, releases, resources
@@ -37,6 +38,7 @@ from controller.server.uploads import find_upload
 from controller.state import validation
 from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.usage import AppFootprint
+from controller.state.fleet.volume_sizes import VolumeSizes
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.server import RequestContext
 
@@ -188,6 +190,9 @@ class LocalApi:
             case NewAttachment():
                 name = request.http.path["resource"]
                 await self._backend.resources.check_attachment(app, name, request.body, forecast)
+            case VolumeResize():
+                sizes = VolumeSizes(self.store, self._backend.hosts)
+                await sizes.check_resize(app, request.http.path["volume"], request.body.size_bytes)
             case ApplianceResize():
                 await resources.check_server_access(request)
                 await self._backend.resources.check_resize(request.http.path["resource"], request.body, forecast)

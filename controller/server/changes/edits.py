@@ -18,6 +18,7 @@ from controller.model.config_patch import (
     LinkEdit,
     PortEdit,
     VolumeEdit,
+    VolumeSizeEdit,
 )
 from controller.model.envfile import check_value
 from controller.model.names import is_port, is_web, parse_process_type, service_name
@@ -45,6 +46,7 @@ def describe(patch: ConfigPatch) -> str:
         port and f"{'remove' if port.removes else 'add'} the port {port.number}/{port.protocol}",
         patch.health_check and f"change the health check of {patch.health_check.process_type}",
         volume and f"{'unmount' if volume.removes else 'mount'} the volume {volume.name}",
+        patch.volume_size and f"resize the volume {patch.volume_size.name}",
         f"change the placement of {', '.join(patch.placement)}" if patch.placement else None,
         patch.redeploy and "restart with the current resources",
         link and f"{'remove' if link.removes else 'add'} the link {link.hostname}:{link.port}",
@@ -72,7 +74,9 @@ def edited_release(
     if patch.health_check:
         new = _with_health_check(app, new, patch.health_check)
     if patch.volume:
-        new = _without_volume(app, new, patch.volume) if patch.volume.removes else _with_volume(new, patch.volume)
+        new = _without_volume(app, new, patch.volume) if patch.volume.removes else _with_volume(app, new, patch.volume)
+    if patch.volume_size:
+        new = _with_volume_size(app, new, patch.volume_size)
     for type, placement in patch.placement.items():
         new = replace(new, processes=new.processes | {type: placement.applied_to(_process(new, type))})
     return new if new != copy or (patch.redeploy and current.artifact_ids) else None
@@ -212,13 +216,33 @@ def _check_changes(edit: HealthCheckEdit) -> dict[str, Any]:
     return changes | _given(edit, (*_TIMING_FIELDS, "down_timeout_s"))
 
 
-def _with_volume(release: NewRelease, edit: VolumeEdit) -> NewRelease:
-    mount = VolumeMount(name=edit.name, path=edit.path, size_bytes=edit.size_bytes)
+def _mounts_of(app: App, release: NewRelease, name: str) -> list[VolumeMount]:
+    mounts = (mount for process in release.processes.values() for mount in process.volumes)
+    return [mount for mount in mounts if mount.name.removeprefix(f"{app.id}.") == name]
+
+
+def _with_volume_size(app: App, release: NewRelease, edit: VolumeSizeEdit) -> NewRelease:
+    if not (mounts := _mounts_of(app, release, edit.name)):
+        raise NotFound(f"no process type mounts volume {edit.name!r}", hint=_VOLUMES_HINT)
+    for type, process in release.processes.items():
+        volumes = tuple(
+            replace(item, size_bytes=edit.resize.size_bytes) if item in mounts else item for item in process.volumes
+        )
+        release = _with_process(release, type, volumes=volumes)
+    return release
+
+
+def _with_volume(app: App, release: NewRelease, edit: VolumeEdit) -> NewRelease:
+    size_bytes = edit.size_bytes or max((item.size_bytes for item in _mounts_of(app, release, edit.name)), default=0)
+    mount = VolumeMount(name=edit.name, path=edit.path, size_bytes=size_bytes)
     for type in [edit.process_type] if edit.process_type else sorted(release.processes) or ["web"]:
         volumes = _process(release, type).volumes
         others = tuple(other for other in volumes if other.path != edit.path)
         if others != volumes and type in release.processes:  # A new type's own volume replaces an inherited one.
-            raise AlreadyExists(f"{type} already has a volume at {edit.path}", hint=_VOLUMES_HINT)
+            raise AlreadyExists(
+                f"{type} already has a volume at {edit.path}",
+                hint=f"{_VOLUMES_HINT}, and `flynn volume resize` enlarges one",
+            )
         release = _with_process(release, type, volumes=(*others, mount))
     return release
 

@@ -16,9 +16,10 @@ from controller.model.endpoints.apps import GET_APP, UPDATE_APP
 from controller.model.endpoints.deployments import CREATE_DEPLOYMENT
 from controller.model.endpoints.releases import GET_RELEASE
 from controller.model.endpoints.resources import GET_RESOURCE
+from controller.model.endpoints.volumes import RESIZE_VOLUME
 from controller.model.permissions import Permission
 from controller.model.releases import HIDDEN_VALUE, NewRelease, Release, ReleaseRef
-from controller.server.changes import edits, operations
+from controller.server.changes import edits, operations, volumes
 from controller.server.changes.caller import CallerApi
 from controller.server.changes.pipeline import DeployPipeline, deploy_release
 from controller.server.changes.records import NewChange, digest
@@ -48,6 +49,8 @@ async def prepare_patch(app: App, patch: ConfigPatch, api: CallerApi) -> NewChan
         if patch.redeploy and patch.redeploy.resource:
             await api.send(GET_RESOURCE(patch.redeploy.resource))
         _, new = await _edit(api, app, patch)
+        if patch.volume_size:
+            await api.check(RESIZE_VOLUME(app.id, patch.volume_size.name, body=patch.volume_size.resize), app)
         if new and new.artifact_ids:
             await api.check(deploy, app)
         if new:
@@ -62,6 +65,8 @@ async def run_patch(run: ChangeRun) -> None:
 async def _apply(run: ChangeRun, patch: ConfigPatch) -> None:
     if patch.redeploy and patch.redeploy.resource:
         await operations.wait_until_ready(run, run.change.app_id, patch.redeploy.resource)
+    if patch.volume_size:
+        await volumes.resize_volume(run, run.change.app_id, patch.volume_size.name, patch.volume_size.resize)
     if patch.link:
         await _save_link(run, patch.link)
     elif patch.rollback:
@@ -92,7 +97,7 @@ async def deploy_edits(run: ChangeRun, app_id: str, patch: ConfigPatch) -> None:
             for name, text in sorted(references_of(new)):
                 if not is_resolved(text, values):
                     run.print(f"Warning: {name} contains {text}, which no resource provides now", is_notice=True)
-        elif not new and not patch.redeploy:
+        elif not new and not patch.redeploy and not patch.volume_size:
             run.print("nothing to change")
         return current, new
 

@@ -131,7 +131,7 @@ class FootprintReader:
         }
         for record in (await self._store.volumes(app.id)).values():
             known_bytes = holdings.volume_bytes[record.name_on_host] or mounted_bytes[record.name]
-            sizes[record.name] = known_bytes or self._store.volume_bytes
+            sizes[record.name] = record.growing_to_bytes or known_bytes or self._store.volume_bytes
         return sizes
 
     async def of_team(self, team_id: str, holdings: HostHoldings) -> TeamFootprint:

@@ -20,7 +20,7 @@ TEXT_CHARS_MAX = 1000
 PROCESS_KINDS = ("app-failing", "app-waiting", "app-degraded", "app-down")
 OUTAGE_KINDS = ("database-down", "database-lost")
 MOVE_CAUSE = "move"
-"""The cause of a problem of an app whose volume is being moved."""
+"""The cause of a problem of an app whose volume is being moved or enlarged."""
 _LOST_NODE_KINDS = ("node-down", "node-unreachable")
 _FAMILIES = dict.fromkeys(PROCESS_KINDS, "process") | dict.fromkeys(_LOST_NODE_KINDS, "node")
 """Kinds that describe stages of one incident, and therefore share an ID."""

@@ -89,7 +89,7 @@ def problem_of(volume: VolumeRecord, node_state: NodeState) -> str:
         return f"{subject} is missing from node {node}. Reattach its disk, {remedies}"
     if node_state == "down":
         return f"{subject} is on node {node}, which is down. Start that node. If it is lost, {remedies}"
-    return ""
+    return f"{subject} is being enlarged" if volume.growing_to_bytes else ""
 
 
 def without_move(volume: VolumeRecord, error: str) -> VolumeRecord:
@@ -161,6 +161,7 @@ class AppVolumes:
             moving_to=volume.move.host_id if volume.move else "",
             problem=self.problem([volume]),
             error=volume.error,
+            growing_to_bytes=volume.growing_to_bytes,
         )
 
     # Mounting
@@ -193,7 +194,7 @@ class AppVolumes:
             elif volume.state == "new" and volume.host_id == host_id:
                 await client.reserve_volume(volume.name_on_host)
                 await self._store.swap_volumes((volume, replace(volume, state="ready")))
-            elif volume.host_id == host_id and not volume.move and await _exists_on_host(client, volume):
+            elif volume.host_id == host_id and not volume.is_offline and await _exists_on_host(client, volume):
                 return volume
             elif not volume.has_data:
                 await self._store.swap_volumes((volume, _empty_replacement(volume, host_id, deletes_old=True)))

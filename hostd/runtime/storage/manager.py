@@ -380,7 +380,7 @@ class StorageStep:
         disks = self._volume_disks[spec.id] = []
         for index, volume in enumerate(spec.volumes):
             if self.volumes.path_of(volume.name).is_file() and self.volumes.size_bytes(volume.name) < volume.size_bytes:
-                # A mounted volume cannot grow, so wait until the mounts of ended jobs are closed.
+                # A mounted volume does not grow here, so wait until the mounts of ended jobs are closed.
                 wait([unmount for unmount, names in self._unmounts.items() if volume.name in names])
             if snapshot := self._snapshot_path(spec.id, volume.name):
                 disk = mount_snapshot(snapshot) if snapshot.is_file() else None

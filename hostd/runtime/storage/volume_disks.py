@@ -2,7 +2,8 @@
 
 Jobs see the subdirectory `data`, because the root contains `lost+found` and databases require an empty directory. Each
 job gets its own mount of the same file system. Before the first mount, the file system is checked as at boot and grown
-if a larger size is requested. It never shrinks. Deleted files free space on the host.
+if a larger size is requested. `grow` also enlarges a mounted one. It never shrinks. Deleted files free space on the
+host.
 
 Sparse files overcommit the host's disk. When that disk is full, a write into a hole fails and the job gets an error. If
 metadata cannot be written, the volume is read-only until all jobs have unmounted it. The image is then in the same
@@ -26,11 +27,13 @@ import os
 import re
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from hostd.errors import VolumeCorrupt, VolumeInUse
 from hostd.runtime.storage import loopdev
+from hostd.types import VolumeUsage, is_volume_smaller
 from netns import syscalls
 from netns.errors import KernelError
 from netns.syscalls import closing, kernel_version
@@ -54,6 +57,9 @@ _DETACH_TIMEOUT_S, _POLL_INTERVAL_S = 10.0, 0.02
 _SUPERBLOCK_BYTES = 1024  # Both the size and the offset of the superblock.
 _BLOCKS_LOW_OFFSET_BYTES, _BLOCKS_HIGH_OFFSET_BYTES = 0x4, 0x150  # in the superblock
 _INCOMPAT_FEATURES_OFFSET_BYTES, _ERROR_COUNT_OFFSET_BYTES = 0x60, 0x194
+_FREE_BLOCKS_LOW_OFFSET_BYTES, _FREE_BLOCKS_HIGH_OFFSET_BYTES, _OVERHEAD_OFFSET_BYTES = 0xC, 0x158, 0x248
+_INODES_OFFSET_BYTES, _FREE_INODES_OFFSET_BYTES = 0x0, 0x10
+_RESERVED_BLOCKS_MAX = 4096  # The kernel keeps 2 % of the blocks for itself, up to this number.
 _INCOMPAT_RECOVER = 0x4
 _REPAIR_FREE_MIN_BYTES = 64 * 2**20
 _ALLOCATION_STEP_BYTES = 2**20  # XFS needs this much free space even if the range is already allocated.
@@ -136,6 +142,61 @@ def mount(path: Path, size_bytes: int = 0) -> VolumeDisk:
         return VolumeDisk(loopdev.mount(number, _MOUNT_OPTIONS), loopdev.device_number(number))
 
 
+def grow(path: Path, size_bytes: int) -> None:
+    """Grow a volume to `size_bytes`, whether it is mounted or not.
+
+    Raises `VolumeInUse` if it is mounted and the kernel refuses, and the errors of `mount`.
+    """
+    with contextlib.closing(mount(path, size_bytes)) as disk, closing(open_root(disk.fd)) as root_fd:
+        old_bytes = file_system_size_bytes(path)
+        if not is_volume_smaller(old_bytes, size_bytes):
+            return
+        try:
+            syscalls.ext4_resize(root_fd, old_bytes // loopdev.BLOCK_BYTES)  # A refusal then leaves the file as it is.
+        except KernelError as error:
+            reason = "hostd lacks CAP_SYS_RESOURCE" if error.errno == errno.EPERM else os.strerror(error.errno or 0)
+            raise VolumeInUse(
+                f"the kernel refuses to enlarge a mounted file system ({reason})", hint="stop the volume's jobs first"
+            ) from error
+        os.truncate(path, max(size_bytes, path.stat().st_size))
+        with path.open("rb") as file:
+            os.fsync(file.fileno())  # After a power failure, the file system must not be larger than its file.
+        with closing(loopdev.open_device(os.minor(os.fstat(root_fd).st_dev))) as loop_fd:
+            syscalls.loop_set_capacity(loop_fd)
+        syscalls.ext4_resize(root_fd, size_bytes // loopdev.BLOCK_BYTES)
+
+
+def usage(path: Path, loop_number: int | None) -> VolumeUsage:
+    """Measure a volume, given its loop device if it has one. Raises `OSError`.
+
+    The superblock's counters are current only after an unmount, so the kernel is asked about a mounted volume.
+    """
+    if loop_number is not None and loopdev.is_mounted(loop_number):
+        with closing(loopdev.open_device(loop_number)):  # While it is open, no other file can get this device.
+            if not loopdev.is_attached_to(loop_number, path):
+                raise OSError(errno.ENXIO, f"volume {path.name} has just been unmounted")
+            with closing(loopdev.mount(loop_number, _MOUNT_OPTIONS)) as fd:
+                stats = os.fstatvfs(fd)
+        return _usage(stats.f_blocks - stats.f_bfree, stats.f_bavail, stats.f_files, stats.f_ffree)
+    field, block_count = partial(_superblock_field, path), file_system_size_bytes(path) // loopdev.BLOCK_BYTES
+    free_count = field(_FREE_BLOCKS_HIGH_OFFSET_BYTES) << 32 | field(_FREE_BLOCKS_LOW_OFFSET_BYTES)
+    return _usage(
+        max(0, block_count - field(_OVERHEAD_OFFSET_BYTES) - free_count),
+        max(0, free_count - min(block_count // 50, _RESERVED_BLOCKS_MAX)),
+        field(_INODES_OFFSET_BYTES),
+        field(_FREE_INODES_OFFSET_BYTES),
+    )
+
+
+def _usage(used_blocks: int, available_blocks: int, inode_count: int, free_inode_count: int) -> VolumeUsage:
+    return VolumeUsage(
+        used_bytes=used_blocks * loopdev.BLOCK_BYTES,
+        available_bytes=available_blocks * loopdev.BLOCK_BYTES,
+        used_percent=100 * used_blocks // max(1, used_blocks + available_blocks),
+        inodes_used_percent=100 * (inode_count - free_inode_count) // max(1, inode_count),
+    )
+
+
 def _find_mounted(path: Path) -> tuple[int, int] | None:
     """Like `loopdev.find_attached`, but first let a device that is no longer mounted detach.
 
@@ -179,7 +240,7 @@ def _check_and_grow(path: Path, size_bytes: int) -> None:
     if needs_repair and not has_space_for_repair(path):
         raise OSError(errno.ENOSPC, f"volume {path.name} cannot be recovered while the host's disk is full")
     _fsck(path, is_full_check=needs_repair)  # A full check resets the error count.
-    if size_bytes > file_system_size_bytes(path):
+    if is_volume_smaller(file_system_size_bytes(path), size_bytes):
         _fsck(path, is_full_check=True)  # resize2fs requires a full check.
         os.truncate(path, max(size_bytes, path.stat().st_size))
         _run_e2fsprogs("resize2fs", str(path))

@@ -39,7 +39,16 @@ from hostd.errors import HostFull, PauseTooLong, ReflinkUnsupported, VolumeInUse
 from hostd.runtime.storage import cloning, loopdev, snapshots, volume_disks
 from hostd.runtime.storage.pause import FileSystemPause, JobFreezer, JobPause, VolumePause
 from hostd.runtime.storage.volume_disks import VolumeDisk
-from hostd.types import MIB, CloneSpace, NewVolumeClone, SnapshotOutcome, VolumeMount, VolumeSnapshot, parse_volume_name
+from hostd.types import (
+    MIB,
+    CloneSpace,
+    NewVolumeClone,
+    SnapshotOutcome,
+    VolumeMount,
+    VolumeSnapshot,
+    VolumeUsage,
+    parse_volume_name,
+)
 from netns.syscalls import closing
 from rootfs.files import sync_dir
 from rootfs.layers.removal import remove_tree
@@ -50,6 +59,7 @@ EXPORT_PREFIX = "tmp-export-"
 _READER_PREFIX = ".snapshot-"
 UNLIMITED_PAUSE_S = 86400
 _DIGEST_BLOCK_BYTES = 65536
+_USAGE_LOCK_TIMEOUT_S = 0.5
 _log = logging.getLogger(__name__)
 
 
@@ -267,18 +277,24 @@ class VolumeStore:
         return None
 
     def resize(self, name: str, size_bytes: int) -> int:
-        """Grow an unused volume to at least `size_bytes` and return its new size.
+        """Grow a volume to `size_bytes` and return its new size. No snapshot may be taken meanwhile.
 
-        A directory volume is converted to an image file. Raises `NotFound`, `VolumeInUse`, `Conflict` if the volume has
-        never been mounted, or `HostFull`, in which case nothing has changed.
+        An unused directory volume is converted to an image file. Raises `NotFound`, `VolumeInUse`, `Conflict` if the
+        volume has never been mounted, or `HostFull`, in which case nothing has changed.
         """
         path = self._existing_volume(name)
         if _is_placeholder(path):
             raise Conflict(f"volume {name} has never been mounted", hint="its first job sets its size")
+        if path.is_file():
+            reader_id = f"resize-{secrets.token_hex(8)}"  # A reader prevents a removal, but lets jobs start.
+            self.acquire(reader_id, [VolumeMount(name=name, path="")], is_reader=True)
+            try:
+                with self._mount_locks.setdefault(name, threading.Lock()):
+                    volume_disks.grow(path, size_bytes)
+                    return volume_disks.file_system_size_bytes(path)
+            finally:
+                self.release(reader_id)
         with self._operation_lock, self._block_new_jobs(name):
-            if path.is_file():
-                volume_disks.mount(path, size_bytes).close()
-                return volume_disks.file_system_size_bytes(path)
             staging = self.path / f"{_STAGING_PREFIX}{secrets.token_hex(6)}"
             try:
                 volume_disks.create_image(staging, size_bytes)
@@ -299,6 +315,18 @@ class VolumeStore:
         """Return a volume's size limit, or 0 if it has none."""
         path = self._existing_volume(name)
         return 0 if path.is_dir() else volume_disks.file_system_size_bytes(path)
+
+    def usage(self, name: str) -> VolumeUsage | None:
+        """Return a volume's usage, or `None` if it has no size limit, is being checked or enlarged, or has failed."""
+        path, lock = self.path / name, self._mount_locks.setdefault(name, threading.Lock())
+        if not path.is_file() or not lock.acquire(timeout=_USAGE_LOCK_TIMEOUT_S):
+            return None
+        try:
+            return volume_disks.usage(path, self._loop_number(name) if self.users(name) else None)
+        except OSError:
+            return None
+        finally:
+            lock.release()
 
     def is_placeholder(self, name: str) -> bool:
         """Return whether a volume is reserved and has never been mounted."""

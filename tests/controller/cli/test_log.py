@@ -42,6 +42,15 @@ def test_lines_have_a_timestamp_and_a_source(flynn: FlynnRunner, app: str) -> No
     ]
 
 
+def test_since_and_until_take_times_and_ages(flynn: FlynnRunner, app: str) -> None:
+    period = ("--since", "2023-11-14T22:13:21", "--until", "2023-11-14T23:13:23+01:00")
+    assert flynn.ok("log", "-r", *period).splitlines() == ["a warning", "done"]
+    assert flynn.ok("log", "--since", "2h") == ""
+    assert flynn.ok("log", "--until", "2 hours ago") == flynn.ok("log")
+    assert "invalid time 'latest'" in flynn("log", "--since", "latest").err
+    assert "not before --until" in flynn("log", "--since", "1h", "--until", "2h").err
+
+
 def test_log_is_filtered_by_job_type_and_line_count(
     flynn: FlynnRunner, controller: FakeControllerApi, app: str
 ) -> None:

@@ -188,7 +188,10 @@ def test_volume_move_is_followed_to_its_end_across_an_outage(
     assert [body for _, body in controller.changes()] == [{"host_id": "a"}, {"host_id": "b"}]
     assert "volume data was not moved: disk full" in flynn("volume", "move", "data", "b").err
     controller.script("GET /apps/shop/volume-backups", [])
-    assert rows(flynn.ok("volume"))[1:] == ["data|none|a (up)|ready", "the last move of volume data failed: disk full"]
+    assert rows(flynn.ok("volume"))[1:] == [
+        "data|none|a (up)|ready",
+        "the last move or resize of volume data failed: disk full",
+    ]
 
 
 @pytest.mark.parametrize(

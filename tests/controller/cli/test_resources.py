@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from controller.appliances.providers.registry import PROVIDER_NAMES, find_provider
+from controller.cli.options import parse_restore_time
 from controller.cli.resources import backups
-from controller.cli.resources.engines import SOURCE_URL_VARIABLE, parse_restore_time, read_source_url
+from controller.cli.resources.engines import SOURCE_URL_VARIABLE, read_source_url
 from controller.cli.resources.selection import ENGINES, parse_url_variable
 from controller.cli.resources.transfer import format_progress
 from controller.model.resources import StoredBackup

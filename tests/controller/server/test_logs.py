@@ -6,9 +6,17 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, ExitStack, closing
 
+import pytest
+
+from controller.model.endpoints.logs import STREAM_LOG
 from controller.server import logs
 from controller.state.store import ControllerStore
-from hostd.types import MIB, LogLine, LogTail
+from discovery import clock
+from discovery.wire.errors import Conflict
+from hostd.tables import CLUSTER_VERSION
+from hostd.types import MIB, ClusterVersion, LogLine, LogPeriod, LogTail
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.state.fleet.test_hosts import report_jobs, tracking, web_job
 
@@ -32,6 +40,23 @@ async def test_node_that_leaves_and_returns_causes_one_warning_and_no_repeated_l
             await asyncio.sleep(1)
             other_host.write_log("two", "back")
             assert [(await anext(lines)).text for _ in range(2)] == [logs.missing_node_warning("two").text, "back"]
+
+
+async def test_period_also_applies_to_a_node_that_ignores_it(
+    client: FullControllerClient, host: FakeHost, store: ControllerStore
+) -> None:
+    app, times_ms = await running_app(client, host, 1), []
+    (job,) = host.up_jobs()
+    for text in "abc":
+        times_ms.append(int(clock.now_s() * 1000))
+        host.write_log(job.spec.id, text)
+        await asyncio.sleep(1)
+    query = LogPeriod(times_ms[1], times_ms[2]).query()
+    for selection in ({}, {"job": job.spec.id}):
+        assert [line.text async for line in client.stream(STREAM_LOG(app.id, query=query | selection))] == ["b"]
+    await CLUSTER_VERSION.put(store.raw, "", ClusterVersion(number=2))
+    with pytest.raises(Conflict, match="until every node is updated"):
+        await anext(client.stream(STREAM_LOG(app.id, query=query | {"lines": "1"})))
 
 
 async def test_merge_reads_only_one_line_ahead_of_each_host() -> None:

@@ -81,6 +81,7 @@ async def test_cluster_key_cannot_change_system_apps(
         ("DELETE", "/apps/{app}/repository"): None,
         ("POST", "/apps/{app}/volumes/{volume}/reset"): None,
         ("PUT", "/apps/{app}/volumes/{volume}/node"): MoveVolume(host_id="one"),
+        ("PUT", "/apps/{app}/volumes/{volume}/size"): {"size_bytes": 2**30},
         ("PUT", "/apps/{app}/volumes/{volume}/backup-policy"): {},
         ("DELETE", "/apps/{app}/volumes/{volume}/backup-policy"): None,
         ("POST", "/apps/{app}/volumes/{volume}/backups"): None,

@@ -258,6 +258,8 @@ async def test_volume_is_backed_up_and_deleted_only_with_consent(
         assert f'{path}/data/{action}"' in text
         assert (await web.post(f"{path}/data/{action}")).headers["Location"] == path
     assert [report.pending for report in await controller.backend.volume_backups.reports(app)] == [("backup",)]
+    host.used_volume_bytes = dict.fromkeys(host.volumes, 9 * 2**30)
+    assert 'class="warn">9 GiB (90%)' in (await web.get(path)).text
     assert re.findall(r"<dt>Node</dt><dd>(\w+)", text) == ["Every", "one", "Chosen"]
     assert (await web.post(f"{path}/unused/backups")).status == 404
     assert (await web.post(deletion, {"name": "example"})).status == 412

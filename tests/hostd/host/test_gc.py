@@ -20,7 +20,6 @@ from hostd.errors import ImageNotFound
 from hostd.host import gc
 from hostd.host.gc import DiskCollector, excess_bytes, tree_bytes
 from hostd.host.images import ImageService
-from hostd.jobs.jobs import expired_job_ids
 from hostd.jobs.store import JobRecord
 from hostd.logs.logs import LogManager
 from hostd.runtime.storage.manager import StorageStep
@@ -47,10 +46,9 @@ class FakeJobManager:
         self.records = FakeRecords()
         self.logs = LogManager(directory)
 
-    async def remove_expired(self, *, keep_count: int, keep_s: float) -> None:
-        expired_ids = expired_job_ids(self.records, now_s=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
-        self.records[:] = [record for record in self.records if record.job.spec.id not in expired_ids]
-        for job_id in expired_ids:
+    async def remove_ended(self, job_ids: list[str]) -> None:
+        self.records[:] = [record for record in self.records if record.job.spec.id not in job_ids]
+        for job_id in job_ids:
             self.logs.remove(job_id)
 
 
@@ -185,13 +183,13 @@ async def test_removing_an_image_keeps_the_layers_that_other_images_and_jobs_nee
 
 async def test_ended_jobs_and_their_logs_are_removed_by_age(harness: GcHarness) -> None:
     now_s = clock.now_s()
-    for name, time_s in (("old", now_s - 1e6), ("fresh", now_s - 60)):
+    for name, time_s in (("old", now_s - 15 * 86400), ("fresh", now_s - 13 * 86400)):
         harness.jobs.records.append(ended_record(name, time_s))
         harness.jobs.logs.write_message(name, "x" * 5000)
-    harness.configure(ended_job_retention_count=0)
+    harness.jobs.records += [ended_record("due-for-a-restart", 1, restart="always"), make_record("active")]
     removed_objects = await harness.collector.gc()
     assert [(item.kind, item.name) for item in removed_objects] == [("logs", "old")]
-    assert [record.job.spec.id for record in harness.jobs.records] == ["fresh"]
+    assert [record.job.spec.id for record in harness.jobs.records] == ["fresh", "due-for-a-restart", "active"]
     assert not harness.jobs.logs.directory("old").exists()
 
 
@@ -229,10 +227,14 @@ def test_tree_bytes_counts_hard_links_once_and_missing_paths_as_zero(tmp_path: P
     assert excess_bytes(tmp_path, 100) == 0
 
 
-async def test_disk_pressure_keeps_ended_jobs_for_ten_minutes_and_a_dry_run_removes_nothing(harness: GcHarness) -> None:
-    harness.jobs.records += [ended_record("old", clock.now_s() - 601), ended_record("fresh", clock.now_s())]
+async def test_disk_pressure_removes_large_logs_after_ten_minutes_and_a_dry_run_nothing(harness: GcHarness) -> None:
+    for name, age_s, size_bytes in (("old", 601, 2**18), ("fresh", 0, 2**18), ("small", 7200, 1)):
+        harness.jobs.records.append(ended_record(name, clock.now_s() - age_s))
+        harness.jobs.logs.open(name).append(1, b"x" * size_bytes)
+    harness.jobs.logs.close()
+    harness.configure(ended_job_log_bytes=2**20)
     assert await harness.collector.run_once() == []
-    for is_dry_run, record_count in ((True, 2), (False, 1)):
+    for is_dry_run, record_count in ((True, 3), (False, 2)):
         removed_objects = await harness.collector.gc(is_dry_run=is_dry_run, has_disk_pressure=True)
         assert ([item.name for item in removed_objects], len(harness.jobs.records)) == (["old"], record_count)
 

@@ -10,7 +10,6 @@ import pytest
 
 from hostd.jobs.jobs import (
     JobManager,
-    expired_job_ids,
     needs_restart,
     next_restart_count,
     restart_delay_s,
@@ -85,27 +84,6 @@ def test_successors_keep_the_first_id_and_stay_valid() -> None:
     assert successor_id(first_record, "0a1b2c3d") == "web-0a1b2c3d"
     assert successor_id(ended_record("web-0a1b2c3d", 1.0, first_job_id="web"), "11111111") == "web-11111111"
     parse_job_id(successor_id(ended_record("x" * 63, 1.0), "0a1b2c3d"))
-
-
-def test_only_old_ended_jobs_beyond_the_keep_count_expire() -> None:
-    now_s = 1e9
-    old_records = [ended_record(f"old-{n}", now_s - 5000 - n) for n in range(5)]
-    recent_records = [ended_record(f"fresh-{n}", now_s - n) for n in range(5)]
-    awaiting_restart = ended_record("needed", now_s - 9000, restart=RESTART_ALWAYS)
-    records = [*old_records, *recent_records, awaiting_restart, make_record("active")]
-    assert expired_job_ids(records, now_s=now_s, keep_count=7, keep_s=3600) == ["old-2", "old-3", "old-4"]
-    assert expired_job_ids(records, now_s=now_s, keep_count=0, keep_s=3600) == [f"old-{n}" for n in range(5)]
-    assert expired_job_ids(records, now_s=now_s, keep_count=100, keep_s=0) == []
-
-
-def test_recent_jobs_expire_only_for_an_app_with_too_many_large_ones() -> None:
-    def large_record(number: int, app: str) -> JobRecord:
-        record, replace = ended_record(f"{app}-{number}", 100.0 - number), msgspec.structs.replace
-        spec = replace(record.job.spec, env={"A": "a" * 2**20}, labels={"app": app})
-        return replace(record, job=replace(record.job, spec=spec))
-
-    records = [*(large_record(number, "red") for number in range(33)), large_record(50, "blue")]
-    assert expired_job_ids(records, now_s=100, keep_count=100, keep_s=3600) == ["red-31", "red-32"]
 
 
 @pytest.mark.parametrize(("stdout_fd", "is_lost"), [(-1, True), (10_000, False)])

@@ -536,9 +536,8 @@ async def test_cleanup_spares_active_jobs_and_recent_logs(
         await skip_time(60)
         await host.jobs.sweep(cgroups.list_job_ids)
         await async_wait_until("the leftover is removed", lambda: cgroups.list_job_ids() == ("active",))
-        await host.jobs.remove_expired(keep_count=0, keep_s=3600)
         assert logs.job_ids() == ["active", "ended"]
-        await host.jobs.remove_expired(keep_count=0, keep_s=10)
+        await host.jobs.remove_ended(["ended"])
         assert logs.job_ids() == [record.job.spec.id for record in await host.context.store.records()] == ["active"]
 
 

@@ -16,6 +16,7 @@ from controller.model.apps import (
     AppSetupResult,
     AppStatus,
     NewApp,
+    PendingSetting,
 )
 from controller.model.auth import RoleChoice, Team
 from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S, AppRename, Deployment
@@ -24,6 +25,7 @@ from controller.model.endpoints.apps import (
     GET_APP,
     LIST_APP_STATUSES,
     LIST_APPS,
+    LIST_PENDING_SETTINGS,
     RENAME_APP,
     RESET_REPOSITORY,
     SET_UP_APP,
@@ -33,6 +35,7 @@ from controller.model.permissions import ROOT_GRANT, Permission, check_permissio
 from controller.server.api.endpoints.edge.routes import urls_of
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.changes.appconfig import setup
+from controller.server.pending import pending_settings
 from controller.server.status import app_statuses
 from controller.state import validation
 from controller.state.network_access import check_networks, check_new_links
@@ -174,3 +177,14 @@ async def rename_app(request: ApiRequest[AppRename]) -> Deployment:
 async def reset_repository(request: ApiRequest[None]) -> None:
     """Empty an app's git repository."""
     await request.backend.store.reset_repository(request.app)
+
+
+@endpoints.add(LIST_PENDING_SETTINGS)
+async def list_pending_settings(request: ApiRequest[None]) -> list[PendingSetting]:
+    """List the settings of an app that are stored but not yet in effect."""
+    backend, app = request.backend, request.app
+    await backend.jobs.wait_for_hosts()
+    can_read_secrets = request.can(Permission.SECRET_READ, app)
+    return await pending_settings(
+        backend.store, backend.hosts, backend.provisioner, app, can_read_secrets=can_read_secrets
+    )

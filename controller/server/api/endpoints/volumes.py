@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
+from functools import partial
+
 from controller.model.endpoints.volumes import (
     DISABLE_VOLUME_BACKUPS,
     ENABLE_VOLUME_BACKUPS,
@@ -12,10 +15,13 @@ from controller.model.endpoints.volumes import (
     REQUEST_VOLUME_RESTORE,
     REQUEST_VOLUME_VERIFICATION,
     RESET_VOLUME,
+    RESIZE_VOLUME,
 )
 from controller.model.volume_backups import NewVolumeBackupPolicy, NewVolumeRestore, VolumeBackupReport
-from controller.model.volumes import AppVolume, MoveVolume
+from controller.model.volumes import AppVolume, MoveVolume, VolumeResize
 from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.state.admission.usage import AppFootprint
+from controller.state.fleet.volume_sizes import VolumeSizes
 
 endpoints = EndpointGroup()
 
@@ -24,7 +30,28 @@ endpoints = EndpointGroup()
 async def list_volumes(request: ApiRequest[None]) -> list[AppVolume]:
     """List an app's volumes."""
     await request.backend.jobs.wait_for_hosts()
+    if request.http.query_flag("usage"):
+        return await VolumeSizes(request.backend.store, request.backend.hosts).list_volumes(request.app)
     return await request.backend.volumes.list_volumes(request.app)
+
+
+@endpoints.add(RESIZE_VOLUME, takes_app_lock=True)
+async def resize_volume(request: ApiRequest[VolumeResize]) -> None:
+    """Enlarge a volume on its node. If its jobs must stop first, it is listed with `growing_to_bytes` meanwhile.
+
+    The release keeps its size for the volume. `PATCH /apps/{app}/config` changes both.
+    """
+    backend, app, name, new = request.backend, request.app, request.http.path["volume"], request.body
+    await backend.jobs.wait_for_hosts()
+    sizes = VolumeSizes(backend.store, backend.hosts)
+    for copy in await sizes.check_resize(app, name, new.size_bytes):
+        async with backend.admission.changing(app, partial(_grown, name, new.size_bytes - copy.volume.size_bytes)):
+            await sizes.grow(app, copy, new)
+
+
+def _grown(name: str, growth_bytes: int, footprint: AppFootprint) -> AppFootprint:
+    sizes = footprint.volume_bytes
+    return dataclasses.replace(footprint, volume_bytes={**sizes, name: sizes.get(name, 0) + growth_bytes})
 
 
 @endpoints.add(RESET_VOLUME, takes_app_lock=True)

@@ -28,7 +28,7 @@ from controller.model.endpoints.resources import ADD_RESOURCE, ATTACH_RESOURCE, 
 from controller.model.endpoints.routes import ADD_ROUTE, REMOVE_ROUTE, UPDATE_ROUTE
 from controller.model.endpoints.schedules import ADD_SCHEDULE, REMOVE_SCHEDULE
 from controller.model.endpoints.sleep import SET_SLEEP
-from controller.model.endpoints.volumes import ENABLE_VOLUME_BACKUPS
+from controller.model.endpoints.volumes import ENABLE_VOLUME_BACKUPS, RESIZE_VOLUME
 from controller.model.errors import ChangeFailed
 from controller.model.formations import Scale, SleepSettings
 from controller.model.logs import AccessLogSetting
@@ -41,7 +41,8 @@ from controller.model.releases import (
 )
 from controller.model.resources import ApplianceResize, NewAttachment, NewResource, ResourceInfo
 from controller.model.routes import RouteChange
-from controller.server.changes import operations
+from controller.model.volumes import VolumeResize
+from controller.server.changes import operations, volumes
 from controller.server.changes.appconfig.diff import route_label
 from controller.server.changes.appconfig.planning import RESTART_META_KEY, ConfigPlan
 from controller.server.changes.appconfig.reading import read_counts
@@ -50,6 +51,7 @@ from controller.server.changes.code import deploy_build
 from controller.server.changes.operations import WITHOUT_SECRETS
 from controller.server.changes.pipeline import deploy_release
 from controller.server.changes.run import ChangeRun
+from controller.state.admission.usage import mount_sizes
 from router.types import Route
 
 MetaChanges = Mapping[str, str | None]
@@ -73,6 +75,7 @@ def plan_steps(plan: ConfigPlan, upload_id: str = "") -> list[PlannedStep]:
         *_route_additions(plan),
         *([] if is_deployed else route_updates),
         *(step for variable, new in plan.target.resources.items() for step in _resource_steps(plan, variable, new)),
+        *_volume_steps(plan),
         *_release_steps(plan, upload_id),
         *(route_updates if is_deployed else []),
         *(_count_steps(plan) if is_deployed or plan.deploys_source else []),
@@ -168,6 +171,19 @@ def _resource_steps(plan: ConfigPlan, variable: str, new: ResourceConfig) -> Ite
         limits = ApplianceResize(memory_bytes=new.memory_bytes, volume_bytes=new.volume_bytes)
         resize = partial(operations.resize_resource, app_id=app_id, old=old, limits=limits)
         yield PlannedStep(f"resize {old.name}", RESIZE_RESOURCE(old.name, body=limits), resize)
+
+
+def _volume_steps(plan: ConfigPlan) -> Iterator[PlannedStep]:
+    app = plan.snapshot.app
+    old_sizes, new_sizes = (
+        mount_sizes(app, (mount for process in config.processes.values() for mount in process.volumes))
+        for config in (plan.current, plan.target)
+    )
+    for name in sorted(old_sizes & new_sizes):
+        if new_sizes[name] != old_sizes[name]:
+            new = VolumeResize(size_bytes=new_sizes[name])
+            resize = partial(volumes.resize_volume, app_id=app.id, name=name, new=new)
+            yield PlannedStep(f"resize the volume {name}", RESIZE_VOLUME(app.id, name, body=new), resize)
 
 
 def _release_steps(plan: ConfigPlan, upload_id: str) -> Iterator[PlannedStep]:

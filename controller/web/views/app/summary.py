@@ -8,7 +8,7 @@ from collections import Counter
 from starlette.responses import Response
 
 from controller.model.endpoints.alerts import LIST_APP_PROBLEMS
-from controller.model.endpoints.apps import LIST_APP_STATUSES
+from controller.model.endpoints.apps import LIST_APP_STATUSES, LIST_PENDING_SETTINGS
 from controller.model.endpoints.formations import GET_WAITING_REASONS
 from controller.model.endpoints.jobs import LIST_JOBS
 from controller.model.endpoints.resources import GET_BACKUPS, LIST_APP_RESOURCES
@@ -37,6 +37,7 @@ async def show_summary(request: PageRequest) -> Response:
         webhook = group.create_task(if_available(api.send(GET_WEBHOOK(app.id))))
         databases = group.create_task(if_available(_databases(request)))
         volumes = group.create_task(if_available(_volumes(request)))
+        pending = group.create_task(if_available(api.send(LIST_PENDING_SETTINGS(app.id))))
         waiting = group.create_task(api.send(GET_WAITING_REASONS(app.id)))
         jobs = await api.send(LIST_JOBS(app.id))
         history = await AppHistory.load(request)
@@ -47,6 +48,7 @@ async def show_summary(request: PageRequest) -> Response:
         status=status,
         history=history,
         problems=problems.result(),
+        pending=pending.result(),
         jobs=jobs,
         up_counts=Counter(job.type for job in jobs if job.type and job.state == "up"),
         waiting=waiting.result(),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
+from controller.model.endpoints.apps import LIST_PENDING_SETTINGS
 from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.endpoints.volumes import (
     ENABLE_VOLUME_BACKUPS,
@@ -14,6 +15,7 @@ from controller.model.endpoints.volumes import (
 from controller.model.permissions import Permission
 from controller.model.volume_backups import NewVolumeBackupPolicy
 from controller.web.pages import PageGroup, PageRequest, fill_path
+from hostd.limits import WARNING_PERCENT
 from hostd.types import VolumeMount
 
 pages = PageGroup()
@@ -22,7 +24,8 @@ pages = PageGroup()
 @pages.add("GET", "/apps/{app}/volumes", Permission.VOLUME_READ)
 async def show_volumes(request: PageRequest) -> Response:
     api, app = request.api, request.app
-    volumes = {volume.name: volume for volume in await api.send(LIST_VOLUMES(app.id))}
+    copies = await api.send(LIST_VOLUMES(app.id, query={"usage": ""}))
+    volumes = {volume.name: volume for volume in copies if volume.id}  # The others are per-node volumes.
     reports = await api.send(LIST_VOLUME_BACKUPS(app.id))
     mounts: dict[str, list[tuple[str, VolumeMount]]] = {name: [] for name in volumes}
     global_names = set()
@@ -37,6 +40,9 @@ async def show_volumes(request: PageRequest) -> Response:
     return request.render(
         "app/volumes.html",
         volumes=volumes,
+        copies=copies,
+        warning_percent=WARNING_PERCENT,
+        pending=[item for item in await api.send(LIST_PENDING_SETTINGS(app.id)) if item.kind == "volumes"],
         mounts=mounts,
         global_names=global_names,
         reports={report.name: report for report in reports},

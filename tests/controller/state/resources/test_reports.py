@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from controller.cli.resources.engines import parse_restore_time
+from controller.cli.options import parse_restore_time
 from controller.model.resources import (
     BACKUP_PROVIDER,
     ApplianceStatus,

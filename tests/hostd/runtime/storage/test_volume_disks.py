@@ -19,7 +19,7 @@ from hostd.errors import HostFull, LaunchFailed, VolumeInUse
 from hostd.runtime.storage import loopdev, volume_disks
 from hostd.runtime.storage.volume_disks import DATA_DIR, VolumeDisk
 from hostd.runtime.storage.volumes import VolumeStore
-from hostd.types import MIB, VolumeMount
+from hostd.types import MIB, VolumeMount, is_volume_smaller
 from rootfs.files import sync_dir
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.support import machine
@@ -126,6 +126,53 @@ def test_volume_grows_when_unmounted_and_never_shrinks(volumes: VolumeStore) -> 
         assert fill_volume(data_dir(disk) / "big") > SIZE_BYTES
         assert (data_dir(disk) / "file").read_text() == "kept"
         disk.close()
+
+
+def capacity_bytes(disk: VolumeDisk) -> int:
+    return shutil.disk_usage(data_dir(disk)).total
+
+
+@pytest.mark.needs(machine.CAP_SYS_RESOURCE)
+@pytest.mark.parametrize("size_mib", [100, 129, 200 * 1024])
+def test_full_volume_grows_while_it_is_mounted(volumes: VolumeStore, size_mib: int) -> None:
+    with contextlib.closing(mount_volume(volumes)) as disk:
+        volumes.acquire("job", [VolumeMount(name="data", path="/data")])
+        written_bytes = fill_volume(data_dir(disk) / "old")
+        assert not is_volume_smaller(volumes.resize("data", size_mib * MIB), size_mib * MIB)
+        assert capacity_bytes(disk) > 0.9 * size_mib * MIB
+        (data_dir(disk) / "new").write_bytes(b"x" * 20 * MIB)
+        assert (data_dir(disk) / "old").stat().st_size == written_bytes
+    subprocess.run(["e2fsck", "-fn", volumes.path_of("data")], check=True, capture_output=True)
+
+
+def test_mounted_volume_is_unchanged_if_the_kernel_refuses_to_enlarge_it(volumes: VolumeStore) -> None:
+    program = "import sys, pathlib, hostd.runtime.storage.volume_disks as d; d.grow(pathlib.Path(sys.argv[1]), 2**30)"
+    with contextlib.closing(mount_volume(volumes)):
+        command = ["setpriv", "--bounding-set=-sys_resource", sys.executable, "-c", program, f"{volumes.path}/data"]
+        error = subprocess.run(command, capture_output=True, text=True, check=False).stderr
+    assert "VolumeInUse: the kernel refuses to enlarge a mounted file system (hostd lacks CAP_SYS_RESOURCE)" in error
+    assert volumes.path_of("data").stat().st_size == volumes.size_bytes("data") == SIZE_BYTES
+
+
+@pytest.mark.parametrize("size_mib", [129, 133, 140, 1025, 1100])
+def test_size_that_ext4_rounds_down_counts_as_reached(volumes: VolumeStore, size_mib: int) -> None:
+    mount_volume(volumes).close()
+    assert is_volume_smaller(SIZE_BYTES, size_mib * MIB)
+    assert not is_volume_smaller(volumes.resize("data", size_mib * MIB), size_mib * MIB)
+
+
+def test_usage_is_that_of_df_whether_the_volume_is_mounted_or_not(volumes: VolumeStore) -> None:
+    with contextlib.closing(mount_volume(volumes)) as disk:
+        volumes.acquire("job", [VolumeMount(name="data", path="/data")])
+        (data_dir(disk) / "file").write_bytes(b"x" * 30 * MIB)
+        for number in range(7000):
+            (data_dir(disk) / str(number)).touch()
+        subprocess.run(["sync", "-f", data_dir(disk)], check=True)
+        usage, df = volumes.usage("data"), shutil.disk_usage(data_dir(disk))
+        assert usage is not None
+        assert (usage.used_bytes, usage.available_bytes, usage.inodes_used_percent) == (df.used, df.free, 85)
+    volumes.release("job")
+    assert volumes.usage("data") == usage
 
 
 def test_interrupted_resize_is_retried(volumes: VolumeStore) -> None:
