@@ -68,10 +68,10 @@ async def running_deployment(store: Store, app_id: str) -> str | None:
 
 
 async def running_volume_work(store: Store, app_id: str) -> str | None:
-    """Describe a move or restore of an app's volume. It outlives its request, and stops the jobs that mount it."""
+    """Describe a move, resize or restore of an app's volume. It outlives its request, and stops the volume's jobs."""
     for volume in (await VOLUMES.list(store, f"{app_id}.")).readable.values():
-        if volume.move:
-            return f"the move of volume {volume.name}"
+        if volume.is_offline:
+            return f"the {'move' if volume.move else 'resize'} of volume {volume.name}"
     state = await tables.VOLUME_BACKUPS.get(store, app_id) or VolumeBackupState()
     for name in state.volumes:
         if "restore" in build_report(name, None, state, clock.now_s()).pending:

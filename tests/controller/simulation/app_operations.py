@@ -55,7 +55,7 @@ from controller.model.resources import (
 from controller.model.restore_points import NewDataRollback
 from controller.model.shared_variables import SharedEnvEdit
 from controller.model.volume_backups import NewVolumeRestore
-from controller.model.volumes import MoveVolume
+from controller.model.volumes import MoveVolume, VolumeResize
 from controller.state.app_lock import hold_app_lock
 from controller.state.resources.inventory import InventoryStore
 from discovery import clock
@@ -230,6 +230,11 @@ OPERATIONS = {
     "volume-move": _request(
         "move_volume",
         lambda user: volumes.MOVE_VOLUME(user.app.id, "data", body=MoveVolume(host_id="two")),
+        is_refused=True,
+    ),
+    "volume-resize": _request(
+        "resize_volume",
+        lambda user: volumes.RESIZE_VOLUME(user.app.id, "data", body=VolumeResize(size_bytes=900 * MIB)),
         is_refused=True,
     ),
     "volume-restore": _request(

@@ -159,3 +159,13 @@ async def test_links_and_variables_that_running_jobs_lack_are_pending(
     await operator.flynn("env", "set", "KEY=${{shared.KEY}}")
     await tables.SHARED_VARIABLES.put(store.raw, shared_variables.record_name(app.team_id or ""), {"KEY": "new"})
     await apply_pending(operator, "env", "the current ${{shared.KEY}}")
+
+
+async def test_own_url_is_pending_after_its_route_has_changed(
+    app: App, client: FullControllerClient, operator: Operator
+) -> None:
+    await operator.flynn("env", "set", "URL=${{self.url}}")
+    [default_route] = await client.routes(app.id)
+    await operator.flynn("route", "add", "http", "shop.example.org")
+    await client.remove_route(app.id, default_route.id)
+    await apply_pending(operator, "env", "the current ${{self.url}}")
