@@ -30,7 +30,7 @@ from hostd import cluster_version
 from hostd.types import LayerRef
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost
-from tests.controller.probes import probes  # noqa: F401 — a fixture
+from tests.controller.probes import probes as probes
 from tests.support.memory_store import MemoryDiscovery, memory_discovery
 from tests.support.records import forbid_undeclared_keys
 from tests.support.task_faults import forbid_task_bugs

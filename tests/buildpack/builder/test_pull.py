@@ -28,9 +28,9 @@ from buildpack.builder.packs.docker.private_images import replace_images
 from buildpack.builder.pull import job
 from buildpack.builder.pull.job import cache_images
 from buildpack.builder.slug import PackedLayer, unpack_limit_bytes
-from buildpack.receive.pipeline.images import image_notices
 from buildpack.types import BuildResult
 from controller.model.builds import IMAGE_PORT_LABEL, PULL_COMMAND
+from controller.model.release_notices import image_notices
 from controller.model.releases import ProcessType, Release
 from hostd.types import HealthCheck, ImageDefaults, VolumeMount
 from rootfs.oci.skopeo import Skopeo

@@ -396,11 +396,6 @@ async def test_revocation_ends_a_running_push_and_its_build(
     assert (controller.releases, controller.git_accesses[-1].outcome) == ([], "refused")
 
 
-async def _read_until(process: asyncio.subprocess.Process, text: str) -> None:
-    assert process.stdout is not None
-    await asyncio.wait_for(process.stdout.readuntil(text.encode()), TIMEOUT_S)
-
-
 @pytest.mark.parametrize("has_review_apps", [False, True])
 async def test_second_push_waits_for_the_first_and_never_deploys_over_it(
     server: GitTestServer, has_review_apps: bool

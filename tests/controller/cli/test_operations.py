@@ -531,11 +531,12 @@ def test_database_options_reach_the_request(
         assert "recorded" in flynn(*line.split()).err, line
         ((_, body),) = controller.changes()
         assert {name: body[name] for name in fields} == fields, line
-    for line, fields in {
+    commands: dict[str, Mapping[str, object]] = {
         "resource add redis --memory 1G --disk 2G --dedicated": sizes | {"is_dedicated": True},
         "resource attach shop-db --as A --force": {"may_displace": True},
         "pg fork --as COPY": {"variable": "COPY_URL"},
-    }.items():
+    }
+    for line, fields in commands.items():
         controller.script("POST /resource-commands", Invalid("recorded"))
         assert "recorded" in flynn(*line.split()).err, line
         ((_, body),) = controller.changes()

@@ -37,7 +37,7 @@ from tests.support.waiting import async_wait_until
 FAILURE = AppProbe(url=RouteUrl(route_id="1", url="https://shop.test"), path="/", status=500)
 
 
-class PushedApp:
+class PipelineApp:
     """An app that git-receive deploys."""
 
     def __init__(self, client: FullControllerClient, releaser: Releaser, app: App) -> None:
@@ -52,10 +52,10 @@ class PushedApp:
 
 
 @pytest.fixture
-async def shop(client: FullControllerClient, host: FakeHost, probes: ScriptedProbes) -> AsyncIterator[PushedApp]:
+async def shop(client: FullControllerClient, host: FakeHost, probes: ScriptedProbes) -> AsyncIterator[PipelineApp]:
     async with FullControllerClient(client.address, PUSH_KEY) as push_client:
         releaser = Releaser(push_client, BuildSettings(build_artifact="", stack_artifact=""))
-        shop = PushedApp(client, releaser, await client.create_app(NewApp(name="shop")))
+        shop = PipelineApp(client, releaser, await client.create_app(NewApp(name="shop")))
         await shop.push(worker="work")
         await client.scale("shop", Scale(processes={"worker": 2}))
         await async_wait_until("all jobs are up", lambda: len(host.up_jobs()) == 3)
@@ -68,7 +68,7 @@ async def finish_migration(host: FakeHost) -> None:
 
 @pytest.mark.parametrize("loses_leader", [False, True])
 async def test_code_that_fails_after_the_switch_is_replaced_by_the_previous_code(
-    shop: PushedApp, host: FakeHost, store: ControllerStore, probes: ScriptedProbes, loses_leader: bool
+    shop: PipelineApp, host: FakeHost, store: ControllerStore, probes: ScriptedProbes, loses_leader: bool
 ) -> None:
     async def depose_during_return() -> None:
         await async_wait_until("the return begins", lambda: any("Returning" in line for line in shop.output), 120)
@@ -95,7 +95,7 @@ async def test_code_that_fails_after_the_switch_is_replaced_by_the_previous_code
     "edit", [{"env": EnvEdit(values={"A": "1"})}, {"limits": LimitsEdit(process_type="web", memory_bytes=99 * MIB)}]
 )
 async def test_setting_that_breaks_the_app_is_undone_and_fails_its_command(
-    shop: PushedApp, probes: ScriptedProbes, edit: dict[str, Any]
+    shop: PipelineApp, probes: ScriptedProbes, edit: dict[str, Any]
 ) -> None:
     good = await shop.client.current_release("shop")
     probes.by_release = lambda new: None if (new.env, new.processes) == (good.env, good.processes) else FAILURE
@@ -106,7 +106,7 @@ async def test_setting_that_breaks_the_app_is_undone_and_fails_its_command(
     assert (current.number, current.env, current.processes) == (3, good.env, good.processes)
 
 
-async def test_app_that_is_already_down_keeps_each_attempt_at_a_fix(shop: PushedApp, probes: ScriptedProbes) -> None:
+async def test_app_that_is_already_down_keeps_each_attempt_at_a_fix(shop: PipelineApp, probes: ScriptedProbes) -> None:
     probes.answers = [FAILURE]
     with pytest.raises(AppNotServing):
         await shop.push()
@@ -115,7 +115,7 @@ async def test_app_that_is_already_down_keeps_each_attempt_at_a_fix(shop: Pushed
     assert (current.number, current.env) == (3, {"A": "1"})
 
 
-async def test_return_that_does_not_help_is_reported(shop: PushedApp, host: FakeHost, probes: ScriptedProbes) -> None:
+async def test_return_that_does_not_help_is_reported(shop: PipelineApp, host: FakeHost, probes: ScriptedProbes) -> None:
     async def migrate_incompatibly() -> None:
         await finish_migration(host)
         probes.answers = [FAILURE]
@@ -125,7 +125,7 @@ async def test_return_that_does_not_help_is_reported(shop: PushedApp, host: Fake
     assert "are current again, but now fail too: GET / answered 500" in failure.value.hint
 
 
-async def test_migration_outlives_its_client_but_a_waiting_deploy_does_not(shop: PushedApp, host: FakeHost) -> None:
+async def test_migration_outlives_its_client_but_a_waiting_deploy_does_not(shop: PipelineApp, host: FakeHost) -> None:
     first = asyncio.ensure_future(shop.push(release="migrate"))
     migration = await next_job(host)
     second = asyncio.ensure_future(shop.push(release="migrate"))
@@ -141,7 +141,7 @@ async def test_migration_outlives_its_client_but_a_waiting_deploy_does_not(shop:
     assert (await shop.client.current_release("shop")).number == 2
 
 
-async def test_migration_of_a_cancelled_change_keeps_the_app_locked(shop: PushedApp, host: FakeHost) -> None:
+async def test_migration_of_a_cancelled_change_keeps_the_app_locked(shop: PipelineApp, host: FakeHost) -> None:
     push = asyncio.ensure_future(shop.push(release="migrate"))
     migration = await next_job(host)
     await shop.client.send(CANCEL_CHANGE((await shop.client.send(LIST_CHANGES()))[0].id))
@@ -157,7 +157,7 @@ async def test_migration_of_a_cancelled_change_keeps_the_app_locked(shop: Pushed
     assert not (await outcome_of(shop.client, change)).error
 
 
-async def test_build_is_kept_while_its_change_waits(shop: PushedApp, store: ControllerStore) -> None:
+async def test_build_is_kept_while_its_change_waits(shop: PipelineApp, store: ControllerStore) -> None:
     async with hold_app_lock(store.raw, AppHold(app_ids=(shop.app.id,), description="a restore"), timeout_s=0):
         push = asyncio.ensure_future(shop.push())
         await asyncio.sleep(SLUG_MIN_AGE_S + 2 * RELEASE_SWEEP_INTERVAL_S + 10)
@@ -166,7 +166,7 @@ async def test_build_is_kept_while_its_change_waits(shop: PushedApp, store: Cont
 
 
 async def test_migration_waits_for_the_move_of_a_volume(
-    shop: PushedApp, host: FakeHost, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
+    shop: PipelineApp, host: FakeHost, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(VolumeManager, "_supervise_moves", lambda *_: None)  # The move stays in progress.
     name, move = f"{shop.app.id}.data", VolumeMove(host_id="down", id="2")
