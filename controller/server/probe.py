@@ -52,15 +52,16 @@ async def probe_release(
     if is_asleep:
         return AppProbe(url=next((url for url in urls if not url.is_wildcard), None), is_asleep=True)
     first = await _request_first_url(up_jobs, routes, urls)
-    if not first.refuses_host:
+    if not first.may_refuse_host:
         return first
     # An app need not accept all of its names. Many allow their own domain, but not the cluster's.
+    # In production, Rails refuses a name with an empty page, so the status alone is a reason to try the others.
     with suppress(TimeoutError):
         async with asyncio.timeout(_OTHER_URLS_TIMEOUT_S):
             for url in urls:
                 if url != first.url:
                     other = await _request_first_url(up_jobs, routes, [url])
-                    if other.url and not other.refuses_host:
+                    if other.url and not (other.refuses_host if first.refuses_host else other.may_refuse_host):
                         return other
     return replace(first, error="") if any(url.is_wildcard for url in urls) else first
 

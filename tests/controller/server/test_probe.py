@@ -83,6 +83,7 @@ async def test_only_a_response_below_500_counts_as_serving(response: bytes, prob
         (b"Transfer-Encoding: chunked\r\n\r\n8\r\nInvalid \r\nb\r\nhost header\r\n", "2", 400, True),
         (b"Content-Length: 99\r\n\r\nMust provide a query", "2", 400, False),
         (b"\r\nDisallowedHost", "23", 200, False),
+        (b"\r\n", "23", 200, False),
         (b"\r\nDisallowedHost", "12", 400, False),
     ],
 )
