@@ -297,7 +297,7 @@ async def test_image_below_a_job_is_neither_removed_nor_pruned(harness: GcHarnes
 
 
 async def test_missing_platform_images_are_copied_from_a_peer_that_responds(
-    harness: GcHarness, stand_in: StandInNode
+    stand_in: StandInNode, harness: GcHarness
 ) -> None:
     archive = tar_of(file("a", b"content"))
     layer = LayerRef(digest=harness.storage.images.add_blob(archive), size_bytes=len(archive))
@@ -316,7 +316,7 @@ async def test_missing_platform_images_are_copied_from_a_peer_that_responds(
 
 
 async def test_periodic_collection_continues_after_a_disk_error(
-    task_bugs: list[BaseException], harness: GcHarness, stand_in: StandInNode, tmp_path: Path
+    task_bugs: list[BaseException], stand_in: StandInNode, harness: GcHarness, tmp_path: Path
 ) -> None:
     harness.configure(state_dir=tmp_path / "missing", ended_job_retention_count=0)
     harness.jobs.records.append(ended_record("old", 1))
