@@ -37,6 +37,7 @@ JOB_CODE_PATHS = (
     "netns/capabilities.py",
     "rootfs/types.py",
     "hostd/admission.py",
+    "hostd/cluster_lock.py",
     "hostd/cluster_version.py",
     "hostd/conditions.py",
     "hostd/diagnosis.py",

@@ -128,13 +128,15 @@ async def test_next_run_deletes_the_copies_of_a_killed_run(backup: AppBackup, ho
 
 
 async def test_superseded_run_cannot_commit_copies_that_were_deleted(
-    backup: AppBackup, host: FakeHost, monkeypatch: pytest.MonkeyPatch
+    backup: AppBackup, host: FakeHost, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old_volumes, slow_restore = set(host.volumes), backup.new_restore()
     stage = slow_restore._stage
 
     async def stage_then_restore_again(*arguments: object) -> None:
         await stage(*arguments)  # type: ignore[arg-type]
+        (hold,) = (await store.raw.range(tables.APP_HOLDS.prefix)).items
+        await store.raw.delete(hold.key)  # as when a stalled command's lease expires
         await backup.restore()
 
     monkeypatch.setattr(slow_restore, "_stage", stage_then_restore_again)

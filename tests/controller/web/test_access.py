@@ -6,6 +6,8 @@ import re
 from collections.abc import Mapping
 from dataclasses import replace
 
+import pytest
+
 from controller.daemon import ControllerDaemon
 from controller.model.permissions import ROOT_GRANT, Permission
 from controller.web.app import all_pages
@@ -68,6 +70,7 @@ async def test_every_page_refuses_other_origins(web: PageClient) -> None:
             )
 
 
+@pytest.mark.real_time  # A request waits for the lock that an earlier one has taken, and the client is a thread.
 async def test_every_page_survives_empty_input_and_is_protected(
     web: PageClient, controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
 ) -> None:

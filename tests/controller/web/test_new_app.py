@@ -112,6 +112,7 @@ async def test_pasted_values_keep_their_meaning_and_mounted_paths_are_not_read()
     assert {path.kind for path in project.paths.values()} == {"missing"}
 
 
+@pytest.mark.usefixtures("probes")
 async def test_only_a_confirmed_plan_is_deployed_and_variables_are_set_only_with_the_code(
     web: PageClient,
     controller: ControllerDaemon,
@@ -132,7 +133,7 @@ async def test_only_a_confirmed_plan_is_deployed_and_variables_are_set_only_with
     refused = await plan("{build: .}")
     assert "./Dockerfile does not exist" in (await web.get(refused)).text
     assert (await web.post(f"{refused}/apply")).status == 412
-    async with FakeBuilds(client, host).serve(discovery):
+    async with FakeBuilds(client, host, {"web": ("serve",)}).serve(discovery):
         outdated = await plan("{image: a, entrypoint: serve}")
         assert "Go to app" in await deploy(await plan("{image: a, entrypoint: serve, environment: [A=1]}") + "/apply")
         assert (await controller.store.app("shop-api")).team_id == team.id
