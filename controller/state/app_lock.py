@@ -37,9 +37,10 @@ LEASE_TTL_S = 20
 _POLL_BACKOFF = Backoff(min_s=0.1, max_s=2.0)
 
 
-def describe_change(change: Change) -> str:
-    """Name a change for the users of an app. The summary of a change without an app can name hidden objects."""
-    return f"change {change.id} by {change.actor}" + (f" ({change.summary})" if change.app_id else "")
+def describe_change(change: Change, app_ids: Collection[str] = ()) -> str:
+    """Name a change for one who waits for these apps. Its summary is shown only if all of them are its own app."""
+    is_visible = change.app_id and {*app_ids} == {change.app_id}
+    return f"change {change.id} by {change.actor}" + (f" ({change.summary})" if is_visible else "")
 
 
 async def _stored_before(store: Store, table: Table[T], revision: int) -> list[T]:
@@ -83,7 +84,7 @@ async def _holder(store: Store, app_ids: Collection[str], revision: int) -> str 
     """An operation records its migration before it leaves the queue, so the queue is read first."""
     for record in await _stored_before(store, tables.CHANGES, revision):
         if not record.change.outcome and {*app_ids} & {*record.app_ids}:
-            return describe_change(record.change)
+            return describe_change(record.change, app_ids)
     if hold := await earlier_hold(store, app_ids, revision):
         return hold
     for app_id in app_ids:

@@ -53,7 +53,8 @@ async def run_code(run: ChangeRun) -> None:
         if request.code:
             outcome = await _CodeDeploy(run, app_id, request.code).perform(await DeployPipeline.resume(run, app_id))
         else:
-            app, probe = await run.api.send(GET_APP(app_id)), await operations.probe_app(run, app_id)
+            app = await run.api.send(GET_APP(app_id))
+            probe = await operations.probe_app(run, app.name)
             outcome = BuildOutcome(is_running=await _report_status(run, app, probe, "Application is up to date"))
         await run.set_build_outcome(replace(outcome, commit=request.commit))
 

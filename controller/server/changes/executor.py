@@ -186,7 +186,7 @@ class ChangeExecutor:
         revision, record = self._changes.revisions[id], self._changes.readable[id]
         while earlier_changes := self._running_before(revision, {*record.queues}):
             first = min(earlier_changes, key=lambda item: self._changes.revisions[item.id])
-            run.print(f"Waiting for {app_lock.describe_change(first)}", is_notice=True)
+            run.print(f"Waiting for {app_lock.describe_change(first, record.app_ids)}", is_notice=True)
             await self._notifier.wait_until(partial(self._has_ended, first.id), None)
         await operations.wait_for_holder(run, partial(app_lock.earlier_hold, self._store, record.app_ids, revision))
         for app_id in record.app_ids:

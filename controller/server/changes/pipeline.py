@@ -20,9 +20,11 @@ from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
 from controller.model.deployments import Deployment, DeploymentEvent, NewDeployment
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, GET_DEPLOYMENT, LIST_DEPLOYMENTS, WATCH_DEPLOYMENT
+from controller.model.endpoints.jobs import LIST_JOBS
 from controller.model.endpoints.releases import SET_CURRENT_RELEASE
 from controller.model.endpoints.routes import PROBE_APP
 from controller.model.errors import ChangeFailed, DeploymentRolledBack
+from controller.model.names import is_web
 from controller.model.releases import NewRelease, Release, ReleaseRef, initial_counts
 from controller.model.routes import AppProbe
 from controller.server.changes import operations
@@ -31,9 +33,11 @@ from controller.server.changes.run import ChangeRun
 from controller.state.deployments import DeploymentStore
 from controller.state.rehearsals import code_ids, needs_rehearsal
 from discovery.wire.errors import ServiceError
+from router.tables import SLEEP_STATES
 
 BASE_PROBE_TIMEOUT_S = 5.0
 """An app that takes longer counts as down, so that its fix is not delayed."""
+WAKE_TIMEOUT_S = 30.0
 
 
 class _DeployRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -152,7 +156,20 @@ class DeployPipeline:
         is_rollback = self.base is not None and self.release.number < self.base.number
         counts = {} if is_rollback else initial_counts(self.release, self.base)
         new = NewDeployment(release_id=self.release.id, base_id=self._record.base_id, processes=counts)
+        await self._wake_base()
         return await self._deploy_once(new, self.on_start)
+
+    async def _wake_base(self) -> None:
+        """Start a sleeping app, because the health check of a new job compares it with the running ones."""
+        api, app = self.run.api, self.app
+
+        async def is_up() -> bool:
+            return any(job.state == "up" and is_web(job.type) for job in await api.send(LIST_JOBS(app.id)))
+
+        if self._record.was_serving and await SLEEP_STATES.get(api.store.raw, app.id):
+            self.run.print(f"Waking {app.name}")
+            await api.store.wake(app.id)
+            await api.wait_until(app.id, is_up, WAKE_TIMEOUT_S)
 
     async def _deploy_once(self, new: NewDeployment, on_start: Callable[[], object] = lambda: None) -> Deployment:
         """The endpoint chooses the ID. Under the lock, a new deployment from the same base must be this change's."""
@@ -183,7 +200,7 @@ class DeployPipeline:
         """
         run, app = self.run, self.app
         if not self._record.failure:
-            probe = await operations.probe_app(run, app.id)
+            probe = await operations.probe_app(run, app.name)
             if not (probe.problem and self._record.was_serving and self._differs_from_base()):
                 return probe
             diagnosis = await operations.diagnose(run.api, app.id, status=probe.status)
@@ -201,7 +218,11 @@ class DeployPipeline:
         run, app, base, failure = self.run, self.app, self.base, self._record.failure
         failed = await run.api.store.release(app.id, deployment.new_release_id)
         run.print(f"-----> v{failed.number} fails where v{base.number} passed. Returning to v{base.number}...")
-        counts = deployment.old_processes
+        current = (await run.api.store.formation(app.id, failed.id)).processes
+        counts = {  # Scaling takes no lock, and may have been an emergency stop.
+            type: count if current.get(type, 0) == deployment.processes.get(type, 0) else current.get(type, 0)
+            for type, count in deployment.old_processes.items()
+        }
         new = NewDeployment(release_id=base.id, base_id=failed.id, processes=counts, restores_settings=True)
         message, notes = f"v{failed.number} is not serving: {failure}", [await self.migration_notice()]
         try:
@@ -214,7 +235,7 @@ class DeployPipeline:
             reason = return_error.splitlines()[0].removesuffix("; its last lines:")
             state = f"it stays current, because the return to v{base.number} failed: {reason}"
             return ChangeFailed(message, hint="\n".join(filter(None, [state, *notes, self._record.advice])))
-        probe = await operations.probe_app(run, app.id)
+        probe = await operations.probe_app(run, app.name)
         await DeploymentStore(run.api.store).reject(deployment, failure)
         state = f"the code and settings of v{base.number} are current again"
         state += f", but now fail too: {probe.problem}" if probe.problem else ", and serve"

@@ -226,6 +226,8 @@ def _outcome(task: StoredTask, journal: ChangeJournal) -> ChangeOutcome:
         return ChangeOutcome(build=journal.build)
     hint = "repeat the command to apply what remains"
     if task.state == "cancelled":
+        if HAS_EFFECTS_KEY in journal.values:
+            hint += "\nA rollout that has begun continues, but is not verified; to undo it: flynn release rollback"
         error = ChangeCancelled("the change was cancelled", hint=hint).to_body()
     elif task.state == "timed_out":
         error = ChangeFailed(f"the change did not finish in {ATTEMPT_TIMEOUT_S // 3600} hours", hint=hint).to_body()

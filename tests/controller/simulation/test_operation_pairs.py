@@ -79,11 +79,11 @@ class MigrationMonitor:
         app, inventory = await tables.APPS.get(self._store.raw, app_id), await InventoryStore(self._store.raw).read()
         used = [item for item in inventory.resources.values() if app_id in item.attachments]
         owners = {app_id, *(inventory.appliances[item.appliance].id for item in used)}
-        jobs = [job.spec for job in self._host.running_jobs() if job.spec.labels["app"] in owners]
+        jobs = [job.spec for job in self._host.up_jobs() if job.spec.labels["app"] in owners]
         return {
             "the app": app and (app.name, app.release_id),
             "its databases": [(item.name, item.attachments, item.database) for item in used],
-            "its jobs": {spec.id for spec in jobs if "task" not in spec.labels},
+            "its jobs": {spec.id for spec in jobs if spec.labels["type"]},
         }
 
 

@@ -77,6 +77,7 @@ def test_table_lists_every_endpoint() -> None:
 
 @pytest.mark.parametrize("is_token", [False, True], ids=["session", "token"])
 @pytest.mark.parametrize("scope", ["app", "team", "cluster"])
+@pytest.mark.usefixtures("patient_lock")
 async def test_each_role_reaches_exactly_the_listed_endpoints(
     controller: ControllerDaemon, address: str, own: dict[str, str], foreign: dict[str, str], scope: str, is_token: bool
 ) -> None:
@@ -133,3 +134,9 @@ async def test_no_read_reveals_a_secret_or_another_team(
         for endpoint in api.ENDPOINTS:
             if re.search(r"\{(job|release)\}", endpoint.path):
                 assert (await call(http, endpoint, foreign | {"app": own["app"]}))[0] in (403, 404), name_of(endpoint)
+
+
+@pytest.fixture
+def patient_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let concurrent requests for one app wait for each other."""
+    monkeypatch.setattr("controller.server.api.locking.WAIT_TIMEOUT_S", 120)

@@ -21,11 +21,14 @@ from controller.model.endpoints.changes import CANCEL_CHANGE, LIST_CHANGES, PATC
 from controller.model.endpoints.deployments import LIST_DEPLOYMENTS, RESTART_JOBS
 from controller.model.errors import LOCK_HOLDER_DETAIL, AppNotServing, DeploymentFailed, DeploymentInProgress
 from controller.model.formations import Scale
-from controller.model.routes import AppProbe, RouteUrl
-from controller.state.app_lock import hold_app_lock
+from controller.model.routes import AppProbe, NewRoute, RouteUrl
+from controller.state.app_lock import describe_change, hold_app_lock
 from controller.state.store import ControllerStore
+from discovery.wire.errors import ServiceError
 from hostd.tables import CONTROLLER_LEADER, VOLUMES
 from hostd.types import MIB, VolumeMove, VolumeRecord
+from router.tables import POLICIES, SLEEP_STATES
+from router.types import ASLEEP, AppPolicy
 from tests.buildpack.receive.pipeline.conftest import ProgressLines, built_image, new_source, next_job
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import PUSH_KEY
@@ -146,7 +149,8 @@ async def test_migration_of_a_cancelled_change_keeps_the_app_locked(shop: Pipeli
     migration = await next_job(host)
     await shop.client.send(CANCEL_CHANGE((await shop.client.send(LIST_CHANGES()))[0].id))
     await asyncio.wait([push])
-    assert push.exception()
+    assert isinstance(error := push.exception(), ServiceError)
+    assert "is not verified" in error.hint
     with pytest.raises(DeploymentInProgress) as refusal:
         await shop.client.send(RESTART_JOBS("shop", body=NewRestart()))
     assert migration.id in refusal.value.detail[LOCK_HOLDER_DETAIL]
@@ -180,3 +184,37 @@ async def test_migration_waits_for_the_move_of_a_volume(
     assert (shop.output[-1].strip(), host.running_jobs("")) == ("Waiting for the move of volume data", [])
     await VOLUMES.delete(store.raw, name)
     await asyncio.gather(push, finish_migration(host))
+
+
+async def test_return_keeps_a_scale_that_was_set_after_the_switch(
+    shop: PipelineApp, store: ControllerStore, probes: ScriptedProbes
+) -> None:
+    async def stop_workers() -> None:
+        await async_wait_until("it fails", lambda: any("Still waiting for shop " in line for line in shop.output), 120)
+        await shop.client.scale("shop", Scale(processes={"worker": 0}))
+
+    good = await shop.client.current_release("shop")
+    probes.by_release = lambda release: None if release.artifact_ids == good.artifact_ids else FAILURE
+    with pytest.raises(DeploymentFailed):
+        await asyncio.gather(shop.push(worker="work"), stop_workers())
+    formation = await store.formation(shop.app.id, (await shop.client.current_release("shop")).id)
+    assert {type for type, count in formation.processes.items() if count} == {"web"}
+
+
+async def test_sleeping_app_runs_before_its_new_release_starts(
+    shop: PipelineApp, host: FakeHost, store: ControllerStore
+) -> None:
+    await shop.client.add_route("shop", NewRoute(domain="shop.test"))
+    await POLICIES.put(store.raw, shop.app.id, AppPolicy(sleep_after_s=600))
+    await asyncio.sleep(1)
+    await SLEEP_STATES.put(store.raw, shop.app.id, ASLEEP)
+    await async_wait_until("only the workers run", lambda: not host.running_jobs("web"))
+    old_id, start_count = (await shop.client.current_release("shop")).id, len(host.starts)
+    await shop.push(worker="work")
+    assert [spec.labels["release"] == old_id for spec in host.starts[start_count:]][:2] == [True, False]
+
+
+async def test_summary_of_a_change_is_shown_only_to_those_who_wait_for_its_app(shop: PipelineApp) -> None:
+    change = await shop.patch(env=EnvEdit(values={"MARKER": "1"}))
+    assert "MARKER" in describe_change(change, [shop.app.id])
+    assert "MARKER" not in describe_change(change, [shop.app.id, "other"])
