@@ -105,6 +105,14 @@ class DeploymentInProgress(Conflict):
 
     code = "deployment_in_progress"
 
+    @classmethod
+    def running(cls, deployment_id: str) -> DeploymentInProgress:
+        """Return the refusal of a write during a deployment. It names a holder, so `flynn` waits."""
+        hint = "check it with `flynn deployment`, and try again when it has finished"
+        error = cls("a deployment of this app is in progress", hint=hint, deployment_id=deployment_id)
+        error.detail[LOCK_HOLDER_DETAIL] = "the deployment in progress"
+        return error
+
 
 class ReleaseOutdated(Conflict):
     """The release that a request was based on is no longer the app's current release."""

@@ -157,11 +157,11 @@ async def require_app(transaction: Transaction, app_id: str) -> App:
 async def require_lock(transaction: Transaction, app_id: str, deployment_id: str) -> None:
     """Raise `DeploymentInProgress` unless `deployment_id` holds the app's lock, or is empty and the app is unlocked."""
     holder = await transaction.get(tables.DEPLOYMENT_LOCKS, app_id) or ""
+    if holder and holder != deployment_id:
+        raise DeploymentInProgress.running(holder)
     if holder != deployment_id:
         raise DeploymentInProgress(
-            "a deployment of this app is in progress" if holder else "this deployment has already finished",
-            hint="check it with `flynn deployment`, and try again when it has finished",
-            deployment_id=holder,
+            "this deployment has already finished", hint="see `flynn deployment`", deployment_id=""
         )
 
 

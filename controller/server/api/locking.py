@@ -7,7 +7,6 @@ from typing import Any
 from controller import tables
 from controller.model.apps import REVIEW_PARENT_META_KEY
 from controller.model.changes import AppHold
-from controller.model.errors import LOCK_HOLDER_DETAIL, DeploymentInProgress
 from controller.model.permissions import Permission
 from controller.server.api.routing import ApiEndpoint, ApiHandler, ApiRequest
 from controller.state.app_lock import hold_app_lock
@@ -27,8 +26,4 @@ async def call_with_app_lock(handler: ApiHandler, endpoint: ApiEndpoint, request
     description = f"{endpoint.handler.__name__.replace('_', ' ')} by {request.principal.name}"
     hold = AppHold(app_ids=tuple(sorted(app_ids)), description=f"the request to {description}")
     async with hold_app_lock(store, hold, timeout_s=WAIT_TIMEOUT_S):
-        try:
-            return await handler(request)
-        except DeploymentInProgress as error:
-            error.detail[LOCK_HOLDER_DETAIL] = "the deployment in progress"
-            raise
+        return await handler(request)

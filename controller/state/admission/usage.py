@@ -89,11 +89,7 @@ class AppFootprint:
     def settled(self) -> AppFootprint:
         """Return the footprint. Raises `DeploymentInProgress`, as a change must not be judged by passing counts."""
         if self.deployment:
-            raise DeploymentInProgress(
-                "a deployment of this app is in progress",
-                hint="check it with `flynn deployment`, and try again when it has finished",
-                deployment_id=self.deployment.id,
-            )
+            raise DeploymentInProgress.running(self.deployment.id)
         return self
 
     def scaled(self, release_id: str, counts: Mapping[str, int]) -> AppFootprint:

@@ -218,3 +218,10 @@ async def test_summary_of_a_change_is_shown_only_to_those_who_wait_for_its_app(s
     change = await shop.patch(env=EnvEdit(values={"MARKER": "1"}))
     assert "MARKER" in describe_change(change, [shop.app.id])
     assert "MARKER" not in describe_change(change, [shop.app.id, "other"])
+
+
+async def test_scaling_is_told_to_wait_for_a_deployment(shop: PipelineApp) -> None:
+    await shop.client.send(RESTART_JOBS("shop", body=NewRestart()))
+    with pytest.raises(DeploymentInProgress) as refusal:
+        await shop.client.scale("shop", Scale(processes={"web": 2}))
+    assert refusal.value.detail[LOCK_HOLDER_DETAIL] == "the deployment in progress"
