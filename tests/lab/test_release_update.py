@@ -186,8 +186,9 @@ def test_update_from_the_release_fails_no_request_and_loses_no_data(lab: Lab, wo
         assert f"The cluster runs version {new_version}." in output
         assert_cluster_runs(lab.machines(), new_version)
 
-        assert f"The cluster version is {MAX_CLUSTER_VERSION}." in output
         wait_until("the databases run the new code", lambda: not member_releases(workload) & old_releases, 600)
+        announcement = f"The cluster version is {MAX_CLUSTER_VERSION}."
+        wait_until("the cluster version rises", lambda: announcement in node.run("hostd", "update"), 600)
         failover.wait_until_rejoined(workload)
         assert_teams_are_isolated(lab, workload)
     failover.check_history(workload)
