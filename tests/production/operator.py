@@ -165,8 +165,14 @@ class ClusterOperator:
     def read_state(self) -> ShopState:
         """Read the shop, with the inventory. It omits the variables and counts, which operations change."""
         settings = self.query("flynn export")
-        settings |= {name: process | {"count": None} for name, process in settings.pop("processes").items()}
-        inventory = [
+        processes, inventory = settings.pop("processes"), list[str]()
+        for name, process in processes.items():
+            for volume in process.get("volumes", ()):  # A volume may grow, but must not shrink.
+                size = volume.pop("size_bytes")
+                size_mib = int(size[:-1]) * {"M": 1, "G": 1024}[size[-1]]
+                inventory += [f"{name}: {mib} MiB of {volume['name']}" for mib in range(128, size_mib + 1, 128)]
+        settings |= {name: process | {"count": None} for name, process in processes.items()}
+        inventory += [
             f"{name}: {json.dumps(value, sort_keys=True)}" for name, value in settings.items() if name != "env"
         ]
         inventory += [f"database {resource['name']}" for resource in self.query("flynn resource list --all")]
