@@ -210,7 +210,8 @@ async def test_code_and_data_are_switched_together_and_the_replaced_data_is_kept
 async def test_failed_deploys_are_undone_from_the_last_or_a_chosen_one(shop: Shop) -> None:
     first, _ = await shop.migrate(deploys=False)
     await shop.migrate(deploys=False)
-    await shop.client.run_job("shop", release_command_job(first))  # A repeated command keeps its first point.
+    repeated = await shop.client.run_job("shop", release_command_job(first))  # It keeps its first point.
+    shop.host.end(repeated.id, status="done", exit_status=0)
     plan = await shop.plan()
     assert (plan.base_number, plan.number, plan.before_number, plan.earlier_numbers) == (1, 1, 3, (2,))
     for lsn in (2, 1):  # The second rollback restores from the data that the first one has replaced.
