@@ -165,9 +165,9 @@ class ChangeExecutor:
             supervisor.start("change output", run.output.write_forever, key=run.change.id)
             try:
                 async with asyncio.timeout(0 if attempt.is_stopped else None) as attempt.deadline:
-                    await self._wait_for_turn(run)
                     if run.is_resumed:
                         run.print("Resuming after an interruption", is_notice=True)
+                    await self._wait_for_turn(run)
                     await self._functions[run.change.kind](run)
             except TimeoutError:
                 if not attempt.is_stopped:

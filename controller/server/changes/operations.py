@@ -102,7 +102,7 @@ async def run_script(run: ChangeRun, app_id: str, new: NewJob, name: str, *, key
     job_id = run.recall(key)
     if job_id == _SUCCEEDED:
         return
-    run.print(f"-----> Running the {name}...")
+    run.print(f"-----> The {name} is not run again. Its output was:" if job_id else f"-----> Running the {name}...")
     if not job_id:
         await wait_for_holder(run, partial(app_lock.running_volume_work, run.api.store.raw, app_id))
         await run.remember(key, _STARTING)
