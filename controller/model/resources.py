@@ -646,6 +646,7 @@ class NewResourceJob(msgspec.Struct, frozen=True, kw_only=True):
     """A request for a client job. `dump` writes to standard output. `load` reads standard input or `source_url`.
 
     `observe` starts detached. When it is stopped, it logs what was done to the tables (`controller.model.rehearsals`).
+    `load` holds the app's lock like a migration, unless `is_app_locked` says that the caller already holds it.
     """
 
     operation: Literal["console", "diagnose", "dump", "load", "observe"]
@@ -656,6 +657,11 @@ class NewResourceJob(msgspec.Struct, frozen=True, kw_only=True):
     term: NameStr = ""
     rows: int = 24
     columns: int = 80
+    is_app_locked: bool | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def takes_app_lock(self) -> bool:
+        return self.operation == "load" and self.is_app_locked is not True
 
 
 class MemberInfo(msgspec.Struct, frozen=True, kw_only=True):

@@ -56,10 +56,10 @@ async def earlier_hold(store: Store, app_ids: Collection[str], revision: int) ->
 
 
 async def running_migration(store: Store, app_id: str) -> str | None:
-    """Describe a release command, postdeploy script or compose task of an app that has not ended."""
+    """Describe a release command, postdeploy script, compose task or load of a dump that has not ended."""
     for task in (await tables.TASKS.list(store, migration_prefix(app_id))).readable.values():
         if not task.has_ended and not await store.get(SUSPENSIONS.key(app_id)):  # A suspension pauses the task.
-            return f"the migration in job {task.attempt.id}, which `flynn kill` would stop"
+            return f"the migration or import in job {task.attempt.id}, which `flynn kill` would stop"
     return None
 
 

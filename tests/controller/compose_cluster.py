@@ -30,6 +30,7 @@ from controller.model.builds import (
     NewBuild,
 )
 from controller.model.endpoints.artifacts import CREATE_ARTIFACT
+from controller.model.rehearsals import OBSERVER_FINISHED, OBSERVER_READY
 from controller.model.releases import Artifact, NewArtifact, Release
 from controller.server.changes.catalog import job as catalog_job
 from controller.server.changes.catalog.service import CATALOG_JOB_COMMAND
@@ -65,7 +66,7 @@ class ComposeHost(FakeHost):
         self.task_status = 0
         self.tasks: list[list[str]] = []
         self.on_step: Callable[[str], Awaitable[None]] = no_fault
-        self.on_release_command: Callable[[JobSpec], Awaitable[None]] | None = None
+        self.on_migration: Callable[[JobSpec], Awaitable[None]] | None = None
 
     def app_starts(self) -> list[JobSpec]:
         return [spec for spec in self.starts if spec.args not in _PROGRAMS]
@@ -77,12 +78,15 @@ class ComposeHost(FakeHost):
         if spec.labels.get("type"):
             await self.on_step(f"start {spec.labels['type']}")
         await super()._simulate(spec)
-        if spec.labels.get("type") == "":
+        if "-observe-" in spec.id:
+            self.write_log(spec.id, OBSERVER_READY)
+            self.write_log(spec.id, OBSERVER_FINISHED)
+        elif spec.labels.get("type") == "":
             self.tasks.append(self.up_types())
             self.write_log(spec.id, "migrating")
             await self.on_step("task")
-            if self.on_release_command and spec.labels.get("purpose") == "release":
-                await self.on_release_command(spec)
+            if self.on_migration and (spec.labels.get("purpose") == "release" or "-load-" in spec.id):
+                await self.on_migration(spec)
             self.end(spec.id, status="crashed" if self.task_status else "done", exit_status=self.task_status)
 
     async def attach(self, request: server.RequestContext) -> Response:

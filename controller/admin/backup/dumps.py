@@ -109,8 +109,9 @@ class RootControllerClient:
                 yield payload
 
     async def load(self, app_id: str, name: str, chunks: Iterator[bytes]) -> None:
-        """Replace the data of an app's resource with a dump."""
-        async with self._attached_job(app_id, name, NewResourceJob(operation="load", replaces_data=True)) as websocket:
+        """Replace the data of an app's resource with a dump. The caller must exclude other operations on the app."""
+        new = NewResourceJob(operation="load", replaces_data=True, is_app_locked=True)
+        async with self._attached_job(app_id, name, new) as websocket:
             # A TaskGroup would wrap the job's error in an ExceptionGroup.
             send_task = asyncio.ensure_future(_send_input(websocket, chunks))
             receive_task = asyncio.ensure_future(_discard(_read_output(websocket)))

@@ -7,7 +7,9 @@ from typing import Any
 from controller import tables
 from controller.model.apps import REVIEW_PARENT_META_KEY
 from controller.model.changes import AppHold
+from controller.model.forks import NewFork
 from controller.model.permissions import Permission
+from controller.model.resources import NewResourceJob
 from controller.server.api.routing import ApiEndpoint, ApiHandler, ApiRequest
 from controller.state.app_lock import hold_app_lock
 
@@ -18,8 +20,8 @@ WAIT_TIMEOUT_S = 1.0
 async def call_with_app_lock(handler: ApiHandler, endpoint: ApiEndpoint, request: ApiRequest[Any]) -> object:
     """Call the handler of an authorized request. Raises `DeploymentInProgress`, with `LOCK_HOLDER_DETAIL`."""
     store, app = request.backend.store.raw, request.target_app
-    if app and endpoint.permission is Permission.APP_DELETE and REVIEW_PARENT_META_KEY in app.meta:
-        return await handler(request)  # A review app or a fork is deleted with its data, so nothing stays half done.
+    if _is_exempt(endpoint, request):
+        return await handler(request)
     name = request.http.path.get("resource")
     resource = await tables.RESOURCES.get(store, name) if name else None
     app_ids = {*(resource.attachments if resource else ()), *([app.id] if app else [])}
@@ -27,3 +29,13 @@ async def call_with_app_lock(handler: ApiHandler, endpoint: ApiEndpoint, request
     hold = AppHold(app_ids=tuple(sorted(app_ids)), description=f"the request to {description}")
     async with hold_app_lock(store, hold, timeout_s=WAIT_TIMEOUT_S):
         return await handler(request)
+
+
+def _is_exempt(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> bool:
+    app, body = request.target_app, request.body
+    if endpoint.permission is Permission.APP_DELETE:
+        # A review app or a fork is deleted with its data, so nothing stays half done.
+        return app is not None and REVIEW_PARENT_META_KEY in app.meta
+    if isinstance(body, NewResourceJob):
+        return not body.takes_app_lock  # An operator needs a console to inspect a migration that hangs.
+    return isinstance(body, NewFork) and body.is_from_backup

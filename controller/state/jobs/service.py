@@ -142,16 +142,20 @@ class AppJobs:
             host_id, spec = await self.place(app, new)
             spec = msgspec.structs.replace(spec, secrets=spec.secrets + files)
             if timeout_s or is_migration:
-                attempt, limit_s = Attempt(spec.id, host_id), timeout_s and timeout_s + CALLER_GRACE_S
-                task = StoredTask(owner=app.id, timeout_s=limit_s, state="running", attempt=attempt)
-                prefix = migration_prefix(app.id) if is_migration else f"{ONE_OFF_KIND}/"
-                await tables.TASKS.put(self._store.raw, prefix + spec.id, task)
+                await self.track(app, Attempt(spec.id, host_id), timeout_s=timeout_s, is_migration=is_migration)
             return translate.app_job_of(await self.start(host_id, spec))
 
         for _ in range(len(self._hosts.by_id) - 1):
             with suppress(HostFull):  # The job did not start, and the next placement avoids this host.
                 return await place_and_start()
         return await place_and_start()
+
+    async def track(self, app: App, attempt: Attempt, *, timeout_s: float = 0, is_migration: bool) -> None:
+        """Store the task of a job that is about to start. The options are those of `run`."""
+        limit_s = timeout_s and timeout_s + CALLER_GRACE_S
+        task = StoredTask(owner=app.id, timeout_s=limit_s, state="running", attempt=attempt)
+        prefix = migration_prefix(app.id) if is_migration else f"{ONE_OFF_KIND}/"
+        await tables.TASKS.put(self._store.raw, prefix + attempt.id, task)
 
     async def place(self, app: App, new: NewJob, *, name: str = "run") -> tuple[str, JobSpec]:
         """Return the host ID and spec for a one-off job whose ID includes `name`. Raises `NoRelease` or `NoHosts`."""

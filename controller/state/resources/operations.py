@@ -13,6 +13,7 @@ from controller.model.resources import JOB_UID, TASK_REQUEST_PATH, Appliance, Ta
 from controller.state.jobs.service import AppJobs
 from controller.state.resources.images import ApplianceImages
 from controller.state.store import ControllerStore
+from discovery.kit.stored_task import Attempt
 from hostd.types import MIB, Job, JobSpec, Resources, SecretFile
 
 _TASK_ARGS = ("python3", "-m", "controller.resources.job.task")
@@ -27,9 +28,14 @@ class DatabaseJobs:
         self._jobs = jobs
         self._images = ApplianceImages(store)
 
-    async def start(self, app: App, appliance: Appliance, request: TaskRequest, new: NewJob) -> Job:
-        """Place and start a job."""
-        return await self._jobs.start(*await self.place(app, appliance, request, new))
+    async def start(
+        self, app: App, appliance: Appliance, request: TaskRequest, new: NewJob, *, is_migration: bool = False
+    ) -> Job:
+        """Place and start a job. A migration keeps the app locked until it has ended."""
+        host_id, spec = await self.place(app, appliance, request, new)
+        if is_migration:
+            await self._jobs.track(app, Attempt(spec.id, host_id), is_migration=True)
+        return await self._jobs.start(host_id, spec)
 
     async def place(self, app: App, appliance: Appliance, request: TaskRequest, new: NewJob) -> tuple[str, JobSpec]:
         """Place a job of `app` with the terminal settings and labels of `new`. Raises `ResourceNotReady` or `NoHosts`.

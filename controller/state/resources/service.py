@@ -617,7 +617,8 @@ class ResourceService:
             job = NewJob(args=(), is_detached=True)
         if is_root_transfer:
             job = replace(job, labels={"purpose": ROOT_TRANSFER_PURPOSE})
-        return app_job_of(await self._database_jobs.start(app, inventory.appliances[resource.appliance], request, job))
+        server = inventory.appliances[resource.appliance]
+        return app_job_of(await self._database_jobs.start(app, server, request, job, is_migration=new.takes_app_lock))
 
     async def request_image_update(self, provider_name: str) -> ImageStatus:
         """Request a rebuild of a provider's image with the newest packages. Raises `Conflict` if it is not in use."""

@@ -30,11 +30,13 @@ from controller.model.endpoints.compose import DEPLOY_PROJECT, STOP_PROJECT
 from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, RESTART_JOBS, WATCH_DEPLOYMENT
 from controller.model.endpoints.forks import CREATE_FORK
+from controller.model.endpoints.jobs import WATCH_JOB
 from controller.model.endpoints.rehearsals import CREATE_REHEARSAL
 from controller.model.endpoints.releases import PROMOTE_RELEASE, ROLL_BACK_DATA, SET_CURRENT_RELEASE
 from controller.model.endpoints.shared_variables import EDIT_TEAM_ENV
 from controller.model.errors import LOCK_HOLDER_DETAIL, DeploymentInProgress
 from controller.model.forks import NewFork
+from controller.model.jobs import AppJob
 from controller.model.promotion import NewPromotion
 from controller.model.rehearsals import NewRehearsal
 from controller.model.releases import NewArtifact, NewRelease, ProcessType, Release, ReleaseRef
@@ -46,6 +48,7 @@ from controller.model.resources import (
     DatabaseStatus,
     MemberReport,
     NewAttachment,
+    NewResourceJob,
     Resource,
     SeedReport,
     StoredBackup,
@@ -83,7 +86,7 @@ class OperatedApp:
     is_accepted: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def send(self, call: JsonCall[Any], client: ControllerClient | None = None) -> None:
-        """Send a request as `flynn` does, and wait for its change or deployment. Raises `ServiceError`."""
+        """Send a request as `flynn` does, and wait for its change, deployment or job. Raises `ServiceError`."""
         while True:
             try:
                 result = await (client or self.client).send(call)
@@ -95,6 +98,9 @@ class OperatedApp:
         if isinstance(result, Deployment):
             *_, last = [event async for event in self.client.stream(WATCH_DEPLOYMENT(result.id))]
             assert last.status == "complete", last.error
+        elif isinstance(result, AppJob):
+            *_, job = [job async for job in self.client.stream(WATCH_JOB(self.app.id, result.id))]
+            assert job.exit_status == 0, job
         elif isinstance(result, Change):
             async for event in self.client.stream(WATCH_CHANGE(result.id)):
                 self.output += [line.text for line in event.lines]
@@ -112,11 +118,11 @@ class OperatedApp:
 
 @dataclass(frozen=True)
 class AppOperation:
-    """`covers` is a kind of change, or the name of a handler that takes the lock.
+    """`covers` names its kind of change, and its handler if that takes the lock.
 
     Attributes:
-        migrates: Whether it runs the release command on the app.
-        takes_lock: False for an operation that only reads the app.
+        migrates: Whether it runs the release command on the app, or imports a dump.
+        keeps_lock: False for an operation that waits for the lock, and then only reads the app.
         is_refused: Whether this cluster lacks what it needs. It still takes the lock before it finds that out.
     """
 
@@ -124,7 +130,7 @@ class AppOperation:
     covers: str
     migrates: bool = False
     needs_database: bool = False
-    takes_lock: bool = True
+    keeps_lock: bool = True
     is_refused: bool = False
 
 
@@ -158,6 +164,10 @@ async def _rehearse(user: OperatedApp) -> None:
 
 async def _fork(user: OperatedApp) -> None:
     await user.send(CREATE_FORK(user.app.id, body=NewFork(name=f"fork-{(await user.new_slug())[:8]}")))
+
+
+async def _import_dump(user: OperatedApp) -> None:
+    await user.send(resources.RUN_RESOURCE_JOB(user.app.id, user.resource, body=NewResourceJob(operation="load")))
 
 
 async def _hold_as_root(user: OperatedApp) -> None:
@@ -200,12 +210,13 @@ OPERATIONS = {
         lambda user: EDIT_TEAM_ENV(user.app.team_id or "", body=SharedEnvEdit(values={"S": str(id(user))})),
     ),
     "data-rollback": _on_database("data-rollback", lambda user: ROLL_BACK_DATA(user.app.id, body=NewDataRollback())),
-    "fork": AppOperation(_fork, "fork", takes_lock=False),
-    "rehearsal": AppOperation(_rehearse, "rehearsal", takes_lock=False),
+    "fork": AppOperation(_fork, "fork create_fork", keeps_lock=False),
+    "rehearsal": AppOperation(_rehearse, "rehearsal create_rehearsal", keeps_lock=False),
     "root": AppOperation(_hold_as_root, "hold"),
     "rotate": _on_database("resource", lambda user: _command(RotateResource(resource=user.resource))),
     "remove": _on_database("resource", lambda user: _command(RemoveResource(app=user.app.id, resource=user.resource))),
     "restart-database": _on_database("resource", lambda user: _command(RestartResource(resource=user.resource))),
+    "import": AppOperation(_import_dump, "run_resource_job", migrates=True, needs_database=True),
     "restart": _request("restart_jobs", lambda user: RESTART_JOBS(user.app.id, body=NewRestart())),
     "rename": _request("rename_app", lambda user: RENAME_APP(user.app.id, body=AppRename(name=f"app-{id(user)}"))),
     "delete": _request("delete_app", lambda user: DELETE_APP(user.app.id)),

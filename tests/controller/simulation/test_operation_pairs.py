@@ -58,7 +58,7 @@ MIGRATION_S = 10.0
 
 
 class MigrationMonitor:
-    """Runs each release command for `MIGRATION_S`, and records whatever disturbs it."""
+    """Runs each release command and import for `MIGRATION_S`, and records whatever disturbs it."""
 
     def __init__(self, store: ControllerStore, fake_host: FakeHost) -> None:
         self._store, self._host = store, fake_host
@@ -145,8 +145,10 @@ class PairCluster:
         migration_count = (first.migrates and not first_error) + (second.migrates and not second_error)
         if monitor.counts[app_id] != migration_count:
             faults.append(f"{monitor.counts[app_id]} migrations ran instead of {migration_count}")
-        has_named_holder = any(line.startswith("Waiting for change") for line in users[1].output)
-        if first.migrates and not first_error and second.takes_lock and not (has_named_holder or second_error):
+        has_named_holder = any(
+            line.startswith(("Waiting for change", "Waiting for the migration")) for line in users[1].output
+        )
+        if first.migrates and not first_error and not (has_named_holder or second_error):
             faults.append(f"the second did not say whom it waited for: {users[1].output}")
         return [f"{first_name}, then {second_name}: {fault}" for fault in faults]
 
@@ -156,7 +158,7 @@ def _may_fail(name: str, other: str, *, is_first: bool) -> bool:
     operation = OPERATIONS[name]
     if operation.is_refused or (name == "promote" and other.startswith("compose")):
         return True
-    if other in ("delete", "rename") and not operation.takes_lock:
+    if other in ("delete", "rename") and not operation.keeps_lock:
         return True
     if is_first:
         return False
@@ -199,7 +201,7 @@ async def cluster(
     project = (await client.send(RESOLVE_PROJECT(body=LocalProject().inputs))).project
     probes.answers = [AppProbe(url=RouteUrl(route_id="", url="http://shop.test"), path="/", status=200)]
     monitor = MigrationMonitor(store, host)
-    host.on_release_command = monitor.run
+    host.on_migration = monitor.run
     async with (
         FakeBuilds(client, host, PROCESS_ARGS).serve(discovery),
         FullControllerClient(client.address, PUSH_KEY) as push_client,
@@ -212,7 +214,7 @@ async def cluster(
 
 async def test_every_kind_of_operation_has_a_driver(controller: ControllerDaemon) -> None:
     handlers = {endpoint.handler.__name__ for endpoint in ENDPOINTS if endpoint.takes_app_lock}
-    assert {operation.covers for operation in OPERATIONS.values()} == {
+    assert {name for operation in OPERATIONS.values() for name in operation.covers.split()} == {
         *controller.change_functions(),
         *handlers,
         "hold",

@@ -24,7 +24,7 @@ from discovery.wire.errors import Forbidden, Invalid, NotFound
 endpoints = EndpointGroup()
 
 
-@endpoints.add(CREATE_FORK)
+@endpoints.add(CREATE_FORK, takes_app_lock=True)
 async def create_fork(request: ApiRequest[NewFork]) -> Change:
     """Start a change that copies an app, or its compose project, with its data."""
     from controller.server.changes.fork import check_fork
@@ -46,7 +46,7 @@ async def create_fork(request: ApiRequest[NewFork]) -> Change:
         if new.is_from_backup:
             request.audit.details["at"] = format_time(new.target_at) if new.target_at else "latest"
         await check_fork(forks, originals, new)
-        # It is not in the original's queue, whose deploys must not wait for a long copy.
+        # Only the request holds the original's lock, because its deploys must not wait for a long copy.
         summary = f"fork {app.name} as {new.name}"
         return NewChange(summary=summary, input=ForkRequest(app_id=app.id, fork=new), queues=(new.name,))
 

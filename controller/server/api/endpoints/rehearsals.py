@@ -27,7 +27,7 @@ from discovery.wire.errors import Invalid, NotFound
 endpoints = EndpointGroup()
 
 
-@endpoints.add(CREATE_REHEARSAL)
+@endpoints.add(CREATE_REHEARSAL, takes_app_lock=True)
 async def create_rehearsal(request: ApiRequest[NewRehearsal]) -> Change:
     """Start a change that tries a new release on a temporary fork of the app. It does not deploy the release."""
     store, app = request.backend.store, request.app
@@ -38,7 +38,7 @@ async def create_rehearsal(request: ApiRequest[NewRehearsal]) -> Change:
         if not release.artifact_ids or release.number <= (await current_release(store, app)).number:
             hint = "only a release with code that is newer than the current one can be rehearsed"
             raise Invalid(f"v{release.number} cannot be rehearsed", hint=hint)
-        # It only reads the app, and its fork has a lock of its own.
+        # As for a fork, only the request holds the app's lock.
         new = replace(request.body, release_id=release.id)
         return NewChange(summary=f"rehearse v{release.number}", input=new, app=app, is_queued=False)
 

@@ -100,7 +100,7 @@ async def run_resource_command(request: ApiRequest[ResourceRequest]) -> Change:
     return await submit(request, RESOURCE_KIND, request.body.request_id, partial(prepare_command, request.body))
 
 
-@endpoints.add(RUN_RESOURCE_JOB)
+@endpoints.add(RUN_RESOURCE_JOB, takes_app_lock=True)
 async def run_resource_job(request: ApiRequest[NewResourceJob]) -> AppJob:
     """Start a database client as a one-off job."""
     return await request.backend.resources.start_job(

@@ -175,7 +175,7 @@ async def test_migrations_do_not_overlap(client: FullControllerClient, host: Fak
     (orphan,) = host.running_jobs("")
     host.end(orphan.spec.id, status="done", exit_status=0)
     host.end(await running_migration(host), status="done", exit_status=0)
-    assert f"Waiting for the migration in job {orphan.spec.id}" in await output_of(client, second)
+    assert f"Waiting for the migration or import in job {orphan.spec.id}" in await output_of(client, second)
     assert not (await outcome_of(client, second)).error
 
 
