@@ -194,7 +194,7 @@ def _take_down(user: OperatedApp) -> JsonCall[Change]:
     return STOP_PROJECT(body=ComposeDownRequest(name=name, app_ids=(user.app.id,)))
 
 
-_IMAGE = SourceRequest(build=NewBuild(image_reference="shop:2"))
+_IMAGE = SourceRequest(build=NewBuild(image_reference="shop:new"))
 _RESIZE = ApplianceResize(memory_bytes=900 * MIB)
 OPERATIONS = {
     "push": AppOperation(push, "code", migrates=True),
