@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from controller import tables
 from controller.model.apps import REVIEW_PARENT_META_KEY, App, PendingSetting, is_system
 from controller.model.quotas import format_amount
-from controller.model.releases import OWN_KEYS, SHARED_PREFIX, Release
+from controller.model.releases import SHARED_PREFIX, Release
 from controller.model.volumes import resize_command
 from controller.state import shared_variables
 from controller.state.admission.usage import mount_sizes
@@ -77,8 +77,7 @@ async def _outdated_references(
     values = {} if REVIEW_PARENT_META_KEY in app.meta else release.referenced_values or {}
     keys = [key for key in values if can_read_secrets or not key.startswith(SHARED_PREFIX)]
     current = await shared_variables.current_values(store, provisioner, app.team_id or "", keys)
-    own = await shared_variables.own_values(store, app.id) if OWN_KEYS & values.keys() else {}
-    current |= {key: value for key, value in own.items() if key in values}
+    current |= await shared_variables.own_values(store, app.id, keys)
     outdated = [f"${{{{{key}}}}}" for key, value in current.items() if value != values[key]]
     if not outdated:
         return []

@@ -77,11 +77,16 @@ async def _main_url(store: ControllerStore, routes: Sequence[Route], settings: E
     return next((url.url for url in urls if not url.is_wildcard), "")
 
 
-async def own_values(store: ControllerStore, app_id: str, routes: Sequence[Route] | None = None) -> dict[str, str]:
-    """Return the values of `OWN_KEYS`, or none for an app without a URL. `routes` are those that it is about to get."""
+async def own_values(
+    store: ControllerStore, app_id: str, keys: Collection[str], routes: Sequence[Route] | None = None
+) -> dict[str, str]:
+    """Return the values of the `OWN_KEYS` among `keys`, if the app has a URL. `routes` are those that it will get."""
+    if not (own_keys := OWN_KEYS.intersection(keys)):
+        return {}
     routes = await Routes(store.raw).list(app_id) if routes is None else routes
     url = await _main_url(store, routes, await read_settings(store.raw))
-    return {OWN_URL_KEY: url, OWN_HOST_KEY: urlsplit(url).netloc} if url else {}
+    values = {OWN_URL_KEY: url, OWN_HOST_KEY: urlsplit(url).netloc}
+    return {key: values[key] for key in sorted(own_keys)} if url else {}
 
 
 async def with_own_values(
@@ -95,7 +100,7 @@ async def with_own_values(
         return release
     await cluster_version.require(store.raw, cluster_version.RELEASE_1_1, "${{self.url}} and ${{self.host}}")
     values = {key: value for key, value in (release.referenced_values or {}).items() if not (is_copy and key in keys)}
-    values |= {key: value for key, value in (await own_values(store, release.app_id, routes)).items() if key in keys}
+    values |= await own_values(store, release.app_id, keys, routes)
     return replace(release, referenced_values=values or UNSET)
 
 

@@ -12,7 +12,7 @@ from controller.model.auth import Team
 from controller.model.envfile import check_value
 from controller.model.errors import ChangeFailed
 from controller.model.permissions import Permission
-from controller.model.releases import HIDDEN_VALUE, OWN_KEYS, SHARED_PREFIX
+from controller.model.releases import HIDDEN_VALUE, SHARED_PREFIX
 from controller.model.shared_variables import SHARED_VARIABLES_MAX, SharedEnvEdit
 from controller.server.changes import patch
 from controller.server.changes.caller import CallerApi
@@ -128,7 +128,7 @@ async def _outdated_app_ids(provisioner: AppProvisioner, api: CallerApi, request
     forced_keys = set() if can_compare else {SHARED_PREFIX + name for name in request.edit.values}
     outdated = []
     for app, values in users:
-        latest = current | (await shared_variables.own_values(api.store, app.id) if OWN_KEYS & values.keys() else {})
+        latest = current | await shared_variables.own_values(api.store, app.id, values)
         if any(key in forced_keys or latest.get(key, value) != value for key, value in values.items()):
             outdated.append(app)
     return [app.id for app in (*outdated, *unreadable)]
