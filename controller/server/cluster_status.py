@@ -12,7 +12,7 @@ from controller.model.apps import App
 from controller.state.alerts import problems
 from controller.state.alerts.silences import silenced_until
 from controller.state.fleet.hosts import HostTracker, TrackedHost
-from controller.state.fleet.translate import state_of
+from controller.state.fleet.translate import app_job_of
 from controller.state.store import ControllerStore, event_put
 from discovery import clock
 from hostd import diagnosis
@@ -55,7 +55,7 @@ def _active_jobs(host: TrackedHost) -> tuple[NodeJob, ...]:
             id=id,
             app=job.spec.labels.get("app_name", ""),
             type=job.spec.labels.get("type", ""),
-            state=state_of(job),
+            state=app_job_of(job).shown_state,
             started_at=job.started_at,
             pin_reason=diagnosis.pin_reason(job.spec),
         )

@@ -109,6 +109,7 @@ def test_pushed_app_can_be_scaled_routed_and_reached(sandbox: Sandbox) -> None:
         "Procfile declares types -> web",
         "-----> Compiled slug size is",
         "-----> Creating release...",
+        "-----> Rolling out...",
         "=====> Application deployed",
         "* [new branch]      master -> master",
     ):

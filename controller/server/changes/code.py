@@ -99,6 +99,7 @@ class _CodeDeploy:
         try:
             await pipeline.migrate(is_rehearsed=self._code.is_rehearsed)
             await self._run_postdeploy(pipeline)
+            self._run.print("-----> Rolling out...")  # git-receive names the last heading while the output is silent.
             pipeline, deployment = await self._roll_out(pipeline)
         except RehearsalFailed as error:
             raise DeploymentFailed(error.message, hint=error.hint) from error

@@ -114,6 +114,7 @@ async def test_restart_ends_the_problem_of_a_failing_job(
     assert f" {kind.removeprefix('app-')} " in await operator.flynn("apps")
     jobs = await operator.flynn("-a", app.name, "ps")
     assert (" unhealthy " in jobs, f"{job_id} fails: GET /" in jobs) == (not is_up, True)
+    assert (" unhealthy " in await operator.flynn("node", "ps", host.id)) == (not is_up)
     await operator.follow_hint(kind, "restart")
 
 
