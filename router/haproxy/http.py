@@ -185,6 +185,8 @@ def _header_rules(*, has_proxies: bool) -> list[str]:
         f"    http-request add-header X-Forwarded-Port %[{port}]",
         f"    http-request add-header X-Request-Start t=%[{latency.START_TIME_MS}]",
         "    http-request set-header X-Request-Id %[uuid] unless " + SAFE_REQUEST_ID_ACL,
+        # Translating a body to HTTP/1.1 must never affect a later request, which may be another visitor's.
+        "    http-request add-header Connection close if { fc_http_major ge 2 } { req.hdr_val(content-length) gt 0 }",
     ]
 
 

@@ -311,6 +311,30 @@ async def test_offer_to_upgrade_to_h2c_does_not_reach_the_app(edge: EdgeUnderTes
     assert not {"upgrade", "http2-settings"} & (await edge.send("a.test", "/", *offer)).forwarded.keys()
 
 
+async def test_backend_connection_is_not_reused_after_an_http2_request_with_a_body(edge: EdgeUnderTest) -> None:
+    connections: list[list[bytes]] = []
+
+    async def keep_alive(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        connections.append(methods := [])
+        with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):
+            while head := await reader.readuntil(b"\r\n\r\n"):
+                methods.append(head.split()[0])
+                await reader.readexactly(len("body") if head.startswith(b"POST") else 0)
+                writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+
+    async with await asyncio.start_server(keep_alive, "127.0.0.1", 0) as server:
+        edge.app = replace_fields(edge.app, port=server.sockets[0].getsockname()[1])
+        await edge.serve(route("web", "a.test"))
+        url = f"https://127.0.0.1:{edge.haproxy.settings.https_port}/"
+        get = ("-sk", "--http2", "-H", "Host: a.test", "-w", "%{http_version} %{http_code} %{num_connects},", url)
+        post = (*get, "-d", "body")
+        command = ("curl", *get, "--next", *post, "--next", *post, "--next", *get)
+        output = await asyncio.to_thread(subprocess.check_output, command, text=True, timeout=20)
+        await edge.haproxy.stop()
+    assert output == "2 204 1,2 204 0,2 204 0,2 204 0,"
+    assert connections == [[b"GET", b"POST"], [b"POST"], [b"GET"]]
+
+
 async def test_upgrades_and_unanswered_challenges_are_routed_like_other_requests(edge: EdgeUnderTest) -> None:
     await edge.serve(route("web", "a.test"), route("web", "b.test", https_redirect="on"), with_password("c.test"))
     upgrade = "Connection: Upgrade", "Upgrade: websocket", "Sec-WebSocket-Key: " + "A" * 22 + "=="
