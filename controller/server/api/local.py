@@ -20,6 +20,7 @@ from controller.model.endpoints.apps import CREATE_APP
 from controller.model.endpoints.base import EndpointCall, JsonCall, ResultT, StreamCall
 from controller.model.endpoints.jobs import RUN_JOB
 from controller.model.endpoints.releases import CREATE_RELEASE
+from controller.model.endpoints.resources import RESIZE_RESOURCE, RESTART_SERVER
 from controller.model.endpoints.routes import REMOVE_ROUTE
 from controller.model.jobs import AppJob, NewJob
 from controller.model.permissions import AccessTarget, Permission, check_permission, is_allowed
@@ -167,7 +168,9 @@ class LocalApi:
         return await check_content(endpoint, request, msgspec.json.encode(call.body))
 
     async def authorize(self, call: EndpointCall[Any], app: App | None) -> None:
-        await self._authorized(call, app)
+        request = await self._authorized(call, app)
+        if call.endpoint in (RESIZE_RESOURCE, RESTART_SERVER):  # Their changes lock the apps of every team.
+            await resources.check_server_access(request)
 
     async def check(self, call: EndpointCall[Any], app: App, forecast: PlanForecast | None = None) -> None:
         async with self._share():

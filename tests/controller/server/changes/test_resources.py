@@ -24,6 +24,7 @@ from controller.model.resource_commands import (
     RotateResource,
 )
 from controller.model.resources import ApplianceResize, NewAttachment, NewResource
+from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Forbidden, NotFound
 from hostd.tables import CONTROLLER_LEADER
@@ -32,6 +33,7 @@ from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import FakeHost
 from tests.controller.fork_cluster import FakeAgents, agents, connect, deploy  # noqa: F401 — a fixture
 from tests.controller.server.changes.helpers import error_code_of, outcome_of
+from tests.controller.state.resources.inventories import add_appliance, add_resource
 from tests.support.users import sign_in
 
 NAME = "shop-redis"
@@ -125,3 +127,17 @@ async def test_caller_without_the_right_cannot_occupy_the_lock(
                 with pytest.raises((Forbidden, NotFound)):
                     await submit(user, command)
     assert len(await client.send(LIST_CHANGES())) == 1
+
+
+async def test_admin_of_an_app_cannot_lock_its_neighbours_on_a_shared_server(
+    controller: ControllerDaemon, client: FullControllerClient, store: ControllerStore, shop: App
+) -> None:
+    await InventoryStore(store.raw).update(
+        lambda i: add_resource(i, add_appliance(i, is_shared=True), "shared", attachments={shop.id: "DATABASE_URL"})
+    )
+    resize = ResizeResource(resource="shared", limits=ApplianceResize(memory_bytes=900 * MIB))
+    async with connect(controller, await sign_in(controller, "ann", RoleGrant(role="admin", app_id=shop.id))) as user:
+        for command in (RestartResource(resource="shared"), resize):
+            with pytest.raises(Forbidden, match="shared by all teams"):
+                await submit(user, command)
+    assert not await client.send(LIST_CHANGES())
