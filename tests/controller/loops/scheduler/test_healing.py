@@ -66,6 +66,19 @@ async def test_delay_doubles_while_replacements_fail_and_is_reset_later(
     assert await seconds_until_stops(host, 1) == pytest.approx([20], abs=3)
 
 
+async def test_failing_job_is_replaced_although_it_regains_traffic_whenever_its_peer_fails(
+    client: FullControllerClient, host: FakeHost
+) -> None:
+    await running_app(client, host, 2)
+    job_id = host.up_jobs()[0].spec.id
+    for is_up in (False, True, False, True, False):
+        host.fail_check(job_id, is_up=is_up)
+        assert not host.stops
+        await asyncio.sleep(25)
+    assert len(host.stops) == 1
+    assert job_id not in {job.spec.id for job in host.up_jobs()}
+
+
 async def test_database_outage_restarts_few_jobs(
     client: FullControllerClient, host: FakeHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
