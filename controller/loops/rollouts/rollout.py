@@ -450,6 +450,8 @@ class Rollout:
         type = job.spec.labels.get("type", "")
         if job.error is not None:
             outcome = f"could not start: {job.error.message} (node {job.host_id})"
+        elif job.end_reason == "start-timeout":
+            outcome = "failed its health check"
         elif job.exit_status is None:
             outcome = "ended with an unknown status"
         else:

@@ -414,6 +414,8 @@ def _migration(cause: str, evidence: FailureEvidence) -> _Remedy:
         can_load = evidence.is_running if evidence.survey.schema_script else bool(evidence.resource_variables)
         if arguments and can_load and evidence.is_first and not evidence.is_compose_app:  # It may drop tables.
             return _Remedy(f"{cause} The command creates the app's schema. Run it only once.", (arguments,))
+        if evidence.has_release_command:
+            return _Remedy(f"{cause} Check that the app's release command creates it.")
         place = "a service named migrate" if evidence.is_compose_app else "the Procfile: `release: COMMAND`"
         return _Remedy(f"{cause} Run the app's migrations in {place}")
     if not _uses_file_database(evidence):

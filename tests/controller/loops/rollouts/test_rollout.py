@@ -486,6 +486,7 @@ async def rollout_result(store: ControllerStore) -> str:
             False,
             "status 0 after 2.0 s; it wrote no output",
         ),
+        ([{"status": "crashed", "exit_status": 137, "end_reason": "start-timeout"}], False, "failed its health check"),
         ([], True, "a new web job did not answer"),
     ],
 )
