@@ -266,7 +266,8 @@ class SimulatedDatabases:
     async def run(self) -> None:
         while True:
             inventory = await InventoryStore(self._store).read()
-            job_ids = {job.spec.labels["app"]: job.spec.id for job in self._host.up_jobs() if job.spec.labels["type"]}
+            specs = [job.spec for job in self._host.up_jobs() if job.spec.labels.get("type")]
+            job_ids = {spec.labels["app"]: spec.id for spec in specs}
             for server in inventory.appliances.values():
                 state = server, inventory.resources_in(server), job_ids.get(server.id)
                 if server.id in job_ids and self._reported.get(server.id) != state:

@@ -79,7 +79,7 @@ class MigrationMonitor:
         app, inventory = await tables.APPS.get(self._store.raw, app_id), await InventoryStore(self._store.raw).read()
         used = [item for item in inventory.resources.values() if app_id in item.attachments]
         owners = {app_id, *(inventory.appliances[item.appliance].id for item in used)}
-        jobs = [job.spec for job in self._host.up_jobs() if job.spec.labels["app"] in owners]
+        jobs = [job.spec for job in self._host.up_jobs() if job.spec.labels.get("app") in owners]
         return {
             "the app": app and (app.name, app.release_id),
             "its databases": [(item.name, item.attachments, item.database) for item in used],
@@ -167,7 +167,7 @@ def _may_fail(name: str, other: str, *, is_first: bool) -> bool:
         or (other == "rename" and name in ("apply", "compose-up"))  # They name the app.
         or (other == "compose-down" and name == "restart")
         or (other in ("remove", "api-detach", "data-rollback") and operation.needs_database)
-        or name == "data-rollback"  # Its plan is valid only for the release that was current.
+        or name in ("data-rollback", "rehearsal")  # They were prepared for the release that was current.
     )
 
 
