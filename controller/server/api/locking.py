@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from controller import tables
 from controller.model.apps import REVIEW_PARENT_META_KEY
 from controller.model.changes import AppHold
 from controller.model.forks import NewFork
-from controller.model.permissions import Permission
+from controller.model.permissions import Permission, check_permission
 from controller.model.resources import NewResourceJob
 from controller.server.api.routing import ApiEndpoint, ApiHandler, ApiRequest
 from controller.state.app_lock import hold_app_lock
@@ -28,6 +29,9 @@ async def call_with_app_lock(handler: ApiHandler, endpoint: ApiEndpoint, request
     description = f"{endpoint.handler.__name__.replace('_', ' ')} by {request.principal.name}"
     hold = AppHold(app_ids=tuple(sorted(app_ids)), description=f"the request to {description}")
     async with hold_app_lock(store, hold, timeout_s=WAIT_TIMEOUT_S):
+        if app and (current := await tables.APPS.get(store, app.id)):  # The previous holder may have changed it.
+            check_permission(request.principal, endpoint.permission, current)
+            request = replace(request, target=current)
         return await handler(request)
 
 

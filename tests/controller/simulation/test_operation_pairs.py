@@ -158,7 +158,7 @@ def _may_fail(name: str, other: str, *, is_first: bool) -> bool:
     operation = OPERATIONS[name]
     if operation.is_refused or (name == "promote" and other.startswith("compose")):
         return True
-    if other in ("delete", "rename") and not operation.keeps_lock:
+    if other in ("delete", "rename", "remove", "api-detach") and not operation.keeps_lock:
         return True
     if is_first:
         return False
