@@ -142,7 +142,8 @@ class PairCluster:
             faults.append(f"the first failed: {first_error}")
         if second_error and not _may_fail(second_name, first_name, is_first=False):
             faults.append(f"the second failed: {second_error}")
-        migration_count = (first.migrates and not first_error) + (second.migrates and not second_error)
+        is_second_migrated = second.migrates and not second_error and first_name != "delete"  # That is a new app.
+        migration_count = (first.migrates and not first_error) + is_second_migrated
         if monitor.counts[app_id] != migration_count:
             faults.append(f"{monitor.counts[app_id]} migrations ran instead of {migration_count}")
         has_named_holder = any(
