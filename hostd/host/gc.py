@@ -184,6 +184,7 @@ class DiskCollector:
         return [
             RemovedObject(kind="layers", name=digest, size_bytes=size_bytes)
             for digest, size_bytes in sizes_bytes.items()
+            if is_dry_run or not layers.has(digest)
         ]
 
     async def _gc_blobs(self, *, is_dry_run: bool) -> list[RemovedObject]:

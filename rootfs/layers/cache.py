@@ -12,6 +12,7 @@ import contextlib
 import errno
 import logging
 import os
+import secrets
 import subprocess
 import tempfile
 import threading
@@ -22,7 +23,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from rootfs.errors import BlobMissing
-from rootfs.layers.removal import remove_tree
+from rootfs.layers.removal import log_removal_failure, remove_tree
 from rootfs.layers.stream import UnpackLimits
 from rootfs.layers.unpack import unpack
 from rootfs.layers.worker import unpack_in_subprocess
@@ -46,20 +47,23 @@ class LayerCache:
         self._limits = limits or UnpackLimits()
         self._boot_id = boot_id or _BOOT_ID_FILE.read_text().strip()
         self._ready_names: set[str] = set()
+        self._leftover_names: set[str] = set()
         self._locks: dict[str, asyncio.Lock] = {}
         self._threads = ThreadPoolExecutor(max_workers=3, thread_name_prefix="layers")
         self._sync_lock = threading.Lock()
         self._last_touch_s: dict[str, float] = {}
 
     def open(self) -> None:
-        """Load the list of cached layers and remove incomplete ones."""
+        """Load the list of cached layers and remove incomplete ones. One that cannot be removed is only logged."""
         self.path.mkdir(parents=True, exist_ok=True)
         for entry in self.path.iterdir():
             if entry.suffix == ".ready" and self._is_marker_valid(entry):
                 self._ready_names.add(entry.stem)
         for entry in self.path.iterdir():
             if entry.name.removesuffix(".ready") not in self._ready_names:
-                remove_tree(entry)
+                remove_tree(entry, log_removal_failure)
+                if entry.exists():
+                    self._leftover_names.add(entry.name)
 
     def _is_marker_valid(self, marker: Path) -> bool:
         return marker.with_suffix("").is_dir() and marker.read_text() in (_SYNCED_MARKER, self._boot_id)
@@ -120,10 +124,13 @@ class LayerCache:
             extract(blob, staging_dir, digest=digest, limits=limits or self._limits)
             self._publish(staging_dir, digest_hex(digest))
         except BaseException:
-            remove_tree(staging_dir, _log_removal_failure)
+            remove_tree(staging_dir, log_removal_failure)
             raise
 
     def _publish(self, staging_dir: Path, name: str) -> None:
+        if name in self._leftover_names:  # It must not be mistaken for a complete copy below.
+            remove_tree(self.path / name)
+            self._leftover_names.discard(name)
         try:
             staging_dir.rename(self.path / name)
         except OSError as error:
@@ -170,14 +177,17 @@ class LayerCache:
         retained_names = {digest_hex(digest) for digest in keep}
         trash_dirs = []
         for name in sorted(self._ready_names - retained_names):
+            # Rename first, so that the layer can be unpacked again while the old copy is being removed.
+            try:
+                trash_dirs.append((self.path / name).rename(self.path / f"old-{secrets.token_hex(8)}"))
+            except OSError as error:
+                _log.warning("failed to remove layer %s, which stays in the cache: %s", name, error)
+                continue
             self._ready_names.discard(name)
             self._last_touch_s.pop(name, None)
             (self.path / f"{name}.ready").unlink(missing_ok=True)
-            # Rename first, so that the layer can be unpacked again while the old copy is being removed.
-            trash_dirs.append(Path(tempfile.mkdtemp(dir=self.path, prefix="old-")))
-            (self.path / name).rename(trash_dirs[-1] / name)
         for path in trash_dirs:
-            await asyncio.get_running_loop().run_in_executor(self._threads, remove_tree, path)
+            await asyncio.get_running_loop().run_in_executor(self._threads, remove_tree, path, log_removal_failure)
         return len(trash_dirs)
 
     def close(self) -> None:
@@ -202,7 +212,3 @@ def lower_dirs(layers: Iterable[Path]) -> list[Path]:
 @lru_cache(4096)
 def _is_opaque(layer: Path) -> bool:
     return "trusted.overlay.opaque" in os.listxattr(layer)
-
-
-def _log_removal_failure(path: str, error: OSError) -> None:
-    _log.warning("failed to remove %s, will retry at the next start: %s", path, error)

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import os
 from collections.abc import Callable
 from pathlib import Path
 
 from rootfs import commands
 
+_log = logging.getLogger(__name__)
 OnError = Callable[[str, OSError], None]
 _IN_PROCESS_ENTRIES_MAX = 64
 """Trees up to this size are removed in-process. Starting rm(1) would add 20% to the run time of a short job."""
@@ -34,6 +36,11 @@ def remove_tree(path: Path, on_error: OnError | None = None) -> None:
         if on_error is None:
             raise error
         on_error(failed_entry, error)
+
+
+def log_removal_failure(path: str, error: OSError) -> None:
+    """The `on_error` for leftovers, which must not keep hostd from starting."""
+    _log.warning("failed to remove %s, will retry at the next start: %s", path, error)
 
 
 def _remove_small_tree(name: str, parent_fd: int | None, entry_budget: int) -> int:

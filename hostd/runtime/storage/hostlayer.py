@@ -22,7 +22,7 @@ from pathlib import Path
 from hostd.runtime.spawner import native
 from rootfs.errors import NameInvalid
 from rootfs.layers.lookup import find
-from rootfs.layers.removal import remove_tree
+from rootfs.layers.removal import log_removal_failure, remove_tree
 
 _CA_BUNDLE_PATHS = (
     "etc/ssl/certs/ca-certificates.crt",
@@ -55,7 +55,7 @@ class HostLayers:
         self.path.mkdir(parents=True, exist_ok=True)
         for path in self.path.iterdir():
             if not path.name.startswith(self._boot_id + "-"):
-                remove_tree(path)
+                remove_tree(path, log_removal_failure)
         self._build_layer(dict.fromkeys(_CA_BUNDLE_PATHS[:1], self._certificates) if self._certificates else {})
 
     def cached_layer(self, lower: Sequence[Path]) -> Path | None:

@@ -69,7 +69,7 @@ from rootfs.errors import BlobMismatch, BlobMissing, FetchFailed, ImageMissing, 
 from rootfs.layers import lookup
 from rootfs.layers.cache import LayerCache, lower_dirs
 from rootfs.layers.lookup import find
-from rootfs.layers.removal import remove_tree
+from rootfs.layers.removal import log_removal_failure, remove_tree
 from rootfs.layers.stream import UnpackLimits
 from rootfs.mounts import Bind, PlanStep
 from rootfs.oci.store import ImageStore
@@ -152,9 +152,9 @@ class StorageStep:
         self._jobs_dir.mkdir(parents=True, exist_ok=True)
         self.volumes.open({path.name for path in self._jobs_dir.iterdir()})
         for path in self._jobs_dir.glob(_TRASH_PREFIX + "*"):
-            remove_tree(path, _log_removal_failure)
+            remove_tree(path, log_removal_failure)
         if self._downloads.path.exists():
-            remove_tree(self._downloads.path)
+            remove_tree(self._downloads.path, log_removal_failure)
         self.layers.open()
         self.disks.open()
         self._host_layers.open()
@@ -501,11 +501,11 @@ class StorageStep:
         if job_id in self.volumes.snapshot_owners:
             await run_to_completion(self.volumes.remove_snapshots_of, job_id)
         if not self._move_to_trash(job_id):
-            await asyncio.to_thread(remove_tree, self._jobs_dir / job_id, _log_removal_failure)
+            await asyncio.to_thread(remove_tree, self._jobs_dir / job_id, log_removal_failure)
 
     def _discard(self, job_id: str) -> None:
         if not self._move_to_trash(job_id):
-            remove_tree(self._jobs_dir / job_id, _log_removal_failure)
+            remove_tree(self._jobs_dir / job_id, log_removal_failure)
 
     def _move_to_trash(self, job_id: str) -> bool:
         """Rename the job's directory and delete it in the background. Return False if it cannot be renamed."""
@@ -520,7 +520,7 @@ class StorageStep:
             return True
         except OSError:  # A full disk may have no space for the new directory entry.
             return False
-        self._removal_executor.submit(remove_tree, trash, _log_removal_failure)
+        self._removal_executor.submit(remove_tree, trash, log_removal_failure)
         return True
 
     def orphaned_job_ids(self, active_ids: Iterable[str]) -> tuple[str, ...]:
@@ -619,7 +619,3 @@ def _translate_errors() -> Iterator[None]:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         raise HostFull(f"no space left for the job's files: {error}", hint="free some disk space") from error
-
-
-def _log_removal_failure(path: str, error: OSError) -> None:
-    _log.warning("cannot remove %s, will retry at the next start: %s", path, error)

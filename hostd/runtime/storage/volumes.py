@@ -51,7 +51,7 @@ from hostd.types import (
 )
 from netns.syscalls import closing
 from rootfs.files import sync_dir
-from rootfs.layers.removal import remove_tree
+from rootfs.layers.removal import log_removal_failure, remove_tree
 
 DATA_DIR, _STAGING_PREFIX, _BACKUP_PREFIX = "data", ".new-", ".old-"
 EXPORT_PREFIX = "tmp-export-"
@@ -104,7 +104,7 @@ class VolumeStore:
                     _log.error("volume %s may still be frozen; restart the jobs that use it: %s", path.name, error)
         copies = (*self._snapshots_dir.glob(f"*/{_STAGING_PREFIX}*"), *self._snapshots_dir.glob(f"*/{EXPORT_PREFIX}*"))
         for leftover in (*self.path.glob(f"{_STAGING_PREFIX}*"), *copies):
-            remove_tree(leftover)
+            remove_tree(leftover, log_removal_failure)
         for subvolume in self.path.glob(f"{snapshots.SUBVOLUME_PREFIX}*"):
             try:
                 cloning.delete_subvolume(subvolume)

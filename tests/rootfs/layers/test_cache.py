@@ -4,6 +4,7 @@ import asyncio
 import os
 import tarfile
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from rootfs.layers.stream import UnpackLimits
 from tests.rootfs.tars import file, link, save_blob, tar_of
 from tests.support.build_tools import FakeBuildTools
 from tests.support.disks import mount_real_disk
+from vagrant.lab.sandbox import sh
 
 pytestmark = pytest.mark.needs_root
 MIB = 2**20
@@ -222,3 +224,27 @@ async def test_large_layer_is_unpacked_outside_this_process_with_the_same_errors
         await layers.ensure(digest, get_blob, UnpackLimits(max_bytes=1000))
     assert cache_entry_names(layers) == []
     assert (await layers.ensure(digest, get_blob) / "x").read_bytes() == content
+
+
+@pytest.mark.parametrize("has_marker", [True, False])
+async def test_layer_that_cannot_be_removed_affects_no_other(
+    layers: LayerCache, tmp_path: Path, has_marker: bool
+) -> None:
+    blobs = {digest: path for path, digest in (save_blob(tmp_path, tar_of(file(name, b"1"))) for name in "xy")}
+    for digest, path in blobs.items():
+        await layers.ensure(digest, blob_getter(path)[0])
+    layers.close()
+    stuck = min(blobs)
+    if not has_marker:
+        layers.path_of(stuck).with_suffix(".ready").unlink()
+    with closing(LayerCache(layers.path, boot_id="this-boot")) as restarted:
+        sh("chattr", "+i", str(layers.path_of(stuck)))
+        try:
+            restarted.open()
+            assert await restarted.remove_unused(()) == 1
+        finally:
+            sh("chattr", "-i", str(layers.path_of(stuck)))
+        assert restarted.digests() == ((stuck,) if has_marker else ())
+        (layers.path_of(stuck) / "leftover").touch()
+        path = await restarted.ensure(stuck, blob_getter(blobs[stuck])[0])
+        assert (path / "leftover").exists() == has_marker  # A directory without a marker may be incomplete.
