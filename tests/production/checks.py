@@ -140,6 +140,8 @@ def check_alerts(history: ProductionHistory, now_at: float) -> Iterator[BrokenPr
         if alert.event == "started" and alert.at > history.steps[-1].started_at:
             since_at = alert.problem_started_at - ALERT_DELAY_MAX_S
             has_failure = any(command.status and command.ended_at > since_at for command in history.commands)
+            if history.restored_at > since_at:  # A restored cluster finds the failed deploy in its records.
+                has_failure |= any(command.status for step in history.steps for command, _ in step.deploys)
             if not (has_failure if alert.kind == "deploy-failed" else _has_trouble(history, since_at, alert.at)):
                 yield BrokenPromise("alerts", f"false alarm: {alert.text}")
     quiet_since_at = now_at - ALERT_END_DELAY_MAX_S

@@ -147,6 +147,17 @@ def test_alert_needs_a_cause_and_an_end(history: ProductionHistory) -> None:
     assert not names(checks.check_alerts(history, 400))
 
 
+def test_restored_cluster_reports_an_earlier_failed_deploy_again(history: ProductionHistory) -> None:
+    history.alerts.append(ReceivedAlert(700, "id", "started", "deploy-failed", 600, "The last deploy failed."))
+    history.restored_at = 610
+    assert names(checks.check_alerts(history, 710)) == ["alerts"]
+    history.commands.append(push := OperatorCommand("git push", 5, 30, 1, ""))
+    history.steps[-1].deploys.append((push, NEW_PAGE))
+    assert not names(checks.check_alerts(history, 710))
+    history.restored_at = 0
+    assert names(checks.check_alerts(history, 710)) == ["alerts"]
+
+
 def test_known_fault_excuses_only_its_symptom_in_its_operations() -> None:
     fault = replace(KNOWN_FAULTS[0], during="push", symptom="recovery", consequences="errors", after="")
     symptom, consequence, other = (BrokenPromise(check, "") for check in ("recovery", "errors", "data"))
