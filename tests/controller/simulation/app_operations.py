@@ -34,7 +34,7 @@ from controller.model.endpoints.jobs import WATCH_JOB
 from controller.model.endpoints.rehearsals import CREATE_REHEARSAL
 from controller.model.endpoints.releases import PROMOTE_RELEASE, ROLL_BACK_DATA, SET_CURRENT_RELEASE
 from controller.model.endpoints.shared_variables import EDIT_TEAM_ENV
-from controller.model.errors import LOCK_HOLDER_DETAIL, DeploymentInProgress
+from controller.model.errors import LOCK_HOLDER_DETAIL, ChangeFailed, DeploymentInProgress
 from controller.model.forks import NewFork
 from controller.model.jobs import AppJob
 from controller.model.promotion import NewPromotion
@@ -97,7 +97,8 @@ class OperatedApp:
         self.is_accepted.set()
         if isinstance(result, Deployment):
             *_, last = [event async for event in self.client.stream(WATCH_DEPLOYMENT(result.id))]
-            assert last.status == "complete", last.error
+            if last.status != "complete":
+                raise ChangeFailed(f"the deployment is {last.status}: {last.error}")
         elif isinstance(result, AppJob):
             *_, job = [job async for job in self.client.stream(WATCH_JOB(self.app.id, result.id))]
             assert job.exit_status == 0, job

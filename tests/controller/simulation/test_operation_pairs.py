@@ -161,13 +161,14 @@ def _may_fail(name: str, other: str, *, is_first: bool) -> bool:
         return True
     if other in ("delete", "rename", "remove", "api-detach") and not operation.keeps_lock:
         return True
-    if is_first:
-        return False
+    if is_first:  # A deletion ends a deployment that no change is following.
+        return other == "delete" and name in ("restart", "rename", "api-deployment")
     return (
         other == "delete"
         or (other == "rename" and name in ("apply", "compose-up"))  # They name the app.
         or (other == "compose-down" and name == "restart")
         or (other in ("remove", "api-detach", "data-rollback") and operation.needs_database)
+        or (other in ("api-resize", "api-restart") and name in ("fork", "import", "api-login"))  # The server restarts.
         or name in ("data-rollback", "rehearsal")  # They were prepared for the release that was current.
     )
 
