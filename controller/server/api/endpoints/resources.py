@@ -54,6 +54,7 @@ from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.api.targets import resource_owners
 from controller.server.api.tenancy import is_root_transfer
 from controller.server.changes.resources import prepare_command
+from controller.state import app_lock
 from discovery.wire.errors import Forbidden
 
 endpoints = EndpointGroup()
@@ -103,6 +104,9 @@ async def run_resource_command(request: ApiRequest[ResourceRequest]) -> Change:
 @endpoints.add(RUN_RESOURCE_JOB, takes_app_lock=True)
 async def run_resource_job(request: ApiRequest[NewResourceJob]) -> AppJob:
     """Start a database client as a one-off job."""
+    if request.body.takes_app_lock:  # A restart or rename outlives the request that held the lock.
+        find_deployment = partial(app_lock.running_deployment, request.backend.store.raw, request.app.id)
+        await app_lock.wait_for_holder(find_deployment, lambda _: None, timeout_s=0)
     return await request.backend.resources.start_job(
         request.app, request.http.path["resource"], request.body, is_root_transfer=is_root_transfer(request)
     )
