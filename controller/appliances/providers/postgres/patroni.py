@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import re
 import signal
 import ssl
+from pathlib import Path
 from typing import Any
 
 from controller.appliances import store_keys
@@ -34,6 +36,8 @@ log = logging.getLogger(__name__)
 REINITIALIZE_AFTER_S = 120.0
 """How long a standby may neither stream nor replay WAL before it is copied from the primary again."""
 _CHECK_INTERVAL_S = 2.0
+_STARTUP_TITLE = re.compile(rb"postgres: .*startup (?:recovering|waiting for) [0-9A-F]{8}([0-9A-F]{16})")
+"""See "Standard Unix Tools" in PostgreSQL's manual. The first eight digits are a timeline, and several are tried."""
 _PROMOTION_POLL_INTERVAL_S = 0.1
 _API_TIMEOUT_S = 60.0
 _WAIT_FOR_PROMOTION_SQL = """
@@ -190,9 +194,15 @@ class PatroniSupervisor:
         """Copy the data again if this standby is stuck, for example because the WAL that it needs is gone."""
         own, leader = self._peers.get(self._name, PatroniMember()), self._peers.get(self._leader)
         has_source = self._leader != self._name and leader and (leader.role, leader.state) == ("primary", "running")
-        is_stuck = has_source and self._member.role == "starting" and own.state in ("running", "start failed")
-        if not is_stuck or own.xlog_location != self._last_position:
-            self._last_progress_s, self._last_position = clock.monotonic_s(), own.xlog_location
+        # After a rewind, the server accepts no connection until it has replayed enough, so Patroni has no position.
+        segment = _recovered_segment(settings.data_directory(self._member)) if own.state == "starting" else 0
+        is_recovering = segment or own.state in ("running", "start failed")
+        is_stuck, position = (
+            has_source and self._member.role == "starting" and is_recovering,
+            segment or own.xlog_location,
+        )
+        if not is_stuck or position != self._last_position:
+            self._last_progress_s, self._last_position = clock.monotonic_s(), position
         elif clock.monotonic_s() - self._last_progress_s > REINITIALIZE_AFTER_S:
             log.warning("this standby makes no progress, so its data is copied from the primary again")
             self._last_progress_s = clock.monotonic_s()
@@ -223,3 +233,13 @@ class PatroniSupervisor:
                 await client.request(method, path, body=body)
         except ServiceError as error:
             raise EngineFailed(f"Patroni refused {method} {path}: {error.message}") from error
+
+
+def _recovered_segment(data_dir: Path) -> int:
+    """Return the number of the WAL segment that the server in `data_dir` replays or waits for, or else 0."""
+    for process_dir in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            title = _STARTUP_TITLE.match((process_dir / "cmdline").read_bytes())
+            if title and (process_dir / "cwd").samefile(data_dir):
+                return int(title[1], 16)
+    return 0

@@ -6,7 +6,9 @@ import asyncio
 import json
 import signal
 import ssl
-from collections.abc import AsyncIterator
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -19,6 +21,7 @@ from controller.appliances.providers.base import LocalMember
 from controller.appliances.providers.postgres import settings
 from controller.appliances.providers.postgres.patroni import REINITIALIZE_AFTER_S
 from controller.appliances.providers.postgres.provider import PostgresProvider
+from controller.appliances.providers.postgres.settings import data_directory
 from controller.model.errors import EngineFailed
 from controller.state.resources import records
 from discovery.client import Store
@@ -134,6 +137,7 @@ async def test_standby_is_copied_again_when_stuck_and_takes_over_only_as_the_las
     [
         (PRIMARY, "start failed", 1),
         (PRIMARY, "creating replica", 0),
+        (PRIMARY, "starting", 0),
         (PRIMARY | {"state": "stopped"}, "running", 0),
         (STANDBY, "running", 0),
     ],
@@ -145,6 +149,28 @@ async def test_stuck_standby_is_copied_once_and_only_from_a_running_primary(
     await patroni.set("leader", "member_2")
     await patroni.set("members/member_1", PRIMARY | {"role": "replica", "state": state}, REINITIALIZE_AFTER_S + 45)
     assert (len(patroni.requests), patroni.member.is_promotable) == (copy_count, state == "running")
+
+
+async def test_rewound_standby_is_copied_again_once_it_waits_for_wal_that_is_gone(patroni: FakePatroni) -> None:
+    await patroni.set("members/member_2", PRIMARY)
+    await patroni.set("leader", "member_2")
+    await patroni.set("members/member_1", {"role": "replica", "state": "starting"})
+    (data_dir := data_directory(patroni.member)).mkdir(parents=True, exist_ok=True)
+    activities = ("recovering 000000010000000000000004", *(f"waiting for 0000000{n}0000000000000005" for n in (1, 2)))
+    for activity in activities:
+        assert patroni.requests == []
+        with startup_process(activity, data_dir):
+            await asyncio.sleep(REINITIALIZE_AFTER_S - 30)
+    assert patroni.requests == [("/reinitialize", {"force": True})]
+
+
+@contextmanager
+def startup_process(activity: str, data_dir: Path) -> Iterator[None]:
+    with subprocess.Popen([f"postgres: one: startup {activity}", "600"], executable="sleep", cwd=data_dir) as process:
+        try:
+            yield
+        finally:
+            process.kill()
 
 
 async def test_data_of_a_standby_that_makes_progress_or_of_the_leader_is_never_replaced(
