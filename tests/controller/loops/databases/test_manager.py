@@ -483,7 +483,8 @@ async def test_only_root_dumps_and_loads_despite_a_quota_or_suspension(
         for caller, operation in ((owner, "dump"), (root, "console")):
             with pytest.raises(refusal):
                 await caller.request("POST", path, body={"operation": operation})
-        jobs = [await root.request("POST", path, into=AppJob, body={"operation": name}) for name in ("dump", "load")]
+        transfers = NewResourceJob(operation="dump"), NewResourceJob(operation="load", is_app_locked=True)
+        jobs = [await root.request("POST", path, into=AppJob, body=new) for new in transfers]
         with pytest.raises(Forbidden, match="dump or restore job"):
             await owner.request("GET", f"/apps/shop/jobs/{jobs[0].id}/attach")
     await asyncio.sleep(2)
