@@ -98,9 +98,8 @@ class Healer:
             job.id: history.failing_since_s.get(job.id, now_s)
             for job in jobs
             if job.is_unhealthy
-            or (
-                job.health_problem and job.id in history.failing_since_s
-            )  # It has traffic again, as the others fail too.
+            # It has traffic again, because the others fail too.
+            or (job.health_problem and job.id in history.failing_since_s)
             or (history.replaced_s and job.state == "starting" and now_s - job.created_at > start_timeout_s)
         }
         if history.failing_since_s:

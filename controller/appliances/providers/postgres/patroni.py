@@ -197,10 +197,8 @@ class PatroniSupervisor:
         # After a rewind, the server accepts no connection until it has replayed enough, so Patroni has no position.
         segment = _recovered_segment(settings.data_directory(self._member)) if own.state == "starting" else 0
         is_recovering = segment or own.state in ("running", "start failed")
-        is_stuck, position = (
-            has_source and self._member.role == "starting" and is_recovering,
-            segment or own.xlog_location,
-        )
+        is_stuck = has_source and self._member.role == "starting" and is_recovering
+        position = segment or own.xlog_location
         if not is_stuck or position != self._last_position:
             self._last_progress_s, self._last_position = clock.monotonic_s(), position
         elif clock.monotonic_s() - self._last_progress_s > REINITIALIZE_AFTER_S:
