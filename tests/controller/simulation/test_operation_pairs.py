@@ -140,7 +140,8 @@ class PairCluster:
         faults = monitor.violations[app_id]
         if first_error and not _may_fail(first_name, second_name, is_first=True):
             faults.append(f"the first failed: {first_error}")
-        if second_error and not _may_fail(second_name, first_name, is_first=False):
+        is_outdated = second_error.endswith("cannot be rehearsed")  # The first one has deployed a newer release.
+        if second_error and not (is_outdated or _may_fail(second_name, first_name, is_first=False)):
             faults.append(f"the second failed: {second_error}")
         is_second_migrated = second.migrates and not second_error and first_name != "delete"  # That is a new app.
         migration_count = (first.migrates and not first_error) + is_second_migrated
@@ -169,7 +170,7 @@ def _may_fail(name: str, other: str, *, is_first: bool) -> bool:
         or (other == "compose-down" and name == "restart")
         or (other in ("remove", "api-detach", "data-rollback") and operation.needs_database)
         or (other in ("api-resize", "api-restart") and name in ("fork", "import", "api-login"))  # The server restarts.
-        or name in ("data-rollback", "rehearsal")  # They were prepared for the release that was current.
+        or name == "data-rollback"  # Its plan is valid only for the release that was current.
     )
 
 
