@@ -93,8 +93,8 @@ def confirm_remote(remote: str, url: str, *, is_confirmed: bool, rename_hint: st
 def list_apps(session: Session, show_all: bool, is_json: bool) -> None:
     """List the apps, with their state and URL.
 
-    STATE is up (all jobs work), degraded (some do), down (it serves nothing), stopped (scaled to 0), asleep,
-    maintenance, deploying or new (never deployed).
+    STATE is up (all jobs work), degraded (some do, or a database is down), down (it serves nothing), stopped (scaled
+    to 0), asleep, maintenance, deploying or new (never deployed).
     """
     apps = session.send(LIST_APP_STATUSES(query=urls_query(session)))
     apps = [app for app in apps if show_all or app.meta.get("system") != "true"]

@@ -117,8 +117,8 @@ class PendingSetting(msgspec.Struct, frozen=True, kw_only=True):
 class AppStatus(App, frozen=True, kw_only=True):
     """An app with its state and its best URL, which is empty if it has no HTTP route.
 
-    `new` was never deployed, and `stopped` is scaled to 0. `degraded` lacks some jobs that work. `down` has no
-    web job that serves its visitors or, without a web process, no healthy job.
+    `new` was never deployed, and `stopped` is scaled to 0. `degraded` lacks some jobs that work, or a database.
+    `down` has no web job that serves its visitors or, without a web process, no healthy job.
     """
 
     state: AppState

@@ -13,10 +13,11 @@ from controller.model.errors import ReleaseNotFound
 from controller.model.names import is_web
 from controller.model.releases import RELEASE_PROCESS
 from controller.state.fleet.hosts import HostTracker
+from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.errors import RecordUnreadable
-from hostd.tables import CONTROLLER_LEADER
+from hostd.tables import CONTROLLER_LEADER, PROBLEMS
 from hostd.types import TERMINAL_JOB_STATUSES, Job
 from router.tables import POLICIES, SLEEP_STATES
 from router.types import AppPolicy
@@ -60,14 +61,31 @@ def _is_preparing_release(job: Job) -> bool:
     return job.spec.labels.get("purpose") in ("build", RELEASE_PROCESS) and job.status not in TERMINAL_JOB_STATUSES
 
 
+async def _apps_with_database_outage(store: ControllerStore) -> set[str]:
+    """Return the IDs of the apps that have a database which is reported as down or lost.
+
+    Their health checks may pass, because a page without a session often needs no database.
+    """
+    problems = (await PROBLEMS.list(store.raw, "resources/")).readable.values()
+    subjects = {item.subject for items in problems for item in items if item.kind in ("database-down", "database-lost")}
+    if not subjects:
+        return set()
+    inventory = await InventoryStore(store.raw).read()
+    server_names = {name for name, server in inventory.appliances.items() if server.id in subjects}
+    resources = [
+        item for item in inventory.resources.values() if item.name in subjects or item.appliance in server_names
+    ]
+    return {app_id for resource in resources for app_id in resource.attachments}
+
+
 async def app_statuses(store: ControllerStore, hosts: HostTracker, urls: Mapping[str, str]) -> list[AppStatus]:
     """Return the status of every readable app, sorted by name. `urls` is keyed by app ID.
 
-    An app whose desired state is unknown is degraded.
+    An app is degraded if its desired state is unknown, or if one of its databases is down.
     """
     apps, formations = await store.apps(), await tables.FORMATIONS.list(store.raw)
     locks, policies = await tables.DEPLOYMENT_LOCKS.list(store.raw), await POLICIES.list(store.raw)
-    sleep_states = await SLEEP_STATES.list(store.raw)
+    sleep_states, outage_ids = await SLEEP_STATES.list(store.raw), await _apps_with_database_outage(store)
     frozen_ids = {*map(tables.FORMATIONS.owner_id, formations.unreadable), *locks.unreadable, *sleep_states.unreadable}
     counts: dict[str, dict[str, dict[str, int]]] = {}
     for formation in formations.readable.values():
@@ -90,7 +108,9 @@ async def app_statuses(store: ControllerStore, hosts: HostTracker, urls: Mapping
             return "maintenance"
         sleep_state = sleep_states.readable.get(app.id)
         up_counts = Counter(job.group.type for job in hosts.fleet.jobs_of(app.id) if job.is_serving)
-        return process_state(app_counts, up_counts, is_asleep=sleep_state is not None and sleep_state.phase == "asleep")
+        is_asleep = sleep_state is not None and sleep_state.phase == "asleep"
+        state = process_state(app_counts, up_counts, is_asleep=is_asleep)
+        return "degraded" if state == "up" and app.id in outage_ids else state
 
     return [
         AppStatus(**msgspec.structs.asdict(app), state=await state_of(app), url=urls.get(app.id, "")) for app in apps

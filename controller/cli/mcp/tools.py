@@ -56,8 +56,8 @@ class AgentTool(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class ListAppsTool(AgentTool, frozen=True):
     """List the apps that the user may see, with their state and URL.
 
-    The state is up, degraded (some jobs are unhealthy), down, stopped (scaled to 0), asleep, maintenance, deploying or
-    new (never deployed).
+    The state is up, degraded (a job or a database fails), down, stopped (scaled to 0), asleep, maintenance, deploying
+    or new (never deployed).
     """
 
     is_read_only = True

@@ -9,12 +9,17 @@ from msgspec.structs import replace
 from controller import tables
 from controller.model.apps import APPLIANCE_META_KEY
 from controller.model.formations import Formation
+from controller.model.resources import Appliance, Inventory
 from controller.server.status import AppStatusCache, app_statuses, process_state
+from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
+from hostd.problems import publish_problems
+from hostd.types import Condition
 from router.tables import POLICIES, SLEEP_STATES
 from router.types import AppPolicy, SleepState
 from tests.controller.fake_host import FakeHost
 from tests.controller.state.fleet.test_hosts import report_jobs, tracking, web_job
+from tests.controller.state.resources.inventories import add_appliance, add_resource
 from tests.controller.state.test_store import APP, RELEASE
 
 
@@ -63,3 +68,34 @@ async def test_state_follows_the_life_of_an_app(store: ControllerStore, host: Fa
         assert (await get())[0].state == "up"
         await store.raw.put(tables.DEPLOYMENT_LOCKS.key(APP.id), b"d")
         assert (await get())[0].state == "deploying"
+
+
+@pytest.mark.parametrize(
+    ("kind", "subject", "state"),
+    [
+        ("database-down", "server", "degraded"),
+        ("database-lost", "server", "degraded"),
+        ("database-down", "db", "degraded"),
+        ("database-down", "db-of-another-app", "up"),
+        ("database-degraded", "server", "up"),
+    ],
+)
+async def test_app_whose_database_is_down_is_not_up(
+    store: ControllerStore, host: FakeHost, kind: str, subject: str, state: str
+) -> None:
+    await tables.APPS.put(store.raw, APP.id, replace(APP, release_id="r1"))
+    await store.raw.put(
+        tables.FORMATIONS.key(f"{APP.id}/r1"), encode(Formation(app_id=APP.id, release_id="r1", processes={"web": 1}))
+    )
+
+    def add_database(inventory: Inventory) -> Appliance:
+        server = add_appliance(inventory)
+        add_resource(inventory, server, "db", attachments={APP.id: "DATABASE_URL"})
+        return server
+
+    server = await InventoryStore(store.raw).update(add_database)
+    problem = Condition(kind, "message", subject=server.id if subject == "server" else subject)
+    await publish_problems(store.raw, f"resources/{server.name}", [problem])
+    await report_jobs(host, web_job("a", is_up=True))
+    async with tracking(store, host) as (_, hosts):
+        assert [item.state for item in await app_statuses(store, hosts, {})] == [state]
