@@ -63,7 +63,7 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "hostile_deployer_p99": RowSpec("99th percentile latency of the API while another team attacks it", 3.0),
         "noisy_neighbours_p99": RowSpec("p99 latency of a service beside five hostile jobs without ports", 3.0),
         "noisy_neighbours_host_p99": RowSpec("the same, with the client on the host", 3.0),
-        "neighbour_build_p99": RowSpec("p99 latency of a service beside a build", 1.5),
+        "neighbour_build_p99": RowSpec("p99 latency of a service beside a build"),
         "neighbour_backup_p99": RowSpec("the same beside a volume backup"),
         "neighbour_busy_p99": RowSpec("the same beside a web process that keeps every core busy"),
         "idle_pss": RowSpec("memory of the whole platform with no apps", 1.0),

@@ -344,6 +344,7 @@ class HostdConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The daemon's own log, unless systemd collects it."""
     database = _Subpath("state_dir", "hostd.db")
     logs_dir = _Subpath("state_dir", "logs")
+    swap_file = _Subpath("state_dir", "swap")
     images_dir = _Subpath("state_dir", "images")
     discovery_state_dir = _Subpath("state_dir", "discovery")
     tls_dir = _Subpath("state_dir", "tls")

@@ -42,8 +42,10 @@ from hostd.config import HostdConfig, stored_mesh_address, with_host_ip
 from hostd.fencing import Fence
 from hostd.host import failed_volumes
 from hostd.host.canary import Canary
+from hostd.host.eviction import Evictor
 from hostd.host.limit_check import NodeLimitCheck
 from hostd.host.service import HostService
+from hostd.jobs.batch import BatchQueue
 from hostd.jobs.context import HostContext
 from hostd.jobs.execs import ExecManager
 from hostd.jobs.jobs import LIMIT_POLL_INTERVAL_S, SWEEP_INTERVAL_S, JobManager
@@ -53,7 +55,7 @@ from hostd.jobs.routers import ClusterRouters
 from hostd.jobs.store import JobStore
 from hostd.limits import LIMIT_CHECK_INTERVAL_S
 from hostd.logs.logs import LogManager
-from hostd.node import dirs, identity, self_update, state_format, systemd, tls_listener, updates
+from hostd.node import dirs, identity, self_update, state_format, swap, systemd, tls_listener, updates
 from hostd.node.checks import NodeChecks
 from hostd.node.cluster import mesh
 from hostd.node.cluster.join import JoinServer
@@ -114,7 +116,7 @@ class HostDaemon:
             meta={
                 "url": f"unix://{config.api_socket}",
                 "version": VERSION,
-                "memory_bytes": str(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")),
+                "memory_bytes": str(self._context.checks.memory().size_bytes),
                 "cpus": str(os.cpu_count() or 1),
                 INTERNAL_ROUTES_META_KEY: "true",
             },
@@ -147,6 +149,8 @@ class HostDaemon:
         supervisor.loop("image unpacking", context.storage.unpack_images)
         supervisor.every("log rotation", dirs.LOG_CHECK_INTERVAL_S, partial(dirs.rotate_logs, config))
         supervisor.every("limit check", LIMIT_POLL_INTERVAL_S, jobs.poll_limits)
+        supervisor.loop("eviction", Evictor(context, jobs).check)
+        supervisor.start("swap", partial(asyncio.to_thread, swap.resume, config.swap_file))
         supervisor.every("limit warnings", LIMIT_CHECK_INTERVAL_S, NodeLimitCheck(context, host.recorder).check)
         supervisor.every("job sweep", SWEEP_INTERVAL_S, partial(jobs.sweep, self._recovery.leftovers))
         supervisor.every("key file check", SWEEP_INTERVAL_S, host.encryption.check_key_file)
@@ -232,10 +236,11 @@ async def open_context(config: HostdConfig) -> AsyncIterator[HostContext]:
         cgroups = _open_cgroups(config, spawner)
         storage = _create_storage_step(config, clients, cgroups)
         stack.push_async_callback(storage.close)
+        checks = NodeChecks(config, cgroups, conditions)
         yield HostContext(
             config=config,
             conditions=conditions,
-            checks=NodeChecks(config, cgroups, conditions),
+            checks=checks,
             retirement=retirement,
             store=store,
             records=records,
@@ -247,6 +252,7 @@ async def open_context(config: HostdConfig) -> AsyncIterator[HostContext]:
             launcher=_create_launcher(config, cgroups, network, storage, spawner, grants),
             launch_slots=asyncio.Semaphore(config.concurrent_job_starts_max),
             download_slots=asyncio.Semaphore(config.concurrent_job_starts_max),
+            batch_queue=BatchQueue(config.host_id, checks, cgroups),
             registry=clients.registry,
             routers=ClusterRouters(config, clients.registry, records),
             discovery=DiscoveryProcess(config, spawner, cgroups) if config.has_discovery else None,

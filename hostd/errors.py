@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from discovery.wire.errors import AlreadyExists, Conflict, Internal, Invalid, NotFound, Unavailable
 
+SHORTAGE_HINT = (
+    "as root on that node, `hostd stats` shows what uses the memory, and `hostd swap enable` gives builds swap"
+)
+
 
 class JobNotFound(NotFound):
     """The host has no record of the job."""
@@ -75,6 +79,18 @@ class PortTaken(Conflict):
     """The requested host port is in use."""
 
     code = "port_taken"
+
+
+class MemoryShortage(Conflict):
+    """The node cannot spare the memory that a batch job needs."""
+
+    code = "memory_shortage"
+
+
+class JobEvicted(Unavailable):
+    """The node ran short of memory or disk space, and ended the job."""
+
+    code = "job_evicted"
 
 
 class StaleLeader(Conflict):

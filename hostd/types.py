@@ -102,6 +102,11 @@ def platform_memory_bytes(host_memory_bytes: int) -> int:
     return PLATFORM_BASE_MEMORY_BYTES + host_memory_bytes // 4 // MIB * MIB
 
 
+def memory_reserve_bytes(host_memory_bytes: int) -> int:
+    """Return the available memory that a node needs for the pages of running programs, and for short spikes."""
+    return min(max(host_memory_bytes // 12, 128 * MIB), 1024 * MIB)
+
+
 def parse_job_id(text: str) -> JobId:
     """Validate a job ID, which also serves as a hostname.
 
@@ -237,6 +242,8 @@ OWN_PORT_LABEL = "own_port_variable"
 """The label of a job whose own `PORT` variable is not replaced with its first port."""
 TASK_TYPE_LABEL = "task_type"
 """The label of a one-off job that runs with the settings of this process type. Its label `type` is empty."""
+SHORT_JOB_LABEL = "is_short"
+"""The label of a batch job that goes ahead of others while they wait for memory."""
 CONFINEMENT_LABEL, CONFINED_JOB, CONFINED_BUILD = "confinement", "job", "build"
 """The label of the jobs of a fork and its servers, and its values. A build reaches the Internet, but no app's port."""
 
@@ -597,9 +604,11 @@ def redact_secrets(secrets: tuple[SecretFile, ...]) -> tuple[SecretFile, ...]:
 class Resources(msgspec.Struct, frozen=True, kw_only=True):
     """The resource limits of a job.
 
-    `cpu_weight` is a weight, where 1000 is one full share. `cpu_quota_millicores` is a hard limit, or 0 for none. A job
-    with `is_batch`, such as a build, gets only otherwise idle CPU time, regardless of its weight. The CPU and I/O
-    weights are scaled by the job's class (`hostd.runtime.cgroup.classes`).
+    `cpu_weight` is a weight, where 1000 is one full share. `cpu_quota_millicores` is a hard limit, or 0 for none.
+    The CPU and I/O weights are scaled by the job's class (`hostd.runtime.cgroup.classes`).
+
+    A job with `is_batch` can be repeated, as a build can. It waits until the node can spare memory, and may get less
+    than `memory_bytes`, with swap for the rest. It finds both in `MEMORY_LIMIT_BYTES` and `SWAP_LIMIT_BYTES`.
 
     `swap_bytes` is allowed in addition to `memory_bytes`. `shm_bytes` is the size of `/dev/shm`, which counts as
     memory.
@@ -733,6 +742,13 @@ JobStatus = Literal["pending", "starting", "running", "stopping", "done", "crash
 TERMINAL_JOB_STATUSES: frozenset[str] = frozenset({"done", "crashed", "failed"})
 
 
+class MemoryGrant(msgspec.Struct, frozen=True, kw_only=True):
+    """The limits that a node could spare for a batch job."""
+
+    memory_bytes: int
+    swap_bytes: int = 0
+
+
 class Job(msgspec.Struct, frozen=True, kw_only=True):
     """The observed state of a job. Times are seconds since the epoch, or 0 if the event has not happened.
 
@@ -744,7 +760,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     `end_reason` is empty until the job ends, and then one of:
 
     - `exited`, `signaled`
-    - `oom`: killed because it ran out of memory
+    - `oom`: killed because it exceeded its memory limit
+    - `evicted`: killed because the node ran short of memory or disk space. `error` has the cause.
     - `disk-full`: failed while its temp disk was full
     - `stopped`: stopped on request
     - `start-failed`
@@ -775,6 +792,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     """The lowest TCP ports of a job that listened only on loopback while it started."""
     health_problem: str | msgspec.UnsetType = msgspec.UNSET
     """Why a job that was up no longer is. With `is_up`, why it fails its visitors, if no other job does better."""
+    memory_grant: MemoryGrant | msgspec.UnsetType = msgspec.UNSET
 
 
 class Pressure(msgspec.Struct, frozen=True, kw_only=True):
@@ -804,7 +822,10 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobStats(msgspec.Struct, frozen=True, kw_only=True):
-    """A sample of one running job. `network_*` are its veth's counters, and `log_bytes` is its total output."""
+    """A sample of one running job. `network_*` are its veth's counters, and `log_bytes` is its total output.
+
+    `anon_memory_bytes` is its memory without any page cache, which a second such job would need too.
+    """
 
     id: str
     usage: Usage
@@ -818,6 +839,7 @@ class JobStats(msgspec.Struct, frozen=True, kw_only=True):
     log_dropped_bytes: int = 0
     temp_disk_bytes: int = 0
     temp_disk_limit_bytes: int = 0
+    anon_memory_bytes: int = 0
     pressure: dict[str, Pressure] = {}
 
 
@@ -837,6 +859,12 @@ class NodeStats(msgspec.Struct, frozen=True, kw_only=True):
     spawner_memory_bytes: int
     spawner_cpu_s: float
     pressure: dict[str, Pressure] = {}
+    swap_bytes: int = 0
+
+    @property
+    def memory_spare_bytes(self) -> int:
+        """The available memory beyond the node's reserve. It can be negative."""
+        return self.memory_available_bytes - memory_reserve_bytes(self.memory_bytes)
 
 
 class RouteStats(msgspec.Struct, frozen=True, kw_only=True):
@@ -1415,6 +1443,8 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     disk_free_bytes: int = 0
     memory_bytes: int = 0
     memory_available_bytes: int = 0
+    job_memory_bytes: dict[str, int] = {}
+    """By job ID, for the jobs that use the most."""
     conditions: tuple[Condition, ...] = ()
     network_problems: tuple[str, ...] = ()
     clock_offsets_s: dict[str, float] = {}

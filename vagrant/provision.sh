@@ -155,6 +155,14 @@ missing_storage() {
     [ -d "$state_dir/images" ] || missing_space "$state_dir" 3072
 }
 
+meminfo_mib() { awk -v name="$1:" '$1 == name { print int($2 / 1024) }' /proc/meminfo; }
+
+# A server that is sold with 1 GiB has about 950 MiB.
+missing_memory() {
+    [ -d "$install_prefix/programs" ] || (($(meminfo_mib MemTotal) >= 850)) ||
+        echo "1 GiB of memory (found $(meminfo_mib MemTotal) MiB)"
+}
+
 # Exit if the list of missing requirements in $1 is not empty.
 refuse_if_missing() {
     [ -z "$1" ] || die "this machine lacks what hostd needs:
@@ -163,7 +171,7 @@ A server or virtual machine with Debian 12, Ubuntu 24.04 or a later release shou
 }
 
 require_capabilities() {
-    refuse_if_missing "$(missing_software; [ "$(uname -s) $(id -u)" != "Linux 0" ] || { missing_kernel_features; missing_storage; })"
+    refuse_if_missing "$(missing_software; [ "$(uname -s) $(id -u)" != "Linux 0" ] || { missing_kernel_features; missing_storage; missing_memory; })"
 }
 
 # Print what does not prevent an installation, but needs the operator's attention.
@@ -177,6 +185,10 @@ print_limitations() {
         [ -d /sys/fs/cgroup/$name ] || grep -qsw $name /sys/fs/cgroup/cgroup.controllers ||
             echo "Note: the cgroup controller $name is missing, so its limits are not enforced."
     done
+    [ -e /proc/pressure/memory ] ||
+        echo "Note: the kernel reports no memory stalls, so hostd cannot end one. Boot with the parameter psi=1."
+    (($(meminfo_mib MemTotal) + $(meminfo_mib SwapTotal) >= 3072)) ||
+        echo "Note: $(meminfo_mib MemTotal) MiB of memory may be too little to build a large front end. To give builds swap: hostd swap enable"
     rules=$(LC_ALL=C ufw status verbose 2>/dev/null) && [[ $rules =~ (deny|reject)\ \(incoming ]] || return 0
     for port in 80 443 2222; do
         grep -qE "^(\S+,)?$port\b.* (ALLOW|LIMIT) IN" <<<"$rules" || closed_ports+=,$port
@@ -667,6 +679,7 @@ purge() {
     require_root purge
     acquire_lock purge
     down
+    swapoff "${HOSTD_STATE_DIR:-/var/lib/hostd}/swap" 2>/dev/null || true # the kernel forbids deleting it while in use
     # The data goes first, so that `hostd purge` can be repeated. Then nothing may run the partly deleted code.
     delete_paths "${HOSTD_STATE_DIR:-/var/lib/hostd}" "${HOSTD_RUN_DIR:-/run/hostd}" "${HOSTD_CACHE_DIR:-/var/cache/hostd}" "$up_log"
     delete_paths "$boot_venv" "$install_prefix"/programs/*/.program "$install_prefix"/libraries/*/.stamp

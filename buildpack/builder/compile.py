@@ -6,7 +6,8 @@ this package can import only the standard library and `packaging`.
 
 Environment:
     APP_NAME, APP_ENV: the app's name, and its environment as JSON.
-    BUILD_MEMORY_BYTES, PLACEHOLDER_ENV: see `controller.state.jobs.builds`. APP_ENV overrides the placeholders.
+    MEMORY_LIMIT_BYTES, SWAP_LIMIT_BYTES: what hostd has granted.
+    PLACEHOLDER_ENV: see `controller.state.jobs.builds`. APP_ENV overrides the placeholders.
     PREVIOUS_BUILD: a `context.PreviousBuild` as JSON.
     SOURCE_URL, SLUG_URL, RESULT_URL: one-time blob store URLs.
     SOURCE_VERSION, SUBMODULES: the commit, and its submodules as `git ls-tree` lines.
@@ -53,6 +54,7 @@ from buildpack.builder import (
 from buildpack.builder.dependencies import DependencyLayers
 from buildpack.builder.errors import BuildError, DependenciesChanged, ImagesRequired
 from buildpack.builder.inputs import InstallInputs
+from buildpack.builder.memory import BuildMemory
 from buildpack.builder.packs import static
 
 _STACK_MARKER = ".stack"
@@ -62,7 +64,7 @@ CACHE_MAX_BYTES = 2 * 1024**3
 HEROKU_STACK = "heroku-24"
 """Heroku's buildpacks select downloads by this name. It is the newest Heroku stack no newer than our base OS."""
 CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
-_INHERITED_VARIABLES = ("PATH", "LANG", "TZ", "BUILD_MEMORY_BYTES")
+_INHERITED_VARIABLES = ("PATH", "LANG", "TZ", "MEMORY_LIMIT_BYTES", "SWAP_LIMIT_BYTES")
 _PROXY_VARIABLE = re.compile(r"(?:https?|no|all|ftp)_proxy", re.IGNORECASE)
 _RESERVED_VARIABLES = re.compile(r"PATH|HOME|SHELL|IFS|GIT_DIR|CPATH|CPPATH|(?:LD|BASH|DYLD)_.*|BASHOPTS|PYTHON[A-Z]*")
 _CRON_SCHEDULE_PATTERN = re.compile(r"([\d*/,-]+\s+){3}")
@@ -146,6 +148,7 @@ def tool_environment(task: BuildTask, job_environment: Mapping[str, str]) -> dic
         # Without an askpass program, git's error message prints the URL's user name, which may be a token.
         "GIT_ASKPASS": task.app_environment.get("GIT_ASKPASS", "true"),
     }
+    environment |= BuildMemory.read(job_environment).worker_variables()
     if CA_BUNDLE.exists():
         names = ("SSL_CERT_FILE", "NODE_EXTRA_CA_CERTS", "GIT_SSL_CAINFO", "CURL_CA_BUNDLE", "REQUESTS_CA_BUNDLE")
         environment |= dict.fromkeys((*names, "PIP_CERT", "npm_config_cafile"), str(CA_BUNDLE))
@@ -463,6 +466,7 @@ def main() -> int:
             fetch.fetch_branch(os.environ)
             return 0
         task = BuildTask.read(os.environ)
+        BuildMemory.read(os.environ).limit_cpus()
         try:
             build(task, os.environ)
         except ImagesRequired as request:
@@ -472,7 +476,7 @@ def main() -> int:
             output.step("The dependencies have changed")
             upload_result(task, "", {}, {"has_stale_dependencies": True})
     except BuildError as error:
-        cause = diagnosis.recognize(output.failure_lines, int(os.environ.get("BUILD_MEMORY_BYTES", "0")))
+        cause = diagnosis.recognize(output.failure_lines, BuildMemory.read(os.environ))
         lines = [cause] if cause else [diagnosis.error_line(output.failure_lines), error.hint]
         output.print_error(BuildError(error.message, "\n".join(filter(None, lines))))
         return 1

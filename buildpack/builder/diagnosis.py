@@ -6,13 +6,13 @@ buildpack's hint. Without one, no advice is added.
 
 from __future__ import annotations
 
-import math
 import re
 import textwrap
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from buildpack.builder import context
+from buildpack.builder.memory import BuildMemory
 
 PLACEHOLDER_HOST = "unavailable-during-build.invalid"
 """The host in a build's resource variables. Must match `controller.state.jobs.builds`."""
@@ -92,17 +92,11 @@ def has_oom_kill() -> bool:
     return any(re.search(r"(?m)^oom_kill [1-9]", context.read_optional(file)) for file in _OOM_COUNTER_FILES)
 
 
-def recognize(lines: Iterable[str], memory_bytes: int) -> str:
-    """Return the cause and remedy for a failed program's last lines of output, or an empty string.
-
-    `memory_bytes` is the build's memory limit, or 0 if it is unknown.
-    """
+def recognize(lines: Iterable[str], memory: BuildMemory) -> str:
+    """Return the cause and remedy for a failed program's last lines of output, or an empty string."""
     text = "".join(lines)
-    if memory_bytes and (_HEAP_EXHAUSTED.search(text) or has_oom_kill()):
-        return (
-            f"The build ran out of memory. Its limit is {memory_bytes // 1024**2} MiB.\n"
-            f"If the node has more: flynn limit set build memory={math.ceil(1.5 * memory_bytes / 1024**3)}G"
-        )
+    if memory.memory_bytes and (_HEAP_EXHAUSTED.search(text) or has_oom_kill()):
+        return memory.describe_exhaustion()
     is_dockerfile = "building at STEP" in text
     argument_note = "\nThe Dockerfile must also declare that variable with ARG." if is_dockerfile else ""
     for pattern, series in _NEWEST_PYTHONS_BY_PATTERN.items():

@@ -71,7 +71,7 @@ def _request(
 ) -> http.client.HTTPResponse:
     """Send a request, and retry it if the server disconnects without a response.
 
-    A build gets only spare CPU time. On a busy node it can miss the server's deadline for the TLS handshake or for the
+    On a busy node, a build can miss the server's deadline for the TLS handshake or for the
     first request. The one-time URL is still unused in that case.
     """
     offset_bytes = content.tell() if content else 0

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 
 
@@ -73,3 +73,21 @@ class FairSemaphore:
             if waiter.position != position:
                 waiter.position = position
                 waiter.position_changed.set()
+
+
+class BuildQueue:
+    """The build slots of git-receive. Apps that were built before have their own, and never wait for a first build."""
+
+    def __init__(self, builds_max: int) -> None:
+        self._cold = FairSemaphore(builds_max, max(1, builds_max - 1))
+        self._cached = FairSemaphore(builds_max, max(1, builds_max - 1))
+
+    def request_count(self, key: str) -> int:
+        """Return the number of slots that a key holds or waits for."""
+        return self._cold.request_count(key) + self._cached.request_count(key)
+
+    def slot(
+        self, key: str, notify: Callable[[int], Awaitable[None]], *, is_cached: bool
+    ) -> AbstractAsyncContextManager[None]:
+        """Like `FairSemaphore.slot`."""
+        return (self._cached if is_cached else self._cold).slot(key, notify)

@@ -21,7 +21,7 @@ import msgspec
 from buildpack.errors import PushRefused
 from buildpack.receive import hook
 from buildpack.receive.bundles import BundleStore, GitLock, StoredChain
-from buildpack.receive.fair_queue import FairSemaphore
+from buildpack.receive.fair_queue import BuildQueue
 from buildpack.receive.pipeline.build import Builder
 from buildpack.receive.pipeline.progress import with_heartbeat
 from buildpack.receive.pipeline.types import REHEARSE_OPTION, BuildOutput, BuildSource, ProgressCallback
@@ -232,7 +232,7 @@ class HookServer:
         self.socket_path = socket_path
         self._pushes: dict[str, Push] = {}
         self._handlers: set[asyncio.Task[None]] = set()
-        self.build_slots = FairSemaphore(builds_max, max(1, builds_max - 1))
+        self.build_slots = BuildQueue(builds_max)
 
     @contextmanager
     def registered(self, push: Push) -> Iterator[str]:
@@ -413,9 +413,10 @@ class HookServer:
         quarantine = request.quarantine
         if REBUILD_OPTION not in request.options and await self._is_built(push, app, target.commit, quarantine):
             return None
+        is_cached = REBUILD_OPTION not in request.options and await self._builder.is_cached(app)
         async with (
             self._bundles.lock(GitLock.BUILD, app.id, f"the build of {push.description}", report),
-            self.build_slots.slot(push.pusher.key.sha256, report_position),
+            self.build_slots.slot(push.pusher.key.sha256, report_position, is_cached=is_cached),
         ):
             push.deadline.reschedule(asyncio.get_running_loop().time() + PUSH_TIMEOUT_S)
             source = BuildSource(

@@ -134,6 +134,8 @@ class NodeUsage(msgspec.Struct, frozen=True, kw_only=True):
     disk_percent: int
     memory_bytes: int
     memory_percent: int
+    job_memory_bytes: dict[str, int] = {}
+    """By job ID, for the largest jobs. It excludes their page cache."""
 
 
 class NodeSummary(msgspec.Struct, frozen=True, kw_only=True):

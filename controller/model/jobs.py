@@ -41,6 +41,8 @@ class AppJob(msgspec.Struct, frozen=True, kw_only=True):
     ended_at: float = 0
     exit_status: int | None = None
     error: str = ""
+    error_code: str | msgspec.UnsetType = msgspec.UNSET
+    """The code of `error`, from `hostd.errors`."""
     detected_port: int | msgspec.UnsetType = msgspec.UNSET
     """See `hostd.types.Job`."""
     health_problem: str | msgspec.UnsetType = msgspec.UNSET

@@ -39,6 +39,7 @@ COMMANDS = {
     "volume": "hostd.cli.volume:volume_group",
     "df": "hostd.cli.disk:show_disk_usage",
     "gc": "hostd.cli.disk:collect_garbage",
+    "swap": "hostd.cli.swap:swap_group",
     "nodes": "hostd.cli.nodes:list_nodes",
     "token": "hostd.cli.join:print_token",
     "join": "hostd.cli.join:join",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections import Counter
 
 import msgspec
 
@@ -25,6 +26,7 @@ from hostd.types import PLATFORM_SERVICES, ClusterReport, Node, NodeReport, Stor
 
 STORE_TIMEOUT_S = 3.0
 NODE_TIMEOUT_S = 5.0
+LARGEST_JOBS_MAX = 30
 
 
 async def node_report(context: HostContext) -> NodeReport:
@@ -48,12 +50,18 @@ async def node_report(context: HostContext) -> NodeReport:
         disk_free_bytes=disk.f_bavail * disk.f_frsize,
         memory_bytes=memory.size_bytes,
         memory_available_bytes=memory.available_bytes,
+        job_memory_bytes=_largest_jobs(context),
         conditions=context.conditions.current(),
         network_problems=await context.network.find_problems(),
         clock_offsets_s=context.peer_prober.clock_offsets_s() if context.peer_prober else {},
         store=store,
         store_error=store_error,
     )
+
+
+def _largest_jobs(context: HostContext) -> dict[str, int]:
+    job_ids = (record.job.spec.id for record in context.records.active())
+    return dict(Counter({id: context.cgroups.memory(id).anon_bytes for id in job_ids}).most_common(LARGEST_JOBS_MAX))
 
 
 async def _store_view(address: str) -> StoreView:

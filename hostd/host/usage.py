@@ -16,7 +16,7 @@ import msgspec
 from discovery import clock
 from hostd.jobs.context import HostContext
 from hostd.jobs.store import JobRecord
-from hostd.runtime.cgroup.tree import LimitEvents, read_file, read_pressure, stat_value
+from hostd.runtime.cgroup.tree import LimitEvents, read_file, read_meminfo_bytes, read_pressure
 from hostd.types import JobStats, NodeStats, Stats
 
 _JOBS_PER_BATCH = 25
@@ -57,7 +57,8 @@ def _job_stats(
         usage=msgspec.structs.replace(
             usage, oom_kill_count=limit_events.oom_kill_count, refused_fork_count=limit_events.refused_fork_count
         ),
-        memory_limit_bytes=spec.resources.memory_bytes,
+        memory_limit_bytes=(record.job.memory_grant or spec.resources).memory_bytes,
+        anon_memory_bytes=context.cgroups.memory(spec.id).anon_bytes,
         pids_limit=spec.resources.pids_max,
         started_at=record.job.started_at,
         restarts=record.restart_count,
@@ -73,15 +74,15 @@ def _job_stats(
 
 def node_stats(context: HostContext) -> NodeStats:
     """Measure the host as a whole."""
-    memory = read_file("/proc/meminfo").replace(":", " ").replace("kB", "")
+    memory = context.checks.memory()
     disk = os.statvfs(context.config.state_dir)
     hostd_memory_bytes, hostd_cpu_s = process_usage(os.getpid())
     spawner_memory_bytes, spawner_cpu_s = process_usage(context.spawner.pid)
     return NodeStats(
         cpus=os.cpu_count() or 1,
         cpu_s=cpu_busy_s(read_file("/proc/stat")),
-        memory_bytes=stat_value(memory, "MemTotal") * 1024,
-        memory_available_bytes=stat_value(memory, "MemAvailable") * 1024,
+        memory_bytes=memory.size_bytes,
+        memory_available_bytes=memory.available_bytes,
         disk_bytes=disk.f_blocks * disk.f_frsize,
         disk_free_bytes=disk.f_bavail * disk.f_frsize,
         netns_pool_size=context.network.pool_size,
@@ -91,6 +92,7 @@ def node_stats(context: HostContext) -> NodeStats:
         spawner_memory_bytes=spawner_memory_bytes,
         spawner_cpu_s=spawner_cpu_s,
         pressure=read_pressure("/proc/pressure"),
+        swap_bytes=read_meminfo_bytes("SwapTotal")[0],
     )
 
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from hostd import admission
 from hostd.conditions import Conditions
 from hostd.config import HostdConfig
+from hostd.jobs.batch import BatchQueue
 from hostd.jobs.records import JobRecords
 from hostd.jobs.routers import ClusterRouters
 from hostd.jobs.store import JobStore
@@ -51,6 +52,7 @@ class HostContext:
     launch_slots: asyncio.Semaphore
     download_slots: asyncio.Semaphore
     """Used instead by launches that lack a layer. They can take minutes, and must not delay the others."""
+    batch_queue: BatchQueue
     registry: Registry
     routers: ClusterRouters
     discovery: DiscoveryProcess | None

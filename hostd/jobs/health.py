@@ -235,7 +235,7 @@ class HealthChecker:
     on_timeout: Callable[[str], None] = lambda _: None
     exec_probe: Callable[[HealthCheck], Awaitable[str]] | None = None
     was_paused: Callable[[float], bool] = lambda _: False
-    """Whether a snapshot has paused the job after a time on the monotonic clock."""
+    """Whether a snapshot or a stall of the node has paused the job after a time on the monotonic clock."""
 
     async def run(self) -> None:
         """Monitor the port until cancelled.

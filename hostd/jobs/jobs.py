@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 
 import msgspec
@@ -26,10 +26,11 @@ from hostd import admission
 from hostd.errors import JobExists, JobNotFound, JobNotRunning
 from hostd.jobs.context import HostContext
 from hostd.jobs.execs import ExecManager
-from hostd.jobs.lifecycle import JobRun, is_database_server, undo
+from hostd.jobs.lifecycle import JobRun, undo
 from hostd.jobs.records import has_labels, job_lost_error
 from hostd.jobs.store import JobRecord
 from hostd.jobs.tunnels import JobTunnels
+from hostd.runtime.cgroup.classes import is_database_server
 from hostd.runtime.cgroup.tree import LimitEvents
 from hostd.runtime.network.manager import NetworkState
 from hostd.runtime.spawner.messages import AdoptionInfo, ProcessEntry, ProcessExit, SpawnerListing
@@ -343,6 +344,10 @@ class JobManager:
         """Return the job's run, or `None` if the job has ended. Raises `JobNotFound`."""
         self.records.get(job_id)
         return self._runs.get(job_id)
+
+    def running(self) -> Sequence[JobRun]:
+        """Return the runs of the jobs whose processes have started and not exited."""
+        return [run for run in self._runs.values() if run.is_running]
 
     async def stop(self, job_id: str, *, wait: bool = False) -> Job:
         """Stop a job and prevent its restart. The job may already have ended.

@@ -24,13 +24,14 @@ from msgspec.structs import replace
 from discovery import clock
 from discovery.types import Instance
 from discovery.wire.errors import ErrorBody, Internal, ServiceError
-from hostd.errors import JobNotFound, LaunchFailed, SpawnerUnavailable
+from hostd.errors import SHORTAGE_HINT, JobEvicted, JobNotFound, LaunchFailed, MemoryShortage, SpawnerUnavailable
 from hostd.jobs import drain
+from hostd.jobs.batch import with_grant
 from hostd.jobs.context import HostContext
 from hostd.jobs.execs import ExecManager
 from hostd.jobs.health import ExecProbe, HealthChecker, is_stopped_process
 from hostd.logs.pump import InputPump, OutputPump
-from hostd.runtime.cgroup.classes import priority_of
+from hostd.runtime.cgroup.classes import is_database_server, oom_score_adj_of, priority_of
 from hostd.runtime.cgroup.tree import LimitEvents
 from hostd.runtime.descriptors import JOB_RESERVE_FDS, UPKEEP_RESERVE_FDS, require_free_descriptors
 from hostd.runtime.launch import LaunchedJob, Launcher
@@ -51,16 +52,12 @@ STARTUP_PRIORITY_S, STARTUP_WEIGHT_FACTOR = 15.0, 10
 """How long, and by how much, a database server's CPU weight is raised. Compare systemd's `StartupCPUWeight=`."""
 
 
-def is_database_server(spec: JobSpec) -> bool:
-    """Return whether a job is a member of an appliance. Only the platform's own jobs can have a store grant."""
-    return bool(spec.store_prefixes and spec.volumes) and spec.restart == "always"
-
-
 class JobRun:
     """Runs one job, from its launch to its cleanup."""
 
     def __init__(self, context: HostContext, execs: ExecManager, spec: JobSpec) -> None:
         self.spec = spec
+        """For a batch job, it has the granted limits once the job is admitted."""
         self.output: OutputPump | None = None
         self.input: InputPump | None = None
         self.launched_or_ended = asyncio.Event()
@@ -74,6 +71,7 @@ class JobRun:
         self._uid_base = 0
         self._starts_paused = False
         self._is_adopted = False
+        self._is_admitted = False
         self._has_client = asyncio.Event()
         self._stop_requested = asyncio.Event()
         self._is_restart_prevented = False
@@ -82,9 +80,10 @@ class JobRun:
         self._is_released = False
         self._needs_relaunch = asyncio.Event()
         self._kill_reason = ""
+        self._eviction: ErrorBody | None = None
+        self._kill_requested = asyncio.Event()
         self._has_started = False
         self._outcome: tuple[str, ProcessExit | None, str] | None = None
-        self._monitor_tasks = asyncio.TaskGroup()
         self._exited: asyncio.Future[ProcessExit] = asyncio.get_running_loop().create_future()
         self._error: ErrorBody | None = None
         self._pending_save: asyncio.Future[None] | None = None
@@ -100,6 +99,11 @@ class JobRun:
         """The job's current record."""
         return self._context.records.get(self.spec.id).job
 
+    @property
+    def is_running(self) -> bool:
+        """Whether the job's command has started, and has neither exited nor been killed."""
+        return self._has_started and not self._exited.done() and not self._kill_reason
+
     # Commands and events
 
     def adopt(self, fds: SpawnedProcess, network: NetworkState, uid_base: int, *, is_waiting: bool) -> None:
@@ -107,6 +111,9 @@ class JobRun:
         self._network, self._uid_base = network, uid_base
         self.limit_events = self._context.cgroups.limit_events(self.spec.id)
         self._fds, self._starts_paused, self._is_adopted = fds, is_waiting, True
+        if grant := self._job.memory_grant:
+            self.spec, self._is_admitted = with_grant(self.spec, grant), True
+            self._context.batch_queue.adopt(self.spec.id, grant)
         self._register_if_up()
 
     def _register_if_up(self) -> None:
@@ -150,6 +157,12 @@ class JobRun:
             self._drain_timeout_s = min(self._drain_timeout_s, drain_s)
         self._stop_requested.set()
 
+    def evict(self, error: JobEvicted) -> None:
+        """Kill a running job at once. Its restart policy applies."""
+        if self.is_running:
+            self._kill_reason, self._eviction = "evicted", error.to_body()
+            self._kill_requested.set()
+
     def close_pipes(self) -> None:
         """Close hostd's ends of the job's pipes. The job keeps running."""
         if self.output is not None:
@@ -184,6 +197,7 @@ class JobRun:
     def close(self) -> None:
         """Release hostd's descriptors of the job. Safe to call twice."""
         self.close_pipes()
+        self._context.batch_queue.release(self.spec.id)
         self.closed.set()
 
     async def _discard_launch(self) -> None:
@@ -207,7 +221,26 @@ class JobRun:
                 stop_task.cancel()
             yield
 
+    async def _wait_for_memory(self) -> MemoryShortage | None:
+        """Admit a batch job, unless a stop is requested first. Return the error if it cannot run."""
+        async with asyncio.TaskGroup() as group:
+            admission = group.create_task(self._context.batch_queue.admit(self.spec, self._log))
+            stop_task = group.create_task(self._stop_requested.wait())
+            await asyncio.wait({admission, stop_task}, return_when=asyncio.FIRST_COMPLETED)
+            admission.cancel()
+            stop_task.cancel()
+        if admission.cancelled():
+            return None
+        if isinstance(outcome := admission.result(), MemoryShortage):
+            return outcome
+        self.spec, self._is_admitted = with_grant(self.spec, outcome), True
+        self._context.records.change_in_memory(self.spec.id, memory_grant=outcome)
+        return None
+
     async def _launch(self) -> bool:
+        if self.spec.resources.is_batch and not self._is_admitted and (shortage := await self._wait_for_memory()):
+            await self._fail(shortage)
+            return False
         async with self._slot_unless_stopped():
             outcome = await self._launch_unless_stopped()
             if outcome is None:
@@ -351,20 +384,24 @@ class JobRun:
         if not self._kill_reason and not self._exited.done():
             self._kill_reason = reason
             self._log("killing the job because its health check keeps failing")
-            self._monitor_tasks.create_task(self._kill())
+            self._kill_requested.set()
+
+    async def _kill_on_request(self) -> None:
+        await self._kill_requested.wait()
+        await self._kill()
 
     async def _monitor(self) -> None:
         """Run the health checks and handle stop requests until the process exits."""
-        if self.spec.resources.is_batch or self.spec.ports or self._is_adopted:  # Others keep their launch weight.
+        if self._is_adopted:
             self._context.cgroups.set_priority(self.spec.id, priority_of(self.spec))
+            self._context.cgroups.raise_oom_score(self.spec.id, oom_score_adj_of(self.spec))
         if self._is_port_up:  # An earlier attempt may have failed between a deregistration and its record.
             self._register_if_up()
-        self._monitor_tasks, self._health_changes = asyncio.TaskGroup(), asyncio.Queue()
-        async with self._monitor_tasks as group:
-            if self._kill_reason:
-                group.create_task(self._kill())
+        self._health_changes = asyncio.Queue()
+        async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(checker.run()) for checker in self._health_checkers()]
-            monitors = [group.create_task(self._stop_on_request(tasks)), *tasks]
+            monitors = [group.create_task(self._stop_on_request(tasks)), group.create_task(self._kill_on_request())]
+            monitors += tasks
             if is_database_server(self.spec):
                 monitors.append(group.create_task(self._prioritize_startup()))
             if tasks:  # A job without service ports has no health state.
@@ -434,8 +471,12 @@ class JobRun:
             is_suspended=lambda: any(map(is_stopped_process, self._context.cgroups.pids(self.spec.id))),
             on_timeout=self._on_health_timeout,
             exec_probe=ExecProbe(self._execs, self.spec.id),
-            was_paused=lambda since_s: self._context.storage.volumes.was_paused(self.spec.id, since_s),
+            was_paused=self._was_paused,
         )
+
+    def _was_paused(self, since_s: float) -> bool:
+        context = self._context
+        return context.checks.has_stalled(since_s) or context.storage.volumes.was_paused(self.spec.id, since_s)
 
     def _listener_check(self, index: int, port: Port) -> Callable[[], bool]:
         if port.check.is_passive:
@@ -584,6 +625,9 @@ class JobRun:
             except TimeoutError:
                 log.warning("job %s ended, but another process holds its output open", self.spec.id)
         self.poll_limits()
+        if exited.status == _SIGKILL_STATUS and self.limit_events.is_host_oom and not self._kill_reason:
+            cause = f"evicted by the kernel, because node {self._context.config.host_id} ran out of memory"
+            self._kill_reason, self._eviction = "evicted", JobEvicted(cause).to_body()
         reason = self._end_reason(exited)
         self._log_end(exited, reason)
         if self._error is not None:
@@ -613,6 +657,8 @@ class JobRun:
     def _log_end(self, exited: ProcessExit, reason: str) -> None:
         if reason == "oom":
             self._log("the job was killed because it ran out of memory")
+        elif reason == "evicted" and self._eviction:
+            self._log(f"the job was {self._eviction.message}")
         elif exited.status is None:
             self._log("ended with an unknown exit status")
         elif exited.status != 0 and reason in ("signaled", "exited"):
@@ -631,7 +677,7 @@ class JobRun:
             reason = "because the host ran out of memory" if events.is_host_oom else limit_text
             self._log(f"{oom_kill_count} {'process was' if oom_kill_count == 1 else 'processes were'} killed {reason}")
             if events.is_host_oom:
-                self._context.checks.record_host_oom_kill()
+                self._context.checks.record_shortage("the kernel killed jobs that were within their own limits")
         if events.refused_fork_count > self.limit_events.refused_fork_count:
             limit_text = f"pids limit of {self.spec.resources.pids_max} reached"
             refused_count = events.refused_fork_count - self.limit_events.refused_fork_count
@@ -670,8 +716,16 @@ class JobRun:
             is_stop_requested=self._stop_requested.is_set(),
             end_reason=reason,
             ended_at=clock.now_s() if exited is None else exited.ended_at,
-            error=self._error,
+            error=self._eviction if reason == "evicted" else self._error or self._shortage(status),
         )
+
+    def _shortage(self, status: str) -> ErrorBody | None:
+        """Return the error of a batch job that ran out of a limit that this node had lowered."""
+        granted_mib, requested_mib = (spec.resources.memory_bytes // MIB for spec in (self.spec, self._job.spec))
+        if status != "crashed" or not self.limit_events.oom_kill_count or granted_mib == requested_mib:
+            return None
+        message = f"out of memory, because node {self._context.config.host_id} could spare only {granted_mib} MiB"
+        return MemoryShortage(message, hint=SHORTAGE_HINT).to_body()
 
     def _log(self, text: str) -> None:
         if self.spec.has_log:

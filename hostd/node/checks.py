@@ -17,14 +17,14 @@ from discovery.wire.http.client import HttpClient
 from hostd.conditions import Conditions
 from hostd.config import HostdConfig
 from hostd.problems import task_condition
-from hostd.runtime.cgroup.tree import CgroupStep, MemoryCapacity, read_file, stat_value
+from hostd.runtime.cgroup.tree import CgroupStep, MemoryCapacity, read_file, read_meminfo_bytes
 from hostd.types import MIB, Condition
 
 RESOURCE_CHECK_INTERVAL_S = 5.0
 _RECHECK_DELAY_S = 2.0
 """The delay of a check that confirms a change, or that waits for the end of a failure."""
-OOM_HOLD_S = 15.0
-"""The time for which an OOM kill counts as pressure. The kill itself frees memory, so the usage alone would flap."""
+SHORTAGE_HOLD_S = 15.0
+"""The time for which a kill counts as pressure. The kill itself frees memory, so the usage alone would flap."""
 STORE_CHECK_INTERVAL_S = 10.0
 STORE_TASK_CHECK_INTERVAL_S = 30.0
 STORE_GRACE_S = 8.0
@@ -75,18 +75,18 @@ def memory_condition(
     memory: MemoryCapacity,
     stalled_percent: float,
     *,
-    had_oom_kill: bool,
+    shortage: str,
     previous_condition: Condition | None,
 ) -> Condition | None:
     """Return the condition of the memory available to jobs. `stalled_percent` is the memory PSI `full avg10`.
 
     PSI also counts a job that thrashes within its own limit. It is therefore used only while memory is scarce.
-    Otherwise one app could take a node out of service.
+    Otherwise one app could take a node out of service. `shortage` describes a recent kill, or is empty.
     """
     available_percent = 100 * memory.available_bytes / max(1, memory.size_bytes)
     low_percent = 5 + (_HYSTERESIS_PERCENT if previous_condition else 0)
-    if had_oom_kill:
-        reason = "the kernel killed jobs that were within their own limits"
+    if shortage:
+        reason = shortage
     elif available_percent < low_percent and memory.available_bytes < 1024 * MIB:
         reason = f"{memory.available_bytes // MIB} of {memory.size_bytes // MIB} MiB are available"
     elif available_percent < 3 * low_percent and stalled_percent > (5 if previous_condition else 10):
@@ -104,18 +104,26 @@ class NodeChecks:
         self._config = config
         self._cgroups = cgroups
         self._conditions = conditions
-        self._oom_kill_at_s = -math.inf
+        self._shortage, self._shortage_at_s = "", -math.inf
+        self._stalled_at_s = -math.inf
         self._was_memory_low = False
         self._store_failing_since_s = math.inf
 
-    def record_host_oom_kill(self) -> None:
-        """Record that a job lost a process although it was within its own memory limit."""
-        self._oom_kill_at_s = clock.monotonic_s()
+    def record_shortage(self, description: str) -> None:
+        """Record that a job was killed, or lost a process, although it was within its own memory limit."""
+        self._shortage, self._shortage_at_s = description, clock.monotonic_s()
+
+    def record_stall(self) -> None:
+        """Record that jobs are waiting for memory, so that their health checks are not held against them."""
+        self._stalled_at_s = clock.monotonic_s()
+
+    def has_stalled(self, since_s: float) -> bool:
+        """Return whether the node has stalled on memory after a time on the monotonic clock."""
+        return self._stalled_at_s >= since_s
 
     def memory(self) -> MemoryCapacity:
         """Return the memory of the host, or of a cgroup above all jobs if less is available there."""
-        text = read_file("/proc/meminfo").replace(":", " ").replace("kB", "")
-        host_memory = MemoryCapacity(stat_value(text, "MemTotal") * 1024, stat_value(text, "MemAvailable") * 1024)
+        host_memory = MemoryCapacity(*read_meminfo_bytes("MemTotal", "MemAvailable"))
         limits = [
             memory for memory in self._cgroups.shared_memory_limits() if memory.size_bytes < host_memory.size_bytes
         ]
@@ -138,7 +146,7 @@ class NodeChecks:
             self._config.host_id,
             self.memory(),
             float(match[1]) if match else 0.0,
-            had_oom_kill=clock.monotonic_s() - self._oom_kill_at_s < OOM_HOLD_S,
+            shortage=self._shortage if clock.monotonic_s() - self._shortage_at_s < SHORTAGE_HOLD_S else "",
             previous_condition=self._conditions.get("memory"),
         )
         if (condition is not None) == self._was_memory_low:  # two samples in a row must agree

@@ -22,6 +22,7 @@ import msgspec
 from discovery.wire.errors import Internal
 from hostd.admission import STORE_FILES, capabilities_of, groups_of, user_of
 from hostd.errors import InvalidSpec, JobNotFound, LaunchFailed, SpawnerUnavailable
+from hostd.runtime.cgroup.classes import oom_score_adj_of, priority_of
 from hostd.runtime.cgroup.tree import CgroupState, CgroupStep
 from hostd.runtime.network.isolation import is_confined, network_app_id
 from hostd.runtime.network.manager import NetworkState, NetworkStep
@@ -126,6 +127,7 @@ class Launcher:
             undo_stack.push_async_callback(_undo_step, "cgroup", spec.id, self.cgroups.undo)
             with _step("cgroup"):
                 cgroup = await self.cgroups.apply(spec.id, spec.resources)
+                self.cgroups.set_priority(spec.id, priority_of(spec))
             undo_stack.callback(self.uid_allocator.release, spec.id)
             uid_base = 0 if spec.user_namespace == "host" else self.uid_allocator.allocate(spec.id)
             undo_stack.push_async_callback(_undo_step, "network", spec.id, self.network.undo)
@@ -259,6 +261,7 @@ class Launcher:
             gid=gid,
             groups=groups_of(merged_spec),
             cgroup_procs=self.cgroups.procs(job.id),
+            oom_score_adj=oom_score_adj_of(job),
             rlimits=rlimits_of(job),
             capabilities=capabilities,
             seccomp_path=str(self.seccomp.path_for(policy_capabilities)),
@@ -402,6 +405,7 @@ def spawn_request(
         mounts=storage.plan,
         root=storage.root,
         cgroup_procs=cgroup.procs,
+        oom_score_adj=oom_score_adj_of(spec),
         rlimits=rlimits_of(spec),
         capabilities=capabilities,
         seccomp_path=seccomp_path,

@@ -115,6 +115,8 @@ class FakeHost:
         self.stops: list[str] = []
         self.attach_delay_s = 0.0
         self.memory_bytes_per_job = 0
+        self.anon_memory_bytes_per_job = 0
+        self.memory_available_bytes = 3 * 2**29
         self.lines: dict[str, list[LogLine]] = {}
         self.images = {
             name: HostImage(name=name, digest=DIGEST, layers=LAYERS)
@@ -407,8 +409,13 @@ class FakeHost:
     async def stats(self, _: RequestContext) -> Stats:
         usage = Usage(cpu_s=self.cpu_cores_per_job * clock.monotonic_s(), memory_bytes=self.memory_bytes_per_job)
         job_ids = [job.spec.id for job in self.jobs.values() if job.status == "running"]
-        jobs = (JobStats(id=job_id, usage=usage, memory_limit_bytes=0, pids_limit=0) for job_id in job_ids)
+        anon_bytes = self.anon_memory_bytes_per_job
+        jobs = (
+            JobStats(id=id, usage=usage, memory_limit_bytes=0, pids_limit=0, anon_memory_bytes=anon_bytes)
+            for id in job_ids
+        )
         node = NodeStats(**{field.name: 0 for field in msgspec.structs.fields(NodeStats) if field.required})  # type: ignore[arg-type]
+        node = msgspec.structs.replace(node, memory_bytes=2**32, memory_available_bytes=self.memory_available_bytes)
         return Stats(timestamp=clock.now_s(), node=node, jobs=tuple(jobs))
 
     async def usage_report(self, request: RequestContext) -> UsageReport:

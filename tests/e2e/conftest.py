@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import os
-import threading
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -16,28 +13,6 @@ from vagrant.lab.registry import LabRegistry, open_registry
 from vagrant.lab.sandbox import Sandbox, open_sandbox, sh
 
 COPY_TIMEOUT_S = 300.0
-
-
-@pytest.fixture(scope="package", autouse=True)
-def fair_cpu_for_builds() -> Iterator[None]:
-    """Keep other test workers from starving the builds in this worker's sandboxes.
-
-    A build gets only idle CPU time. On cgroup v1 it yields to every process on the host, and a parallel test run
-    leaves no idle time. Lab machines have their own cgroup root, so the tests in tests/lab keep the real priority.
-    """
-    stop_event = threading.Event()
-
-    def clear_idle_flags() -> None:
-        while not stop_event.wait(0.5):
-            for cgroup in Path("/sys/fs/cgroup/cpu").glob(f"hostd-e2e-{os.getpid()}[!0-9]*"):
-                with suppress(OSError):  # the job has ended
-                    (cgroup / "cpu.idle").write_text("0")
-
-    thread = threading.Thread(target=clear_idle_flags)
-    thread.start()
-    yield
-    stop_event.set()
-    thread.join()
 
 
 @pytest.fixture(scope="package")

@@ -28,7 +28,17 @@ OPEN_FIREWALL = "flush ruleset\ntable inet filter { chain input { type filter ho
 
 
 @dataclass(frozen=True)
+class RentedServers:
+    """`cores` is 0 for no limit."""
+
+    count: int = 3
+    memory_bytes: int = 2 * 2**30
+    cores: int = 0
+
+
+@dataclass(frozen=True)
 class Infrastructure:
+    servers: RentedServers
     lab: Lab
     s3: S3Server
     dns: KnotServer
@@ -43,7 +53,7 @@ class Infrastructure:
         base_image = self.prepared_image
         if not base_image.exists():
             create_base_image(base_image := self.lab.directory / "empty.img")
-        machine.create_disk(base_image, has_systemd=True)
+        machine.create_disk(base_image, has_systemd=True, memory_bytes=self.servers.memory_bytes)
         machine.power_on()
         machine.run("rm", "-f", "/opt/hostd/venv")
         (machine.root / "root/s3-ca.pem").write_bytes(self.s3.ca_file.read_bytes())
@@ -90,7 +100,7 @@ def _webhook(address: str, alerts: list[ReceivedAlert]) -> Iterator[str]:
 
 
 @contextmanager
-def open_infrastructure(alerts: list[ReceivedAlert]) -> Iterator[Infrastructure]:
+def open_infrastructure(alerts: list[ReceivedAlert], servers: RentedServers) -> Iterator[Infrastructure]:
     """Start the services, and move this thread into their network. On exit, check that nothing is left behind."""
     if (engine := best_engine()) == "moto":
         print("The bucket is only emulated. For a real S3 server, install micromamba on x86_64.")
@@ -100,4 +110,4 @@ def open_infrastructure(alerts: list[ReceivedAlert]) -> Iterator[Infrastructure]
         ca = stack.enter_context(running_pebble(lab.directory / "pebble", dns))
         webhook_url = stack.enter_context(_webhook(lab.gateway, alerts))
         image = BASE_IMAGE.with_stem(f"production-{content_digest(*PREPARED_INPUTS)}")
-        yield Infrastructure(lab, s3, dns, ca, webhook_url, image)
+        yield Infrastructure(servers, lab, s3, dns, ca, webhook_url, image)

@@ -35,8 +35,11 @@ def install_nodes(operator: ClusterOperator) -> None:
     make_up(operator, operator.site.add_machine())
     if len(operator.sources) == 1:  # An earlier release has other images.
         operator.site.prepare_machines_from(operator.node)
-    for _ in range(2):
+    for _ in range(operator.site.servers.count - 1):
         join_node(operator)
+    operator.site.publish_addresses()
+    for node in operator.lab.machines() if operator.site.servers.cores else ():
+        node.limit_cpu(operator.site.servers.cores)
 
 
 def connect_teams(operator: ClusterOperator, output: str) -> None:
@@ -57,12 +60,14 @@ def share_variable(operator: ClusterOperator) -> None:
 
 
 def set_up(operator: ClusterOperator, *, is_old: bool) -> None:
-    """Install three nodes, and deploy the shop, its staging app and the other team's blog.
+    """Install the nodes, and deploy the shop, its staging app and the other team's blog.
 
-    `is_old` omits what release 0.3.0 lacks: the recovery kit and the shared variable.
+    `is_old` omits what release 0.3.0 lacks: the recovery kit and the shared variable. A single node gets one job of
+    each type, and no databases for staging.
     """
     install_nodes(operator)
     site, node = operator.site, operator.node
+    web_count = min(2, site.servers.count)
     if not is_old:
         set_up_kit(operator)
     ca_options = f"--directory {site.ca.directory_url} --ca-file acme-ca.pem --resolver {site.dns.address}"
@@ -82,19 +87,19 @@ def set_up(operator: ClusterOperator, *, is_old: bool) -> None:
     if not is_old:
         share_variable(operator)
     with operator.threads() as threads:
-        blog = threads.submit(operator.run, "git push flynn main && flynn scale web=2", "blog")
-        _deploy_shop(operator)
+        blog = threads.submit(operator.run, f"git push flynn main && flynn scale web={web_count}", "blog")
+        _deploy_shop(operator, web_count)
         blog.result()
     for client in (operator.visitor.shop, operator.visitor.blog):
         wait_until(f"{client.host} has its certificate", partial(client.get, "/"), 180)
 
 
-def _deploy_shop(operator: ClusterOperator) -> None:
-    for app in ("shop", "staging"):
+def _deploy_shop(operator: ClusterOperator, web_count: int) -> None:
+    for app in ("shop", "staging") if operator.site.servers.count > 1 else ("shop",):
         operator.run(f"flynn -a {app} resource add postgres && flynn -a {app} resource add redis")
         line = f"flynn -a {app} env set SECRET_KEY=$KEY ALLOWED_HOSTS=.{DOMAIN}"
         operator.run(line, KEY=secrets.token_hex(32))
     operator.run("git push flynn main")
     operator.run("flynn volume add uploads:/data --type web --size 1G")
-    operator.run("flynn scale web=2 worker=1")
+    operator.run(f"flynn scale web={web_count} worker=1")
     operator.run("flynn cron add report '* * * * *' -- python manage.py report_sales")

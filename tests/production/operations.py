@@ -260,8 +260,9 @@ def update(operator: ClusterOperator, _: int) -> None:
     else:
         with (operator.sources[0] / "discovery/clock.py").open("a") as file:
             file.write("# changed\n")
+    started_at = clock.now_s()  # With one node, `make up` already does the whole update.
     installation.make_up(operator, operator.node)
-    started_at = operator.run("hostd update", operator.node).started_at
+    operator.run("hostd update", operator.node)
 
     def obstacle() -> str:  # The command says that the databases restart in the background.
         servers = [

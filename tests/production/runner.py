@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 from discovery import clock
 from tests.production import checks, installation, timeline
 from tests.production.history import ProductionHistory, StepRecord
-from tests.production.infrastructure import open_infrastructure
+from tests.production.infrastructure import RentedServers, open_infrastructure
 from tests.production.known_faults import KNOWN_FAULTS, KnownFault
 from tests.production.operations import CHOICE_COUNT, OPERATIONS, back_up, update
 from tests.production.operator import ClusterOperator, StepAborted
@@ -33,6 +33,7 @@ CHECKOUT = "checkout"
 SOURCE_PATHS = (*PACKAGES, "vagrant", "Makefile", "README.md", "pyproject.toml", "requirements.lock")
 OVERLAP_PROBABILITY = 0.5
 OVERLAP_DELAY_S = 3
+THREE_SERVERS = RentedServers()
 
 
 class ProductionFailure(AssertionError):
@@ -115,8 +116,13 @@ def _probe_isolation(operator: ClusterOperator) -> None:
         operator.require(is_reachable == (team == "shop"), "isolation", f"the {team} reaches Valkey: {is_reachable}")
 
 
-def run_step(operator: ClusterOperator, text: str, known_faults: Sequence[KnownFault]) -> list[KnownFault]:
-    """Run and judge a step. Remove the violations that known faults explain, and return those faults."""
+def run_step(
+    operator: ClusterOperator, text: str, known_faults: Sequence[KnownFault], action: Callable[[], object] | None = None
+) -> list[KnownFault]:
+    """Run and judge a step, which is `action` or else the operations in `text`.
+
+    Remove the violations that known faults explain, and return those faults.
+    """
     history, worked_around = operator.history, set[KnownFault]()
     history.steps.append(step := StepRecord(text, history.states[-1].at))
 
@@ -128,7 +134,10 @@ def run_step(operator: ClusterOperator, text: str, known_faults: Sequence[KnownF
                 return _attempt(operator, partial(fault.workaround, operator))
         return False
 
-    _perform(operator, text)
+    if action:
+        _attempt(operator, action)
+    else:
+        _perform(operator, text)
     work_around()
     has_settled = _attempt(operator, operator.settle) or (work_around() and _attempt(operator, operator.settle))
     if not has_settled:
@@ -162,11 +171,13 @@ def _update_to_first_stable_release(operator: ClusterOperator) -> None:
 
 
 @contextmanager
-def production_cluster(releases: Sequence[str], log_dir: Path) -> Iterator[ClusterOperator]:
+def production_cluster(
+    releases: Sequence[str], log_dir: Path, servers: RentedServers = THREE_SERVERS
+) -> Iterator[ClusterOperator]:
     """Set up the first release with its apps and its visitor. On exit, write the logs to `log_dir`."""
     history = ProductionHistory(steps=[StepRecord("setup", clock.now_s())])
     shutil.rmtree(log_dir, ignore_errors=True)
-    with open_infrastructure(history.alerts) as site:
+    with open_infrastructure(history.alerts, servers) as site:
         sources = [_export_source(release, site.lab.directory / f"source-{i}") for i, release in enumerate(releases)]
         operator = ClusterOperator(history, site, sources)
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 
 from discovery.types import StoreStatus
@@ -68,7 +69,7 @@ def main() -> int:
     parser.add_argument("command")
     parser.add_argument("operands", nargs=argparse.REMAINDER)
     arguments = parser.parse_args()
-    lab, operands = Lab(), arguments.operands
+    lab, operands = Lab(memory_bytes=int(os.environ.get("LAB_MEMORY_MIB", "2048")) * 2**20), arguments.operands
     all_machines = lab.machines() if operands == ["all"] else None
     match arguments.command, operands:
         case "up", [count]:

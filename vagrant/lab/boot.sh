@@ -38,6 +38,12 @@ for hierarchy in $cgroup_hierarchies; do  # the machine's own subdirectory becom
     done
     # On cgroup v1, this weight is shared by the three daemons and the jobs.
     [ ! -e "$hierarchy/cpu.shares" ] || echo 4096 >"$hierarchy/$cgroup_name/cpu.shares"
+    if [ -e "$machine_dir/memory_limit" ] && [ -e "$hierarchy/memory.limit_in_bytes" ]; then
+        cat "$machine_dir/memory_limit" >"$hierarchy/$cgroup_name/memory.limit_in_bytes"
+        echo $$ >"$hierarchy/$cgroup_name/cgroup.procs"
+    elif [ -e "$machine_dir/memory_limit" ] && [ -e "$hierarchy/$cgroup_name/memory.max" ]; then
+        cat "$machine_dir/memory_limit" >"$hierarchy/$cgroup_name/memory.max"
+    fi
     mount --bind "$hierarchy/$cgroup_name" ".$hierarchy"
 done
 mount -t proc proc proc

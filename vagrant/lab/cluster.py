@@ -46,8 +46,10 @@ umount /mnt
 class Lab:
     """A set of machines on one bridge. `directory` holds their disks and exists as long as the lab does."""
 
-    def __init__(self, directory: Path = ROOT / ".venv/lab") -> None:
+    def __init__(self, directory: Path = ROOT / ".venv/lab", *, memory_bytes: int = 0) -> None:
         self.directory = directory
+        self.memory_bytes = memory_bytes
+        """The size of each new machine, or 0 for no limit."""
 
     @property
     def number(self) -> int:
@@ -144,7 +146,7 @@ class Lab:
         if not base_image.exists() or is_empty:
             base_image = self.directory / "empty.img"
             create_base_image(base_image, hidden_dirs=(*HIDDEN_DIRS, HOST_CACHE_DIR) if is_empty else HIDDEN_DIRS)
-        machine.create_disk(base_image)
+        machine.create_disk(base_image, memory_bytes=self.memory_bytes)
         machine.power_on()
         return machine
 

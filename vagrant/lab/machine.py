@@ -31,6 +31,8 @@ CLOCK_LIBRARY, CLOCK_OFFSET_FILE = "etc/lab-clock-offset.so", "etc/lab-clock-off
 FILLER_FILE = "/var/lib/hostd/lab-filler"
 MACHINE_NAMES = "abcdefghi"
 EXT4_IOC_SHUTDOWN, SHUTDOWN_WITHOUT_FLUSH = 0x8004587D, struct.pack("I", 2)
+SYSTEM_MEMORY_BYTES = 144 * 2**20
+"""What the firmware, the kernel and the distribution's daemons take from a real server."""
 T = TypeVar("T")
 NAMESPACE_OPTIONS = ("--mount", "--uts", "--ipc", "--pid")
 
@@ -69,9 +71,14 @@ class Machine:
     def has_systemd(self) -> bool:
         return (self.directory / "systemd").exists()
 
-    def create_disk(self, base_image: Path, *, has_systemd: bool = False) -> None:
-        """Create an empty disk that overlays `base_image`. With `has_systemd`, systemd is the machine's PID 1."""
+    def create_disk(self, base_image: Path, *, has_systemd: bool = False, memory_bytes: int = 0) -> None:
+        """Create an empty disk that overlays `base_image`. With `has_systemd`, systemd is the machine's PID 1.
+
+        `memory_bytes` is the size of the server that the machine imitates, or 0 for no limit.
+        """
         self.directory.mkdir()
+        if memory_bytes:
+            (self.directory / "memory_limit").write_text(str(memory_bytes - SYSTEM_MEMORY_BYTES))
         if has_systemd:
             (self.directory / "systemd").touch()
         _link_or_copy(base_image, self.directory / "base.img")  # unaffected if the cache is replaced later
@@ -247,7 +254,11 @@ class Machine:
     def command(self, *args: str, cwd: str = "/root") -> list[str]:
         """Return the host command line that runs `args` on the machine. Run it with `environment()`."""
         assert self.pid, f"{self.name} is off"
-        return ["nsenter", f"--target={self.pid}", "--net", *NAMESPACE_OPTIONS, f"--wdns={cwd}", "--", *args]
+        command = ["nsenter", f"--target={self.pid}", "--net", *NAMESPACE_OPTIONS, f"--wdns={cwd}", "--", *args]
+        if (self.directory / "memory_limit").exists() and (hierarchy := find_mounts().v1.get("memory")):
+            # On cgroup v2, only a leaf can hold processes, so the command stays outside the limit.
+            return ["sh", "-ec", 'echo $$ >"$0"; exec "$@"', f"{hierarchy}/{self.link}/cgroup.procs", *command]
+        return command
 
     def try_run(self, *args: str, cwd: str = "/root", stdin: str = "", timeout_s: float = 600.0) -> ProcessResult:
         result = subprocess.run(
@@ -287,6 +298,9 @@ def cut_power(machines: Iterable[Machine]) -> None:
     """Kill all processes of these machines at once, and discard their unsynced writes."""
     machines = list(machines)
     init_pids = {machine: machine.pid for machine in machines if machine.pid}
+    for pid in init_pids.values():  # Swap belongs to the host's kernel, and would keep the disk in use.
+        if (swap_file := Path(f"/proc/{pid}/root/var/lib/hostd/swap")).exists():
+            sh("nsenter", f"--target={pid}", "--mount", "swapoff", f"/var/lib/hostd/{swap_file.name}", check=False)
     disk_fds = [os.open(f"/proc/{pid}/root/var/lib/hostd", os.O_RDONLY) for pid in init_pids.values()]
     for machine in init_pids:  # take the links down first, or the kernel would close the TCP connections cleanly
         sh("ip", "-n", machine.switch, "link", "set", machine.link, "down")

@@ -185,7 +185,7 @@ def everyday_specs(node: LabNode) -> list[JobSpec]:
     """Return an endless build, backup and busy app, with the platform's priorities. Needs the image `restic`."""
     return [
         node.spec("build", "sh", "-ec", BUILD_COMMANDS, image="system", resources=Resources(is_batch=True)),
-        node.spec("backup", "sh", "-ec", BACKUP_COMMANDS, image="restic", resources=Resources(cpu_weight=100)),
+        node.spec("backup", "sh", "-ec", BACKUP_COMMANDS, image="restic", resources=Resources(is_batch=True)),
         spec(node, "busy", BUSY_APP_SCRIPT, ports=(Port(),)),
     ]
 

@@ -141,6 +141,7 @@ def _with_python_env(ctx: context.BuildContext) -> context.BuildContext:
         UV_CACHE_DIR=str(ctx.cache / "uv"),
         UV_PYTHON=str(home / "bin/python"),  # overrides .python-version, whose patch release may be unavailable
         UV_PROJECT_ENVIRONMENT=str(home),
+        UV_COMPILE_BYTECODE_TIMEOUT="0",  # the default of 60 s per file fails a build on a busy node
         UV_LINK_MODE="copy",
         UV_NO_PROGRESS="1",
     )

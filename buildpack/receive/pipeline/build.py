@@ -38,6 +38,7 @@ from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.jobs import AppJob, NewJob
 from controller.model.releases import APP_ENV_MAX_BYTES, Artifact, NewArtifact, Release
 from discovery.wire.errors import ServiceError
+from hostd.errors import SHORTAGE_HINT, JobEvicted, MemoryShortage
 from hostd.types import ImageDefaults, LayerRef, Resources, VolumeMount
 
 SLUG_MAX_BYTES = 1024**3
@@ -113,6 +114,11 @@ class Builder:
         self._settings = settings
         self.jobs = JobRunner(controller, settings.timeout_s)
         self.releaser = Releaser(controller, settings)
+
+    async def is_cached(self, app: App) -> bool:
+        """Return whether an app has been built before, so that its next build is probably short."""
+        release = await self.releaser.current_release(app)
+        return bool(release and release.artifact_ids)
 
     async def build(self, source: BuildSource, report: ProgressCallback) -> BuildOutput:
         """Build a slug from the source. Raises `AppBuildFailed`."""
@@ -243,7 +249,7 @@ class Builder:
         )
         output = _BuildOutputRelay(source, report)
         job = await self.jobs.run(source.app, request, output)
-        if job.state == "failed":
+        if job.state == "failed" and job.error_code != MemoryShortage.code:
             await report(f"-----> Not reusing the dependencies, because the build could not start: {job.error}")
             return False
         await output.check(job)
@@ -315,7 +321,6 @@ class Builder:
             volumes=(VolumeMount(name="build-cache", path="/cache", size_bytes=cache_bytes),),
             resources=Resources(
                 memory_bytes=settings.memory_bytes,
-                cpu_weight=settings.cpu_weight,
                 is_batch=True,
                 pids_max=settings.pids_max,
                 temp_disk_bytes=settings.temp_disk_bytes,
@@ -409,11 +414,14 @@ def _source_variables(source: BuildSource, env: Mapping[str, str]) -> dict[str, 
 
 def _check_build_job(job: AppJob, output: _BuildOutputRelay) -> None:
     if job.state == "failed":
-        raise AppBuildFailed(f"the build job could not be started: {job.error}", hint="deploy again")
+        hint = SHORTAGE_HINT if job.error_code == MemoryShortage.code else "deploy again"
+        raise AppBuildFailed(f"the build job could not be started: {job.error}", hint=hint)
+    if job.error_code == JobEvicted.code:
+        raise AppBuildFailed(f"the build was {job.error}", hint=f"nothing was released; {SHORTAGE_HINT}")
+    if job.exit_status == 137 and job.error_code == MemoryShortage.code:
+        raise AppBuildFailed(f"the build ran {job.error}", hint=f"nothing was released; {SHORTAGE_HINT}")
     if job.exit_status == 137:
-        raise AppBuildFailed(
-            "the build was killed",
-            hint="if the output above says that it ran out of memory: flynn limit set build memory=SIZE",
-        )
+        hint = "if the output above says that it ran out of memory: flynn limit set build memory=SIZE"
+        raise AppBuildFailed("the build was killed", hint=hint)
     if job.exit_status != 0:
         raise AppBuildFailed("the build failed", hint=output.hint())

@@ -24,7 +24,6 @@ class BuildSettings:
     build_artifact: str
     stack_artifact: str
     memory_bytes: int = 2048 * MIB  # replaced by `controller.state.jobs.builds`, except by an older controller
-    cpu_weight: int = 500
     pids_max: int = 2048
     temp_disk_bytes: int = 16384 * MIB
     cache_bytes: int = 4096 * MIB

@@ -15,7 +15,7 @@ from typing import IO
 
 from buildpack.errors import AppBuildFailed
 from buildpack.receive.bundles import BundleStore, GitLock
-from buildpack.receive.fair_queue import FairSemaphore
+from buildpack.receive.fair_queue import BuildQueue
 from buildpack.receive.pipeline.build import Builder
 from buildpack.receive.pipeline.types import BuildOutput, BuildSource, ProgressCallback
 from buildpack.receive.push import PUSH_TIMEOUT_S
@@ -55,7 +55,7 @@ class RemoteDeploys:
         builder: Builder,
         fetcher: BranchFetcher,
         bundles: BundleStore,
-        build_slots: FairSemaphore,
+        build_slots: BuildQueue,
     ) -> None:
         self._controller = controller
         self._builder = builder
@@ -113,7 +113,10 @@ class RemoteDeploys:
         if repository_id != app.id:
             await wait_for_resources(self._controller, app, report)
         lock = self._bundles.lock(GitLock.BUILD, app.id, f"a build by {requester}", report)
-        async with lock, self._build_slots.slot(requester, report_position):
+        async with (
+            lock,
+            self._build_slots.slot(requester, report_position, is_cached=await self._builder.is_cached(app)),
+        ):
             try:
                 async with asyncio.timeout(PUSH_TIMEOUT_S):
                     yield BuildSource(

@@ -90,7 +90,6 @@ class BranchFetcher:
             volumes=(VolumeMount(name=BUILD_CACHE_VOLUME, path="/cache", size_bytes=settings.cache_bytes),),
             resources=Resources(
                 memory_bytes=FETCH_MEMORY_BYTES,
-                cpu_weight=settings.cpu_weight,
                 temp_disk_bytes=settings.temp_disk_bytes,
             ),
             inherits_proxy=True,

@@ -139,4 +139,5 @@ def _usage(report: NodeReport) -> NodeUsage:
         disk_percent=round(100 - 100 * report.disk_free_bytes / max(1, report.disk_bytes)),
         memory_bytes=report.memory_bytes,
         memory_percent=round(100 - 100 * report.memory_available_bytes / max(1, report.memory_bytes)),
+        job_memory_bytes=report.job_memory_bytes,
     )

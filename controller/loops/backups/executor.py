@@ -211,7 +211,7 @@ class VolumeRuns(JobExecutor):
             ),
             secrets=(SecretFile(path=REQUEST_PATH, content=msgspec.json.encode(await self._request(run)).decode()),),
             read_only_paths=("/",),
-            resources=Resources(cpu_weight=100 if run.kind in ("backup", "verify") else 1000),
+            resources=Resources(is_batch=run.kind in ("backup", "verify")),
             is_singleton=True,  # A node that loses contact with the cluster must stop writing to the repository.
             labels={"volume_backup": run.kind},
         )
@@ -250,7 +250,8 @@ class VolumeRuns(JobExecutor):
 
     async def outcome(self, job: Job) -> AttemptEnded:
         if job.error is not None:
-            return AttemptEnded(f"its job could not start on node {job.host_id}: {job.error.message}")
+            outcome = f"could not start on node {job.host_id}:" if job.status == "failed" else "was"
+            return AttemptEnded(f"its job {outcome} {job.error.message}")
         lines = [line async for line in self._client(job.host_id).log(job.spec.id)]
         try:
             result = msgspec.json.decode("".join(line.text for line in lines if line.stream == 1), type=VolumeJobResult)

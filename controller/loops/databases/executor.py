@@ -102,7 +102,7 @@ class DatabaseTasks(JobExecutor):
     async def outcome(self, job: Job) -> AttemptEnded:
         if job.is_stop_requested:  # Unless its task has stopped it, its node was shut down.
             return AttemptEnded(f"job {job.spec.id} was stopped", is_retryable=True)
-        if job.exit_status:
+        if job.exit_status and job.error is None:  # A lack of memory says nothing about the data.
             return AttemptEnded(await self._last_line(job) or f"job {job.spec.id} exited with {job.exit_status}")
         return await super().outcome(job)
 
@@ -128,4 +128,4 @@ class DatabaseTasks(JobExecutor):
 
 def _is_reusable(job: Job, work_id: str) -> bool:
     is_active = job.status not in TERMINAL_JOB_STATUSES
-    return job.spec.labels.get("task") == work_id and (is_active or job.end_reason == "exited")
+    return job.spec.labels.get("task") == work_id and (is_active or (job.end_reason == "exited" and not job.error))

@@ -7,7 +7,8 @@ The formations of the two releases record the progress, so another controller ca
 each type must run for a few seconds before any old job stops. If a new job exits or does not come up in time, the
 deployment fails. The old release is then scaled back up before the new one is removed.
 
-Singletons and types with a fixed port cannot overlap, so the old job stops before the new one starts.
+Singletons and types with a fixed port cannot overlap, so the old job stops before the new one starts. So does a job
+for whose replacement no node has memory, unless it is the only one that serves a port.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
 from typing import Literal, Protocol
 
-from controller.loops.rollouts.room import has_room_for_copy
-from controller.model.apps import DEFAULT_DEPLOY_TIMEOUT_S
+from controller.loops.rollouts.room import find_shortfall, has_room_for_copy
+from controller.model.apps import DEFAULT_DEPLOY_TIMEOUT_S, is_system
 from controller.model.deployments import Deployment
 from controller.model.errors import ArtifactNotFound
 from controller.model.names import is_web
@@ -48,6 +49,8 @@ DRAIN_TIMEOUT_S = 2.0
 """How long a deployment waits for the last old job to end. Until then, the router may still send it requests."""
 LAUNCH_TIMEOUT_S = 600.0
 """How long a node may download and unpack a job's layers before that time counts against the start timeout."""
+MEMORY_TIMEOUT_S, MEMORY_POLL_INTERVAL_S = 120.0, 1.0
+"""How long a new job waits for the memory of batch jobs. After that, hostd evicts them if it must."""
 ROLLBACK_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.25
 PROGRESS_EVENTS_MAX = 2500
@@ -172,7 +175,7 @@ class Rollout:
         async def replace_type(type: str) -> None:
             if type in self._crashing_types and old and old.artifact_ids_of(type) == new.artifact_ids_of(type):
                 await self._replace_crashing_type(type)
-            elif cannot_overlap(type, (new, old)):
+            elif cannot_overlap(type, (new, old)) or (not has_room and await self._must_free_memory(type, new, old)):
                 await self._replace_exclusively(type)
             else:
                 await self._replace_overlapping(type, spare_count=SPARE_JOBS_MAX if has_room else 1)
@@ -186,6 +189,35 @@ class Rollout:
             for error in await asyncio.gather(*map(replace_type, step), return_exceptions=True):
                 if error:
                     raise error
+
+    async def _must_free_memory(self, type: str, new: Release, old: Release | None) -> bool:
+        """Wait while batch jobs hold the memory for a new job. Return whether an old job must stop first.
+
+        The only server of a type is never stopped first, so the app's old workers make room for its successor.
+        That successor then starts regardless, because the estimate is too high for the fix of a leak.
+        """
+        deployment = self._deployment
+        old_count = deployment.old_processes.get(type, 0)
+        if not old_count or not deployment.processes.get(type) or is_system(await self._store.app(deployment.app_id)):
+            return False
+        deadline_s, has_reported = clock.monotonic_s() + MEMORY_TIMEOUT_S, False
+        while shortfall := await find_shortfall(self._hosts, deployment.app_id, type):
+            if not shortfall.is_temporary or clock.monotonic_s() >= deadline_s:
+                if old_count > 1 or _is_worker(type, (new, old)):
+                    await self._report_wait_reason(type, f"an old job must stop first, because {shortfall.reason}")
+                    return True
+                for worker in (
+                    name for name, n in deployment.old_processes.items() if n and _is_worker(name, (new, old))
+                ):
+                    await self._report_wait_reason(type, f"{worker} must stop first, because {shortfall.reason}")
+                    await self._set_count(deployment.old_release_id, worker, 0)
+                    await self._wait_down(deployment.old_release_id, worker, 0, must_end=True)
+                return False
+            if not has_reported:
+                await self._report_wait_reason(type, f"a build or backup is running; {shortfall.reason}")
+                has_reported = True
+            await asyncio.sleep(MEMORY_POLL_INTERVAL_S)
+        return False
 
     async def _replace_crashing_type(self, type: str) -> None:
         """Replace a crashing type without waiting for it to come up, because a fix may take several config changes."""
@@ -373,9 +405,12 @@ class Rollout:
         group = JobGroup(self._deployment.app_id, release_id, type)
         reason = self._scheduler.waiting_reasons.get(group.app_id, {}).get(group, "")
         if reason and reason != self._reported_wait_reasons.get(type):
-            event = self._deployments.event(self._deployment, "running", job_type=type, wait_reason=reason)
-            await self._report_progress([event])
+            await self._report_wait_reason(type, reason)
         self._reported_wait_reasons[type] = reason
+
+    async def _report_wait_reason(self, type: str, reason: str) -> None:
+        event = self._deployments.event(self._deployment, "running", job_type=type, wait_reason=reason)
+        await self._report_progress([event])
 
     async def _wait_down(self, release_id: str, type: str, count: int, *, must_end: bool) -> None:
         """Wait until at most `count` jobs remain. Stopping jobs count as remaining only if `must_end` is set."""
@@ -448,6 +483,11 @@ class Rollout:
     async def _describe_failure(self, job: Job) -> str:
         """Describe how a new job ended, including the tail of its log."""
         type = job.spec.labels.get("type", "")
+        if job.error is not None and job.end_reason == "evicted":
+            return (
+                f"{type} job {job.spec.id} was {job.error.message}\n"
+                f"If the node has no room for two, stop the old job first on each deploy: flynn scale {type}=singleton"
+            )
         if job.error is not None:
             outcome = f"could not start: {job.error.message} (node {job.host_id})"
         elif job.end_reason == "start-timeout":

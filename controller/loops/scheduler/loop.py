@@ -184,7 +184,7 @@ class Scheduler:
             crashes.get(group, CrashHistory()),
             uptime_s=uptime_s,
             exit_time_s=self._hosts.times(job).changed_s,
-            is_lost=job.end_reason == "lost",
+            end_reason=job.end_reason,
         )
 
     # Reconciliation

@@ -157,7 +157,9 @@ def job_failure(job: AppJob) -> str:
     """Return the predicate of a sentence about a job that did not succeed."""
     if job.state == "down":
         return "was stopped on request, for example by `flynn kill`"
-    return f"exited with status {job.exit_status}" if job.exit_status else f"failed: {job.error or job.state}"
+    if job.exit_status and not job.error:
+        return f"exited with status {job.exit_status}"
+    return f"failed: {job.error or job.state}"
 
 
 async def scale_and_wait(run: ChangeRun, release: Release, counts: dict[str, int], timeout_s: float) -> None:

@@ -45,17 +45,20 @@ from controller.server.changes.caller import CallerApi
 from controller.server.changes.fork import create_fork
 from controller.server.changes.run import ChangeRun
 from controller.server.probe import probe_release
+from controller.state.fleet import memory
 from controller.state.fleet.hosts import HostTracker
 from controller.state.forks import ForkService
 from controller.state.ownership import copied_service
 from controller.state.rehearsals import store_report
 from discovery import clock
 from discovery.wire.errors import Forbidden
+from hostd.types import MIB
 from router.routes import Routes
 from router.types import Route
 
 OBSERVER_START_TIMEOUT_S = 300.0
 _POLL_INTERVAL_S = 0.1
+MEMORY_MIN_BYTES, MEMORY_TIMEOUT_S = 192 * MIB, 600.0
 _OUTPUT_LINES_MAX, _LINE_CHARS_MAX = 10, 400
 
 
@@ -103,6 +106,7 @@ async def rehearse_together(run: ChangeRun, forks: ForkService, deploys: Sequenc
     rules = [await tables.REHEARSAL_RULES.get(store.raw, deploy.app.id) for deploy in deploys]
     max_lock_s = min((rule.max_lock_s for rule in rules if rule), default=RehearsalRule().max_lock_s)
     new = NewFork(name=f"rehearsal-{run.derived_id(key)[:12]}")
+    await _wait_for_memory(run, forks.hosts)
     copies = await create_fork(run, forks, first.app, new, starts=False)
     fork_id = copies[first.app.id].id
     try:
@@ -117,6 +121,26 @@ async def rehearse_together(run: ChangeRun, forks: ForkService, deploys: Sequenc
         await forks.delete(fork_id)
     _conclude(run, first.app, report)
     await run.remember(key, release_ids)
+
+
+async def _wait_for_memory(run: ChangeRun, hosts: HostTracker) -> None:
+    """Wait until some node can spare the memory of a small fork. Raises `RehearsalFailed`."""
+    deadline_s, has_reported = clock.monotonic_s() + MEMORY_TIMEOUT_S, False
+    while True:
+        samples = await memory.read_stats(hosts, list(hosts.by_id))
+        spares_bytes = [stats.node.memory_spare_bytes for stats in samples.values()]
+        if len(spares_bytes) < len(hosts.by_id) or max(spares_bytes, default=MEMORY_MIN_BYTES) >= MEMORY_MIN_BYTES:
+            return
+        reason = (
+            f"it needs {MEMORY_MIN_BYTES // MIB} MiB, and no node can spare more than {max(0, *spares_bytes) // MIB}"
+        )
+        if clock.monotonic_s() >= deadline_s or not any(memory.batch_job_count(hosts, id) for id in samples):
+            hint = "nothing was deployed; free some memory, add a node, or deploy without a rehearsal"
+            raise RehearsalFailed(f"there is too little memory for the rehearsal: {reason}", hint=hint)
+        if not has_reported:
+            run.print(f"Waiting for a build or backup to free memory: {reason}")
+            has_reported = True
+        await asyncio.sleep(1)
 
 
 def _conclude(run: ChangeRun, app: App, report: RehearsalReport) -> None:

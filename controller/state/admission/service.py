@@ -27,9 +27,9 @@ from controller.state.record_check import RecordCheck
 from controller.state.store import ControllerStore
 from discovery.client import compare_missing
 from discovery.types import Put
-from discovery.wire.errors import Conflict, DeadlineExceeded, ServiceError
+from discovery.wire.errors import Conflict, DeadlineExceeded, Invalid, ServiceError
 from hostd import cluster_version
-from hostd.types import JobSpec, Resources
+from hostd.types import MIB, JobSpec, Resources
 
 LOCK_TTL_S = 30
 LOCK_TIMEOUT_S = 25.0
@@ -42,6 +42,7 @@ class AppAdmission:
 
     def __init__(self, store: ControllerStore, hosts: HostTracker) -> None:
         self._store = store
+        self._hosts = hosts
         self.records = RecordCheck(store.raw)
         self.footprints = FootprintReader(store, hosts, self.records)
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -70,6 +71,18 @@ class AppAdmission:
             maximum = await self.job_maximum()
             for subject, resources in limits.items():
                 usage.check_job_maximum(subject, maximum, resources, existing)
+                if not resources.is_batch and all(resources.memory_bytes != item.memory_bytes for item in existing):
+                    self.check_node_memory(subject, resources.memory_bytes)
+
+    def check_node_memory(self, subject: str, memory_bytes: int) -> None:
+        """Raise `Invalid` if a memory limit exceeds every node that is up, so that its job could never be placed."""
+        node_bytes = max((host.info.memory_bytes for host in self._hosts.fleet.hosts.values()), default=0)
+        if 0 < node_bytes < memory_bytes != Resources().memory_bytes:
+            raise Invalid(
+                f"{subject} cannot have {memory_bytes // MIB} MiB of memory: "
+                f"the largest node that is up has {node_bytes // MIB} MiB",
+                hint="set a lower limit, or add a larger node",
+            )
 
     async def check_processes(self, app: App, release: Release, types: Sequence[str]) -> None:
         """Check that hostd would accept the jobs of these process types, and that they respect the maximum per job."""

@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 RESET_AFTER_S = 300.0
+EVICTION_CRASH_COUNT = 15
+"""What an early eviction counts for. Each restart of such a job may stall its node again."""
 _DELAY_STEPS = ((5, 0.0), (15, 10.0))
 _MAX_DELAY_S = 30.0
 
@@ -29,9 +31,14 @@ def restart_delay_s(restart_count: int) -> float:
     return _MAX_DELAY_S
 
 
-def record_exit(history: CrashHistory, *, uptime_s: float, exit_time_s: float, is_lost: bool = False) -> CrashHistory:
+def record_exit(history: CrashHistory, *, uptime_s: float, exit_time_s: float, end_reason: str = "") -> CrashHistory:
     """Return the history after one more exit. A job that was lost with its host does not count as a crash."""
-    count = history.count if is_lost else 1 if uptime_s >= RESET_AFTER_S else history.count + 1
+    if end_reason == "lost":
+        count = history.count
+    elif uptime_s >= RESET_AFTER_S:
+        count = 1
+    else:
+        count = history.count + (EVICTION_CRASH_COUNT if end_reason == "evicted" else 1)
     return CrashHistory(count, max(exit_time_s, history.last_exit_s))
 
 

@@ -66,7 +66,7 @@ class JobTimes(NamedTuple):
 
 def may_be_node_fault(job: Job) -> bool:
     """Return whether a job ended in a way that another node might avoid."""
-    return job.status == "failed" or job.end_reason == "oom"
+    return job.status == "failed" or job.end_reason in ("oom", "evicted")
 
 
 class TrackedHost:

@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from controller.state.fleet.diff import JobGroup, ObservedJob, ResourceClaim
 from discovery.kit.notifier import Subscribers
-from hostd.types import Port, Resources, VolumeMount
+from hostd.types import DATABASE_MEMBER_PREFIX, Port, Resources, VolumeMount
 
 T = TypeVar("T")
 Workload = tuple[str, str]
@@ -41,10 +41,15 @@ def claim_of(
 ) -> ResourceClaim:
     """Return the host resources that a job occupies.
 
-    Memory counts only if the limit was set explicitly, because few jobs come near the default limit. It does not count
-    for platform jobs, which must run regardless, or for builds, which have their own queue.
+    Memory counts only if the limit was set explicitly, because few jobs come near the default limit. A database's
+    default is lower on a small node. It does not count for platform jobs, which must run regardless, or for batch
+    jobs, which hostd admits.
     """
-    is_explicit = resources.memory_bytes != DEFAULT_MEMORY_BYTES and not resources.is_batch and not is_platform
+    is_database = any(f".{DATABASE_MEMBER_PREFIX}" in volume.name for volume in volumes)
+    is_default = resources.memory_bytes == DEFAULT_MEMORY_BYTES or (
+        is_database and resources.memory_bytes < DEFAULT_MEMORY_BYTES
+    )
+    is_explicit = not is_default and not resources.is_batch and not is_platform
     memory_bytes = resources.memory_bytes if is_explicit else 0
     return ResourceClaim(fixed_ports(ports), bool(volumes), memory_bytes, resources.cpu_weight)
 

@@ -36,6 +36,7 @@ from hostd.types import (
     OWN_PORT_LABEL,
     ROUTE_PORTS,
     ROUTED_URLS_MAX,
+    SHORT_JOB_LABEL,
     TASK_TYPE_LABEL,
     BindMount,
     ImageDefaults,
@@ -58,7 +59,9 @@ SLUG_RUNNER = ("/bin/sh", "/app/.hostd/start")
 """The launcher in every slug. It runs a process type (`TYPE`) or a command (`-- COMMAND`) in the app's environment."""
 _GRANT_PATHS = {"discovery": "discovery", "hostd": "api", "tls": f"tls/{SERVICES_DIR}/{{app}}"}
 PLATFORM_CODE_DIR = "/opt/hostd"
-_RESERVED_LABELS = frozenset({"app", "app_name", "release", "type", "origin", TASK_TYPE_LABEL, CONFINEMENT_LABEL})
+_RESERVED_LABELS = frozenset(
+    {"app", "app_name", "release", "type", "origin", TASK_TYPE_LABEL, CONFINEMENT_LABEL, SHORT_JOB_LABEL}
+)
 _PROBLEM_CHARS_MAX = 300
 _OWN_URLS_MAX, _URL_CHARS_MAX = 8, 512
 _JOB_STATE_BY_STATUS: Mapping[str, JobState] = {
@@ -372,6 +375,8 @@ def one_off_spec(
     if is_confined(app):  # Only the platform and cluster admins name artifacts.
         is_build = new.args in (BUILD_COMMAND, PULL_COMMAND) and new.artifact_ids
         labels[CONFINEMENT_LABEL] = CONFINED_BUILD if is_build else CONFINED_JOB
+    if new.args == BUILD_COMMAND and len(new.artifact_ids) > 1:  # It starts on the layers of its dependencies.
+        labels[SHORT_JOB_LABEL] = "true"
     if release and new.process_type:
         spec = job_spec(app=app, release=release, type=new.process_type, artifacts=artifacts, host=host, id=id)
         return _as_one_off(spec, new, labels | {TASK_TYPE_LABEL: new.process_type})
@@ -467,4 +472,5 @@ def app_job_of(job: Job) -> AppJob:
         detected_port=job.detected_port or msgspec.UNSET,
         health_problem=health_problem_of(job) or msgspec.UNSET,
         error=job.error.message if job.error else "",
+        error_code=job.error.code if job.error else msgspec.UNSET,
     )

@@ -21,15 +21,11 @@ _GIB = 1024 * MIB
 
 
 def memory_limit_bytes(configured_bytes: int, node_bytes: int) -> int:
-    """Return a build's memory limit. `configured_bytes` is 0 if unset, and `node_bytes` is 0 if unknown.
+    """Return the most memory that a build may have. `configured_bytes` is 0 if unset.
 
-    The default is half of the node, up to 4 GiB. Few front ends build in less than 2 GiB, so a small node gives up to
-    three quarters of its memory.
+    The default is half of the node, from 2 to 4 GiB. hostd grants what it can spare of that, and swap for the rest.
     """
-    if not node_bytes:
-        return configured_bytes or 2 * _GIB
-    default_bytes = min(max(node_bytes // 2, 2 * _GIB), node_bytes * 3 // 4, 4 * _GIB)
-    return min(configured_bytes or default_bytes, node_bytes) // MIB * MIB
+    return (configured_bytes or min(max(node_bytes // 2, 2 * _GIB), 4 * _GIB)) // MIB * MIB
 
 
 def placeholder(name: str, value: str) -> str:
@@ -46,7 +42,7 @@ def complete_build_job(new: NewJob, memory_bytes: int, resource_env: Mapping[str
     git-receive chooses the code of a build and reads its output.
     """
     placeholders = {name: placeholder(name, value) for name, value in resource_env.items()}
-    env = {"BUILD_MEMORY_BYTES": str(memory_bytes), "PLACEHOLDER_ENV": json.dumps(placeholders)}
+    env = {"PLACEHOLDER_ENV": json.dumps(placeholders)}
     return replace(
         new,
         env=expand_references(new.env, placeholders) | env,

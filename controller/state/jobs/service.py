@@ -25,10 +25,16 @@ from controller.state import ownership, validation
 from controller.state.admission import specs
 from controller.state.admission.references import check_expanded_size
 from controller.state.admission.service import AppAdmission
-from controller.state.fleet import translate
+from controller.state.fleet import memory, translate
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.observed import claim_of
-from controller.state.fleet.placement import PlacementConstraints, explain_unplaceable, is_last_resort, place
+from controller.state.fleet.placement import (
+    PlacementConstraints,
+    explain_unplaceable,
+    is_last_resort,
+    place,
+    rejection_reason,
+)
 from controller.state.fleet.volumes import AppVolumes
 from controller.state.jobs import builds
 from controller.state.jobs.tasks import ONE_OFF_KIND, migration_prefix
@@ -45,6 +51,8 @@ from hostd.types import BUILD_CACHE_VOLUME, MIB, TERMINAL_JOB_STATUSES, Job, Job
 HOSTS_TIMEOUT_S = 10.0
 CALLER_GRACE_S = 30.0
 """How long a task leaves an overdue job to its caller, which can tell the user why the job was stopped."""
+USUAL_HOST_SHARE = 0.7
+"""A batch job stays on its usual host if it gets this much of the memory that another would give it."""
 _POLL_INTERVAL_S = 30.0
 _START_RETRY_DELAY_S = 0.25
 _HANGUP_TIMEOUT_S = 1.0
@@ -199,6 +207,8 @@ class AppJobs:
         )
         if new.args == BUILD_COMMAND:
             host_id, new = await self._place_build(app, new, constraints)
+        elif new.resources.is_batch:
+            host_id = await self._choose_roomy_host(constraints, new.resources.memory_bytes)
         else:
             host_id = self._choose_host(constraints)
         spec = translate.one_off_spec(
@@ -212,32 +222,52 @@ class AppJobs:
         async with self.admission.starting(app, spec):
             return host_id, await self._volumes.attach(app, host_id, spec, names)
 
-    def check_build_memory(self, memory_bytes: int) -> None:
-        """Raise `Invalid` if no node has this much memory."""
-        node_bytes = max((host.info.memory_bytes for host in self._hosts.fleet.hosts.values()), default=0)
-        if 0 < node_bytes < memory_bytes:
+    async def check_build_memory(self, memory_bytes: int) -> None:
+        """Raise `Invalid` if no node has this much memory and swap."""
+        samples = await memory.read_stats(self._hosts, list(self._hosts.by_id))
+        sizes_bytes = [
+            host.info.memory_bytes + (samples[id].node.swap_bytes if id in samples else 0)
+            for id, host in self._hosts.fleet.hosts.items()
+        ]
+        if 0 < (node_bytes := max(sizes_bytes, default=0)) < memory_bytes:
             raise Invalid(
                 f"a build cannot have {memory_bytes // MIB} MiB: the largest node has {node_bytes // MIB} MiB",
-                hint="set a lower limit, or add a larger node",
+                hint="set a lower limit, add a larger node, or add swap with `hostd swap enable`",
             )
 
     async def _place_build(self, app: App, new: NewJob, constraints: PlacementConstraints) -> tuple[str, NewJob]:
-        """Return a host for a build, preferably one with the configured memory, and the job to run there."""
+        """Return a host for a build, and the job to run there."""
         configured_bytes = validation.build_memory_bytes(app.meta)
         if not configured_bytes and (parent_id := app.meta.get(REVIEW_PARENT_META_KEY)):
             configured_bytes = validation.build_memory_bytes((await self._store.app(parent_id)).meta)
-        resource_env = await self._store.resource_env(app.id)
-        hosts = self._hosts.fleet.hosts
-        host_id = self._choose_host(constraints)
-        if hosts[host_id].info.memory_bytes < configured_bytes:
-            large_hosts = [
-                host for host in self._hosts.fleet.hosts_by_load() if host.info.memory_bytes >= configured_bytes
-            ]
-            host_id = place(_without_build_cache(constraints), large_hosts) or host_id
-        memory_bytes = builds.memory_limit_bytes(configured_bytes, hosts[host_id].info.memory_bytes)
         if configured_bytes:
-            memory_bytes = min(memory_bytes, (await self.admission.job_maximum()).memory_bytes or memory_bytes)
+            maximum_bytes = (await self.admission.job_maximum()).memory_bytes
+            configured_bytes = min(configured_bytes, maximum_bytes or configured_bytes)
+        resource_env = await self._store.resource_env(app.id)
+        host_id = await self._choose_roomy_host(constraints, builds.memory_limit_bytes(configured_bytes, 0))
+        memory_bytes = builds.memory_limit_bytes(configured_bytes, self._hosts.fleet.hosts[host_id].info.memory_bytes)
         return host_id, builds.complete_build_job(new, memory_bytes, resource_env)
+
+    async def _choose_roomy_host(self, constraints: PlacementConstraints, memory_bytes: int) -> str:
+        """Return the host for a batch job. The usual one, which has a build's cache, yields to one with more room."""
+        without_cache = _without_build_cache(constraints)
+
+        def candidate_ids() -> list[str]:
+            hosts = self._hosts.fleet.hosts.values()
+            return [
+                h.id for h in hosts if not rejection_reason(without_cache, h) and not is_last_resort(constraints, h)
+            ]
+
+        samples = await memory.read_stats(self._hosts, candidate_ids()) if len(candidate_ids()) > 1 else {}
+        shares_bytes = {
+            id: min(memory_bytes, samples[id].node.memory_spare_bytes // (1 + memory.batch_job_count(self._hosts, id)))
+            for id in candidate_ids()
+            if id in samples
+        }
+        usual_id = self._choose_host(constraints)
+        best_id = max(shares_bytes, key=shares_bytes.__getitem__, default=usual_id)
+        is_usual_enough = shares_bytes.get(usual_id, memory_bytes) >= USUAL_HOST_SHARE * shares_bytes.get(best_id, 0)
+        return usual_id if is_usual_enough or shares_bytes[best_id] <= 0 else best_id
 
     def _choose_host(self, constraints: PlacementConstraints) -> str:
         """Return the host for a one-off job. The build cache is optional, so it never pins the job to an unfit host."""

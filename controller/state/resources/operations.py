@@ -17,7 +17,6 @@ from discovery.kit.stored_task import Attempt
 from hostd.types import MIB, Job, JobSpec, Resources, SecretFile
 
 _TASK_ARGS = ("python3", "-m", "controller.resources.job.task")
-_BACKGROUND_CPU_WEIGHT = 100
 _TEMP_DISK_MAX_BYTES = 2**20 * MIB
 
 
@@ -49,7 +48,7 @@ class DatabaseJobs:
         limits = Resources(
             memory_bytes=provider.task_memory_bytes or max(Resources().memory_bytes, appliance.memory_bytes),
             temp_disk_bytes=min(_TEMP_DISK_MAX_BYTES, max(Resources().temp_disk_bytes, 2 * appliance.volume_bytes)),
-            cpu_weight=_BACKGROUND_CPU_WEIGHT if request.operation == "verify" else Resources().cpu_weight,
+            is_batch=request.operation == "verify",
         )
         new = replace(new, args=_TASK_ARGS, artifact_ids=artifact_ids, inherits_env=False, resources=limits)
         host_id, spec = await self._jobs.place(app, new, name=request.operation)

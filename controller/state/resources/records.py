@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from controller.appliances.providers.base import ServerProvider
 from controller.appliances.providers.registry import server_provider
 from controller.model.errors import ResourceNotFound
 from controller.model.resources import (
@@ -29,6 +30,7 @@ from controller.state.store import new_id
 from discovery.wire.errors import Conflict, Invalid
 from hostd.types import INTERNAL_ROUTER_HOST, INTERNAL_ROUTER_PORTS, MIB, VOLUME_MAX_BYTES
 
+_SMALL_NODE_LIMITS = ((1536 * MIB, 384 * MIB), (3072 * MIB, 768 * MIB))
 MEMORY_MIN_BYTES, MEMORY_MAX_BYTES = 256 * MIB, 2**20 * MIB
 APPLIANCE_VOLUME_MIN_BYTES = 512 * MIB
 _NAME_PATTERN = re.compile(r"(?=.{1,63}$)[a-z][a-z0-9]*(-[a-z0-9]+)+")
@@ -173,6 +175,12 @@ def new_secrets(appliance_name: str) -> ApplianceSecrets:
         ssh_private_key=ssh_private_key,
         ssh_public_key=ssh_public_key,
     )
+
+
+def default_memory_bytes(provider: ServerProvider, node_bytes: int) -> int:
+    """Return a new server's memory limit, which sizes its caches. `node_bytes` is the smallest node, or 0."""
+    small_bytes = (limit_bytes for below_bytes, limit_bytes in _SMALL_NODE_LIMITS if 0 < node_bytes < below_bytes)
+    return min([provider.default_memory_bytes, *small_bytes])
 
 
 def add_appliance(

@@ -231,16 +231,19 @@ class ResourceService:
         lost_names = [
             name for name, item in inventory.appliances.items() if item.is_shared and await self._is_lost(item)
         ]
-        new = _with_room_for_source(inventory, provider, new)
+        sizes_bytes = [host.info.memory_bytes for host in self._hosts.fleet.hosts.values() if host.info.memory_bytes]
+        default_bytes = records.default_memory_bytes(provider, min(sizes_bytes, default=0))
+        new = _with_room_for_source(inventory, provider, new, default_bytes)
         await self._check_memory(new.memory_bytes)
         team_app_ids = await self._jobs.admission.team_app_ids(app, forecast)
         origin = inventory.appliances.get(seed.origin or "") if seed else None
-        memory_bytes = new.memory_bytes or provider.default_memory_bytes
+        memory_bytes = new.memory_bytes or default_bytes
         host_id = await ServerCloner(self._store, self._hosts).find_host(origin, memory_bytes) if origin else ""
 
         def add_within_share(current: Inventory) -> str:
             before = copy_inventory(current)
-            added_name = add_resource(current, app, replace(new, variable=variable), lost_names, attachments_max)
+            sized = replace(new, variable=variable, memory_bytes=memory_bytes)
+            added_name = add_resource(current, app, sized, lost_names, attachments_max)
             if seed and added_name not in before.resources:
                 records.seed_resource(current, added_name, seed, host_id)
             records.mark_spare(current, added_name, app.id, is_spare=not variable)
@@ -272,6 +275,7 @@ class ResourceService:
         if memory_bytes:
             maximum = await self._jobs.admission.job_maximum()
             check_job_maximum("the server", maximum, Resources(memory_bytes=memory_bytes))
+            self._jobs.admission.check_node_memory("the server", memory_bytes)
 
     async def _update_within_quota(self, app_ids: Collection[str], change: Callable[[Inventory], T]) -> T:
         async with self._jobs.admission.changing_databases(app_ids) as check:
@@ -458,6 +462,8 @@ class ResourceService:
         server = inventory.appliances[resource.appliance]
         if limits.memory_bytes > server.memory_bytes and not server.is_shared:
             await self._check_memory(limits.memory_bytes)
+        elif limits.memory_bytes > server.memory_bytes:
+            self._jobs.admission.check_node_memory("the server", limits.memory_bytes)
         return resource.attachments or [resource.last_app_id], apply
 
     async def restart(self, name: str) -> ResourceInfo:
@@ -684,14 +690,16 @@ def _backed_up_server(inventory: Inventory, name: str) -> Appliance:
     return appliance
 
 
-def _with_room_for_source(inventory: Inventory, provider: Provider, new: NewResource) -> NewResource:
+def _with_room_for_source(
+    inventory: Inventory, provider: Provider, new: NewResource, default_bytes: int
+) -> NewResource:
     """Raise the default limits of a copy to those of its source, whose data might not fit otherwise."""
     source = inventory.resource(new.source.resource) if new.source else None
     if source is None or (server := inventory.appliances[source.appliance]).is_shared:
         return new
     if provider.is_shareable and not new.is_dedicated:
         return new
-    memory_bytes = server.memory_bytes if server.memory_bytes > provider.default_memory_bytes else 0
+    memory_bytes = server.memory_bytes if server.memory_bytes > default_bytes else 0
     volume_bytes = max(server.volume_bytes, provider.default_volume_bytes)
     return replace(new, memory_bytes=new.memory_bytes or memory_bytes, volume_bytes=new.volume_bytes or volume_bytes)
 

@@ -62,6 +62,13 @@ class MemoryCapacity(msgspec.Struct, frozen=True):
     available_bytes: int
 
 
+class JobMemory(msgspec.Struct, frozen=True, kw_only=True):
+    """`charged_bytes` counts toward a job's limit. `anon_bytes` is the part that only swap could take from it."""
+
+    charged_bytes: int = 0
+    anon_bytes: int = 0
+
+
 class CgroupStep(ABC):
     """Manages the cgroups of this node's jobs."""
 
@@ -176,6 +183,14 @@ class CgroupStep(ABC):
         pids = {pid for directory in self._directories(job_id) for pid in _pids_below(Path(directory))}
         return tuple(sorted(pids))
 
+    def raise_oom_score(self, job_id: str, oom_score_adj: int) -> None:
+        """Raise the score of the processes of a job that an older version has started. Their children inherit it."""
+        for pid in self.pids(job_id):
+            file = f"/proc/{pid}/oom_score_adj"
+            if read_int(file) < oom_score_adj:
+                with suppress(KernelError):  # the process has exited
+                    write_file(Path(file), str(oom_score_adj))
+
     def list_job_ids(self) -> tuple[str, ...]:
         """Return the IDs of all jobs that have a cgroup."""
         job_ids = {name for parent in self._parents for name in _child_names(parent)}
@@ -213,16 +228,9 @@ class CgroupStep(ABC):
         """Set the job's I/O limits for the disk `MAJOR:MINOR`. Raises `KernelError` if the kernel rejects them."""
 
     def set_priority(self, job_id: str, priority: JobPriority) -> None:
-        """Set a running job's CPU and I/O weights, and protect its memory. Does nothing if the job has exited.
-
-        This is separate from `apply`, because launching in an idle cgroup could time out on a busy host.
-        """
-        weight_file = self._weight_file(job_id)
+        """Set a job's CPU and I/O weights, and protect its memory. Does nothing if the job has exited."""
         with suppress(KernelError):
-            write_file(weight_file.with_name("cpu.idle"), str(int(priority.is_idle)))
-        if not priority.is_idle:  # the kernel rejects a weight for an idle cgroup
-            with suppress(KernelError):
-                write_file(weight_file, self.kernel_cpu_weight(priority.cpu_weight))
+            write_file(self._weight_file(job_id), self.kernel_cpu_weight(priority.cpu_weight))
         with suppress(KernelError):
             self._set_io_weight(job_id, priority.io_weight)
 
@@ -260,6 +268,14 @@ class CgroupStep(ABC):
     @abstractmethod
     def shared_memory_limits(self) -> Iterator[MemoryCapacity]:
         """Yield the memory of each cgroup that contains all jobs and has a limit."""
+
+    @abstractmethod
+    def memory(self, job_id: str) -> JobMemory:
+        """Return the job's current memory, which is 0 if it has exited."""
+
+    def memory_pressure(self, job_id: str) -> Pressure:
+        """Return the job's stall times for memory, which are 0 without cgroup v2 or PSI."""
+        return _parse_pressure(read_file(f"{self._v2_prefix}{job_id}/memory.pressure"))
 
     def pressure(self, job_id: str) -> dict[str, Pressure]:
         """Return the job's pressure stall times for `cpu`, `memory` and `io`. Empty if cgroup v2 is not mounted."""
@@ -319,14 +335,21 @@ def stat_value(text: str, name: str) -> int:
     return int(f"\n{text}".partition(f"\n{name} ")[2].partition("\n")[0] or 0)
 
 
+def read_meminfo_bytes(*names: str) -> list[int]:
+    """Return fields of /proc/meminfo, as described in proc_meminfo(5)."""
+    text = read_file("/proc/meminfo").replace(":", " ").replace("kB", "")
+    return [stat_value(text, name) * 1024 for name in names]
+
+
 def read_pressure(directory: str, suffix: str = "") -> dict[str, Pressure]:
     """Read pressure stall information from `/proc/pressure`, or from a v2 cgroup with `suffix=".pressure"`."""
-    pressure = {}
-    for name in ("cpu", "memory", "io"):
-        some, _, full = read_file(f"{directory}/{name}{suffix}").partition("\n")
-        if some:
-            pressure[name] = Pressure(some_s=_total_s(some), full_s=_total_s(full))
-    return pressure
+    texts = {name: read_file(f"{directory}/{name}{suffix}") for name in ("cpu", "memory", "io")}
+    return {name: _parse_pressure(text) for name, text in texts.items() if text}
+
+
+def _parse_pressure(text: str) -> Pressure:
+    some, _, full = text.partition("\n")
+    return Pressure(some_s=_total_s(some), full_s=_total_s(full))
 
 
 def _total_s(line: str) -> float:

@@ -31,6 +31,7 @@ from hostd.runtime.cgroup.classes import SERVER_CPU_WEIGHT
 from hostd.runtime.cgroup.tree import (
     IO_WEIGHT_DEFAULT,
     CgroupStep,
+    JobMemory,
     LimitEvents,
     MemoryCapacity,
     io_limits,
@@ -160,7 +161,7 @@ class CgroupV1(CgroupStep):
     def kernel_cpu_weight(self, cpu_weight: int) -> str:
         """Convert thousandths of a CPU to `cpu.shares`.
 
-        A host process has 1024. The scale puts it between a worker (200) and a server (4000), so that none starves.
+        A host process has 1024. The scale keeps it close to a build (1600) and a server (4000), so that none starves.
         """
         return str(max(2, cpu_weight // 5))
 
@@ -185,7 +186,7 @@ class CgroupV1(CgroupStep):
         self._set("memory", job_id, "limit_in_bytes", resources.memory_bytes)
         if self._has_file("memory", job_id, "memory.memsw.limit_in_bytes"):
             self._set("memory", job_id, "memsw_limit_in_bytes", resources.memory_bytes + resources.swap_bytes)
-        elif not resources.swap_bytes:
+        if not resources.swap_bytes:  # The combined limit alone would let the node's own pressure swap the job out.
             self._set("memory", job_id, "swappiness", 0)
         self._set("cpu", job_id, "shares", self.kernel_cpu_weight(resources.cpu_weight))
         if resources.cpu_quota_millicores:
@@ -275,6 +276,12 @@ class CgroupV1(CgroupStep):
                 yield MemoryCapacity(
                     limit_bytes, max(0, limit_bytes - read_int(directory + "memory.usage_in_bytes") + cache_bytes)
                 )
+
+    def memory(self, job_id: str) -> JobMemory:
+        directory = self._path("memory", job_id)
+        stat = read_file(directory + "memory.stat")
+        anon_bytes = stat_value(stat, "total_rss") + stat_value(stat, "total_shmem")
+        return JobMemory(charged_bytes=read_int(directory + "memory.usage_in_bytes"), anon_bytes=anon_bytes)
 
     def usage(self, job_id: str, *, has_quota: bool = True) -> Usage:
         """Read the job's current resource usage. Each file takes about 10 µs."""

@@ -17,6 +17,7 @@ from hostd.runtime.cgroup.tree import (
     IO_WEIGHT_DEFAULT,
     JOBS_CPU_WEIGHT,
     CgroupStep,
+    JobMemory,
     LimitEvents,
     MemoryCapacity,
     io_limits,
@@ -163,6 +164,11 @@ class CgroupV2(CgroupStep):
                     - stat_value(stat, "active_file")
                 )
                 yield MemoryCapacity(int(limit), max(0, int(limit) - used_bytes))
+
+    def memory(self, job_id: str) -> JobMemory:
+        stat = read_file(self._path(job_id) + "memory.stat")
+        anon_bytes = stat_value(stat, "anon") + stat_value(stat, "shmem")
+        return JobMemory(charged_bytes=read_int(self._path(job_id) + "memory.current"), anon_bytes=anon_bytes)
 
     def cpu_s(self, job_id: str) -> float:
         return stat_value(read_file(self._path(job_id) + "cpu.stat"), "usage_usec") / 1e6

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-PROTOCOL_VERSION = 9
+PROTOCOL_VERSION = 10
 """The protocol version that both ends exchange in `hello`."""
 MESSAGE_MAX_BYTES = 16 * 1024 * 1024
 BACKLOG_MAX_BYTES = 64 * 1024 * 1024  # A peer this far behind is considered stuck.

@@ -20,6 +20,7 @@ class _ProcessRequest(msgspec.Struct, frozen=True, kw_only=True):
     `capabilities` are names without `CAP_`. All others are dropped permanently. None keeps the spawner's. `rlimits` are
     keyed by name without `RLIMIT_`, set both the soft and the hard limit, and are capped at the spawner's hard limit.
     `seccomp_path` is a file of compiled BPF. `starts_paused` pauses the process before execve until `Spawner.start`.
+    `oom_score_adj` is 0 to 1000.
     """
 
     id: str
@@ -30,6 +31,7 @@ class _ProcessRequest(msgspec.Struct, frozen=True, kw_only=True):
     gid: int = 0
     groups: tuple[int, ...] = ()
     cgroup_procs: tuple[str, ...] = ()
+    oom_score_adj: int = 0
     rlimits: dict[str, int] = {}
     capabilities: tuple[str, ...] | None = None
     seccomp_path: str = ""

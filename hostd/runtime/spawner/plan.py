@@ -59,7 +59,7 @@ def encode_plan(request: Mapping[str, Any], context: SpawnContext, seccomp_filte
     args = [INIT_PATH, "--", *request["args"]] if request["has_init"] else request["args"]
     capabilities = syscalls.capability_mask(request["capabilities"] or ())
     fields = (
-        context.has_lowered_oom_score,
+        request["oom_score_adj"] if request["oom_score_adj"] or context.has_lowered_oom_score else "",
         *(len(request["cgroup_procs"]), *map(_cgroup_file, request["cgroup_procs"])),
         sum(flag for name, flag in _NAMESPACES.items() if name in request["namespaces"]),
         *(len(NETWORK_SYSCTLS), *NETWORK_SYSCTLS, *NETWORK_SYSCTLS.values()),

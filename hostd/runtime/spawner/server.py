@@ -55,7 +55,7 @@ _EXEC_DEFAULTS: dict[str, Any] = {
 _FIELD_TYPES: dict[str, type | tuple[type, ...]] = {
     **dict.fromkeys(("id", "job_id", "working_dir", "hostname", "netns", "root"), str),
     **dict.fromkeys(("seccomp_path", "log_path", "record_path"), str),
-    **dict.fromkeys(("uid", "gid", "uid_base", "rows", "columns"), int),
+    **dict.fromkeys(("uid", "gid", "uid_base", "rows", "columns", "oom_score_adj"), int),
     **dict.fromkeys(("args", "namespaces", "cgroup_procs", "groups"), (list, tuple)),
     **dict.fromkeys(("env", "rlimits"), dict),
     **dict.fromkeys(("has_no_new_privs", "has_init", "has_tty", "has_stdin", "starts_paused"), bool),

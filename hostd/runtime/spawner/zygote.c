@@ -146,7 +146,7 @@ struct mount_step {
 };
 
 struct plan {
-    bool resets_oom_score;
+    const char *oom_score_adj; /* or "" to keep the spawner's */
     char **cgroup_files;
     int namespaces; /* CLONE_NEW* flags of the namespaces to create */
     char **sysctl_paths, **sysctl_values;
@@ -236,7 +236,7 @@ static void read_mount_step(struct reader *reader, struct mount_step *mount_step
 static const char *parse_plan(char *data, size_t size_bytes, struct plan *plan) {
     struct reader *reader = &(struct reader){data, size_bytes, NULL};
     *plan = (struct plan){0};
-    plan->resets_oom_score = read_number(reader, 1);
+    plan->oom_score_adj = read_string(reader);
     plan->cgroup_files = read_strings(reader, read_count(reader));
     plan->namespaces = read_number(reader, JOB_NAMESPACES);
     size_t sysctl_count = read_count(reader);
@@ -484,7 +484,7 @@ static void set_up_streams(const struct plan *plan) {
 
 static void join_cgroups(const struct plan *plan) {
     step = "cgroup";
-    if (plan->resets_oom_score) write_file("/proc/self/oom_score_adj", "0");
+    if (*plan->oom_score_adj) write_file("/proc/self/oom_score_adj", plan->oom_score_adj);
     for (char **path = plan->cgroup_files; *path; path++) write_file(*path, "0");
 }
 

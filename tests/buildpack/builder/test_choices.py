@@ -12,6 +12,7 @@ import pytest
 
 from buildpack.builder import context, detect, diagnosis
 from buildpack.builder.errors import BuildError
+from buildpack.builder.memory import BuildMemory
 from buildpack.builder.packs import nodejs, pythondeps, pythonpins
 from buildpack.builder.packs.docker import leniency
 from tests.buildpack.builder.conftest import new_build
@@ -192,7 +193,7 @@ def test_python_is_chosen_for_all_pins(
     ],
 )
 def test_common_failure_ends_with_a_command(text: str, command: str) -> None:
-    assert diagnosis.recognize([text], 0).endswith(f"flynn env set {command}")
+    assert diagnosis.recognize([text], BuildMemory()).endswith(f"flynn env set {command}")
 
 
 def test_other_matching_languages_are_named(tools: FakeBuildTools) -> None:

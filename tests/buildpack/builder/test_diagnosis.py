@@ -8,6 +8,7 @@ import pytest
 
 from buildpack.builder import context, diagnosis, output
 from buildpack.builder.errors import BuildError
+from buildpack.builder.memory import BuildMemory
 from buildpack.builder.packs.docker.storage import LayerPublisher
 from controller.state.jobs import builds
 
@@ -27,16 +28,16 @@ from controller.state.jobs import builds
     ],
 )
 def test_cause_is_named(line: str, expected: str) -> None:
-    assert expected in diagnosis.recognize([line], 0)
+    assert expected in diagnosis.recognize([line], BuildMemory())
 
 
 @pytest.mark.parametrize("line", ["./main.go:3:1: syntax error", "Error: connect ECONNREFUSED 127.0.0.1:5432"])
 def test_unknown_cause_gets_no_hint(line: str) -> None:
-    assert diagnosis.recognize([line], 0) == ""
+    assert diagnosis.recognize([line], BuildMemory()) == ""
 
 
 def test_exhausted_heap_names_the_limit() -> None:
-    hint = diagnosis.recognize(["Allocation failed - JavaScript heap out of memory"], 2 * 1024**3)
+    hint = diagnosis.recognize(["Allocation failed - JavaScript heap out of memory"], BuildMemory(2 * 1024**3))
     assert "2048 MiB" in hint
     assert "flynn limit set build memory=3G" in hint
 
@@ -88,20 +89,20 @@ def test_error_is_printed_with_its_hint_if_it_has_one(capsys: pytest.CaptureFixt
 
 @pytest.mark.parametrize(
     ("kill_count", "memory_bytes", "expected"),
-    [(1, 2**30, "memory=2G"), (0, 2**30, "add valkey"), (1, 0, "add valkey")],
+    [(1, 2**31, "memory=3G"), (0, 2**30, "add valkey"), (1, 0, "add valkey")],
 )
 def test_oom_kill_under_a_known_limit_takes_precedence(
     monkeypatch: pytest.MonkeyPatch, kill_count: int, memory_bytes: int, expected: str
 ) -> None:
     files = {Path("/sys/fs/cgroup/memory.events"): f"oom 1\noom_kill {kill_count}\n"}
     monkeypatch.setattr(context, "read_optional", lambda file: files.get(file, ""))
-    assert diagnosis.recognize(["REDIS_URL is not set"], memory_bytes).endswith(expected)
+    assert diagnosis.recognize(["REDIS_URL is not set"], BuildMemory(memory_bytes)).endswith(expected)
 
 
 def test_dockerfile_gets_no_variable_that_would_not_reach_it() -> None:
     step = 'Error: building at STEP "RUN make": exit status 1\n'
-    assert diagnosis.recognize(["No module named 'distutils'\n", step], 0).endswith("change the base image")
-    assert diagnosis.recognize(["ERR_OSSL_EVP_UNSUPPORTED\n", step], 0).endswith("with ARG.")
+    assert diagnosis.recognize(["No module named 'distutils'\n", step], BuildMemory()).endswith("change the base image")
+    assert diagnosis.recognize(["ERR_OSSL_EVP_UNSUPPORTED\n", step], BuildMemory()).endswith("with ARG.")
 
 
 @pytest.mark.parametrize(

@@ -95,7 +95,7 @@ def test_scripts_run_in_herokus_order_and_unused_dev_dependencies_are_pruned(
 def test_scripts_and_processes_get_the_apps_tools_and_settings(tools: FakeBuildTools) -> None:
     files = project("build", devDependencies={"@sveltejs/adapter-auto": "1"})
     ctx = new_build(tools, files, TOKEN="secret", NODE_OPTIONS="--trace", HOME="/elsewhere")
-    nodejs.compile(ctx.with_env(BUILD_MEMORY_BYTES=str(2**30)))
+    nodejs.compile(ctx.with_env(MEMORY_LIMIT_BYTES=str(2**30)))
     expected = {
         "PATH": "/app/.hostd/node/bin:/app/node_modules/.bin:/tools/bin:/usr/bin:/bin:/usr/sbin",
         "NODE_OPTIONS": "--max-old-space-size=768 --trace",

@@ -834,9 +834,7 @@ async def test_failed_push_is_audited_with_its_commit_and_its_output_is_escaped(
         True,
         {"purpose": "build"},
     )
-    assert job.resources == Resources(
-        memory_bytes=2**31, cpu_weight=500, is_batch=True, pids_max=2048, temp_disk_bytes=2**34
-    )
+    assert job.resources == Resources(memory_bytes=2**31, is_batch=True, pids_max=2048, temp_disk_bytes=2**34)
 
 
 async def test_only_a_push_to_main_moves_head_and_drops_old_lfs_objects(

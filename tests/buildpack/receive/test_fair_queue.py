@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from buildpack.receive.fair_queue import FairSemaphore
+from buildpack.receive.fair_queue import BuildQueue, FairSemaphore
 
 
 class SlotRequesters:
@@ -108,3 +108,16 @@ async def test_error_while_waiting_does_not_leak_slot() -> None:
                 raise AssertionError("the slot must not be granted")
     async with asyncio.timeout(5), semaphore.slot("c", ignore_position):
         pass
+
+
+async def test_cached_build_does_not_wait_for_first_builds() -> None:
+    async def must_not_wait(position: int) -> None:
+        raise AssertionError(f"queued at {position}")
+
+    queue = BuildQueue(3)
+    async with AsyncExitStack() as stack:
+        for key, is_cached in (("a", False), ("a", False), ("b", False), ("a", True)):
+            await stack.enter_async_context(queue.slot(key, must_not_wait, is_cached=is_cached))
+        assert queue.request_count("a") == 3
+        with pytest.raises(AssertionError, match="queued at 1"):
+            await stack.enter_async_context(queue.slot("c", must_not_wait, is_cached=False))

@@ -23,6 +23,7 @@ from discovery.kit.supervisor import Supervisor, supervise
 from discovery.wire.errors import Unavailable
 from hostd.conditions import Conditions
 from hostd.errors import InvalidSpec, JobNotRunning, SpawnerUnavailable
+from hostd.jobs.batch import BatchQueue
 from hostd.jobs.context import HostContext
 from hostd.jobs.execs import ExecManager
 from hostd.jobs.health import ExecProbe
@@ -280,8 +281,10 @@ async def job_host(
     store, logs = JobStore(config.database), LogManager(config.logs_dir)
     await store.open()
     records, registry = JobRecords(store), registry or Registry()
+    checks = NodeChecks(config, steps.cgroups, conditions)
     context = HostContext(
-        config=config, conditions=conditions, checks=NodeChecks(config, steps.cgroups, conditions), retirement=None,
+        config=config, conditions=conditions, checks=checks, retirement=None,
+        batch_queue=BatchQueue("h", checks, steps.cgroups),
         store=store, records=records, logs=logs, spawner=steps.spawner, network=steps.network,
         storage=steps.storage, cgroups=steps.cgroups, launcher=steps.launcher, launch_slots=asyncio.Semaphore(),
         download_slots=asyncio.Semaphore(), registry=registry, discovery=None, cluster=None,

@@ -72,29 +72,25 @@ def test_pids_limit_is_logged_while_a_fork_bomb_runs(node: LabNode) -> None:
 
 
 @pytest.mark.needs(machine.CGROUP_V2_MOUNT)  # for its freezer
-def test_restart_thaws_frozen_jobs_and_keeps_batch_jobs_idle(node: LabNode) -> None:
-    cgroups = open_cgroups(node.name)
-
-    def cgroup_file(job_id: str, name: str) -> Path:
-        files = [Path(procs).with_name(name) for procs in cgroups.procs(job_id)]
-        return next(file for file in files if file.exists())
-
-    def idle_flags() -> list[str]:
-        return [cgroup_file(job_id, "cpu.idle").read_text().strip() for job_id in ("service", "build")]
-
-    for job_id in ("service", "build"):
-        resources = Resources(memory_bytes=256 * MIB, is_batch=job_id == "build")
-        node.start(node.spec(job_id, "/bin/sh", "-c", "while :; do sleep 0.1; echo on; done", resources=resources))
-    wait_until("both jobs are running", lambda: node.log("service") and node.log("build"))
-    assert idle_flags() == ["0", "1"]
+def test_restart_thaws_frozen_jobs(node: LabNode) -> None:
+    node.start(node.spec("service", "/bin/sh", "-c", "while :; do sleep 0.1; echo on; done"))
+    wait_until("the job is running", lambda: node.log("service"))
     node.kill_daemon()
-    cgroup_file("service", "cgroup.freeze").write_text("1")
+    files = [Path(procs).with_name("cgroup.freeze") for procs in open_cgroups(node.name).procs("service")]
+    next(file for file in files if file.exists()).write_text("1")
     node.up()
-    wait_until("only the batch job is idle", lambda: idle_flags() == ["0", "1"])
     line_count = len(node.log("service"))
     wait_until("the frozen job has resumed", lambda: len(node.log("service")) > line_count)
-    for job_id in ("service", "build"):
-        assert node.stop(job_id).end_reason == "stopped"
+    assert node.stop("service").end_reason == "stopped"
+
+
+@pytest.mark.parametrize(("is_batch", "expected"), [(True, "1000"), (False, "600")])
+def test_oom_score_follows_the_class(node: LabNode, is_batch: bool, expected: str) -> None:
+    job_id, resources = f"score-{expected}", Resources(memory_bytes=256 * MIB, is_batch=is_batch)
+    node.start(node.spec(job_id, "sh", "-c", "cat /proc/self/oom_score_adj; exec sleep 600", resources=resources))
+    assert wait_until("the job prints", lambda: node.log(job_id)) == [expected]
+    assert node.hostd("exec", job_id, "--", "cat", "/proc/self/oom_score_adj").stdout.strip() == expected
+    node.stop(job_id)
 
 
 def test_io_limit_throttles_writes(node: LabNode) -> None:

@@ -72,14 +72,10 @@ def test_disk_condition_reports_low_space_low_inodes_and_a_read_only_remount(tmp
 
 def test_job_that_thrashes_within_its_own_limit_is_not_memory_pressure() -> None:
     assert (
-        memory_condition("a", MemoryCapacity(4096 * MIB, 2000 * MIB), 80, had_oom_kill=False, previous_condition=None)
-        is None
+        memory_condition("a", MemoryCapacity(4096 * MIB, 2000 * MIB), 80, shortage="", previous_condition=None) is None
     )
-    assert (
-        memory_condition("a", MemoryCapacity(4096 * MIB, 400 * MIB), 0, had_oom_kill=False, previous_condition=None)
-        is None
-    )
-    assert memory_condition("a", MemoryCapacity(4096 * MIB, 400 * MIB), 80, had_oom_kill=False, previous_condition=None)
+    assert memory_condition("a", MemoryCapacity(4096 * MIB, 400 * MIB), 0, shortage="", previous_condition=None) is None
+    assert memory_condition("a", MemoryCapacity(4096 * MIB, 400 * MIB), 80, shortage="", previous_condition=None)
 
 
 @pytest.mark.parametrize(
@@ -92,9 +88,7 @@ def test_memory_condition_clears_later_than_it_is_set(
 ) -> None:
     memory = MemoryCapacity(size_mib * MIB, available_mib * MIB)
     for previous_condition, is_expected in ((None, is_set), (Condition("memory", ""), stays_set)):
-        condition = memory_condition(
-            "a", memory, stalled_percent, had_oom_kill=False, previous_condition=previous_condition
-        )
+        condition = memory_condition("a", memory, stalled_percent, shortage="", previous_condition=previous_condition)
         assert bool(condition and condition.blocks_placement) == is_expected
 
 
@@ -102,7 +96,7 @@ async def test_oom_kill_is_memory_pressure_for_a_while(stand_in: StandInNode, mo
     conditions = Conditions("a")
     checks = NodeChecks(stand_in.config, cast(Any, None), conditions)
     monkeypatch.setattr(checks, "memory", lambda: MemoryCapacity(4096 * MIB, 4096 * MIB))
-    checks.record_host_oom_kill()
+    checks.record_shortage("the kernel killed jobs that were within their own limits")
     stand_in.supervise(checks.watch_resources)
     samples = []
     for delay_s in (0, 5, 9, 6):

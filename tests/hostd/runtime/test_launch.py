@@ -70,6 +70,9 @@ class FakeCgroups(FakeStep):
         self._recorder.record("cgroup")
         return CgroupState(procs=("/cg/cgroup.procs",))
 
+    def set_priority(self, job_id: str, priority: object) -> None:
+        pass
+
     def limit_disk(self, job_id: str, resources: Resources, device: str) -> None:
         self._recorder.record("disk limits")
 

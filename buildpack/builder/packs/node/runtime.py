@@ -17,6 +17,7 @@ from typing import Any
 
 from buildpack.builder import context, debian, output
 from buildpack.builder.errors import BuildError
+from buildpack.builder.memory import BuildMemory
 
 NODE_DIR = Path(".hostd/node")
 """The directory for the app's Node and package manager. Its `bin` is on the app's `PATH`."""
@@ -207,7 +208,7 @@ def environment(ctx: context.BuildContext, node: NodeRuntime, root: Path) -> dic
     """Return the environment for the app's tools and scripts. `root` is the directory with the lock file."""
     bins = [ctx.app / NODE_DIR / "bin", ctx.app / "node_modules" / ".bin", root / "node_modules" / ".bin"]
     inherited_path = ctx.environment.get("PATH", "/usr/local/bin:/usr/bin:/bin")
-    heap_mib = int(ctx.environment.get("BUILD_MEMORY_BYTES", "0")) * 3 // 4 // 1024**2  # Node's default is half
+    heap_mib = BuildMemory.read(ctx.environment).heap_bytes // 1024**2
     heap_option = f"--max-old-space-size={heap_mib}" if heap_mib else ""
     has_headers = (node.prefix / "include" / "node").is_dir()
     return {

@@ -61,7 +61,8 @@ async def verify_databases(data_dir: Path, volume_bytes: int, *, is_dedicated: b
     async with scratch_server(data_dir, {}) as env:
         timeouts_s = {name: await _time_limit_s(env, name) for name in await seed.tenant_databases(env)}
     # The number of connections determines the size of the lock table, which limits the tables in one load.
-    parameters = settings.server_parameters(_SERVER_MEMORY_BYTES, volume_bytes)
+    granted_bytes = int(os.environ.get("MEMORY_LIMIT_BYTES", 2 * _SERVER_MEMORY_BYTES))  # Two servers share it.
+    parameters = settings.server_parameters(min(_SERVER_MEMORY_BYTES, granted_bytes // 2), volume_bytes)
     parameters["max_connections"] = settings.CONNECTIONS_MAX
     errors = {}
     with scratch_directory() as empty_dir:

@@ -138,7 +138,7 @@ async def admit_app_change(request: ApiRequest[AppChange]) -> Callable[[App], Ap
         if (memory_bytes := validation.build_memory_bytes(change.meta)) > validation.build_memory_bytes(
             request.app.meta
         ):
-            request.backend.jobs.check_build_memory(memory_bytes)
+            await request.backend.jobs.check_build_memory(memory_bytes)
     if change.deploy_timeout_s is not None and not 1 <= change.deploy_timeout_s <= DEPLOY_TIMEOUT_MAX_S:
         raise Invalid(
             f"deploy_timeout_s={change.deploy_timeout_s:g} is out of range",

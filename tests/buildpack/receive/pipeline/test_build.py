@@ -14,7 +14,7 @@ import pytest
 
 from buildpack.errors import AppBuildFailed, PushInProgress
 from buildpack.receive.bundles import RENEW_INTERVAL_S, BundleStore, GitLock, StoredChain
-from buildpack.receive.fair_queue import FairSemaphore
+from buildpack.receive.fair_queue import BuildQueue
 from buildpack.receive.pipeline.build import Builder
 from buildpack.receive.pipeline.jobs import JobRunner
 from buildpack.receive.pipeline.types import BuildSettings
@@ -322,7 +322,7 @@ def deploys(
     builder: Builder, push_client: ControllerClient, settings: BuildSettings, bundle_store: BundleStore
 ) -> RemoteDeploys:
     fetcher = BranchFetcher(builder, BlobClient("", ""), settings)
-    return RemoteDeploys(push_client, builder, fetcher, bundle_store, FairSemaphore(1, 1))
+    return RemoteDeploys(push_client, builder, fetcher, bundle_store, BuildQueue(1))
 
 
 async def test_lock_outlives_its_lease_and_excludes_only_the_same_app_and_kind(

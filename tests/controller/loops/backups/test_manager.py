@@ -265,11 +265,11 @@ async def test_failed_test_restore_makes_the_next_read_only_backup_repair_the_re
     assert job_request(two, backup.id).items[0].needs_repair
     for spec, kind in ((verify, "verify"), (backup, "backup")):
         assert {spec.volumes[0].is_read_only, spec.can_bind_mount, spec.args[0] == "unshare"} == {kind == "backup"}
-        assert (spec.is_singleton, spec.user, spec.read_only_paths, spec.resources.cpu_weight) == (
+        assert (spec.is_singleton, spec.user, spec.read_only_paths, spec.resources.is_batch) == (
             True,
             "0",
             ("/",),
-            100,
+            True,
         )
         assert (spec.volumes[0].path, job_request(two, spec.id).kind) == ("/volumes/data", kind)
 
@@ -408,7 +408,7 @@ async def test_restore_uses_the_chosen_backup_and_the_replaced_copy_is_deleted_w
     assert job_request(verifying_host, spec.id).items[0].backup_id == "newest"
     await shop.service.restore(shop.app, "data", NewVolumeRestore(backup_id=first.id))
     spec = await shop.finish("restore")
-    assert (job_request(host, spec.id).items[0].backup_id, spec.resources.cpu_weight) == (first.id, 1000)
+    assert (job_request(host, spec.id).items[0].backup_id, spec.resources.is_batch) == (first.id, False)
     await shop.store.delete_app(shop.app)
     await async_wait_until("the replaced copy is deleted", lambda: original not in host.volumes)
 
@@ -473,7 +473,7 @@ async def test_test_restore_runs_the_job_of_a_real_restore(shop: BackedUpShop) -
     def essentials(spec: JobSpec) -> object:
         sent = next(item for item in (*shop.cluster.one.starts, *shop.cluster.two.starts) if item.id == spec.id)
         request = msgspec.json.decode(sent.secrets[0].content, type=VolumeJobRequest)
-        mounts, resources = [replace(mount, name="") for mount in spec.volumes], replace(spec.resources, cpu_weight=1)
+        mounts, resources = [replace(mount, name="") for mount in spec.volumes], replace(spec.resources, is_batch=False)
         return request.items, replace(spec, id="", labels={}, secrets=(), volumes=mounts, resources=resources)
 
     await shop.service.request(shop.app, "data", "verify")

@@ -517,7 +517,7 @@ async def test_client_job_gets_its_request_and_terminal_but_no_log_or_app_variab
     assert (secret.uid, spec.env["TERM"], "REDIS_URL" in spec.env, spec.has_log) == (JOB_UID, "vt100", False, False)
     assert (spec.has_tty, spec.rows, spec.columns) == (True, 11, 22)
     limits = spec.resources
-    assert (limits.memory_bytes, limits.temp_disk_bytes, limits.cpu_weight) == (2**31, 2**34, 1000)
+    assert (limits.memory_bytes, limits.temp_disk_bytes, limits.is_batch) == (2**31, 2**34, False)
 
 
 @pytest.mark.parametrize("has_task", [True, False])
@@ -544,7 +544,7 @@ async def test_new_leader_adopts_a_test_restore_and_reports_its_last_error_line(
     ]
     await finish_task(servers, 1)
     verification = (await servers.inventory.read()).appliances[appliance.name].verification
-    assert (verification.error, spec.resources.cpu_weight) == ("bad page", 100)
+    assert (verification.error, spec.resources.is_batch) == ("bad page", True)
 
 
 async def test_no_task_runs_for_an_orphaned_or_removed_copy_or_tests_its_incomplete_server(

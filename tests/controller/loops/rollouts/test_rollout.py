@@ -83,6 +83,39 @@ async def test_first_release_becomes_current_only_if_it_comes_up(client: FullCon
         await client.create_deployment("example", NewDeployment(release_id=release.id, processes={"nosuch": 1}))
 
 
+@pytest.mark.parametrize(("count", "min_up_count"), [(3, 2), (1, 1)])
+async def test_old_job_stops_first_on_a_full_node_unless_it_is_the_only_server(
+    client: FullControllerClient, host: FakeHost, count: int, min_up_count: int
+) -> None:
+    app = await running_app(client, host, count=count)
+    host.anon_memory_bytes_per_job, host.memory_available_bytes = 2**28, 2**28
+    old_job_ids, history_start = [job.spec.id for job in host.up_jobs()], len(host.history)
+    new = NewDeployment(release_id=(await new_release(client, app, "up-after", "0.05")).id)
+    deployment, events = await wait_finished(client, await client.create_deployment("example", new))
+    assert deployment.status == "complete"
+    assert min_jobs_up(host, history_start, old_job_ids) == min_up_count
+    assert any("one more job needs about 256 MiB" in event.wait_reason for event in events) == (count > 1)
+
+
+@pytest.mark.parametrize(("args", "status"), [(("serve",), "complete"), (("crash", "7"), "failed")])
+async def test_workers_make_room_for_the_only_web_job_and_return(
+    client: FullControllerClient, host: FakeHost, args: tuple[str, ...], status: str
+) -> None:
+    async def deploy(web_args: tuple[str, ...]) -> tuple[Deployment, list[DeploymentEvent]]:
+        processes = {"web": ProcessType(args=web_args), "worker": ProcessType(args=("serve",))}
+        release = await new_release(client, app, processes=processes)
+        new = NewDeployment(release_id=release.id, processes={"web": 1, "worker": 1})
+        return await wait_finished(client, await client.create_deployment(app.id, new))
+
+    app = await client.create_app(NewApp(name="example"))
+    await deploy(("serve",))
+    host.anon_memory_bytes_per_job, host.memory_available_bytes = 2**28, 2**28
+    deployment, events = await deploy(args)
+    assert deployment.status == status
+    assert next((event.job_type, event.job_state) for event in events if event.job_id) == ("worker", "down")
+    assert sorted(job.spec.labels["type"] for job in host.up_jobs()) == ["web", "worker"]
+
+
 @pytest.mark.parametrize("has_room", [True, False])
 async def test_each_new_job_is_up_before_an_old_one_stops(
     client: FullControllerClient, host: FakeHost, has_room: bool

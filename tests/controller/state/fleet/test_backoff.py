@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -37,5 +38,11 @@ def test_delay_never_exceeds_30_s(exits: list[tuple[float, float]], desired_coun
 def test_jobs_lost_with_their_host_do_not_count() -> None:
     history = CrashHistory()
     for time_s in range(20):
-        history = record_exit(history, uptime_s=1, exit_time_s=time_s, is_lost=True)
+        history = record_exit(history, uptime_s=1, exit_time_s=time_s, end_reason="lost")
     assert next_start_s(history, 1) == 19
+
+
+@pytest.mark.parametrize(("uptime_s", "delay_s"), [(3600, 0), (40, 30)])
+def test_job_that_is_evicted_soon_after_its_start_is_not_restarted_at_once(uptime_s: float, delay_s: float) -> None:
+    history = record_exit(CrashHistory(), uptime_s=uptime_s, exit_time_s=0, end_reason="evicted")
+    assert next_start_s(history, 1) == delay_s

@@ -19,7 +19,7 @@ from controller.state.fleet.placement import (
     rejection_reason,
 )
 from discovery.kit.supervisor import supervise
-from hostd.types import MIB, Port, Resources
+from hostd.types import MIB, Port, Resources, VolumeMount
 
 GROUP = JobGroup("app", "v1", "web")
 WORKLOAD = workload_of(GROUP)
@@ -150,6 +150,9 @@ def test_only_explicit_memory_limits_count() -> None:
     explicit_limit = Resources(memory_bytes=512 * MIB)
     assert claim_of((), (), explicit_limit).memory_bytes == 512 * MIB
     assert claim_of((), (), Resources()).memory_bytes == 0
+    member_volume = VolumeMount(name="server.member-1", path="/data")
+    assert claim_of((), [member_volume], explicit_limit).memory_bytes == 0
+    assert claim_of((), [member_volume], Resources(memory_bytes=2048 * MIB)).memory_bytes == 2048 * MIB
     assert claim_of((), (), explicit_limit, is_platform=True).memory_bytes == 0
     assert claim_of((), (), Resources(memory_bytes=2048 * MIB, is_batch=True)).memory_bytes == 0
     ports = (Port(number=80), Port(number=81, is_shared=True), Port())

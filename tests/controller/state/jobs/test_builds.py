@@ -20,9 +20,9 @@ from tests.controller.fake_host import FakeHost
 
 @pytest.mark.parametrize(
     ("configured_mib", "node_mib", "expected_mib"),
-    [(0, 1024, 768), (0, 4000, 2048), (0, 6000, 3000), (0, 24000, 4096), (8192, 24000, 8192), (8192, 4000, 4000)],
+    [(0, 1024, 2048), (0, 4000, 2048), (0, 6000, 3000), (0, 24000, 4096), (8192, 24000, 8192)],
 )
-def test_build_memory_fits_the_node(configured_mib: int, node_mib: int, expected_mib: int) -> None:
+def test_default_build_memory_grows_with_the_node(configured_mib: int, node_mib: int, expected_mib: int) -> None:
     assert builds.memory_limit_bytes(configured_mib * MIB, node_mib * MIB) == expected_mib * MIB
 
 

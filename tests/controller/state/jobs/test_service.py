@@ -22,7 +22,7 @@ from controller.state.fleet.observed import HostInfo
 from controller.state.jobs.service import AppJobs
 from controller.state.store import ControllerStore
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
-from hostd.types import ImageDefaults, VolumeMount
+from hostd.types import ImageDefaults, Resources, VolumeMount
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.controller.state.fleet.test_hosts import report_jobs, tracking, web_job
 from tests.controller.state.test_store import APP, OTHER_APP, RELEASE
@@ -71,14 +71,28 @@ async def test_build_leaves_its_cache_only_for_a_better_node(store: ControllerSt
             (dataclasses.replace(large, is_draining=True), large, "two"),
             (large, large, "two"),
             (large, dataclasses.replace(large, is_unhealthy=True), "one"),
-            (HostInfo(memory_bytes=2**29), large, "two"),
         ):
             hosts.fleet.set_host("one", one)
             hosts.fleet.set_host("two", two)
             assert (await jobs.place(app, build))[0] == expected
-        jobs.check_build_memory(2**30)
+        hosts.fleet.set_host("two", large)
+        for available_mib, expected in ((1200, "one"), (600, "two")):
+            host.memory_available_bytes = available_mib * 2**20
+            assert (await jobs.place(app, build))[0] == expected
+        await jobs.check_build_memory(2**30)
         with pytest.raises(Invalid):
-            jobs.check_build_memory(2**30 + 1)
+            await jobs.check_build_memory(2**30 + 1)
+
+
+async def test_limit_beyond_the_largest_node_is_refused(store: ControllerStore, host: FakeHost) -> None:
+    app = await app_with_code(store)
+    async with tracking(store, host) as (_, hosts):
+        hosts.fleet.set_host("one", HostInfo(memory_bytes=900 * 2**20))
+        admission = AppJobs(store, hosts).admission
+        for resources in (Resources(memory_bytes=900 * 2**20), Resources(pids_max=100)):
+            await admission.check_limits(app, {"web": resources})
+        with pytest.raises(Invalid, match="web cannot have 901 MiB of memory: the largest node that is up has 900"):
+            await admission.check_limits(app, {"web": Resources(memory_bytes=901 * 2**20)})
 
 
 async def test_unreported_job_can_be_stopped_by_its_own_app_only(store: ControllerStore, host: FakeHost) -> None:

@@ -19,7 +19,7 @@ def test_copy_has_the_limits_of_a_larger_source_by_default(requested_bytes: int,
     add_resource(
         inventory, records.add_appliance(inventory, "redis", memory_bytes=2**32, volume_bytes=2**40), "shop-db"
     )
-    new = _with_room_for_source(inventory, find_provider("redis"), new)
+    new = _with_room_for_source(inventory, find_provider("redis"), new, 2**30)
     assert (new.memory_bytes, new.volume_bytes) == (memory_bytes, 2**40)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from controller.appliances.providers.registry import server_provider
 from controller.model.errors import ResourceNotFound
 from controller.model.resources import RETENTION_S, Inventory
 from controller.state.resources import records
@@ -68,3 +69,8 @@ def test_appliance_with_a_recoverable_database_is_not_obsolete() -> None:
     assert records.is_obsolete(inventory, appliance)
     inventory.resources["other"] = records.disabled(add_resource(inventory, appliance, "other"))
     assert not records.is_obsolete(inventory, appliance)
+
+
+@pytest.mark.parametrize(("node_mib", "expected_mib"), [(0, 1024), (950, 384), (1950, 768), (3900, 1024)])
+def test_default_memory_follows_the_node(node_mib: int, expected_mib: int) -> None:
+    assert records.default_memory_bytes(server_provider("postgres"), node_mib * MIB) == expected_mib * MIB

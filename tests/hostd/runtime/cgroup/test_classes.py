@@ -12,12 +12,12 @@ import pytest
 from msgspec.structs import replace
 
 from controller.state.admission.usage import JOB_CPU_WEIGHT_MAX
-from hostd.runtime.cgroup.classes import SERVER_CPU_WEIGHT, priority_of
+from hostd.runtime.cgroup.classes import SERVER_CPU_WEIGHT, class_of, oom_score_adj_of, priority_of
 from hostd.runtime.cgroup.detect import find_mounts, open_cgroups
 from hostd.runtime.cgroup.tree import read_int, remove_tree
 from hostd.runtime.cgroup.v1 import CgroupV1
 from hostd.runtime.cgroup.v2 import CgroupV2
-from hostd.types import MIB, JobSpec, Port, Resources
+from hostd.types import CONFINED_JOB, CONFINEMENT_LABEL, MIB, BindMount, JobSpec, Port, Resources, VolumeMount
 from tests.hostd.runtime.cgroup.test_tree import ON_DISK_DIR, PARENT_CGROUP, start_in_cgroup
 from tests.hostd.runtime.cgroup.test_v1 import fake_v1, write_cgroup_files
 from tests.support import machine
@@ -57,14 +57,21 @@ def test_io_weight_is_written_only_to_the_files_that_the_kernel_has(tmp_path: Pa
         assert {path: path.read_text() for path in tmp_path.rglob("*io.*")} == {tmp_path / file: expected}
 
 
-def test_batch_job_with_a_port_stays_idle_and_unprotected() -> None:
-    priority = priority_of(replace(SERVER, resources=Resources(is_batch=True)))
-    assert (priority.is_idle, priority.protected_memory_bytes) == (True, 0)
+def test_one_order_applies_to_cpu_and_to_the_oom_killer() -> None:
+    database = replace(SERVER, store_prefixes=("/a",), volumes=(VolumeMount(name="v", path="/v"),), restart="always")
+    controller = replace(database, mounts=(BindMount(source="/a", path="/a"),))
+    fork_database = replace(database, labels={CONFINEMENT_LABEL: CONFINED_JOB})
+    specs = (BUILD, fork_database, WORKER, SERVER, database, controller, ROUTER)
+    assert [class_of(spec) for spec in specs] == [0, 0, 1, 1, 2, 3, 3]
+    weights, scores = [priority_of(spec).cpu_weight for spec in specs], list(map(oom_score_adj_of, specs))
+    assert weights == sorted(weights)
+    assert scores == sorted(scores, reverse=True)
+    assert priority_of(fork_database).protected_memory_bytes == 0
 
 
 @pytest.mark.needs_root
-async def test_router_server_and_worker_share_a_core_in_that_order() -> None:
-    cgroups, specs = open_cgroups(PARENT_CGROUP), (WORKER, SERVER, ROUTER)
+async def test_router_server_and_build_share_a_core_in_that_order() -> None:
+    cgroups, specs = open_cgroups(PARENT_CGROUP), (BUILD, SERVER, ROUTER)
     busy_loop = f"exec taskset -c {min(os.sched_getaffinity(0))} sh -c 'echo; while :; do :; done'"
     async with AsyncExitStack() as stack:
         for spec in specs:
@@ -76,10 +83,10 @@ async def test_router_server_and_worker_share_a_core_in_that_order() -> None:
             cgroups.set_priority(spec.id, priority_of(spec))
         before_s = {spec.id: cgroups.cpu_s(spec.id) for spec in specs}
         await async_wait_until("the router has used 2 s", lambda: cgroups.cpu_s("router") > before_s["router"] + 2)
-        worker_s, server_s, router_s = (cgroups.cpu_s(spec.id) - before_s[spec.id] for spec in specs)
-    print(f"CPU time: worker {worker_s:.3f} s, server {server_s:.3f} s, router {router_s:.3f} s")
+        build_s, server_s, router_s = (cgroups.cpu_s(spec.id) - before_s[spec.id] for spec in specs)
+    print(f"CPU time: build {build_s:.3f} s, server {server_s:.3f} s, router {router_s:.3f} s")
     assert router_s > 2 * server_s
-    assert server_s > 5 * worker_s > 0
+    assert 1.5 * build_s < server_s < 5 * build_s
 
 
 @pytest.mark.needs_root
@@ -89,11 +96,14 @@ def test_adopted_server_gets_its_weight_without_a_restart(node: LabNode) -> None
     pid = node.wait_up("old").pid
     node.kill_daemon()
     cgroups.set_priority("old", priority_of(WORKER))  # as release 0.3.0 left it
+    score_file = Path(f"/proc/{pid}/oom_score_adj")
+    score_file.write_text("0")
     node.up()
     files = [Path(procs).with_name(name) for procs in cgroups.procs("old") for name in ("cpu.weight", "cpu.shares")]
     weight_file = next(file for file in files if file.exists())
     expected = cgroups.kernel_cpu_weight(SERVER_CPU_WEIGHT)
     wait_until("the weight is raised", lambda: weight_file.read_text().strip() == expected)
+    wait_until("the OOM score is raised", lambda: score_file.read_text() == "600\n")
     assert node.job("old").pid == pid
     node.stop("old")
 

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from hostd.runtime.cgroup.classes import JobPriority
 from hostd.runtime.cgroup.detect import CgroupMounts, find_disk, find_mounts, open_cgroups
 from hostd.runtime.cgroup.tree import CgroupState, CgroupStep
 from hostd.runtime.cgroup.v2 import CgroupV2
@@ -109,28 +108,6 @@ async def test_kill_stops_a_fork_bomb(step: CgroupStep, hierarchy: str) -> None:
         await asyncio.gather(step.kill("bomb"), asyncio.to_thread(process.wait, 20 * TIMEOUT_MULTIPLIER))
     assert step.pids("bomb") == ()
     await step.undo("bomb")
-
-
-@pytest.mark.needs_root
-async def test_batch_job_yields_the_cpu_and_can_be_killed(step: CgroupStep, hierarchy: str) -> None:
-    require_controllers(hierarchy, "cpu")
-    core = min(os.sched_getaffinity(0))
-    busy_loop, processes = f"exec taskset -c {core} sh -c 'while :; do :; done'", []
-    for job_id, resources in (("batch", Resources(is_batch=True, cpu_weight=4000)), ("service", Resources())):
-        processes.append(start_in_cgroup(await step.apply(job_id, resources), busy_loop))
-        wait_until_in_cgroup(processes[-1])
-        step.set_priority(job_id, JobPriority(cpu_weight=resources.cpu_weight, is_idle=resources.is_batch))
-    cpu_before_s = {job_id: step.usage(job_id).cpu_s for job_id in ("batch", "service")}
-    await async_wait_until(
-        "the service has used 0.5 s of CPU time",
-        lambda: step.usage("service").cpu_s - cpu_before_s["service"] >= 0.5,
-        60,
-    )
-    assert step.usage("batch").cpu_s - cpu_before_s["batch"] < 0.25
-    for job_id, process in zip(cpu_before_s, processes, strict=True):
-        with process:
-            await asyncio.gather(step.kill(job_id), asyncio.to_thread(process.wait, 20 * TIMEOUT_MULTIPLIER))
-        await step.undo(job_id)
 
 
 @pytest.mark.needs_root

@@ -58,19 +58,12 @@ async def test_limits_are_written_to_the_v2_files(tmp_path: Path) -> None:
     }
 
 
-def test_set_priority_sets_the_weight_or_marks_batch_jobs_idle(tmp_path: Path) -> None:
+def test_set_priority_sets_the_weight(tmp_path: Path) -> None:
     step = CgroupV2(create_fake_v2_root(tmp_path / "v2", "cpu"), "hostd")
     job_dir = tmp_path / "v2/hostd/j"
     job_dir.mkdir(parents=True)
-    weight_file, idle_file = job_dir / "cpu.weight", job_dir / "cpu.idle"
-    idle_file.write_text("1")
     step.set_priority("j", JobPriority(cpu_weight=500))
-    assert weight_file.read_text() == "50"
-    assert idle_file.read_text() == "0"
-    weight_file.unlink()
-    step.set_priority("j", JobPriority(cpu_weight=500, is_idle=True))
-    assert idle_file.read_text() == "1"
-    assert not weight_file.exists()  # the kernel rejects a weight for an idle cgroup
+    assert (job_dir / "cpu.weight").read_text() == "50"
     step.set_priority("exited", JobPriority(cpu_weight=500))
 
 
@@ -177,11 +170,11 @@ def test_shared_memory_cpu_time_and_the_cause_of_an_oom_kill_are_read(tmp_path: 
     assert [step.kernel_cpu_weight(weight) for weight in (2, 256_000)] == ["1", "10000"]
 
 
-async def test_stuck_job_times_out_and_is_left_neither_frozen_nor_idle(tmp_path: Path) -> None:
+async def test_stuck_job_times_out_and_is_not_left_frozen(tmp_path: Path) -> None:
     step, job_dir = CgroupV2(tmp_path, "p"), tmp_path / "p/j"
     await step.freeze("exited")
-    write_cgroup_files(job_dir, {"nested/cgroup.procs": 2**22 + 1, "cpu.idle": 1, "cgroup.events": "frozen 0\n"})
+    write_cgroup_files(job_dir, {"nested/cgroup.procs": 2**22 + 1, "cgroup.events": "frozen 0\n"})
     for operation in (step.freeze, step.kill):
         with pytest.raises(KernelError, match="timed out"):
             await operation("j", timeout_s=0)
-    assert [(job_dir / name).read_text() for name in ("cgroup.freeze", "cpu.idle", "cgroup.kill")] == ["0", "0", "1"]
+    assert [(job_dir / name).read_text() for name in ("cgroup.freeze", "cgroup.kill")] == ["0", "1"]

@@ -1,0 +1,33 @@
+"""Ask the nodes how much memory they can spare. Reservations do not show that, because most jobs have none."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+
+from controller.state.fleet.hosts import HostTracker
+from discovery.wire.errors import ServiceError
+from hostd.types import TERMINAL_JOB_STATUSES, Stats
+
+STATS_TIMEOUT_S = 1.0
+
+
+async def read_stats(hosts: HostTracker, host_ids: Collection[str]) -> dict[str, Stats]:
+    """Return the samples of those nodes that respond in time."""
+
+    async def read(host_id: str) -> Stats | None:
+        try:
+            return (
+                await hosts.by_id[host_id].client.stats(timeout_s=STATS_TIMEOUT_S) if host_id in hosts.by_id else None
+            )
+        except ServiceError:
+            return None
+
+    samples = await asyncio.gather(*map(read, host_ids))
+    return {host_id: stats for host_id, stats in zip(host_ids, samples, strict=True) if stats is not None}
+
+
+def batch_job_count(hosts: HostTracker, host_id: str) -> int:
+    """Return the number of batch jobs that run or wait on a node."""
+    jobs = hosts.by_id[host_id].jobs.values() if host_id in hosts.by_id else ()
+    return sum(job.spec.resources.is_batch and job.status not in TERMINAL_JOB_STATUSES for job in jobs)

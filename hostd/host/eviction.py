@@ -1,0 +1,186 @@
+"""End the least important job when the node stalls on memory or runs out of disk space.
+
+Without swap, the kernel answers a shortage by dropping and re-reading the pages of running programs. It calls its OOM
+killer only when that fails too, which can take minutes. Like systemd-oomd, this module acts on the stall itself.
+
+The node *stalls* while less than its reserve is available and some job waits for memory. A job at its own limit does
+not count, because it suffers only from itself. Databases and the platform's jobs are never evicted.
+
+Source: Documentation/accounting/psi.rst in Linux.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from discovery import clock
+from hostd.errors import JobEvicted
+from hostd.jobs.context import HostContext
+from hostd.jobs.jobs import JobManager
+from hostd.jobs.lifecycle import JobRun
+from hostd.runtime.cgroup.classes import JobClass, class_of
+from hostd.types import MIB, Pressure, memory_reserve_bytes
+
+log = logging.getLogger(__name__)
+
+STALL_WINDOW_S = 1.0
+STALLED_SHARE = 0.25
+"""The part of the window for which a job must have waited."""
+PERSISTENT_STALL_S = 5.0
+"""How long a stall must last before it costs a migration, or an app that has not grown."""
+GROWTH_MIN_BYTES = 24 * MIB
+BASELINE_AGE_S = 20.0
+"""An app's growth is measured from its memory at this age. All the memory of a younger job is growth."""
+THRASH_WINDOW_S, THRASHING_SHARE = 15.0, 0.5
+"""A batch job without swap cannot fit if all its processes wait for memory for this part of the window."""
+TEMP_DISK_MIN_BYTES = 128 * MIB
+_AT_LIMIT_SHARE = 0.9
+_INTERVAL_MIN_S, _INTERVAL_MAX_S = 0.25, 5.0
+_FILL_RATE_BYTES_PER_S = 1024 * MIB
+_EXIT_TIMEOUT_S = 5.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class EvictionCandidate:
+    id: str
+    job_class: JobClass
+    anon_bytes: int
+    growth_bytes: int
+    is_migration: bool = False
+
+
+def choose_victim(jobs: Sequence[EvictionCandidate], stall_s: float) -> EvictionCandidate | None:
+    """Return the job to evict after the node has stalled for `stall_s`. A job that would free little is spared."""
+    sizable = [job for job in jobs if job.anon_bytes >= GROWTH_MIN_BYTES]
+    if repeatable := [job for job in sizable if job.job_class is JobClass.REPEATABLE]:
+        return max(repeatable, key=lambda job: job.anon_bytes)
+    apps = [job for job in sizable if job.job_class is JobClass.APP]
+    if stall_s < PERSISTENT_STALL_S:
+        apps = [job for job in apps if job.growth_bytes >= GROWTH_MIN_BYTES and not job.is_migration]
+    return max(apps, key=lambda job: (job.growth_bytes // GROWTH_MIN_BYTES, job.anon_bytes), default=None)
+
+
+class StallWindow:
+    """The recent stall times of some jobs."""
+
+    def __init__(self, length_s: float) -> None:
+        self._length_s = length_s
+        self._samples: deque[tuple[float, dict[str, float]]] = deque()
+
+    def add(self, now_s: float, totals_s: dict[str, float]) -> dict[str, float]:
+        """Add each job's total stall time. Return the part of the window for which it has stalled."""
+        self._samples.append((now_s, totals_s))
+        while len(self._samples) > 1 and now_s - self._samples[1][0] >= self._length_s:
+            self._samples.popleft()
+        length_s = max(self._length_s, now_s - self._samples[0][0])
+        first_totals_s = {id: total_s for _, sample in reversed(self._samples) for id, total_s in sample.items()}
+        return {id: (total_s - first_totals_s[id]) / length_s for id, total_s in totals_s.items()}
+
+    def clear(self) -> None:
+        self._samples.clear()
+
+
+class Evictor:
+    """Watches one node. It samples jobs' stall times only while memory is short, or while a batch job runs."""
+
+    def __init__(self, context: HostContext, jobs: JobManager) -> None:
+        self._context = context
+        self._jobs = jobs
+        self._node = context.config.host_id
+        self._stalls, self._thrashing = StallWindow(STALL_WINDOW_S), StallWindow(THRASH_WINDOW_S)
+        self._stalled_since_s = math.inf
+        self._first_seen_s: dict[str, float] = {}
+        self._baselines_bytes: dict[str, int] = {}
+
+    async def check(self) -> float:
+        """Evict what is due, and return the time until the reserve could be used up."""
+        runs, memory = self._jobs.running(), self._context.checks.memory()
+        spare_bytes = memory.available_bytes - memory_reserve_bytes(memory.size_bytes)
+        self._record_baselines(runs)
+        if spare_bytes < 0 and self._is_stalled(runs):
+            await self._relieve_stall(runs, memory.available_bytes)
+        else:
+            self._stalled_since_s = math.inf
+        if spare_bytes >= 0:
+            self._stalls.clear()
+        batch_runs = [run for run in runs if run.spec.resources.is_batch]
+        await self._end_thrashing(batch_runs)
+        await self._free_disk(batch_runs)
+        delay_s = spare_bytes / _FILL_RATE_BYTES_PER_S
+        return clock.until_tick_s(_INTERVAL_MAX_S) if delay_s > _INTERVAL_MAX_S else max(delay_s, _INTERVAL_MIN_S)
+
+    def _record_baselines(self, runs: Sequence[JobRun]) -> None:
+        now_s = clock.monotonic_s()
+        self._first_seen_s = {run.spec.id: self._first_seen_s.get(run.spec.id, now_s) for run in runs}
+        self._baselines_bytes = {
+            id: self._baselines_bytes.get(id) or self._context.cgroups.memory(id).anon_bytes
+            for id, seen_s in self._first_seen_s.items()
+            if now_s - seen_s >= BASELINE_AGE_S
+        }
+
+    def _pressures(self, runs: Sequence[JobRun]) -> dict[str, Pressure]:
+        return {run.spec.id: self._context.cgroups.memory_pressure(run.spec.id) for run in runs}
+
+    def _is_stalled(self, runs: Sequence[JobRun]) -> bool:
+        runs = [run for run in runs if not run.spec.resources.is_batch]  # They may be waiting for their swap.
+        shares = self._stalls.add(clock.monotonic_s(), {id: item.some_s for id, item in self._pressures(runs).items()})
+        return any(shares[run.spec.id] >= STALLED_SHARE and not self._is_at_limit(run) for run in runs)
+
+    def _is_at_limit(self, run: JobRun) -> bool:
+        charged_bytes = self._context.cgroups.memory(run.spec.id).charged_bytes
+        return charged_bytes >= _AT_LIMIT_SHARE * run.spec.resources.memory_bytes
+
+    async def _relieve_stall(self, runs: Sequence[JobRun], available_bytes: int) -> None:
+        now_s = clock.monotonic_s()
+        self._stalled_since_s = min(self._stalled_since_s, now_s)
+        self._context.checks.record_stall()
+        victim = choose_victim([self._candidate(run) for run in runs], now_s - self._stalled_since_s)
+        if victim is None:
+            return
+        use = f"the job used {victim.anon_bytes // MIB} MiB"
+        if victim.job_class is JobClass.APP and GROWTH_MIN_BYTES <= victim.growth_bytes < victim.anon_bytes:
+            use += f", and had grown by {victim.growth_bytes // MIB} MiB"
+        cause = f"node {self._node} stalled with {available_bytes // MIB} MiB of memory available; {use}"
+        self._context.checks.record_shortage(f"job {victim.id} was evicted")
+        await self._evict(next(run for run in runs if run.spec.id == victim.id), cause)
+        self._stalls.clear()  # The next eviction needs new evidence.
+        self._stalled_since_s = math.inf
+
+    def _candidate(self, run: JobRun) -> EvictionCandidate:
+        anon_bytes = self._context.cgroups.memory(run.spec.id).anon_bytes
+        return EvictionCandidate(
+            id=run.spec.id,
+            job_class=class_of(run.spec),
+            anon_bytes=anon_bytes,
+            growth_bytes=max(0, anon_bytes - self._baselines_bytes.get(run.spec.id, 0)),
+            is_migration=run.spec.labels.get("purpose") == "release",
+        )
+
+    async def _end_thrashing(self, runs: Sequence[JobRun]) -> None:
+        runs = [run for run in runs if not run.spec.resources.swap_bytes]
+        totals_s = {id: item.full_s for id, item in self._pressures(runs).items()}
+        shares = self._thrashing.add(clock.monotonic_s(), totals_s)
+        for run in runs:
+            if shares[run.spec.id] >= THRASHING_SHARE and self._is_at_limit(run):
+                limit_mib = run.spec.resources.memory_bytes // MIB
+                await self._evict(run, f"it stalled at its memory limit of {limit_mib} MiB on node {self._node}")
+
+    async def _free_disk(self, runs: Sequence[JobRun]) -> None:
+        condition = self._context.conditions.get("disk")
+        for run in runs if condition and condition.blocks_placement else ():
+            disk = self._context.storage.usage(run.spec.id)
+            if disk is not None and disk.used_bytes >= TEMP_DISK_MIN_BYTES:
+                use = f"the job had written {disk.used_bytes // MIB} MiB"
+                await self._evict(run, f"the disk of node {self._node} is nearly full; {use}")
+
+    async def _evict(self, run: JobRun, cause: str) -> None:
+        log.warning("evicting job %s: %s", run.spec.id, cause)
+        run.evict(JobEvicted(f"evicted because {cause}"))
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(run.ended.wait(), _EXIT_TIMEOUT_S)

@@ -1,0 +1,35 @@
+"""The shop keeps serving on a small or full node, whatever else the operator starts there."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.production import full_node, runner
+from tests.production.infrastructure import RentedServers
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+
+GIB = 2**30
+STEPS = (
+    full_node.push_nextjs,
+    full_node.push_three_apps,
+    full_node.push_dockerfile,
+    full_node.leak_memory,
+    full_node.back_up_and_test,
+    full_node.update,
+)
+
+
+def test_node_of_one_gib_keeps_serving_and_builds_nextjs_with_swap(tmp_path: Path) -> None:
+    with runner.production_cluster([runner.CHECKOUT], tmp_path, RentedServers(1, GIB, cores=1)) as operator:
+        for step in (*STEPS, full_node.push_nextjs_with_swap):
+            full_node.run_step(operator, step)
+
+
+def test_node_of_two_gib_keeps_serving_with_80_percent_in_use(tmp_path: Path) -> None:
+    with runner.production_cluster([runner.CHECKOUT], tmp_path, RentedServers(1, 2 * GIB, cores=1)) as operator:
+        for step in (partial(full_node.fill_memory, used_share=0.8), *STEPS):
+            full_node.run_step(operator, step)
