@@ -75,7 +75,7 @@ soak-test: images ## Check that no daemon grows under continuous pushes, deletes
 partition-test: images ## Test every network partition of three nodes (root, 10 minutes)
 	@PARTITIONS=all $(PYTEST) -m slow -rP tests/lab/test_partitions.py
 
-test-vm: images ## Run the kernel tests in a VM with cgroup v2, systemd and a power cut (root, three hours; PART=isolation, kernel, jobs or systemd; ARCH=arm64)
+test-vm: images ## Run the kernel tests in a VM with cgroup v2, systemd and a power cut (root, three hours; PART=isolation, kernel, jobs, systemd or small-server; ARCH=arm64)
 	@$(PROVISION) packages vm
 	@$(VENV)/bin/python -m tests.vm $(if $(PART),--part $(PART)) $(if $(ARCH),--arch $(ARCH))
 

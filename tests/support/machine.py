@@ -180,6 +180,10 @@ GIT_HISTORY = MachineFact(
 VM_FIRST_BOOT = MachineFact(
     "needs the test VM before its power cut: make test-vm", lambda: os.environ.get("VM_TESTS_BOOT") == "1"
 )
+VM_WITH_RELEASE = MachineFact(
+    "needs a small VM with a release file: make test-vm PART=small-server",
+    lambda: bool(os.environ.get("VM_RELEASE_FILE")),
+)
 VM_SECOND_BOOT = MachineFact(
     "needs the test VM after its power cut: make test-vm", lambda: os.environ.get("VM_TESTS_BOOT") == "2"
 )

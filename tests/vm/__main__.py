@@ -34,6 +34,7 @@ from rootfs.build.images import build_images
 from rootfs.oci.documents import ARCHITECTURE as HOST_ARCH
 from rootfs.oci.store import ImageStore
 from tests.support.checkout import checkout_files
+from tests.support.releases import release_file
 
 ROOT = Path(__file__).parents[2]
 VM_CACHE_DIR = Path("/var/cache/hostd/vm")
@@ -57,6 +58,9 @@ SKIPPED_BY_DEFAULT = {
 }
 """Tests that run only on request, with the reason."""
 SYSTEMD_TESTS = "tests/vm/test_systemd.py"
+SMALL_SERVER_TESTS = "tests/vm/test_small_server.py"
+"""They install a release file, and need a machine of their own."""
+MEMORY_MIB, SMALL_SERVER_MEMORY_MIB = 3072, 1024
 TEST_PARTS = {
     "isolation": tuple(
         f"tests/hostd/{name}" for name in ("escape", "test_default_job.py", "runtime/security/test_idmap.py")
@@ -68,6 +72,7 @@ TEST_PARTS = {
     ),
     "jobs": (),
     "systemd": (SYSTEMD_TESTS,),
+    "small-server": (SMALL_SERVER_TESTS,),
 }
 """Subsets that can run separately, because the whole run takes three hours. `jobs` is what no other part covers."""
 QEMU_CLOCK_ARGS = ("-smp", "1", "-icount", "shift=1,sleep=on")
@@ -83,13 +88,14 @@ GUEST_PACKAGES = (
     "systemd systemd-sysv dbus udev kmod python3 python3-venv "
     "nftables iptables iproute2 tini zstd libseccomp2 golang-github-containers-common ca-certificates e2fsprogs "
     "git openssh-client openssl procps util-linux curl wireguard-tools wireguard-go mmdebstrap strace gcc libc6-dev "
-    "musl-tools skopeo"
+    "musl-tools skopeo age"
 ).split()
 ALTERNATIVES = {
     "usr/bin/awk": "mawk",
     **{f"usr/sbin/iptables{suffix}": "xtables-nft-multi" for suffix in ("", "-save", "-restore")},
 }
 """Symlinks that the packages' installation scripts would create."""
+ROOT_DISK_SIZE = "25G"
 ROOT_OVERLAY_DIR = Path(__file__).with_name("disk")
 """Files that are copied over the root file system from mmdebstrap."""
 TARGET_BY_UNIT = {"vm-payload.service": "local-fs.target", "vm-tests.service": "multi-user.target"}
@@ -106,7 +112,7 @@ def cache_key() -> str:
         for path in sorted(ROOT_OVERLAY_DIR.rglob("*"))
         if path.is_file()
     ]
-    text = "\n".join([*GUEST_PACKAGES, *overlay_files, sources.codename()])
+    text = "\n".join([*GUEST_PACKAGES, *overlay_files, sources.codename(), ROOT_DISK_SIZE])
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
@@ -181,7 +187,7 @@ def build_root_disk(arch: str) -> Path:
             wants.mkdir(parents=True, exist_ok=True)
             (wants / unit).symlink_to(f"/etc/systemd/system/{unit}")
         shutil.copy(next(tree.glob("boot/vmlinuz-*")), directory / "vmlinuz")
-        _create_disk(directory / "root.raw", tree, "6G")
+        _create_disk(directory / "root.raw", tree, ROOT_DISK_SIZE)
         shutil.rmtree(tree)
         directory.rename(cache_dir)
         directory.mkdir()  # for TemporaryDirectory
@@ -210,8 +216,8 @@ def _create_disk(path: Path, tree: Path, size: str) -> None:
     run_tool("mkfs.ext4", "-q", "-F", "-E", "lazy_itable_init=1,root_owner=0:0", "-d", str(tree), str(path), size)
 
 
-def create_payload_disk(directory: Path, arch: str, command: str, cuts_power: bool) -> Path:
-    """Create the disk that holds the checkout, its virtual environment, and the images that the tests use."""
+def create_payload_disk(directory: Path, arch: str, command: str, cuts_power: bool, release: Path | None) -> Path:
+    """Create the disk that holds the checkout, its virtual environment, and either a release or the tests' images."""
     tree = directory / "payload"
     root = tree / "root"
     for name in checkout_files():
@@ -221,7 +227,9 @@ def create_payload_disk(directory: Path, arch: str, command: str, cuts_power: bo
     run_tool(sys.executable, "-m", "compileall", "-q", "-j", "2", str(root))
     ignore = shutil.ignore_patterns("mypy", "mypy-*", "ruff*", "state", "npm", "libexec", "playwright", "botocore")
     shutil.copytree(ROOT / ".venv", root / ".venv", symlinks=True, ignore=ignore, copy_function=_link_or_copy)
-    if arch == HOST_ARCH:
+    if release:
+        _link_or_copy(str(release), str(tree / release.name))
+    elif arch == HOST_ARCH:
         build_images(tree / "images", names=IMAGE_NAMES, progress=lambda text: None)
     else:
         shutil.copytree(build_root_disk(arch) / "images", tree / "images", copy_function=_link_or_copy)
@@ -230,6 +238,7 @@ def create_payload_disk(directory: Path, arch: str, command: str, cuts_power: bo
         "ROOT": str((ROOT / ".venv").resolve().parent),  # The environment's scripts contain this path.
         "COMMAND": command,
         "CUTS_POWER": "1" if cuts_power else "",
+        "VM_RELEASE_FILE": f"/payload/{release.name}" if release else "",
         "HOSTD_TEST_IMAGE_STORE": "/payload/images",
         **TIMEOUT_MULTIPLIER_ENV,
     }
@@ -299,8 +308,8 @@ def _run_vm(command: list[str]) -> int | None:
 
 
 def pytest_args_for_part(part: str) -> list[str]:
-    """Return the pytest arguments for a part, or for all tests if `part` is empty."""
-    other_paths = [path for name, paths in TEST_PARTS.items() if name not in (part, "systemd") for path in paths]
+    """Return the pytest arguments for a part, or for all parts but `small-server` if `part` is empty."""
+    other_paths = [path for name, paths in TEST_PARTS.items() if name != part for path in paths]
     paths = TEST_PARTS[part] if part else (*KERNEL_TESTS, SYSTEMD_TESTS)
     ignored_paths = [*SKIPPED_BY_DEFAULT, *(other_paths if part == "jobs" else ())]
     return [*(paths or KERNEL_TESTS[:1]), "-m", "needs_root", *(f"--ignore={path}" for path in ignored_paths)]
@@ -313,7 +322,7 @@ def main() -> int:
     )
     parser.add_argument("--arch", default=HOST_ARCH, choices=MACHINE_BY_ARCH, help="the guest's architecture")
     parser.add_argument("--part", default="", choices=["", *TEST_PARTS], help="run only this part")
-    parser.add_argument("--memory-mib", type=int, default=3072, help="memory of the virtual machine")
+    parser.add_argument("--memory-mib", type=int, help="memory of the virtual machine")
     parser.add_argument("--monitor", default="", help="path of a socket for the QEMU monitor")
     parser.add_argument("--shell", default="", help="a shell command to run instead of pytest")
     arguments, pytest_args = parser.parse_known_args()
@@ -326,6 +335,8 @@ def main() -> int:
         print("vm: skipped: tests that do not need root, because they do not depend on the kernel", flush=True)
     selected_args = shlex.join(pytest_args or pytest_args_for_part(arguments.part))
     has_systemd_tests = not arguments.shell and SYSTEMD_TESTS in selected_args
+    release = release_file() if SMALL_SERVER_TESTS in (arguments.shell or selected_args) else None
+    memory_mib = arguments.memory_mib or (SMALL_SERVER_MEMORY_MIB if release else MEMORY_MIB)
     first_boot_command = arguments.shell or pytest_command + selected_args
     command = f"if [ $VM_TESTS_BOOT = 1 ]; then {first_boot_command}; else {pytest_command} {SYSTEMD_TESTS}; fi"
     cache_dir = VM_CACHE_DIR / arguments.arch
@@ -336,8 +347,8 @@ def main() -> int:
             run_tool(
                 "qemu-img", "create", "-q", "-f", "qcow2", "-b", str(directory / "root.raw"), "-F", "raw", str(root)
             )
-            disk = create_payload_disk(Path(name), arguments.arch, command, has_systemd_tests)
-            return boot(directory, arguments.arch, root, disk, arguments.memory_mib, arguments.monitor)
+            disk = create_payload_disk(Path(name), arguments.arch, command, has_systemd_tests, release)
+            return boot(directory, arguments.arch, root, disk, memory_mib, arguments.monitor)
     except VmError as error:
         print(f"vm: {error}", file=sys.stderr)
         return EXIT_VM_ERROR
