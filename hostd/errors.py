@@ -93,6 +93,12 @@ class JobEvicted(Unavailable):
     code = "job_evicted"
 
 
+class JobEvictedForDisk(JobEvicted):
+    """The host ended a batch job because its disk is nearly full."""
+
+    code = "job_evicted_for_disk"
+
+
 class StaleLeader(Conflict):
     """The fencing token of a command belongs to a controller that is no longer the leader."""
 

@@ -6,6 +6,9 @@ killer only when that fails too, which can take minutes. Like systemd-oomd, this
 The node *stalls* while less than its reserve is available and some job waits for memory. A job at its own limit does
 not count, because it suffers only from itself. Databases and the platform's jobs are never evicted.
 
+An app that grows fast would reach the OOM killer before a stall can be measured, and the kernel takes the largest app.
+Such a *runaway* is therefore evicted once it has used up half of the reserve.
+
 Source: Documentation/accounting/psi.rst in Linux.
 """
 
@@ -20,23 +23,28 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from discovery import clock
-from hostd.errors import JobEvicted
+from hostd.errors import JobEvicted, JobEvictedForDisk
 from hostd.jobs.context import HostContext
 from hostd.jobs.jobs import JobManager
 from hostd.jobs.lifecycle import JobRun
 from hostd.runtime.cgroup.classes import JobClass, class_of
-from hostd.types import MIB, Pressure, memory_reserve_bytes
+from hostd.runtime.cgroup.tree import MemoryCapacity
+from hostd.types import MIB, Pressure
 
 log = logging.getLogger(__name__)
 
 STALL_WINDOW_S = 1.0
 STALLED_SHARE = 0.25
 """The part of the window for which a job must have waited."""
+MILD_STALL_S = 3.0
+"""How long a stall is tolerated while half of the reserve is left. A program that starts from disk causes one."""
 PERSISTENT_STALL_S = 5.0
 """How long a stall must last before it costs a migration, or an app that has not grown."""
 GROWTH_MIN_BYTES = 24 * MIB
 BASELINE_AGE_S = 20.0
 """An app's growth is measured from its memory at this age. All the memory of a younger job is growth."""
+RUNAWAY_GROWTH_BYTES, RUNAWAY_HORIZON_S = 48 * MIB, 2.0
+"""A runaway has grown by this much, and would take the rest of the memory within this time."""
 THRASH_WINDOW_S, THRASHING_SHARE = 15.0, 0.5
 """A batch job without swap cannot fit if all its processes wait for memory for this part of the window."""
 TEMP_DISK_MIN_BYTES = 128 * MIB
@@ -53,6 +61,7 @@ class EvictionCandidate:
     anon_bytes: int
     growth_bytes: int
     is_migration: bool = False
+    is_young: bool = False
 
 
 def choose_victim(jobs: Sequence[EvictionCandidate], stall_s: float) -> EvictionCandidate | None:
@@ -66,21 +75,32 @@ def choose_victim(jobs: Sequence[EvictionCandidate], stall_s: float) -> Eviction
     return max(apps, key=lambda job: (job.growth_bytes // GROWTH_MIN_BYTES, job.anon_bytes), default=None)
 
 
-class StallWindow:
-    """The recent stall times of some jobs."""
+def is_runaway(job: EvictionCandidate, growth_bytes_per_s: float, memory: MemoryCapacity) -> bool:
+    """Return whether an app's job is about to exhaust the node. Every job grows fast while it starts."""
+    growth_min_bytes = 2 * memory.reserve_bytes if job.is_young else RUNAWAY_GROWTH_BYTES
+    return (
+        job.job_class is JobClass.APP
+        and not job.is_migration
+        and job.growth_bytes >= growth_min_bytes
+        and memory.available_bytes < min(memory.reserve_bytes / 2, growth_bytes_per_s * RUNAWAY_HORIZON_S)
+    )
+
+
+class RateWindow:
+    """The recent values of one counter for each job."""
 
     def __init__(self, length_s: float) -> None:
         self._length_s = length_s
         self._samples: deque[tuple[float, dict[str, float]]] = deque()
 
-    def add(self, now_s: float, totals_s: dict[str, float]) -> dict[str, float]:
-        """Add each job's total stall time. Return the part of the window for which it has stalled."""
-        self._samples.append((now_s, totals_s))
+    def add(self, now_s: float, totals: dict[str, float]) -> dict[str, float]:
+        """Add each job's value, and return its mean increase per second over the window."""
+        self._samples.append((now_s, totals))
         while len(self._samples) > 1 and now_s - self._samples[1][0] >= self._length_s:
             self._samples.popleft()
         length_s = max(self._length_s, now_s - self._samples[0][0])
-        first_totals_s = {id: total_s for _, sample in reversed(self._samples) for id, total_s in sample.items()}
-        return {id: (total_s - first_totals_s[id]) / length_s for id, total_s in totals_s.items()}
+        first_totals = {id: total for _, sample in reversed(self._samples) for id, total in sample.items()}
+        return {id: (total - first_totals[id]) / length_s for id, total in totals.items()}
 
     def clear(self) -> None:
         self._samples.clear()
@@ -93,7 +113,8 @@ class Evictor:
         self._context = context
         self._jobs = jobs
         self._node = context.config.host_id
-        self._stalls, self._thrashing = StallWindow(STALL_WINDOW_S), StallWindow(THRASH_WINDOW_S)
+        self._stalls, self._thrashing = RateWindow(STALL_WINDOW_S), RateWindow(THRASH_WINDOW_S)
+        self._growth = RateWindow(STALL_WINDOW_S)
         self._stalled_since_s = math.inf
         self._first_seen_s: dict[str, float] = {}
         self._baselines_bytes: dict[str, int] = {}
@@ -101,18 +122,15 @@ class Evictor:
     async def check(self) -> float:
         """Evict what is due, and return the time until the reserve could be used up."""
         runs, memory = self._jobs.running(), self._context.checks.memory()
-        spare_bytes = memory.available_bytes - memory_reserve_bytes(memory.size_bytes)
         self._record_baselines(runs)
-        if spare_bytes < 0 and self._is_stalled(runs):
-            await self._relieve_stall(runs, memory.available_bytes)
+        if memory.spare_bytes < 0:
+            await self._relieve_shortage(runs, memory)
         else:
-            self._stalled_since_s = math.inf
-        if spare_bytes >= 0:
-            self._stalls.clear()
+            self._forget_shortage()
         batch_runs = [run for run in runs if run.spec.resources.is_batch]
         await self._end_thrashing(batch_runs)
         await self._free_disk(batch_runs)
-        delay_s = spare_bytes / _FILL_RATE_BYTES_PER_S
+        delay_s = memory.spare_bytes / _FILL_RATE_BYTES_PER_S
         return clock.until_tick_s(_INTERVAL_MAX_S) if delay_s > _INTERVAL_MAX_S else max(delay_s, _INTERVAL_MIN_S)
 
     def _record_baselines(self, runs: Sequence[JobRun]) -> None:
@@ -136,20 +154,32 @@ class Evictor:
         charged_bytes = self._context.cgroups.memory(run.spec.id).charged_bytes
         return charged_bytes >= _AT_LIMIT_SHARE * run.spec.resources.memory_bytes
 
-    async def _relieve_stall(self, runs: Sequence[JobRun], available_bytes: int) -> None:
-        now_s = clock.monotonic_s()
-        self._stalled_since_s = min(self._stalled_since_s, now_s)
-        self._context.checks.record_stall()
-        victim = choose_victim([self._candidate(run) for run in runs], now_s - self._stalled_since_s)
+    async def _relieve_shortage(self, runs: Sequence[JobRun], memory: MemoryCapacity) -> None:
+        now_s, jobs = clock.monotonic_s(), [self._candidate(run) for run in runs]
+        rates = self._growth.add(now_s, {job.id: job.anon_bytes for job in jobs})
+        if is_stalled := self._is_stalled(runs):
+            self._context.checks.record_stall()
+        self._stalled_since_s = min(self._stalled_since_s, now_s) if is_stalled else math.inf
+        stall_s = now_s - self._stalled_since_s
+        tolerated_s = MILD_STALL_S if memory.available_bytes > memory.reserve_bytes / 2 else 0
+        if runaways := [job for job in jobs if is_runaway(job, rates[job.id], memory)]:
+            victim = choose_victim([*runaways, *(job for job in jobs if job.job_class is JobClass.REPEATABLE)], 0)
+        else:
+            victim = choose_victim(jobs, stall_s) if stall_s >= tolerated_s else None
         if victim is None:
             return
         use = f"the job used {victim.anon_bytes // MIB} MiB"
         if victim.job_class is JobClass.APP and GROWTH_MIN_BYTES <= victim.growth_bytes < victim.anon_bytes:
             use += f", and had grown by {victim.growth_bytes // MIB} MiB"
-        cause = f"node {self._node} stalled with {available_bytes // MIB} MiB of memory available; {use}"
+        state = "stalled" if is_stalled else "was about to stall"
+        cause = f"node {self._node} {state} with {memory.available_bytes // MIB} MiB of memory available; {use}"
         self._context.checks.record_shortage(f"job {victim.id} was evicted")
         await self._evict(next(run for run in runs if run.spec.id == victim.id), cause)
-        self._stalls.clear()  # The next eviction needs new evidence.
+        self._forget_shortage()  # The next eviction needs new evidence.
+
+    def _forget_shortage(self) -> None:
+        self._stalls.clear()
+        self._growth.clear()
         self._stalled_since_s = math.inf
 
     def _candidate(self, run: JobRun) -> EvictionCandidate:
@@ -160,6 +190,7 @@ class Evictor:
             anon_bytes=anon_bytes,
             growth_bytes=max(0, anon_bytes - self._baselines_bytes.get(run.spec.id, 0)),
             is_migration=run.spec.labels.get("purpose") == "release",
+            is_young=run.spec.id not in self._baselines_bytes,
         )
 
     async def _end_thrashing(self, runs: Sequence[JobRun]) -> None:
@@ -177,10 +208,10 @@ class Evictor:
             disk = self._context.storage.usage(run.spec.id)
             if disk is not None and disk.used_bytes >= TEMP_DISK_MIN_BYTES:
                 use = f"the job had written {disk.used_bytes // MIB} MiB"
-                await self._evict(run, f"the disk of node {self._node} is nearly full; {use}")
+                await self._evict(run, f"the disk of node {self._node} is nearly full; {use}", JobEvictedForDisk)
 
-    async def _evict(self, run: JobRun, cause: str) -> None:
+    async def _evict(self, run: JobRun, cause: str, error_class: type[JobEvicted] = JobEvicted) -> None:
         log.warning("evicting job %s: %s", run.spec.id, cause)
-        run.evict(JobEvicted(f"evicted because {cause}"))
+        run.evict(error_class(f"evicted because {cause}"))
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(run.ended.wait(), _EXIT_TIMEOUT_S)

@@ -23,7 +23,7 @@ from discovery import clock
 from hostd.errors import SHORTAGE_HINT, MemoryShortage
 from hostd.node.checks import NodeChecks
 from hostd.runtime.cgroup.tree import CgroupStep, MemoryCapacity, read_meminfo_bytes
-from hostd.types import MIB, SHORT_JOB_LABEL, JobSpec, MemoryGrant, memory_reserve_bytes
+from hostd.types import MIB, SHORT_JOB_LABEL, JobSpec, MemoryGrant
 
 GRANT_MIN_BYTES, SWAPPING_GRANT_MIN_BYTES = 128 * MIB, 80 * MIB
 FAIR_SHARE = 0.75
@@ -58,12 +58,11 @@ def plan_grant(
 ) -> MemoryGrant | None:
     """Return the limits of a new job, or `None` if it must wait. `swap_bytes` is the node's free swap."""
     minimum_bytes = min(requested_bytes, SWAPPING_GRANT_MIN_BYTES if swap_bytes >= GRANT_MIN_BYTES else GRANT_MIN_BYTES)
-    spare_bytes = memory.available_bytes - memory_reserve_bytes(memory.size_bytes)
-    limit_bytes = spare_bytes - sum(job.claim_bytes for job in others)
+    limit_bytes = memory.spare_bytes - sum(job.claim_bytes for job in others)
     if not others and memory.available_bytes >= minimum_bytes * 3 // 4:
         limit_bytes = max(limit_bytes, memory.available_bytes // 2, minimum_bytes)
     limit_bytes = min(requested_bytes, limit_bytes)
-    alone_bytes = min(requested_bytes, spare_bytes + sum(job.anon_bytes for job in others))
+    alone_bytes = min(requested_bytes, memory.spare_bytes + sum(job.anon_bytes for job in others))
     if limit_bytes < minimum_bytes or (limit_bytes < FAIR_SHARE * alone_bytes and not is_overdue):
         return None
     limit_bytes = limit_bytes // MIB * MIB

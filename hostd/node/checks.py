@@ -30,7 +30,7 @@ STORE_TASK_CHECK_INTERVAL_S = 30.0
 STORE_GRACE_S = 8.0
 """The grace period before a store failure is reported. An election or a restart of the store takes less."""
 _PROBE_KEY = "/discoverd/probe"
-_DISK_RESERVE_BYTES = 2048 * MIB
+DISK_RESERVE_BYTES = 2048 * MIB
 """The blob store refuses uploads at the same threshold."""
 _INODES_HIGH_PERCENT = 90
 _RESERVED_INODE_COUNT = 10_000
@@ -56,7 +56,7 @@ def disk_condition(
     size_bytes = (disk.f_blocks - disk.f_bfree) * disk.f_frsize + free_bytes  # as df(1) counts
     conditions = []
     for size, free, high_percent, reserve, text in (
-        (size_bytes, free_bytes, config.gc_disk_high_percent, _DISK_RESERVE_BYTES, f"{free_bytes // MIB} MiB"),
+        (size_bytes, free_bytes, config.gc_disk_high_percent, DISK_RESERVE_BYTES, f"{free_bytes // MIB} MiB"),
         (disk.f_files, disk.f_favail, _INODES_HIGH_PERCENT, _RESERVED_INODE_COUNT, f"{disk.f_favail} inodes"),
     ):
         if not size:  # btrfs has no fixed number of inodes

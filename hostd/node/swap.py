@@ -10,10 +10,10 @@ import shutil
 from pathlib import Path
 
 from discovery.wire.errors import Conflict
+from hostd.node.checks import DISK_RESERVE_BYTES
 from hostd.types import MIB
 from rootfs import commands
 
-DISK_RESERVE_BYTES = 2048 * MIB
 """The node stops accepting jobs and blobs below this much free space."""
 
 

@@ -38,7 +38,7 @@ from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.jobs import AppJob, NewJob
 from controller.model.releases import APP_ENV_MAX_BYTES, Artifact, NewArtifact, Release
 from discovery.wire.errors import ServiceError
-from hostd.errors import SHORTAGE_HINT, JobEvicted, MemoryShortage
+from hostd.errors import SHORTAGE_HINT, JobEvicted, JobEvictedForDisk, MemoryShortage
 from hostd.types import ImageDefaults, LayerRef, Resources, VolumeMount
 
 SLUG_MAX_BYTES = 1024**3
@@ -418,6 +418,9 @@ def _check_build_job(job: AppJob, output: _BuildOutputRelay) -> None:
         raise AppBuildFailed(f"the build job could not be started: {job.error}", hint=hint)
     if job.error_code == JobEvicted.code:
         raise AppBuildFailed(f"the build was {job.error}", hint=f"nothing was released; {SHORTAGE_HINT}")
+    if job.error_code == JobEvictedForDisk.code:
+        hint = "nothing was released; as root on that node, `hostd df` shows what uses the disk"
+        raise AppBuildFailed(f"the build was {job.error}", hint=hint)
     if job.exit_status == 137 and job.error_code == MemoryShortage.code:
         raise AppBuildFailed(f"the build ran {job.error}", hint=f"nothing was released; {SHORTAGE_HINT}")
     if job.exit_status == 137:

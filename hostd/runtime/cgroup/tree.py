@@ -22,7 +22,7 @@ import msgspec
 
 from discovery.clock import monotonic_s
 from hostd.runtime.cgroup.classes import IO_WEIGHT_MAX, SERVER_CPU_WEIGHT, JobPriority
-from hostd.types import JobId, Pressure, Resources, Usage, parse_job_id
+from hostd.types import JobId, Pressure, Resources, Usage, memory_reserve_bytes, parse_job_id
 from netns.errors import KernelError
 from netns.syscalls import closing
 
@@ -60,6 +60,15 @@ class MemoryCapacity(msgspec.Struct, frozen=True):
 
     size_bytes: int
     available_bytes: int
+
+    @property
+    def reserve_bytes(self) -> int:
+        return memory_reserve_bytes(self.size_bytes)
+
+    @property
+    def spare_bytes(self) -> int:
+        """What is available beyond the reserve. It is negative while the reserve is in use."""
+        return self.available_bytes - self.reserve_bytes
 
 
 class JobMemory(msgspec.Struct, frozen=True, kw_only=True):

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from hostd.host.eviction import PERSISTENT_STALL_S, EvictionCandidate, StallWindow, choose_victim
+from hostd.host.eviction import PERSISTENT_STALL_S, EvictionCandidate, RateWindow, choose_victim, is_runaway
 from hostd.runtime.cgroup.classes import JobClass
 from hostd.runtime.cgroup.detect import find_mounts
+from hostd.runtime.cgroup.tree import MemoryCapacity
 from hostd.types import MIB, SHORT_JOB_LABEL, Job, Resources
 from tests.support import machine
 from tests.support.waiting import wait_until
@@ -65,8 +66,27 @@ def test_jobs_give_way_in_the_order_of_importance() -> None:
     assert eviction_order(jobs[:5], PERSISTENT_STALL_S) == ["migration", "large", "small"]
 
 
+@pytest.mark.parametrize(
+    ("job", "mib_per_s", "available_mib", "expected"),
+    [
+        (candidate("leak", JobClass.APP, 100, 60), 30, 50, True),
+        (candidate("half of the reserve is left", JobClass.APP, 100, 60), 300, 70, False),
+        (candidate("has stopped growing", JobClass.APP, 100, 60), 1, 50, False),
+        (candidate("replaces a child", JobClass.APP, 300, 10), 50, 50, False),
+        (candidate("starts", JobClass.APP, 200, 200, is_young=True), 100, 50, False),
+        (candidate("leaks from the start", JobClass.APP, 300, 300, is_young=True), 100, 50, True),
+        (candidate("migration", JobClass.APP, 300, 300, is_migration=True), 100, 10, False),
+        (candidate("postgres", JobClass.DATABASE, 300, 300), 100, 10, False),
+    ],
+)
+def test_runaway_is_an_app_that_is_about_to_take_the_last_memory(
+    job: EvictionCandidate, mib_per_s: int, available_mib: int, expected: bool
+) -> None:
+    assert is_runaway(job, mib_per_s * MIB, MemoryCapacity(1024 * MIB, available_mib * MIB)) == expected
+
+
 def test_only_stall_time_within_the_window_counts() -> None:
-    window = StallWindow(1.0)
+    window = RateWindow(1.0)
     assert window.add(0, {"old": 500}) == {"old": 0}
     assert window.add(0.5, {"old": 500.25, "new": 7}) == {"old": 0.25, "new": 0}
     window.add(1, {"old": 500.25, "new": 7.5})
@@ -140,7 +160,7 @@ def test_build_and_then_the_growing_app_give_way_to_a_stalled_neighbour(node: La
     start_python(node, "app", GROWER.format(220), Resources())
     build = wait_evicted(node, "build")
     assert build.error is not None
-    assert "stalled with" in build.error.message  # The kernel would not have killed it.
+    assert "MiB of memory available" in build.error.message  # The kernel would not have killed it.
     wait_for_line(node, "app", "ready")
     start_python(node, "leak", GROWER.format(2000), Resources())
     wait_until("an app ends", lambda: node.job("leak").ended_at or node.job("app").ended_at, 60)
