@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -41,7 +42,7 @@ from discovery.kit.stored_task import StoredTask, TaskRunner
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, NotFound, ServiceError
-from hostd.errors import ImageNotFound
+from hostd.errors import ImageNotFound, MemoryShortage
 from hostd.problems import publish_problems
 from hostd.tables import PROBLEMS, VOLUMES
 from hostd.types import MIB, VolumeRecord, parse_volume_name
@@ -55,6 +56,8 @@ TASK_KIND = "volume"
 RUN_TIMEOUT_MIN_S, RUN_MIN_BYTES_PER_S = 86400.0, MIB
 """A run fails after this time, plus the time that its volumes take at this rate."""
 _START_ATTEMPTS_MAX = 3
+_POSTPONEMENTS_MAX = 2
+"""How often a backup or test restore may give way on a full node before that is a problem."""
 WAITING_GRACE_S = 900.0
 _PROBLEM_SOURCE = "volume-backups"
 
@@ -81,8 +84,8 @@ class VolumeBackupManager:
         self._images = informers.of(tables.APPLIANCE_IMAGES)
         self._app_ids: set[str] = set()
         """The apps that have volume backups."""
-        self._retried_app_ids: set[str] = set()
-        """The apps whose last run lacked the image. If that recurs after a rebuild, the run fails."""
+        self._retry_counts: Counter[str] = Counter()
+        """For each app, the runs in a row that were repeated without being reported."""
         self._lost_since_s: dict[str, float] = {}
         self._waiting_since_s: dict[str, float] = {}
 
@@ -206,12 +209,12 @@ class VolumeBackupManager:
         if reason or planning.should_preempt(observed, state) or task.state == "cancelled":
             await self._cancel(name, run)
             await self._commit(app_id, state, planning.with_abort(state, reason or "it was cancelled", observed.now_s))
-        elif task.has_ended and await self._rebuild_missing_image(run) and app_id not in self._retried_app_ids:
+        elif task.has_ended and self._retry_counts[app_id] < await self._retries_max(run):
             await self._commit(app_id, state, planning.with_retry(state, observed.now_s))
-            self._retried_app_ids.add(app_id)
+            self._retry_counts[app_id] += 1
             await self._tasks.remove(name)
         elif task.has_ended:
-            self._retried_app_ids.discard(app_id)
+            del self._retry_counts[app_id]
             result = task.result_as(VolumeJobResult)
             if task.state != "succeeded":
                 overdue = f"job {run.job_id} did not finish within {timeout_s / 3600:.0f} hours and was stopped"
@@ -221,13 +224,16 @@ class VolumeBackupManager:
             await self._commit(app_id, state, *outcome)
             await self._tasks.remove(name)
 
-    async def _rebuild_missing_image(self, run: VolumeRun) -> bool:
-        """Return whether a run failed because the image was only on a lost node, and if so request a new build."""
+    async def _retries_max(self, run: VolumeRun) -> int:
+        """Return how often to repeat a run that ended like this one. A lost image's new build is requested here."""
         job = self._hosts.job(run.job_id)
-        if job is None or job.error is None or job.error.code != ImageNotFound.code:
-            return False
-        await ApplianceImages(self._store).forget_build_of(job, IMAGE)
-        return True
+        if job is None or job.error is None:
+            return 0
+        if job.error.code == ImageNotFound.code:
+            await ApplianceImages(self._store).forget_build_of(job, IMAGE)
+            return 1
+        has_given_way = job.end_reason == "evicted" or job.error.code == MemoryShortage.code
+        return _POSTPONEMENTS_MAX if has_given_way and job.spec.resources.is_batch else 0
 
     async def _cancel(self, name: str, run: VolumeRun) -> None:
         """Cancel a run's task, and wait briefly. A job that keeps running only delays the removal of its volumes."""

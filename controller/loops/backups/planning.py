@@ -261,7 +261,7 @@ def with_abort(state: VolumeBackupState, reason: str, now_s: float) -> VolumeBac
 
 
 def with_retry(state: VolumeBackupState, now_s: float) -> VolumeBackupState:
-    """End a run whose job did not start, and request it again."""
+    """End a run whose job did not start or had to give way, and request it again."""
     assert state.run is not None
     item = state.run.items[0]
     if state.run.kind != "restore" or item.backup is None:

@@ -37,7 +37,7 @@ from discovery import clock
 from discovery.client import Services
 from discovery.kit.cli import run_cli
 from discovery.wire.errors import Conflict, Invalid, NotFound
-from hostd.errors import ImageNotFound, LaunchFailed
+from hostd.errors import ImageNotFound, JobEvicted, LaunchFailed, MemoryShortage
 from hostd.tables import PROBLEMS, VOLUMES
 from hostd.types import JobSpec
 from tests.controller.cli.conftest import home as home
@@ -370,6 +370,16 @@ async def test_report_shows_whether_the_backups_share_the_disk_of_the_volume(sto
         await store.raw.put(VOLUMES.key(f"{server.id}.member-1"), encode(volume))
         (report,) = await volume_backup_service(store).reports(App(id="id", name="shop"))
         assert ((report.destination, report.shares_disk), report.is_in_bucket) == (expected, False)
+
+
+async def test_backup_that_gives_way_is_repeated_and_is_a_problem_only_if_that_recurs(shop: BackedUpShop) -> None:
+    await shop.service.request(shop.app, "data", "backup")
+    for error in (JobEvicted("evicted"), MemoryShortage("too little"), MemoryShortage("still too little")):
+        host, spec = await shop.job("backup")
+        await shop.wait_for_doctor("")
+        status, reason = ("crashed", "evicted") if isinstance(error, JobEvicted) else ("failed", "")
+        host.emit("ended", replace(host.jobs[spec.id], status=status, end_reason=reason, error=error.to_body()))
+    await shop.wait_for_doctor("could not start on node two: still too little")
 
 
 async def test_backup_reports_a_failed_image_or_launch_and_stops_once_it_is_disabled(shop: BackedUpShop) -> None:
