@@ -31,6 +31,7 @@ from controller.state.fleet import translate
 from controller.state.fleet.diff import JobGroup
 from controller.state.fleet.hosts import HostTracker, group_of
 from controller.state.fleet.log_tail import mask_lines, read_tail
+from controller.state.fleet.memory import MemoryShortfall, wait_for_memory
 from controller.state.fleet.observed import fixed_ports
 from controller.state.store import ControllerStore, startable_artifacts
 from discovery import clock
@@ -49,7 +50,7 @@ DRAIN_TIMEOUT_S = 2.0
 """How long a deployment waits for the last old job to end. Until then, the router may still send it requests."""
 LAUNCH_TIMEOUT_S = 600.0
 """How long a node may download and unpack a job's layers before that time counts against the start timeout."""
-MEMORY_TIMEOUT_S, MEMORY_POLL_INTERVAL_S = 120.0, 1.0
+MEMORY_TIMEOUT_S = 120.0
 """How long a new job waits for the memory of batch jobs. After that, hostd evicts them if it must."""
 ROLLBACK_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.25
@@ -175,8 +176,10 @@ class Rollout:
         async def replace_type(type: str) -> None:
             if type in self._crashing_types and old and old.artifact_ids_of(type) == new.artifact_ids_of(type):
                 await self._replace_crashing_type(type)
-            elif cannot_overlap(type, (new, old)) or (not has_room and await self._must_free_memory(type, new, old)):
+            elif cannot_overlap(type, (new, old)):
                 await self._replace_exclusively(type)
+            elif not has_room and (shortfall := await self._wait_for_memory(type)):
+                await self._replace_without_room(type, shortfall, (new, old))
             else:
                 await self._replace_overlapping(type, spare_count=SPARE_JOBS_MAX if has_room else 1)
 
@@ -190,34 +193,37 @@ class Rollout:
                 if error:
                     raise error
 
-    async def _must_free_memory(self, type: str, new: Release, old: Release | None) -> bool:
-        """Wait while batch jobs hold the memory for a new job. Return whether an old job must stop first.
+    async def _wait_for_memory(self, type: str) -> MemoryShortfall | None:
+        """Wait while batch jobs hold the memory for one more job of a type. Return the shortfall that remains."""
+        deployment = self._deployment
+        overlaps = deployment.old_processes.get(type) and deployment.processes.get(type)
+        if not overlaps or is_system(await self._store.app(deployment.app_id)):
+            return None
+        return await wait_for_memory(
+            lambda: find_shortfall(self._hosts, deployment.app_id, type),
+            lambda reason: self._report_wait_reason(type, f"a build or backup is running; {reason}"),
+            MEMORY_TIMEOUT_S,
+        )
+
+    async def _replace_without_room(
+        self, type: str, shortfall: MemoryShortfall, releases: tuple[Release, Release | None]
+    ) -> None:
+        """Stop old jobs before new ones start.
 
         The only server of a type is never stopped first, so the app's old workers make room for its successor.
         That successor then starts regardless, because the estimate is too high for the fix of a leak.
         """
         deployment = self._deployment
-        old_count = deployment.old_processes.get(type, 0)
-        if not old_count or not deployment.processes.get(type) or is_system(await self._store.app(deployment.app_id)):
-            return False
-        deadline_s, has_reported = clock.monotonic_s() + MEMORY_TIMEOUT_S, False
-        while shortfall := await find_shortfall(self._hosts, deployment.app_id, type):
-            if not shortfall.is_temporary or clock.monotonic_s() >= deadline_s:
-                if old_count > 1 or _is_worker(type, (new, old)):
-                    await self._report_wait_reason(type, f"an old job must stop first, because {shortfall.reason}")
-                    return True
-                for worker in (
-                    name for name, n in deployment.old_processes.items() if n and _is_worker(name, (new, old))
-                ):
-                    await self._report_wait_reason(type, f"{worker} must stop first, because {shortfall.reason}")
-                    await self._set_count(deployment.old_release_id, worker, 0)
-                    await self._wait_down(deployment.old_release_id, worker, 0, must_end=True)
-                return False
-            if not has_reported:
-                await self._report_wait_reason(type, f"a build or backup is running; {shortfall.reason}")
-                has_reported = True
-            await asyncio.sleep(MEMORY_POLL_INTERVAL_S)
-        return False
+        if deployment.old_processes[type] > 1 or _is_worker(type, releases):
+            await self._report_wait_reason(type, f"an old job must stop first, because {shortfall.reason}")
+            await self._replace_exclusively(type)
+            return
+        workers = [name for name, count in deployment.old_processes.items() if count and _is_worker(name, releases)]
+        for worker in workers:
+            await self._report_wait_reason(type, f"{worker} must stop first, because {shortfall.reason}")
+            await self._set_count(deployment.old_release_id, worker, 0)
+            await self._wait_down(deployment.old_release_id, worker, 0, must_end=True)
+        await self._replace_overlapping(type, spare_count=1)
 
     async def _replace_crashing_type(self, type: str) -> None:
         """Replace a crashing type without waiting for it to come up, because a fix may take several config changes."""
@@ -484,10 +490,11 @@ class Rollout:
         """Describe how a new job ended, including the tail of its log."""
         type = job.spec.labels.get("type", "")
         if job.error is not None and job.end_reason == "evicted":
-            return (
-                f"{type} job {job.spec.id} was {job.error.message}\n"
-                f"If the node has no room for two, stop the old job first on each deploy: flynn scale {type}=singleton"
-            )
+            description = f"{type} job {job.spec.id} was {job.error.message}"
+            if self._deployment.old_processes.get(type):
+                hint = f"stop the old job first on each deploy: flynn scale {type}=singleton"
+                description += f"\nIf the node has no room for two, {hint}"
+            return description
         if job.error is not None:
             outcome = f"could not start: {job.error.message} (node {job.host_id})"
         elif job.end_reason == "start-timeout":

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
 
 from controller import tables
 from controller.model.apps import is_system
@@ -13,6 +12,7 @@ from controller.model.releases import Release
 from controller.state.fleet import memory
 from controller.state.fleet.diff import ObservedJob
 from controller.state.fleet.hosts import HostTracker
+from controller.state.fleet.memory import MemoryShortfall
 from controller.state.fleet.observed import claim_of
 from controller.state.fleet.ports import SMALL_APP_PORTS_MAX, port_count
 from controller.state.fleet.translate import ports_of
@@ -53,14 +53,6 @@ async def _has_memory(hosts: HostTracker, host_id: str, jobs: list[ObservedJob],
     job_ids = {job.id for job in jobs}
     used_bytes = sum(job.usage.memory_bytes for job in stats.jobs if job.id in job_ids)
     return used_bytes <= min(AVAILABLE_MEMORY_SHARE * stats.node.memory_available_bytes, stats.node.memory_spare_bytes)
-
-
-@dataclass(frozen=True)
-class MemoryShortfall:
-    """Why one more job may not fit. It `is_temporary` while batch jobs hold memory."""
-
-    reason: str
-    is_temporary: bool
 
 
 async def find_shortfall(hosts: HostTracker, app_id: str, type: str) -> MemoryShortfall | None:

@@ -125,22 +125,21 @@ async def rehearse_together(run: ChangeRun, forks: ForkService, deploys: Sequenc
 
 async def _wait_for_memory(run: ChangeRun, hosts: HostTracker) -> None:
     """Wait until some node can spare the memory of a small fork. Raises `RehearsalFailed`."""
-    deadline_s, has_reported = clock.monotonic_s() + MEMORY_TIMEOUT_S, False
-    while True:
+
+    async def find_shortfall() -> memory.MemoryShortfall | None:
         samples = await memory.read_stats(hosts, list(hosts.by_id))
-        spares_bytes = [stats.node.memory_spare_bytes for stats in samples.values()]
-        if len(spares_bytes) < len(hosts.by_id) or max(spares_bytes, default=MEMORY_MIN_BYTES) >= MEMORY_MIN_BYTES:
-            return
-        reason = (
-            f"it needs {MEMORY_MIN_BYTES // MIB} MiB, and no node can spare more than {max(0, *spares_bytes) // MIB}"
-        )
-        if clock.monotonic_s() >= deadline_s or not any(memory.batch_job_count(hosts, id) for id in samples):
-            hint = "nothing was deployed; free some memory, add a node, or deploy without a rehearsal"
-            raise RehearsalFailed(f"there is too little memory for the rehearsal: {reason}", hint=hint)
-        if not has_reported:
-            run.print(f"Waiting for a build or backup to free memory: {reason}")
-            has_reported = True
-        await asyncio.sleep(1)
+        spare_bytes = max((stats.node.memory_spare_bytes for stats in samples.values()), default=MEMORY_MIN_BYTES)
+        if len(samples) < len(hosts.by_id) or spare_bytes >= MEMORY_MIN_BYTES:
+            return None
+        reason = f"it needs {MEMORY_MIN_BYTES // MIB} MiB, and no node can spare more than {max(0, spare_bytes) // MIB}"
+        return memory.MemoryShortfall(reason, any(memory.batch_job_count(hosts, id) for id in samples))
+
+    async def report(reason: str) -> None:
+        run.print(f"Waiting for a build or backup to free memory: {reason}")
+
+    if shortfall := await memory.wait_for_memory(find_shortfall, report, MEMORY_TIMEOUT_S):
+        hint = "nothing was deployed; free some memory, add a node, or deploy without a rehearsal"
+        raise RehearsalFailed(f"there is too little memory for the rehearsal: {shortfall.reason}", hint=hint)
 
 
 def _conclude(run: ChangeRun, app: App, report: RehearsalReport) -> None:

@@ -3,13 +3,39 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
 
 from controller.state.fleet.hosts import HostTracker
+from discovery import clock
 from discovery.wire.errors import ServiceError
 from hostd.types import TERMINAL_JOB_STATUSES, Stats
 
 STATS_TIMEOUT_S = 1.0
+_POLL_INTERVAL_S = 1.0
+
+
+@dataclass(frozen=True)
+class MemoryShortfall:
+    """Why something may not fit. It `is_temporary` while batch jobs hold memory."""
+
+    reason: str
+    is_temporary: bool
+
+
+async def wait_for_memory(
+    find_shortfall: Callable[[], Awaitable[MemoryShortfall | None]],
+    report: Callable[[str], Awaitable[None]],
+    timeout_s: float,
+) -> MemoryShortfall | None:
+    """Wait while a shortfall is temporary, and return the one that remains. `report` gets the reason of a wait."""
+    deadline_s, shortfall = clock.monotonic_s() + timeout_s, await find_shortfall()
+    if shortfall and shortfall.is_temporary:
+        await report(shortfall.reason)
+    while shortfall and shortfall.is_temporary and clock.monotonic_s() < deadline_s:
+        await asyncio.sleep(_POLL_INTERVAL_S)
+        shortfall = await find_shortfall()
+    return shortfall
 
 
 async def read_stats(hosts: HostTracker, host_ids: Collection[str]) -> dict[str, Stats]:
