@@ -7,7 +7,7 @@ through `buildpack.receive.bundles`. Clients connect through the router's TCP ro
 other deploys through a second port (`buildpack.receive.remote.api`).
 
 Usage: `python3 -m buildpack.receive.daemon [SSH_FD [API_FD] [CLIENT_FD]]`. With file descriptors, as passed by
-`buildpack.receive.activator`, the daemon exits when it is idle. Without them it listens on `PORT` until it is stopped.
+`discovery.kit.activator`, the daemon exits when it is idle. Without them it listens on `PORT` until it is stopped.
 
 Environment (defaults in parentheses):
     SSH_PRIVATE_KEYS: one or more host keys in PEM format.
@@ -36,7 +36,6 @@ import shlex
 import signal
 import socket
 import ssl
-import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
@@ -48,9 +47,8 @@ import asyncssh
 import msgspec
 
 from buildpack.errors import PushRefused, RepositoryMissing
-from buildpack.receive import activator, lfs
+from buildpack.receive import lfs
 from buildpack.receive.access import authorized_app
-from buildpack.receive.activator import CLEANUP_INTERVAL_S
 from buildpack.receive.audit import report_access
 from buildpack.receive.bundles import RENEW_INTERVAL_S, BundleStore, GitLock, StoredChain
 from buildpack.receive.cleanup import StorageCleanup
@@ -78,7 +76,9 @@ from controller.model.errors import AppProtected
 from controller.model.names import parse_app_name
 from discovery import clock
 from discovery.client import Store
+from discovery.kit import activator
 from discovery.kit import logging as wire_logging
+from discovery.kit.activator import CLEANUP_INTERVAL_S
 from discovery.kit.backoff import Backoff
 from discovery.kit.heap import with_heap_trimming
 from discovery.kit.sanitize import escape_controls
@@ -562,13 +562,10 @@ def main() -> None:
     """Run the daemon. It exits with status 0 when it is idle or receives SIGTERM."""
     wire_logging.configure()
     settings = ReceiveSettings.read(os.environ)
-    sockets = [socket.socket(fileno=int(number)) for number in sys.argv[1:]]
-    if not sockets:  # run without the activator
-        settings, sockets = replace(settings, idle_timeout_s=math.inf), activator.listen_all()
-    listeners = [sock for sock in sockets if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)]
-    for listener in listeners:
-        listener.setblocking(False)
-    server = running(settings, listeners[0], sockets[len(listeners) :], *listeners[1:])
+    listeners, clients = activator.inherited_sockets()
+    if not listeners:
+        settings, listeners = replace(settings, idle_timeout_s=math.inf), activator.listen_all()
+    server = running(settings, listeners[0], clients, *listeners[1:])
     asyncio.run(with_heap_trimming(run_until_signal(server)))
 
 

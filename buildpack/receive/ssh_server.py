@@ -19,13 +19,13 @@ import asyncssh
 
 from buildpack.errors import KeyNotAllowed, ProxyHeaderRefused
 from buildpack.receive import proxyheader
-from buildpack.receive.activator import PING_REQUEST_PREFIX, PING_RESPONSE
 from buildpack.receive.audit import report_access
 from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App
 from controller.model.builds import GitAccess
 from controller.model.endpoints.ssh_keys import GET_KEY
 from controller.model.ssh_keys import SshKey
+from discovery.kit.activator import PING_REQUEST_PREFIX, PING_RESPONSE
 from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.errors import NotFound, ServiceError
 

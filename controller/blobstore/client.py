@@ -31,6 +31,8 @@ from discovery.wire.tls.services import ServicePeer
 T = TypeVar("T")
 UPLOAD_TIMEOUT_S = 600.0
 PROBE_TIMEOUT_S = 5.0
+START_TIMEOUT_S = 30.0
+"""How long the only instance may take to respond, because it is started on demand."""
 BUCKET_PROBE_TIMEOUT_S = 60.0
 STALL_TIMEOUT_S = 30.0
 
@@ -59,6 +61,7 @@ class BlobClient:
         self.address = address.rstrip("/")
         self._key = keys.split(",")[0]
         self._pools_by_url: dict[str, HttpClient] | None = None
+        self._probe_timeout_s = START_TIMEOUT_S if len(instances) == 1 else PROBE_TIMEOUT_S
 
     async def __aenter__(self) -> Self:
         self._pools_by_url = {}
@@ -74,7 +77,9 @@ class BlobClient:
         if self._instance_urls:
             return list(self._instance_urls)
         if service := service_of(self.address):
-            return [f"{urlsplit(self.address).scheme}://{host}:{port}" for host, port in await resolve(service)]
+            addresses = await resolve(service)
+            self._probe_timeout_s = START_TIMEOUT_S if len(addresses) == 1 else PROBE_TIMEOUT_S
+            return [f"{urlsplit(self.address).scheme}://{host}:{port}" for host, port in addresses]
         return [self.address] if self.address else []
 
     async def node_addresses(self) -> set[str]:
@@ -105,7 +110,7 @@ class BlobClient:
 
     async def _ping(self, url: str) -> None:
         """Fail fast if an instance is unreachable. An instance on a failed node stays registered for about 15 s."""
-        await self._request(url, "GET", "/ping", timeout_s=PROBE_TIMEOUT_S)
+        await self._request(url, "GET", "/ping", timeout_s=self._probe_timeout_s)
 
     @asynccontextmanager
     async def _connect(self, url: str) -> AsyncIterator[HttpClient]:
@@ -171,7 +176,7 @@ class BlobClient:
 
         async def register(url: str) -> None:
             with contextlib.suppress(Unavailable):  # each blob has a replica on another instance
-                await self._request(url, "POST", f"/temp/{name}/tickets", body=ticket, timeout_s=PROBE_TIMEOUT_S)
+                await self._request(url, "POST", f"/temp/{name}/tickets", body=ticket, timeout_s=self._probe_timeout_s)
 
         await asyncio.gather(*map(register, urls))
         return ticket.token
@@ -202,7 +207,7 @@ class BlobClient:
 
     async def disk_status(self, url: str) -> DiskStatus:
         """Return the identity and free space of an instance's disk."""
-        status: DiskStatus = await self._request(url, "GET", "/disk", into=DiskStatus, timeout_s=PROBE_TIMEOUT_S)
+        status: DiskStatus = await self._request(url, "GET", "/disk", into=DiskStatus, timeout_s=self._probe_timeout_s)
         return status
 
     async def store(self, digest: str, content: AsyncIterator[bytes], *, timeout_s: float) -> None:
@@ -323,8 +328,9 @@ class BlobClient:
 
     async def _has(self, url: str, digest: str) -> bool:
         """Read a blob's first byte. A response to HEAD would not say why the blob cannot be served."""
+        timeout_s = self._probe_timeout_s
         try:
-            async with asyncio.timeout(PROBE_TIMEOUT_S), self._connect(url) as http:
+            async with asyncio.timeout(timeout_s), self._connect(url) as http:
                 async with http.stream("GET", _blob_url_path(digest), headers={"Range": "bytes=0-0"}) as chunks:
                     async for _ in chunks:
                         pass
@@ -333,7 +339,7 @@ class BlobClient:
         except RangeNotSatisfiable:
             pass  # The blob is empty.
         except TimeoutError:
-            raise Unavailable(f"the blob store at {url} did not respond within {PROBE_TIMEOUT_S:g} s") from None
+            raise Unavailable(f"the blob store at {url} did not respond within {timeout_s:g} s") from None
         return True
 
     async def all_digests(self) -> set[str]:

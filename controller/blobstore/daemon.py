@@ -6,6 +6,9 @@ ticket permits one transfer of a temporary blob, or reading the permanent blobs 
 A blob is acknowledged once it is in the S3 bucket, or on two disks if the cluster has two. A client that does not find
 a blob on one instance tries the next. The store refuses content that does not match its digest or would fill the disk.
 
+Under `discovery.kit.activator`, the only instance of a cluster exits when it is idle. With several nodes, the instances
+keep running, because they watch each other's copies.
+
 Environment:
     PORT: the port to listen on.
     BLOBSTORE_KEY: a comma-separated list of accepted keys. The first is sent to other instances.
@@ -27,6 +30,7 @@ import logging
 import math
 import os
 import re
+import signal
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -49,7 +53,9 @@ from controller.blobstore.types import Blob, DiskStatus, NewTicket
 from controller.model.cluster import BlobKey, BucketAccess
 from discovery import clock
 from discovery.client import Store, service_of
+from discovery.kit import activator
 from discovery.kit import logging as wire_logging
+from discovery.kit.health import TaskHealth
 from discovery.kit.heap import with_heap_trimming
 from discovery.kit.supervisor import supervise
 from discovery.wire.acceptor import run_until_signal
@@ -59,10 +65,11 @@ from discovery.wire.http.server import (
     Application,
     Endpoint,
     RequestContext,
+    ServedListener,
     application,
     iter_body,
-    listen_tcp,
     password_of,
+    serve_listener,
 )
 from discovery.wire.tls import identity
 from discovery.wire.tls.contexts import store_context
@@ -85,6 +92,8 @@ TRANSFERS_PER_TICKET_MAX = 2
 STALL_TIMEOUT_S = 30.0
 UPLOAD_STALL_TIMEOUT_S = 300.0
 """The stall timeout of uploads with the key. It is long because git sends nothing while it compresses a bundle."""
+REQUEST_LINGER_S, UPLOAD_LINGER_S = 10.0, 300.0
+"""How long the daemon keeps running after an authorized request, and after an upload. More pushes often follow."""
 _SEND_BUFFER_BYTES = 128 * 1024
 _OCTET_STREAM = "application/octet-stream"
 _RANGE = re.compile(r"bytes=(?P<first>[0-9]{1,15})-(?P<last>[0-9]{0,15})")
@@ -134,6 +143,15 @@ class BlobStore:
         self._downloads = TransferPool(TRANSFERS_MAX, STALL_TIMEOUT_S)
         self._uploads = TransferPool(TRANSFERS_MAX, UPLOAD_STALL_TIMEOUT_S)
         self._ticket_transfers = TransferPool(TRANSFERS_MAX, STALL_TIMEOUT_S)
+        self._linger_until_s = clock.monotonic_s() + REQUEST_LINGER_S
+
+    @property
+    def needed_until_s(self) -> float:
+        """When the daemon may exit at the earliest, on the monotonic clock. Tickets and quotas end with it."""
+        return max(self._linger_until_s, self._tickets.last_deadline_s, self._quotas.paid_off_s)
+
+    def _linger(self, duration_s: float) -> None:
+        self._linger_until_s = max(self._linger_until_s, clock.monotonic_s() + duration_s)
 
     def application(self) -> Application:
         """Create the ASGI application."""
@@ -181,6 +199,7 @@ class BlobStore:
         raw = presented_key.encode("utf-8", "surrogateescape")  # a header may contain arbitrary bytes
         if not any(hmac.compare_digest(raw, key.encode()) for key in self._keys):
             raise Unauthorized("the blob store key is missing or invalid")
+        self._linger(REQUEST_LINGER_S)
         return "key"
 
     async def _authorize_temp(self, request: RequestContext, name: str) -> Ticket | None:
@@ -343,6 +362,7 @@ class BlobStore:
                         buffer.clear()
                 await asyncio.to_thread(upload.write, bytes(buffer))
                 report_progress()
+                self._linger(UPLOAD_LINGER_S)
                 yield upload
 
     async def delete_expired(self) -> None:
@@ -393,9 +413,27 @@ async def _read_blob_keys(store: Store) -> dict[str, BlobKey]:
     return keys.readable or keys.complete()  # An unreadable key must not turn encryption off.
 
 
+async def _exit_if_idle(store: BlobStore, replicator: Replicator, served: ServedListener, health: TaskHealth) -> float:
+    if await replicator.has_work():
+        return CLEANUP_INTERVAL_S
+    # A failing task keeps the daemon running, because its problem would end with the process.
+    if not (health.problems() or served.has_clients() or clock.monotonic_s() < store.needed_until_s):
+        served.stop_accepting()
+        signal.raise_signal(signal.SIGTERM)
+    return REQUEST_LINGER_S / 2
+
+
 @asynccontextmanager
-async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> AsyncIterator[int]:  # noqa: S104
-    """Run the blob store and yield its port. Raises `Invalid` if `BLOBSTORE_KEY` is not set."""
+async def running(
+    environment: Mapping[str, str],
+    host: str = "0.0.0.0",  # noqa: S104
+    inherited_listener: socket.socket | None = None,
+    clients: Sequence[socket.socket] = (),
+) -> AsyncIterator[int]:
+    """Run the blob store and yield its port. Raises `Invalid` if `BLOBSTORE_KEY` is not set.
+
+    With a listener from the activator, it sends SIGTERM to this process when it is idle.
+    """
     keys = [key for key in environment.get("BLOBSTORE_KEY", "").split(",") if key]
     if not keys:
         raise Invalid("BLOBSTORE_KEY is not set")
@@ -409,29 +447,40 @@ async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> Asyn
     app_quota_bytes = int(environment.get("BLOBSTORE_APP_MIB", APP_QUOTA_BYTES // MIB)) * MIB
     port, context = int(environment.get("PORT", "0")), tls.server_context if tls else None
     own_port = port if port and tls and service_of(client.address) else None
-    async with AsyncExitStack() as clients, supervise() as supervisor:
-        replicator, bucket, cluster_store = Replicator(disk, client, own_port), None, None
+    async with AsyncExitStack() as stack, supervise() as supervisor:
+        replicator, bucket, cluster_store = Replicator(disk, client, own_port, was_alone=bool(clients)), None, None
         if store_url := environment.get("STORE_URL"):
-            cluster_store = await clients.enter_async_context(Store(store_url, tls=store_context(environment)))
+            cluster_store = await stack.enter_async_context(Store(store_url, tls=store_context(environment)))
             report_task_failures(supervisor, cluster_store, "blobstore", socket.gethostname())
         if encoded_access:
             from controller.blobstore.s3 import Bucket, BucketDrain, BucketUploader
 
             access = msgspec.json.decode(encoded_access, type=BucketAccess)
             bucket = Bucket(access, partial(_read_blob_keys, cluster_store) if cluster_store else None)
-            replicator = (BucketDrain if access.is_draining else BucketUploader)(disk, client, bucket)
+            replicator = (
+                BucketDrain(disk, client, bucket)
+                if access.is_draining
+                else BucketUploader(disk, client, bucket, own_port)
+            )
         store = BlobStore(disk, replicator, keys, bucket, app_quota_bytes=app_quota_bytes)
         supervisor.every("temporary blobs", CLEANUP_INTERVAL_S, store.delete_expired)
         replicator.start(supervisor)
-        async with listen_tcp(store.application(), host, port, context=context) as port:
-            log.info("blob store listening on port %d", port)
-            yield port
+        listener = stack.enter_context(inherited_listener or activator.listen(host, port))
+        serving = serve_listener(store.application(), listener, context, clients, screen=activator.answer_health_check)
+        async with serving as served:
+            if inherited_listener:
+                supervisor.loop("idle exit", partial(_exit_if_idle, store, replicator, served, supervisor.health))
+            if not clients:
+                log.info("blob store listening on port %d", listener.getsockname()[1])
+            yield listener.getsockname()[1]
 
 
 def main() -> None:
     """Start the daemon."""
     wire_logging.configure()
-    asyncio.run(with_heap_trimming(run_until_signal(running(os.environ))))
+    listeners, clients = activator.inherited_sockets()
+    server = running(os.environ, inherited_listener=listeners[0] if listeners else None, clients=clients)
+    asyncio.run(with_heap_trimming(run_until_signal(server)))
 
 
 if __name__ == "__main__":

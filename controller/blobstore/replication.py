@@ -40,19 +40,32 @@ class Replicator:
 
     `own_port` is this instance's port on its node. With it, a cluster of one node never looks up the instances' ports,
     which would load a DNS library. A node has one disk, which all of its instances share.
+
+    `was_alone` says that this instance has exited earlier because there was no other disk.
     """
 
-    def __init__(self, disk: BlobDisk, client: BlobClient, own_port: int | None = None) -> None:
+    def __init__(
+        self, disk: BlobDisk, client: BlobClient, own_port: int | None = None, *, was_alone: bool = False
+    ) -> None:
         self._own_port = own_port
         self._disk = disk
         self._client = client
         self._never_copied_digests: set[str] = set()
         """Blobs stored while there was no other disk. No offline node has a copy, so `REPAIR_DELAY_S` is skipped."""
         self._first_seen_s: dict[str, float] = {}
-        self._peer_urls: list[str] | None = None
+        self._peer_urls: list[str] | None = [] if was_alone else None
         self._peerless_urls: list[str] | None = None
         """The instances of the last scan, if it found no other disk."""
         self._next_scan_s = 0.0
+
+    async def has_work(self) -> bool:
+        """Return whether the instance must keep running, because it has copies to make or other disks to watch."""
+        try:
+            return (
+                len(await self._client.node_addresses() if self._own_port else await self._client.instance_urls()) > 1
+            )
+        except ServiceError:
+            return True
 
     async def replicate(self, digest: str) -> None:
         """Copy a permanent blob to another disk. Succeed without copying if there is no other disk.

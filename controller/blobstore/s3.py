@@ -382,9 +382,10 @@ async def _verify(chunks: AsyncIterator[bytes], hex_digest: str) -> AsyncIterato
 class BucketUploader(Replicator):
     """Move permanent blobs to the bucket instead of replicating them to another disk."""
 
-    def __init__(self, disk: BlobDisk, client: BlobClient, bucket: Bucket) -> None:
-        super().__init__(disk, client)
+    def __init__(self, disk: BlobDisk, client: BlobClient, bucket: Bucket, own_port: int | None = None) -> None:
+        super().__init__(disk, client, own_port)
         self._bucket = bucket
+        self._is_encrypted = False
         self._move_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._previous_digests: set[str] = set()
 
@@ -392,6 +393,9 @@ class BucketUploader(Replicator):
         """Start moving blobs to the bucket, and encrypting those that an older version left there."""
         super().start(supervisor)
         supervisor.loop("blob encryption", self._encrypt_plaintext, backoff=_CONVERSION_BACKOFF)
+
+    async def has_work(self) -> bool:
+        return not self._is_encrypted or bool(await asyncio.to_thread(self._disk.list)) or await super().has_work()
 
     async def _encrypt_plaintext(self) -> float | None:
         key_id = await self._bucket.current_key_id()
@@ -401,6 +405,7 @@ class BucketUploader(Replicator):
             async with lock:  # Wait for the uploads that began without a key.
                 pass
         await self._bucket.encrypt_plaintext(key_id)
+        self._is_encrypted = True
         return None
 
     async def _copy(self, digest: str, *, bytes_per_s: int = 0) -> None:
@@ -423,6 +428,9 @@ class BucketDrain(Replicator):
     def __init__(self, disk: BlobDisk, client: BlobClient, bucket: Bucket) -> None:
         super().__init__(disk, client)
         self._bucket = bucket
+
+    async def has_work(self) -> bool:
+        return True
 
     async def replicate(self, digest: str) -> None:
         """Copy a permanent blob to another disk, and delete it from the bucket."""

@@ -44,6 +44,11 @@ class TicketRegistry:
     def __init__(self) -> None:
         self._tickets: dict[str, Ticket] = {}
 
+    @property
+    def last_deadline_s(self) -> float:
+        """When the last ticket expires, on the monotonic clock."""
+        return max((ticket.deadline_s for ticket in self._tickets.values()), default=0.0)
+
     def add(self, name: str, spec: NewTicket) -> None:
         """Register a ticket for at most `TTL_MAX_S`. Registering a token again changes nothing."""
         now_s = clock.monotonic_s()

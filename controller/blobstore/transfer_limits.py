@@ -60,6 +60,14 @@ class AppQuotas:
         self._max_bytes = max_bytes
         self._charges: list[tuple[float, str, int]] = []
 
+    @property
+    def paid_off_s(self) -> float:
+        """When the charges may be forgotten without raising any app's average rate, on the monotonic clock."""
+        times_s: dict[str, float] = {}
+        for charged_s, app_id, size_bytes in self._charges:
+            times_s[app_id] = max(times_s.get(app_id, 0.0), charged_s) + QUOTA_WINDOW_S * size_bytes / self._max_bytes
+        return max(times_s.values(), default=0.0)
+
     def charge(self, app_id: str, size_bytes: int) -> None:
         """Charge a blob to the app's quota. Raises `QuotaExceeded` without charging it if it does not fit."""
         now_s = clock.monotonic_s()

@@ -36,6 +36,7 @@ class Acceptor:
         handshakes_max: The limit of concurrent handshakes.
         configure_socket: Sets socket options before the handshake.
         on_connected: Called with the transport after a successful handshake.
+        screen: Called with a TLS client's socket once it is readable. The connection is closed if that returns true.
     """
 
     def __init__(
@@ -47,6 +48,7 @@ class Acceptor:
         *,
         configure_socket: Callable[[socket.socket], None] = lambda _: None,
         on_connected: Callable[[asyncio.Transport], None] = lambda _: None,
+        screen: Callable[[socket.socket], bool] = lambda _: False,
     ) -> None:
         self._listener = listener
         self._context = context
@@ -54,6 +56,7 @@ class Acceptor:
         self._handshakes_max = handshakes_max
         self._configure_socket = configure_socket
         self._on_connected = on_connected
+        self._screen = screen
         self._handshakes: dict[asyncio.Task[None], None] = {}  # Used as an ordered set, oldest first.
         self._unclaimed_sockets: set[socket.socket] = set()
         self._is_accepting = True
@@ -118,7 +121,7 @@ class Acceptor:
 
     async def _handshake(self, connection: socket.socket) -> None:
         deadline_s = asyncio.get_running_loop().time() + HANDSHAKE_TIMEOUT_S
-        if self._context and not await _sends_data(connection, deadline_s):
+        if self._context and (not await _sends_data(connection, deadline_s) or self._screen(connection)):
             return  # The socket is still unclaimed, so it is closed.
         self._unclaimed_sockets.remove(connection)
         try:

@@ -13,11 +13,12 @@ import asyncssh
 import msgspec
 import pytest
 
-from buildpack.receive import activator, daemon
+from buildpack.receive import daemon
 from buildpack.receive.pipeline.types import BuildSettings
 from controller.blobstore import client as blobstore_client
 from controller.blobstore import daemon as blobstore
 from controller.model.ssh_keys import SshKey
+from discovery.kit import activator
 from discovery.wire.http.server import listen_tcp
 from tests.buildpack.fakes import FakeController
 from tests.buildpack.image_chroot import TIMEOUT_S as TIMEOUT_S

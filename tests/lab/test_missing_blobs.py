@@ -7,12 +7,13 @@ from typing import Any
 
 import pytest
 
+from controller.loops.missing_blobs import SINGLE_NODE_CHECK_INTERVAL_S
 from hostd.tables import PROBLEMS
 from tests.lab.snapshots import up_jobs
 from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1500)]
 
 
 def published_problems(node: Machine) -> str:
@@ -26,7 +27,7 @@ def test_missing_blobs_are_reported_with_their_app(node: Machine) -> None:
     node.run("hostd", "exec", up_jobs(node, "blobstore")[0].spec.id, "--", "sh", "-c", "rm -r /data/blobs/sha256/*")
     backup = node.try_run("hostd", "backup", "/root/incomplete.tar.zst")
     assert backup.status == 69, backup.text
-    wait_until("the controller reports the blobs", lambda: published_problems(node), 90)
+    wait_until("the controller reports the blobs", lambda: published_problems(node), SINGLE_NODE_CHECK_INTERVAL_S + 90)
     for report in (backup.text, published_problems(node)):
         assert "the slug of app hello (sha256:" in report
         assert "the git repository of app hello (sha256:" in report

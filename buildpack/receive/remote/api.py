@@ -31,14 +31,10 @@ from controller.blobstore.errors import BlobNotFound, InsufficientStorage, Quota
 from controller.blobstore.types import Blob
 from controller.model.builds import BuildEvent, BuildOutcome, NewBuild, UploadInfo, upload_not_found
 from discovery.kit.sanitize import escape_controls
-from discovery.wire.acceptor import Acceptor
-from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.errors import Internal, ServiceError, Unauthorized
 from discovery.wire.fields import convert_query
 from discovery.wire.http import server
-from discovery.wire.http.protocol import protocol_factory
 from discovery.wire.http.server import Endpoint, RequestContext
-from discovery.wire.keepalive import enable_keepalive
 from discovery.wire.tls.services import TlsFiles
 from discovery.wire.version import VERSION
 
@@ -81,24 +77,13 @@ class BuildApi:
             Endpoint("POST", "/apps/{app}/builds/stored/{digest}", self._build_stored, "Deploy a stored archive"),
         ]
         application = server.application("gitreceive", VERSION, endpoints, self._authorize)
-        limit = ConnectionLimit(CONNECTIONS_MAX, server.FIRST_REQUEST_TIMEOUT_S)
+        context = tls.server_context if tls else None
         with listener:
-            async with protocol_factory(application, limit) as factory, asyncio.TaskGroup() as tasks:
-                acceptor = Acceptor(
-                    listener,
-                    tls.server_context if tls else None,
-                    factory,
-                    CONNECTIONS_MAX,
-                    configure_socket=enable_keepalive,
-                    on_connected=limit.on_opened,
-                )
-                limit.count_connections = lambda: len(factory.connections)
-                self.has_clients = lambda: acceptor.has_pending_handshakes or bool(factory.connections)
-                task = tasks.create_task(acceptor.serve(clients))
-                try:
-                    yield
-                finally:
-                    task.cancel()
+            async with server.serve_listener(
+                application, listener, context, clients, connections_max=CONNECTIONS_MAX
+            ) as served:
+                self.has_clients = served.has_clients
+                yield
 
     async def _authorize(self, request: HTTPConnection) -> None:
         password = (server.password_of(request.headers.get("Authorization", "")) or "").encode()

@@ -566,45 +566,69 @@ async def listen_tcp(
     port: int,
     context: Callable[[], ssl.SSLContext] | None = None,
 ) -> AsyncIterator[int]:
-    """Serve on TCP, with TLS if `context` is given, and yield the bound port.
-
-    Concurrent handshakes and open connections are limited (see `Acceptor` and `ConnectionLimit`). `context` is called
-    for every connection, so certificates and trusted CAs may change. With a `ReloadingContext`, a connection is closed
-    when its client's CA is no longer trusted.
+    """Listen on TCP, serve as `serve_listener` does, and yield the bound port.
 
     Raises:
         OSError: The address is in use or not local.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.create_server((host, port), family=family, backlog=_BACKLOG) as listener:
-        # Accepted sockets inherit TCP_NODELAY. Without it, a response body is sent 40 ms after its head (see
+        async with serve_listener(app, listener, context):
+            yield listener.getsockname()[1]
+
+
+@dataclass(frozen=True)
+class ServedListener:
+    """What a daemon needs to exit when it is idle."""
+
+    has_clients: Callable[[], bool]
+    stop_accepting: Callable[[], None]
+
+
+@asynccontextmanager
+async def serve_listener(
+    app: Application,
+    listener: socket.socket,
+    context: Callable[[], ssl.SSLContext] | None,
+    clients: Sequence[socket.socket] = (),
+    *,
+    connections_max: int = CONNECTIONS_MAX,
+    screen: Callable[[socket.socket], bool] = lambda _: False,
+) -> AsyncIterator[ServedListener]:
+    """Serve a TCP socket, with TLS if `context` is given. `clients` were already accepted from it.
+
+    Concurrent handshakes and open connections are limited (see `Acceptor` and `ConnectionLimit`). `context` is called
+    for every connection, so certificates and trusted CAs may change. With a `ReloadingContext`, a connection is closed
+    when its client's CA is no longer trusted.
+    """
+    listener.setblocking(False)
+    for sock in (listener, *clients):
+        # Accepted sockets inherit both options. Without TCP_NODELAY, a response body is sent 40 ms after its head (see
         # findings/asyncio-*).
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        listener.setblocking(False)
-        enable_keepalive(listener)
-        files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        limit = ConnectionLimit(min(CONNECTIONS_MAX, files_max // 2), FIRST_REQUEST_TIMEOUT_S)
-        # The acceptor ends first. Otherwise a handshake could complete after the factory has closed its connections.
-        async with protocol_factory(app, limit) as factory, asyncio.TaskGroup() as group:
-            limit.count_connections = lambda: len(factory.connections)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        enable_keepalive(sock)
+    files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    limit = ConnectionLimit(min(connections_max, files_max // 2), FIRST_REQUEST_TIMEOUT_S)
 
-            def on_connected(transport: asyncio.Transport) -> None:
-                limit.on_opened(transport)
-                if isinstance(context, ReloadingContext):
-                    context.track(transport)
+    def on_connected(transport: asyncio.Transport) -> None:
+        limit.on_opened(transport)
+        if isinstance(context, ReloadingContext):
+            context.track(transport)
 
-            tasks = [
-                group.create_task(
-                    Acceptor(listener, context, factory, HANDSHAKES_MAX, on_connected=on_connected).serve()
-                )
-            ]
-            if isinstance(context, ReloadingContext):
-                tasks.append(group.create_task(close_distrusted_forever(context)))
-            try:
-                yield listener.getsockname()[1]
-            finally:
-                for task in tasks:
-                    task.cancel()
+    # The acceptor ends first. Otherwise a handshake could complete after the factory has closed its connections.
+    async with protocol_factory(app, limit) as factory, asyncio.TaskGroup() as group:
+        limit.count_connections = lambda: len(factory.connections)
+        acceptor = Acceptor(listener, context, factory, HANDSHAKES_MAX, on_connected=on_connected, screen=screen)
+        tasks = [group.create_task(acceptor.serve(clients))]
+        if isinstance(context, ReloadingContext):
+            tasks.append(group.create_task(close_distrusted_forever(context)))
+        try:
+            yield ServedListener(
+                lambda: acceptor.has_pending_handshakes or bool(factory.connections), acceptor.stop_accepting
+            )
+        finally:
+            for task in tasks:
+                task.cancel()
 
 
 async def close_distrusted_forever(context: ReloadingContext) -> None:

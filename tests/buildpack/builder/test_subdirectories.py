@@ -13,9 +13,10 @@ import pytest
 
 from buildpack.builder import launcher, source
 from buildpack.builder.errors import BuildError
-from buildpack.receive import activator, daemon
+from buildpack.receive import daemon
 from buildpack.receive.repositories import Repositories
 from controller.model.releases import Release
+from discovery.kit import activator
 from tests.buildpack.conftest import Git, GitTestCluster, GitTestServer
 
 

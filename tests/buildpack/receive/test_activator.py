@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from buildpack.receive import activator
+from discovery.kit import activator
 from discovery.wire.acceptor import Acceptor
 from hostd.jobs.health import probe
 from hostd.types import HealthCheck
@@ -62,7 +62,7 @@ async def job(server: GitTestServer, cluster: GitTestCluster, tmp_path: Path) ->
         "GIT_DATA": str(tmp_path / "activated"),
         "TMPDIR": str(tmp_path),
     }
-    command = (sys.executable, "-m", "buildpack.receive.activator")
+    command = (sys.executable, "-m", "discovery.kit.activator", "buildpack.receive.daemon")
     process = await asyncio.create_subprocess_exec(*command, env=environment, start_new_session=True)
     try:
         activator_job = ActivatorJob(process, replace(server, port=port))

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from buildpack.errors import PushOvertaken
-from buildpack.receive import activator, bundles, daemon
+from buildpack.receive import bundles, daemon
 from buildpack.receive.bundles import BundleStore, GitLock, StoredChain
 from buildpack.receive.cleanup import StorageCleanup
 from buildpack.receive.repositories import Repositories
@@ -25,6 +25,7 @@ from controller.model.apps import Bundle, BundleChain
 from controller.state.store import ControllerStore
 from controller.tables import BLOB_RETENTION
 from discovery.client import Store
+from discovery.kit import activator
 from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Git, GitTestCluster, GitTestServer
 from tests.buildpack.fakes import wait_for_build_output
 from tests.controller.blobstore.cluster import BLOBSTORE_URL, BlobStoreCluster

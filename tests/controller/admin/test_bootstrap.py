@@ -305,10 +305,8 @@ async def test_failed_step_is_reported_and_the_next_run_resumes(
     manifest: BootstrapManifest,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    broken_manifest = msgspec.json.decode(
-        msgspec.json.encode(manifest).replace(b'"controller.blobstore.daemon"', b'"x"'), type=BootstrapManifest
-    )
-    text = msgspec.json.encode(broken_manifest).replace(b'["python3","-m","x"]', b'["launch-error"]')
+    args = b'["python3","-m","discovery.kit.activator","controller.blobstore.daemon"]'
+    text = msgspec.json.encode(manifest).replace(args, b'["launch-error"]')
     with pytest.raises(StepFailed, match="blobstore was not up"):
         await run_bootstrap(discovery, parse_manifest(text))
     assert re.search(r"deploy-app blobstore error: blobstore was not up.*no layer", capsys.readouterr().out)

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from buildpack.receive import activator, daemon
+from buildpack.receive import daemon
 from buildpack.receive.bundles import BundleStore
 from buildpack.receive.cleanup import StorageCleanup
 from buildpack.receive.pipeline.layers import DependencyRecord
@@ -30,6 +30,7 @@ from controller.model.builds import BuildEvent, NewBuild
 from controller.model.releases import Artifact, NewRelease
 from controller.state.builds import BUILD_SERVICE
 from discovery.client import Services
+from discovery.kit import activator
 from discovery.kit.health import TaskHealth
 from discovery.kit.supervisor import supervise
 from discovery.kit.table import Table

@@ -1,12 +1,12 @@
-"""Socket activator: hold git-receive's port and run the daemon only on demand, like an inetd(8) `wait` service.
+"""Socket activator: hold a daemon's ports and run the daemon only on demand, like an inetd(8) `wait` service.
 
-Most nodes receive no push for days, and git-receive is the platform's largest daemon. The activator starts it when a
-client connects or a cleanup is due, and passes it the listening socket. The daemon exits when it is idle.
+The activator starts the daemon when a client connects or a cleanup is due. The daemon's arguments are the descriptors
+of the listening sockets, and of a client that was already accepted. It exits with status 0 when it is idle.
 
 The activator answers hostd's health check only while the daemon is not running, so a hung daemon is detected. If the
 daemon fails, the activator exits with the same status.
 
-Usage: `python3 -m buildpack.receive.activator`, with `PORT` set for SSH and optionally `PORT_1` for the HTTPS API.
+Usage: `python3 -m discovery.kit.activator MODULE`, with `PORT` and optionally `PORT_1` set.
 Imports are kept minimal to save memory.
 """
 
@@ -36,7 +36,7 @@ def listen(host: str = "", port: int | None = None) -> socket.socket:
 
 
 def listen_all() -> list[socket.socket]:
-    """Return the listening socket for SSH, followed by the one for the API if `PORT_1` is set."""
+    """Return the listening socket for `PORT`, followed by the one for `PORT_1` if that is set."""
     return [listen(), *([listen(port=int(os.environ["PORT_1"]))] if "PORT_1" in os.environ else [])]
 
 
@@ -57,26 +57,39 @@ def wait_for_client(listeners: list[socket.socket], timeout_s: float) -> list[so
 
 
 def _needs_daemon(client: socket.socket) -> bool:
-    """Return whether the peer is a git or API client. Answer it if it is a health check."""
     if not select.select([client], [], [], _FIRST_BYTES_TIMEOUT_S)[0]:
-        return True  # the client is waiting for the SSH banner
+        return True  # the client is waiting for the server to speak first
+    return not answer_health_check(client)
+
+
+def answer_health_check(client: socket.socket) -> bool:
+    """Return whether a readable connection needs nothing more: it has ended, or is a health check, now answered."""
     try:
         first_bytes = client.recv(len(PING_REQUEST_PREFIX), socket.MSG_PEEK)
         if first_bytes != PING_REQUEST_PREFIX:
-            return bool(first_bytes)
+            return not first_bytes
         client.recv(4096)  # closing with unread data would reset the connection
         client.send(PING_RESPONSE)
     except OSError:
         pass
-    return False
+    return True
 
 
-def run_daemon(listeners: list[socket.socket], clients: list[socket.socket]) -> int:
-    """Run git-receive, handing over `clients`. Return its exit status, or 128 + N if signal N killed it."""
+def inherited_sockets() -> tuple[list[socket.socket], list[socket.socket]]:
+    """Return the listeners and the clients that the activator has passed to this daemon. Both are empty without it."""
+    sockets = [socket.socket(fileno=int(number)) for number in sys.argv[1:]]
+    listeners = [sock for sock in sockets if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)]
+    for listener in listeners:
+        listener.setblocking(False)
+    return listeners, sockets[len(listeners) :]
+
+
+def run_daemon(module: str, listeners: list[socket.socket], clients: list[socket.socket]) -> int:
+    """Run the daemon, handing over `clients`. Return its exit status, or 128 + N if signal N killed it."""
     for sock in (*listeners, *clients):
         sock.set_inheritable(True)
     descriptors = [str(sock.fileno()) for sock in (*listeners, *clients)]
-    pid = os.posix_spawn(sys.executable, [sys.executable, "-m", "buildpack.receive.daemon", *descriptors], os.environ)
+    pid = os.posix_spawn(sys.executable, [sys.executable, "-m", module, *descriptors], os.environ)
     try:
         for client in clients:
             client.close()
@@ -89,12 +102,12 @@ def run_daemon(listeners: list[socket.socket], clients: list[socket.socket]) -> 
 
 
 def main() -> int:
-    """Run git-receive once at startup, so that a broken one fails its deployment, and afterwards on demand."""
+    """Run the daemon once at startup, so that a broken one fails its deployment, and afterwards on demand."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     listeners = listen_all()
     clients: list[socket.socket] = []
     next_cleanup_s = 0.0
-    while not (status := run_daemon(listeners, clients)):
+    while not (status := run_daemon(sys.argv[1], listeners, clients)):
         if not clients:  # only a run without clients cleans up, so clients cannot postpone the cleanup
             next_cleanup_s = time.monotonic() + CLEANUP_INTERVAL_S
         clients = wait_for_client(listeners, next_cleanup_s - time.monotonic())
