@@ -1,5 +1,7 @@
 """The main process of a member's job: run the server, apply its configuration, report its state and take backups.
 
+An agent with nothing to do hands over to `controller.appliances.idle`, which later executes it again with one argument.
+
 Environment variables: FLYNN_APP_ID (the appliance), MEMBER, MEMORY_BYTES, PORT_i, and STORE_URL with its files.
 """
 
@@ -9,10 +11,11 @@ import asyncio
 import dataclasses
 import errno
 import logging
+import math
 import os
 import shutil
 import signal
-import tempfile
+import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -22,6 +25,8 @@ import msgspec
 
 from controller import tables
 from controller.appliances import store_keys
+from controller.appliances.handover import Handover, WatchedRange, go_idle, read_range, resume
+from controller.appliances.idle import probe_disk, used_percent
 from controller.appliances.primary import PrimaryTasks
 from controller.appliances.providers.base import RUN_DIR, URGENT_BACKOFF, LocalMember, Provider
 from controller.appliances.providers.registry import server_provider
@@ -46,13 +51,17 @@ from discovery.kit.supervisor import Supervisor, supervise
 from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.tls.contexts import client_context
 from hostd.limits import LIMIT_CHECK_INTERVAL_S, relevant_count
-from hostd.tables import STANDBYS
+from hostd.tables import PRIMARIES, STANDBYS
 
 log = logging.getLogger(__name__)
 DATA_DIR = Path("/data")
 REPLICATED_HEARTBEAT_TTL_S, SINGLE_HEARTBEAT_TTL_S = 3, 10
 """The heartbeat is renewed four times per TTL. Its expiry starts a failover, if there are other members."""
 DISK_CHECK_INTERVAL_S = 10.0
+QUIET_S = 10.0
+"""How long a member's keys must stay unchanged before its agent goes idle."""
+IDLE_MIN_S, IDLE_MAX_S = 30.0, 3600.0
+_IDLE_VOLUME_PERCENT_MAX = 90
 _DISK_FULL_THRESHOLD_BYTES = 1024 * 1024
 _STORE_TIMEOUT_S = 2.0
 _REPORT_REPAIR_INTERVAL_S = 60.0
@@ -61,16 +70,19 @@ _REPORT_REPAIR_INTERVAL_S = 60.0
 class MemberAgent:
     """The tasks of one member."""
 
-    def __init__(self, member: LocalMember, job_id: str) -> None:
+    def __init__(self, member: LocalMember, job_id: str, resumed: Handover | None = None) -> None:
         self._member = member
         self._job_id = job_id
         self._provider = server_provider(member.config.provider)
         self._volume_used_percent = 0
         self._write_failures: tuple[WriteFailure, ...] = ()
         self._session_usage: tuple[SessionUsage, ...] = ()
-        self._lease = 0
-        self._published: MemberReport | None = None
+        self._lease = resumed.lease if resumed else 0
+        self._published = resumed.report if resumed else None
         self._published_s = 0.0
+        self._resumed_statuses = resumed.statuses if resumed else {}
+        self._resuming_until_s = clock.monotonic_s() + SINGLE_HEARTBEAT_TTL_S if resumed else -math.inf
+        self._primary_tasks: PrimaryTasks | None = None
 
     async def run(self) -> None:
         """Run until cancelled, or until the server, its disks or its address fail. Only a new job can fix those.
@@ -81,6 +93,43 @@ class MemberAgent:
             group.create_task(self._supervise_tasks(), name="tasks")
             group.create_task(self._check_disks(), name="disks")
             await self._provider.serve(self._member)
+
+    async def idle_when_possible(self) -> None:
+        """Replace this process with `controller.appliances.idle` once it has nothing to do."""
+        member = self._member
+        previous_ranges: tuple[WatchedRange, ...] = ()
+        prefixes = (store_keys.appliance_prefix(member.config.id), PRIMARIES.key(f"{member.config.name}/"))
+        while True:
+            await asyncio.sleep(QUIET_S)
+            ranges: tuple[WatchedRange, ...] = ()
+            with suppress(ServiceError):
+                if self._handover(ranges):
+                    ranges = tuple([await read_range(member.store, prefix) for prefix in prefixes])
+            if ranges and ranges == previous_ranges and (handover := self._handover(ranges)):
+                go_idle(handover)
+            previous_ranges = ranges
+
+    def _handover(self, ranges: tuple[WatchedRange, ...]) -> Handover | None:
+        member, tasks, report = self._member, self._primary_tasks, self._published
+        if tasks is None or report != self._report() or len(member.config.members) > 1:
+            return None
+        has_fault = member.health.has_failures or self._write_failures or self._session_usage
+        duration_s, server = min(tasks.idle_duration_s(), IDLE_MAX_S), self._provider.idle_server(member)
+        if has_fault or self._volume_used_percent > _IDLE_VOLUME_PERCENT_MAX or duration_s < IDLE_MIN_S or not server:
+            return None
+        return Handover(
+            server=server,
+            duration_s=duration_s,
+            lease=self._lease,
+            report=self._report(),
+            watched_ranges=ranges,
+            data_dir=str(member.data_dir),
+            run_dir=str(member.run_dir),
+            config=member.config,
+            has_database_records=member.has_database_records,
+            statuses=tasks.statuses,
+            admin_password=member.admin_password,
+        )
 
     async def _supervise_tasks(self) -> None:
         member = self._member
@@ -110,8 +159,22 @@ class MemberAgent:
         except LeaseNotFound:
             self._lease, self._published = 0, None
         self._lease = self._lease or await store.lease_grant(ttl_s)
+        if member.role == "starting" and self._published and clock.monotonic_s() < self._resuming_until_s:
+            return ttl_s / 4  # The server has not stopped, and the provider is about to take it over.
+        report = self._report()
+        if report != self._published or clock.monotonic_s() - self._published_s >= _REPORT_REPAIR_INTERVAL_S:
+            self._published = None  # The outcome of a failed write is unknown.
+            name = f"{member.config.id}/members/{member.number}"
+            await tables.MEMBER_REPORTS.put(store, name, report, lease=self._lease)
+            if has_urgent_failover:
+                await self._announce_standby(is_standby=report.role == "standby")
+            self._published, self._published_s = report, clock.monotonic_s()
+        return ttl_s / 4
+
+    def _report(self) -> MemberReport:
+        member = self._member
         secrets_revision = member.secrets_revision if self._provider.uses_secrets else member.config.secrets.revision
-        report = MemberReport(
+        return MemberReport(
             job_id=self._job_id,
             role=member.role,
             secrets_revision=secrets_revision or msgspec.UNSET,
@@ -122,14 +185,6 @@ class MemberAgent:
             requires_standby=member.requires_standby,
             failing_tasks=tuple(failure.task for failure in member.health.problems()) or msgspec.UNSET,
         )
-        if report != self._published or clock.monotonic_s() - self._published_s >= _REPORT_REPAIR_INTERVAL_S:
-            self._published = None  # The outcome of a failed write is unknown.
-            name = f"{member.config.id}/members/{member.number}"
-            await tables.MEMBER_REPORTS.put(store, name, report, lease=self._lease)
-            if has_urgent_failover:
-                await self._announce_standby(is_standby=report.role == "standby")
-            self._published, self._published_s = report, clock.monotonic_s()
-        return ttl_s / 4
 
     async def _announce_standby(self, *, is_standby: bool) -> None:
         """Offer this member for read-only sessions for as long as it streams and its heartbeat lasts."""
@@ -148,11 +203,10 @@ class MemberAgent:
         """
         member = self._member
         while True:
-            usage = shutil.disk_usage(member.data_dir)
-            self._volume_used_percent = 100 * usage.used // (usage.used + usage.free)
+            self._volume_used_percent = used_percent(member.data_dir)
             for directory in (member.run_dir, member.data_dir):
                 try:
-                    await asyncio.to_thread(_write_probe, directory)
+                    await asyncio.to_thread(probe_disk, directory)
                 except OSError as error:
                     if error.errno != errno.ENOSPC or shutil.disk_usage(directory).free > _DISK_FULL_THRESHOLD_BYTES:
                         raise Conflict(
@@ -164,14 +218,17 @@ class MemberAgent:
         member = self._member
         while True:
             await member.notifier.wait_until(lambda: member.role == "primary", None)
-            log.info("this member is the primary")
+            if clock.monotonic_s() >= self._resuming_until_s:
+                log.info("this member is the primary")
             async with supervise(member.health) as supervisor:
-                PrimaryTasks(member, self._provider, self._job_id).start(supervisor)
+                self._primary_tasks = PrimaryTasks(member, self._provider, self._job_id, self._resumed_statuses)
+                self._primary_tasks.start(supervisor)
                 if isinstance(self._provider, Provider):
                     supervisor.loop("write probe", partial(self._probe_write, self._provider))
                     supervisor.loop("session count", partial(self._count_sessions, self._provider))
                 await member.notifier.wait_until(lambda: member.role != "primary", None)
             self._write_failures, self._session_usage = (), ()
+            self._primary_tasks, self._resumed_statuses = None, {}
 
     async def _count_sessions(self, provider: Provider) -> float:
         """Note the limits that are nearly reached. The write probe reports a full or failing server as an outage."""
@@ -189,12 +246,6 @@ class MemberAgent:
             self._write_failures = failures
             self._member.notifier.notify()  # sends the heartbeat
         return PROBE_RETRY_DELAY_S if any(not item.database for item in failures) else PROBE_INTERVAL_S
-
-
-def _write_probe(directory: Path) -> None:
-    with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
-        file.write(b"probe")
-        os.fsync(file.fileno())
 
 
 def _follow_config(
@@ -233,15 +284,19 @@ async def _wait_for_membership(store: Store, appliance_id: str, number: int) -> 
         return await listings.get()
 
 
-async def serve(env: Mapping[str, str]) -> None:
+async def serve(env: Mapping[str, str], resumed: Handover | None = None) -> None:
     """Run the member until SIGTERM."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
     tls = client_context(env["STORE_CERT"], env["STORE_KEY"], Path(env["STORE_CA"]).read_text(encoding="ascii"))
     async with Store(env["STORE_URL"], tls=tls, timeout_s=_STORE_TIMEOUT_S) as store:
         number = int(env["MEMBER"])
-        config, has_database_records = await _wait_for_membership(store, env["FLYNN_APP_ID"], number)
+        if resumed:
+            config, has_database_records = resumed.config, resumed.has_database_records
+        else:
+            config, has_database_records = await _wait_for_membership(store, env["FLYNN_APP_ID"], number)
         member = LocalMember(
             number=number,
             config=config,
@@ -255,21 +310,32 @@ async def serve(env: Mapping[str, str]) -> None:
             # A deleted server runs for a moment longer, and must not write its keys again. An election replaces this.
             primary_guards=[compare_exists(store_keys.config_key(config.id))],
         )
-        await MemberAgent(member, env["HOSTNAME"]).run()
+        if resumed:
+            member.resumed_server, member.admin_password = resumed.server, resumed.admin_password
+        agent = MemberAgent(member, env["HOSTNAME"], resumed)
+        async with supervise(member.health) as supervisor:
+            supervisor.start("idle check", agent.idle_when_possible)
+            await agent.run()
 
 
-def main() -> int:
-    """Take ownership of the volume, drop root privileges, and run the member."""
-    configure()
+def _drop_privileges() -> None:
     if DATA_DIR.stat().st_uid != JOB_UID:
         os.chown(DATA_DIR, JOB_UID, JOB_UID)
     os.setgroups([])
     os.setuid(JOB_UID)
     os.umask(0o077)
     RUN_DIR.mkdir()
+
+
+def main() -> int:
+    """Take ownership of the volume and drop root privileges, or resume an idle member. Then run the member."""
+    configure()
+    resumed = resume(int(sys.argv[1])) if sys.argv[1:] else None
+    if not resumed:
+        _drop_privileges()
     status = 0
     try:
-        asyncio.run(with_heap_trimming(serve(os.environ)))
+        asyncio.run(with_heap_trimming(serve(os.environ, resumed)))
     except* asyncio.CancelledError:
         log.info("stopped")
     except* ServiceError as errors:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import math
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -59,15 +61,28 @@ def is_hourly_backup_due(history: BackupHistory, now_s: float) -> bool:
 class PrimaryTasks:
     """The tasks that run for as long as a member is the primary."""
 
-    def __init__(self, member: LocalMember, provider: ServerProvider, job_id: str) -> None:
+    def __init__(
+        self, member: LocalMember, provider: ServerProvider, job_id: str, statuses: Mapping[str, DatabaseStatus] = {}
+    ) -> None:
         self._member = member
         self._provider = provider
         self._job_id = job_id
-        self._statuses: dict[str, DatabaseStatus] = {}
+        self.statuses = dict(statuses)
         self._has_owner_logins = member.config.has_owner_logins
         self._history: BackupHistory | None = None
         self._served_request: tuple[RepositoryAccess | None, str] | None = None
         self._backup_retry_delay_s = RETRY_DELAY_S
+        self._next_backup_check_s = -math.inf
+
+    def idle_duration_s(self) -> float:
+        """Return how long the tasks have nothing to do, unless the configuration changes. It is 0 while they work."""
+        config = self._member.config
+        if self.statuses != {item.name: DatabaseStatus(digest=database_digest(item)) for item in config.databases}:
+            return 0
+        if not isinstance(self._provider, Provider):
+            return math.inf
+        is_served = self._served_request == (config.repository, config.backup_request)
+        return max(0, self._next_backup_check_s - clock.monotonic_s()) if is_served else 0
 
     def start(self, supervisor: Supervisor) -> None:
         """Start the tasks. The nodes watch the key in which the announcement keeps this job's ID."""
@@ -111,8 +126,8 @@ class PrimaryTasks:
     async def _apply_databases(self) -> float:
         databases = self._member.config.databases
         if self._has_owner_logins != self._member.config.has_owner_logins:
-            self._has_owner_logins, self._statuses = self._member.config.has_owner_logins, {}
-        self._statuses = statuses = {item.name: self._statuses.get(item.name, DatabaseStatus()) for item in databases}
+            self._has_owner_logins, self.statuses = self._member.config.has_owner_logins, {}
+        self.statuses = statuses = {item.name: self.statuses.get(item.name, DatabaseStatus()) for item in databases}
         for database in databases:
             if statuses[database.name].digest == (digest := database_digest(database)):
                 continue
@@ -128,12 +143,12 @@ class PrimaryTasks:
     async def _publish_statuses(self) -> None:
         member, has_records = self._member, self._member.has_database_records
         prefix = f"{member.config.id}/database_reports/"
-        reports = {prefix + name: status for name, status in self._statuses.items() if has_records}
+        reports = {prefix + name: status for name, status in self.statuses.items() if has_records}
         stored = await tables.DATABASE_REPORTS.list(member.store, prefix)
         for name in sorted({*reports, *stored.readable, *stored.unreadable}):
             if name in stored.unreadable or reports.get(name) != stored.readable.get(name):
                 await self._publish(tables.DATABASE_REPORTS, name, reports.get(name))
-        combined = None if has_records else self._statuses
+        combined = None if has_records else self.statuses
         await self._publish(tables.DATABASE_STATUSES, f"{member.config.id}/databases", combined)
 
     def _wake_backups_on_request(self) -> None:
@@ -143,6 +158,7 @@ class PrimaryTasks:
     async def _back_up(self, provider: Provider) -> float | None:
         config, name = self._member.config, f"{self._member.config.id}/backups"
         self._served_request = (config.repository, config.backup_request)
+        self._next_backup_check_s = math.inf if config.repository is None else -math.inf
         if config.repository is None:
             return None
         if self._history is None:
@@ -156,6 +172,7 @@ class PrimaryTasks:
         await self._publish(tables.BACKUP_HISTORIES, name, replace(self._history, earlier_windows=msgspec.UNSET))
         if not self._history.error:
             self._backup_retry_delay_s = RETRY_DELAY_S
+            self._next_backup_check_s = clock.monotonic_s() + HISTORY_INTERVAL_S
             return HISTORY_INTERVAL_S
         delay_s = self._backup_retry_delay_s
         self._backup_retry_delay_s = min(2 * delay_s, BACKUP_RETRY_DELAY_MAX_S)

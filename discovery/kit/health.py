@@ -53,6 +53,11 @@ class TaskHealth:
         """Call `listener` whenever `problems` has changed. It must not raise."""
         self._listeners.append(listener)
 
+    @property
+    def has_failures(self) -> bool:
+        """Whether the last pass of any task has failed, even if that is not a problem yet."""
+        return bool(self._failures)
+
     def problems(self) -> list[TaskFailure]:
         """Return the failures that persist, sorted by task and key."""
         return [failure for _, failure in sorted(self._failures.items()) if failure.is_problem]

@@ -11,9 +11,11 @@ import asyncio
 import contextlib
 import io
 import logging
+import math
 import os
 import re
 import shutil
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -21,13 +23,14 @@ from typing import NoReturn, cast
 
 import asyncssh
 
-from controller.appliances.providers.base import LocalMember, ServerProvider
+from controller.appliances.providers.base import IdleServer, LocalMember, ServerProvider
 from controller.appliances.providers.commands import sync_path
 from controller.appliances.providers.copy_set import CopyElection, PrimaryTerm
 from controller.appliances.providers.mirroring import REPOSITORY_NAME, STREAM_ERRORS, MirrorReceiver, MirrorSender
 from controller.appliances.providers.restic import NO_SPACE_ERROR
 from controller.model.errors import EngineFailed
 from controller.model.resources import BACKUP_PROVIDER, CopySet, Database
+from discovery import clock
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import ServiceError
@@ -37,6 +40,8 @@ log = logging.getLogger(__name__)
 _RETRY_BACKOFF = Backoff(min_s=0.25, max_s=5.0)
 UNAUTHENTICATED_CONNS_MAX = 64
 LOGIN_TIMEOUT_S = 20.0
+LINGER_S = 45.0
+"""How long the server stays loaded after its last client. A database with writes archives its WAL every 30 s."""
 SHARED_FRACTION = 0.8
 """Once this much of the volume is used, each repository is limited to an equal share of that amount."""
 _METADATA_PATH = re.compile(rb"/?(gen-\w+/)?((locks|index)/[^/]+|pgbackrest/\w+/\w+/\w+\.info[\w.]*)")
@@ -62,10 +67,19 @@ class BackupStoreProvider(ServerProvider):
         """The keys that may log in, by repository."""
         self.connections: list[BackupStoreConnection] = []
         """Oldest first."""
+        self.last_client_s = -math.inf
+        self._resumed_socket: socket.socket | None = None
         self._term: PrimaryTerm | None = None
         self._listener: asyncssh.SSHAcceptor | None = None
 
+    def idle_server(self, member: LocalMember) -> IdleServer | None:
+        if not self._listener or self.connections or clock.monotonic_s() - self.last_client_s < LINGER_S:
+            return None
+        return IdleServer(listener_fd=self._listener.sockets[0].fileno())
+
     async def serve(self, member: LocalMember) -> None:
+        if member.resumed_server:
+            self._resumed_socket = socket.socket(fileno=member.resumed_server.listener_fd)
         async with supervise(member.health) as supervisor:
             election = CopyElection(member, supervisor)
             member.loop(supervisor, "host key", partial(self._load_host_key, member))
@@ -119,9 +133,9 @@ class BackupStoreProvider(ServerProvider):
                 # On a full volume, the other repositories must still be served. The agent retries and reports this.
                 with contextlib.suppress(EngineFailed):
                     await self.ensure_database(member, database)
+        listener, self._resumed_socket = self._resumed_socket or socket.create_server(("", member.ports[0])), None
         return await asyncssh.listen(
-            "0.0.0.0",  # noqa: S104 — the job's own network namespace
-            member.ports[0],
+            sock=listener,
             config=None,
             server_factory=lambda: BackupStoreConnection(self, member, term),
             sftp_factory=lambda channel: RepositorySftpServer(channel, member.data_dir),
@@ -133,7 +147,6 @@ class BackupStoreProvider(ServerProvider):
             allow_pty=False,
             agent_forwarding=False,
             gss_host=None,
-            reuse_address=True,
             server_version="hostd",
         )
 
@@ -251,6 +264,7 @@ class BackupStoreConnection(asyncssh.SSHServer):
     def connection_lost(self, exc: Exception | None) -> None:
         if self in self._provider.connections:
             self._provider.connections.remove(self)
+            self._provider.last_client_s = clock.monotonic_s()
 
     def public_key_auth_supported(self) -> bool:
         return True

@@ -8,12 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import ClassVar, NoReturn
 
+import msgspec
+
+from controller.appliances.providers.commands import ResumedProcess
 from controller.model.errors import EngineFailed
 from controller.model.rehearsals import TableImpact
 from controller.model.resources import (
@@ -41,6 +45,18 @@ RUN_DIR = Path("/tmp/member")
 RETRY_BACKOFF = Backoff(min_s=2.0)
 URGENT_BACKOFF = Backoff(min_s=0.25, max_s=0.25)
 """For the writes on which a failover depends."""
+
+
+class IdleServer(msgspec.Struct, frozen=True, kw_only=True):
+    """What keeps running while the agent is idle: a child process, or else only a listening socket.
+
+    The probe is a command that succeeds without output for as long as the agent would have nothing to report.
+    """
+
+    pid: int = 0
+    listener_fd: int = -1
+    probe_args: tuple[str, ...] = ()
+    probe_env: dict[str, str] = {}
 
 
 @dataclass(kw_only=True)
@@ -73,6 +89,10 @@ class LocalMember:
     health: TaskHealth = field(default_factory=TaskHealth)
     has_database_records: bool = False
     """Whether each database has its own record in the store, and therefore needs its own report."""
+    admin_password: str = field(default_factory=lambda: secrets.token_hex(24), repr=False)
+    """For an engine whose administrator needs one. Only the agent uses it, so it is never stored."""
+    resumed_server: IdleServer | None = None
+    """The server that `serve` must take over, if the agent has been idle."""
 
     def loop(
         self,
@@ -112,6 +132,10 @@ class ServerProvider(ABC):
     @abstractmethod
     async def ensure_database(self, member: LocalMember, database: Database) -> None:
         """Make a database and its logins match `database`, and end the sessions of other logins. Idempotent."""
+
+    def idle_server(self, member: LocalMember) -> IdleServer | None:
+        """Return what must keep running while a sole member's agent is idle, or `None` if it needs the agent."""
+        return None
 
 
 class Provider(ServerProvider):
@@ -243,6 +267,6 @@ async def pipe_between(write: Callable[[int], Awaitable[None]], read: Callable[[
     await run_all(run_and_close(write, write_fd), run_and_close(read, read_fd))
 
 
-async def wait_for_exit(process: asyncio.subprocess.Process, name: str) -> NoReturn:
+async def wait_for_exit(process: asyncio.subprocess.Process | ResumedProcess, name: str) -> NoReturn:
     """Wait for a server that is not expected to exit. Raises `EngineFailed`."""
     raise EngineFailed(f"{name} exited with status {await process.wait()}")

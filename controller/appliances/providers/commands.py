@@ -8,7 +8,7 @@ import os
 import signal
 from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from controller.model.errors import EngineFailed
 from discovery.wire.errors import ServiceError
@@ -46,6 +46,30 @@ async def running_process(
             with contextlib.suppress(ProcessLookupError):
                 process.send_signal(stop_signal)
             await process.wait()
+
+
+class ResumedProcess:
+    """A server that this process started before it executed another program. Leaving the context stops it cleanly."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+
+    async def __aenter__(self) -> Self:
+        self._exit = asyncio.get_running_loop().run_in_executor(None, self._reap)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        if not self._exit.done():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGTERM)
+            await self.wait()
+
+    async def wait(self) -> int:
+        """Return the exit status, as `asyncio.subprocess.Process.wait` does."""
+        return await asyncio.shield(self._exit)
+
+    def _reap(self) -> int:
+        return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
 
 
 async def run_program(

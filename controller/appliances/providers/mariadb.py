@@ -23,8 +23,14 @@ from pathlib import Path
 from typing import NoReturn
 from urllib.parse import parse_qsl, unquote
 
-from controller.appliances.providers.base import COPY_FINISHED, COPY_STARTED, LocalMember, wait_for_exit
-from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, engine_env, run_program, running_process
+from controller.appliances.providers.base import COPY_FINISHED, COPY_STARTED, IdleServer, LocalMember, wait_for_exit
+from controller.appliances.providers.commands import (
+    TRANSFER_TIMEOUT_S,
+    ResumedProcess,
+    engine_env,
+    run_program,
+    running_process,
+)
 from controller.appliances.providers.mariadb_dump import MARKER_DATABASE, adapt_dump, backup_marker, without_definer
 from controller.appliances.providers.snapshots import (
     SnapshotProvider,
@@ -41,6 +47,7 @@ from controller.model.errors import EngineFailed
 from controller.model.resources import Database, Login, SessionUsage, WriteFailure
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Conflict, Invalid
+from hostd.limits import CLEAR_PERCENT
 from hostd.types import MIB
 
 log = logging.getLogger(__name__)
@@ -58,6 +65,7 @@ WHERE variable_name = 'THREADS_CONNECTED' AND variable_value > @@max_connections
 _SESSIONS_SQL = """
 SELECT variable_value, @@max_connections FROM information_schema.global_status WHERE variable_name = 'THREADS_CONNECTED'
 """
+_IDLE_PROBE_SQL = f"{_PROBE_WRITE_SQL};{_SESSIONS_SQL} AND variable_value * 100 >= @@max_connections * {CLEAR_PERCENT}"
 _PACKET_OPTION = "--max-allowed-packet=1G"
 _DUMP_OPTIONS = ("--single-transaction", "--routines", "--events", "--hex-blob", "--no-tablespaces", _PACKET_OPTION)
 _LIST_ROUTINES = "SELECT routine_name FROM information_schema.routines WHERE routine_schema = DATABASE()"
@@ -197,7 +205,8 @@ class MariadbProvider(SnapshotProvider):
     url_scheme = "mysql"
     variable = "DATABASE_URL"
 
-    async def serve(self, member: LocalMember) -> None:
+    @contextlib.asynccontextmanager
+    async def running_server(self, member: LocalMember) -> AsyncIterator[asyncio.subprocess.Process]:
         data_dir = member.data_dir / "mariadb"
         await ensure_initialized(data_dir, _initialize)
         args = [
@@ -214,10 +223,16 @@ class MariadbProvider(SnapshotProvider):
             await wait_until_ready(server, lambda: MariadbCli.for_socket(member.run_dir).query("SELECT 1"))
             with contextlib.suppress(EngineFailed):  # a server with a full volume must still start
                 await _load_time_zones(member.run_dir)
-            member.set_role("primary")
-            async with supervise(member.health) as supervisor:
-                member.loop(supervisor, "event scheduler", lambda: _configure_events(member))
-                await wait_for_exit(server, "mariadbd")
+            yield server
+
+    async def watch_server(self, member: LocalMember, server: asyncio.subprocess.Process | ResumedProcess) -> None:
+        async with supervise(member.health) as supervisor:
+            member.loop(supervisor, "event scheduler", lambda: _configure_events(member))
+            await wait_for_exit(server, "mariadbd")
+
+    def idle_server(self, member: LocalMember) -> IdleServer:
+        probe_args = MariadbCli.for_socket(member.run_dir).command("mariadb", f"--execute={_IDLE_PROBE_SQL}")
+        return IdleServer(pid=self.server_pid, probe_args=tuple(probe_args), probe_env=engine_env())
 
     async def ensure_database(self, member: LocalMember, database: Database) -> None:
         admin = MariadbCli.for_socket(member.run_dir)

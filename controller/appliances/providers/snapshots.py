@@ -21,7 +21,13 @@ from pathlib import Path
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from controller.appliances.providers.base import LocalMember, Provider, pipe_between
-from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, run_program, summarize, sync_path
+from controller.appliances.providers.commands import (
+    TRANSFER_TIMEOUT_S,
+    ResumedProcess,
+    run_program,
+    summarize,
+    sync_path,
+)
 from controller.appliances.providers.restic import ResticRepository, ResticSnapshot, expired_snapshots
 from controller.model.errors import EngineFailed
 from controller.model.resources import HOURLY_BACKUP_KIND, ApplianceConfig, BackupHistory, RepositoryAccess, format_time
@@ -38,6 +44,23 @@ _AGENT_MEMORY_BYTES = 192 * MIB
 
 class SnapshotProvider(Provider):
     """A provider whose backups are dumps. Its appliance has exactly one database."""
+
+    server_pid = 0
+
+    async def serve(self, member: LocalMember) -> None:
+        resumed = member.resumed_server
+        async with ResumedProcess(resumed.pid) if resumed else self.running_server(member) as server:
+            self.server_pid = server.pid
+            member.set_role("primary")
+            await self.watch_server(member, server)
+
+    @abstractmethod
+    def running_server(self, member: LocalMember) -> contextlib.AbstractAsyncContextManager[asyncio.subprocess.Process]:
+        """Start the server, and yield it once it is ready. It must shut down cleanly on SIGTERM."""
+
+    @abstractmethod
+    async def watch_server(self, member: LocalMember, server: asyncio.subprocess.Process | ResumedProcess) -> None:
+        """Do the engine's own background work. Raises `EngineFailed` when the server exits."""
 
     @abstractmethod
     async def write_marker(self, member: LocalMember, marker: str) -> None:

@@ -6,6 +6,7 @@ has two passwords. Valkey does not record which one a session used, so revoking 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import os
@@ -18,8 +19,14 @@ from pathlib import Path
 from typing import NoReturn
 from urllib.parse import unquote, urlsplit
 
-from controller.appliances.providers.base import LocalMember, wait_for_exit
-from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, engine_env, run_program, running_process
+from controller.appliances.providers.base import IdleServer, LocalMember, wait_for_exit
+from controller.appliances.providers.commands import (
+    TRANSFER_TIMEOUT_S,
+    ResumedProcess,
+    engine_env,
+    run_program,
+    running_process,
+)
 from controller.appliances.providers.snapshots import (
     SnapshotProvider,
     before_any_change,
@@ -34,19 +41,23 @@ from controller.appliances.providers.snapshots import (
 from controller.model.errors import EngineFailed
 from controller.model.resources import Database, SessionUsage, WriteFailure
 from discovery.wire.errors import Conflict, Invalid
+from hostd.limits import CLEAR_PERCENT
 from hostd.types import INTERNAL_ROUTER_HOST, MIB
 
 _APP_RULES = "~* &* +@all -@admin -migrate +client|list +config|get +slowlog|get +sync +replconf"
 """`valkey-cli --rdb` needs SYNC and REPLCONF. They only read the app's own data. MIGRATE opens connections."""
-_ADMIN_PASSWORD = secrets.token_hex(24)
-"""Only the agent logs in as the administrator, so this password is not stored and ends with the job."""
 _MARKER_KEY, _MARKER_DATABASE = "flynn:backup-marker", 15
 _WRITE_MARKER = f"""#!lua flags=allow-oom
 redis.call('SELECT', {_MARKER_DATABASE}) return redis.call('SET', '{_MARKER_KEY}', ARGV[1])"""
 _READ_MARKER = f"redis.call('SELECT', {_MARKER_DATABASE}) return redis.call('GET', '{_MARKER_KEY}')"
 _PROBE_WRITE = f"""#!lua
-redis.call('SELECT', {_MARKER_DATABASE}) redis.call('SET', 'flynn:probe', '') return redis.call('DEL', 'flynn:probe')"""
+redis.call('SELECT', {_MARKER_DATABASE}) redis.call('SET', 'flynn:probe', '') redis.call('DEL', 'flynn:probe')"""
 """Both commands reach the AOF. A script is atomic, so no client or dump sees the key."""
+_IDLE_PROBE = f"""{_PROBE_WRITE}
+local clients = redis.call('INFO', 'clients')
+if clients:match('connected_clients:(%d+)') * 100 >= clients:match('maxclients:(%d+)') * {CLEAR_PERCENT} then
+  return 'sessions'
+end"""
 _PROBE_ERRORS = {"OOM ": "memory-full", "READONLY ": "read-only", "ERR max number of clients": "connections"}
 _UNREADABLE_DUMP_HINT = (
     "use an intact RDB file of Valkey 8, or of Redis 7.2 or older; "
@@ -93,7 +104,7 @@ class ValkeyCli:
     def for_admin(cls, member: LocalMember) -> ValkeyCli:
         """Return the administrator's client for the server in this job."""
         args = ("valkey-cli", "-s", str(member.run_dir / "valkey.sock"), "--user", "admin")
-        return cls(args, {"REDISCLI_AUTH": _ADMIN_PASSWORD})
+        return cls(args, {"REDISCLI_AUTH": member.admin_password})
 
     async def call(self, *command: str, secret: str = "", timeout_s: float = 120.0) -> str:
         """Run a command and return its reply. `secret` is appended as an argument that `ps` does not show."""
@@ -119,28 +130,39 @@ class ValkeyProvider(SnapshotProvider):
         return f"redis://:{database.logins[0].password}@{INTERNAL_ROUTER_HOST}:{port}"
 
     async def serve(self, member: LocalMember) -> None:
+        self._session_passwords = _active_passwords(member.config.databases)
+        await super().serve(member)
+
+    @contextlib.asynccontextmanager
+    async def running_server(self, member: LocalMember) -> AsyncIterator[asyncio.subprocess.Process]:
         data_dir = member.data_dir / "valkey"
         await ensure_initialized(data_dir, _initialize)
         _prepare_aof(data_dir)
-        self._session_passwords = _active_passwords(member.config.databases)
         settings = {
             "dir": data_dir,
             "port": member.ports[0],
             "unixsocket": member.run_dir / "valkey.sock",
-            "aclfile": _write_acl(member.run_dir, self._session_passwords),
+            "aclfile": _write_acl(member.run_dir, self._session_passwords, member.admin_password),
             "appendonly": "yes",
             "appendfsync": "always",
             **_app_settings(member.memory_bytes),
         }
         async with running_process(_server_args(settings), stop_signal=signal.SIGTERM) as server:
             await wait_until_ready(server, lambda: ValkeyCli.for_admin(member).call("DBSIZE"))
-            member.set_role("primary")
-            await wait_for_exit(server, "valkey-server")
+            yield server
+
+    async def watch_server(self, member: LocalMember, server: asyncio.subprocess.Process | ResumedProcess) -> None:
+        await wait_for_exit(server, "valkey-server")
+
+    def idle_server(self, member: LocalMember) -> IdleServer:
+        admin = ValkeyCli.for_admin(member)
+        probe_args = (*admin.args, "-e", "EVAL", _IDLE_PROBE, "0")
+        return IdleServer(pid=self.server_pid, probe_args=probe_args, probe_env=engine_env(admin.env))
 
     async def ensure_database(self, member: LocalMember, database: Database) -> None:
         admin, passwords = ValkeyCli.for_admin(member), _active_passwords([database])
         self._session_passwords |= passwords
-        _write_acl(member.run_dir, passwords)
+        _write_acl(member.run_dir, passwords, member.admin_password)
         await admin.call("ACL", "LOAD")
         if self._session_passwords != passwords:
             await admin.call("CLIENT", "KILL", "USER", "default")
@@ -177,7 +199,8 @@ class ValkeyProvider(SnapshotProvider):
     async def scratch_database(self, memory_bytes: int) -> AsyncIterator[str]:
         password, port = secrets.token_hex(16), unused_port()
         with scratch_directory() as directory:
-            settings = {"bind": "127.0.0.1", "port": port, "aclfile": _write_acl(directory, [password])}
+            acl_file = _write_acl(directory, [password], secrets.token_hex(24))
+            settings = {"bind": "127.0.0.1", "port": port, "aclfile": acl_file}
             async with _scratch_server(directory, settings | _app_settings(memory_bytes), password):
                 yield f"redis://:{password}@127.0.0.1:{port}"
 
@@ -253,7 +276,7 @@ def _app_settings(memory_bytes: int) -> dict[str, object]:
     }
 
 
-def _write_acl(run_dir: Path, passwords: Collection[str]) -> Path:
+def _write_acl(run_dir: Path, passwords: Collection[str], admin_password: str) -> Path:
     """Write the ACL file and return its path. A user without passwords cannot log in."""
 
     def hashed(password: str) -> str:
@@ -261,7 +284,7 @@ def _write_acl(run_dir: Path, passwords: Collection[str]) -> Path:
 
     path = run_dir / "users.acl"
     path.write_text(
-        f"user admin on {hashed(_ADMIN_PASSWORD)} ~* &* +@all\n"
+        f"user admin on {hashed(admin_password)} ~* &* +@all\n"
         f"user default on {' '.join([*map(hashed, passwords), _APP_RULES])}\n"
     )
     return path

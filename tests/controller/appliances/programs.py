@@ -30,6 +30,7 @@ class ScriptedProcess:
     def __init__(self, programs: ScriptedPrograms, args: tuple[str | Path, ...], options: dict[str, Any]) -> None:
         self.args, self.env, self.cwd = [Path(args[0]).name, *map(str, args[1:])], options["env"], options.get("cwd")
         self.text, self.stdin, self.stderr = " ".join(self.args) + "\n", self, asyncio.StreamReader()
+        self.pid = len(programs.processes) + 1
         self.returncode: int | None = None
         self._programs, self._options, self._has_exited = programs, options, asyncio.Event()
         if isinstance(fd := options["stdin"], int) and fd >= 0:

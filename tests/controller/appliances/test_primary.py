@@ -289,7 +289,8 @@ async def test_member_survives_a_write_error_only_on_a_full_volume(
     member = local_member(tmp_path, raw_store)
     monkeypatch.setattr(agent, "server_provider", lambda _: RecordingProvider())
     monkeypatch.setattr(os, "fsync", fsync)
-    monkeypatch.setattr(shutil, "disk_usage", {tmp_path: SimpleNamespace(used=9 * MIB, free=free_bytes)}.get)
+    usage = SimpleNamespace(f_frsize=1, f_blocks=10 * MIB, f_bfree=free_bytes, f_bavail=free_bytes)
+    monkeypatch.setattr(os, "statvfs", {tmp_path: usage}.get)
     with contextlib.nullcontext() if survives else pytest.RaisesGroup(Conflict, flatten_subgroups=True):
         async with in_background(agent.MemberAgent(member, "job").run()):
             await asyncio.sleep(agent.SINGLE_HEARTBEAT_TTL_S / 4)
