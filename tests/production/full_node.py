@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import threading
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -42,6 +43,8 @@ RUN apt-get update && apt-get install -y --no-install-recommends busybox
 RUN mkdir /srv/www && echo Hello >/srv/www/index.html
 CMD exec busybox httpd -f -p $PORT -h /srv/www
 """
+COPY_SCRIPT = "cd /var/tmp && head -c 1500M /dev/zero >one && cp one two && cat one two | cksum && rm one two"
+COPY_COMMANDS = (COPY_SCRIPT, f"hostd run --image base --memory 2048 --disk 8192 -- sh -c '{COPY_SCRIPT}'")
 
 
 def _create_app(operator: ClusterOperator, name: str, source: Path | None = None) -> Path:
@@ -100,13 +103,18 @@ def push_three_apps(operator: ClusterOperator) -> None:
         _judge_push(operator, "flask", flask.result())
 
 
-def push_dockerfile(operator: ClusterOperator) -> None:
+def push_dockerfile(operator: ClusterOperator, *, must_succeed: bool = False) -> None:
     directory = _create_app(operator, "image")
     (directory / "Dockerfile").write_text(DOCKERFILE)
     tar = "tar -C / --one-file-system --exclude=./etc/resolv.conf --exclude=./etc/hosts -cf - . | base64"
     operator.node.run("sh", "-c", f"hostd run --image base -- sh -c '{tar}' | base64 -d >/root/base.tar")
     shutil.move(operator.node.root / "root/base.tar", directory)
-    _judge_push(operator, "image", _push(operator, "image"))
+    _judge_push(operator, "image", _push(operator, "image"), must_succeed=must_succeed)
+
+
+def _evicted_apps(operator: ClusterOperator, since_at: float) -> list[str | None]:
+    jobs = [job for job in operator.query("hostd ps --all", operator.node) if job["end_reason"] == "evicted"]
+    return [job["spec"]["labels"].get("app_name") for job in jobs if job["ended_at"] > since_at]
 
 
 def leak_memory(operator: ClusterOperator) -> None:
@@ -118,16 +126,35 @@ def leak_memory(operator: ClusterOperator) -> None:
     operator.require_success(_push(operator, "leak"))
     since_at = operator.begin_fault("an app leaks", apps=())
 
-    def evicted_jobs() -> list[dict[str, str]]:
-        jobs = operator.query("hostd ps --all", operator.node)
-        return [job["spec"]["labels"] for job in jobs if job["end_reason"] == "evicted" and job["ended_at"] > since_at]
-
-    operator.wait("eviction", lambda: "" if len(evicted_jobs()) >= 2 else "the app was not evicted twice", 300)
-    names = {labels.get("app_name") for labels in evicted_jobs()}
+    operator.wait("eviction", lambda: "" if _evicted_apps(operator, since_at)[1:] else "it was not evicted twice", 300)
+    names = set(_evicted_apps(operator, since_at))
     operator.require(names == {"leak"}, "eviction", f"jobs of these apps were evicted: {names}")
     events = operator.run("flynn -a leak log", "blog").output
     operator.require("evicted" in events, "eviction", "the app's log does not name the eviction")
     operator.run("flynn -a leak delete --purge -y", "blog")
+
+
+def build_and_copy(operator: ClusterOperator) -> None:
+    """Run two builds while a job and the host each copy more than the node's memory. No job may be evicted."""
+    has_built = threading.Event()
+
+    def copy_until_built(command: str) -> None:
+        while not has_built.is_set():
+            operator.run(command, operator.node)
+
+    with operator.threads() as threads:
+        copies = [threads.submit(copy_until_built, command) for command in COPY_COMMANDS]
+        try:
+            builds = [threads.submit(push, operator, must_succeed=True) for push in (push_nextjs, push_dockerfile)]
+            for future in builds:
+                future.result()
+        finally:
+            has_built.set()
+        for future in copies:
+            future.result()
+    log = operator.run("journalctl -u hostd --no-pager --grep 'evicting|low on memory' || true", operator.node).output
+    operator.require("evicting" not in log and "low on memory" not in log, "eviction", log)
+    operator.require(not _evicted_apps(operator, 0), "eviction", "the kernel has ended a job")
 
 
 def back_up_and_test(operator: ClusterOperator) -> None:
@@ -148,7 +175,9 @@ def fill_memory(operator: ClusterOperator, used_share: float) -> None:
     operator.run(f"hostd run -d --image system --memory {limit_mib} -- python3 -c '{program}'", operator.node)
 
 
-def run_step(operator: ClusterOperator, action: Callable[[ClusterOperator], None]) -> None:
+def run_step(
+    operator: ClusterOperator, action: Callable[[ClusterOperator], None], order_max_s: float = ORDER_MAX_S
+) -> None:
     """Run and judge a step like any other, and also require that no order is slow. Raises `StepAborted`."""
     runner.run_step(operator, getattr(action, "__name__", "step"), (), partial(action, operator))
     history, step = operator.history, operator.step
@@ -159,7 +188,7 @@ def run_step(operator: ClusterOperator, action: Callable[[ClusterOperator], None
         and not any(item.apps for item in history.interruptions_in(order.started_at, order.ended_at))
     ]
     slowest_s = max((order.ended_at - order.started_at for order in orders), default=clock.now_s() - step.started_at)
-    if slowest_s > ORDER_MAX_S:
+    if slowest_s > order_max_s:
         operator.report("latency", f"an order took {slowest_s:.1f} s")
     print(f"{timeline.describe_step(history, ())}: {len(orders)} orders, the slowest in {slowest_s:.2f} s", flush=True)
     if step.violations:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from functools import partial
 from pathlib import Path
 
@@ -33,3 +35,11 @@ def test_node_of_two_gib_keeps_serving_with_80_percent_in_use(tmp_path: Path) ->
     with runner.production_cluster([runner.CHECKOUT], tmp_path, RentedServers(1, 2 * GIB, cores=1)) as operator:
         for step in (partial(full_node.fill_memory, used_share=0.8), *STEPS):
             full_node.run_step(operator, step)
+
+
+@pytest.mark.timeout(5400)
+def test_hour_of_builds_and_copies_evicts_nothing_on_four_gib(tmp_path: Path) -> None:
+    with runner.production_cluster([runner.CHECKOUT], tmp_path, RentedServers(1, 4 * GIB, cores=1)) as operator:
+        deadline_s = time.monotonic() + 3600
+        while time.monotonic() < deadline_s:
+            full_node.run_step(operator, full_node.build_and_copy, order_max_s=math.inf)
