@@ -95,6 +95,6 @@ def release_command_job(release: Release) -> NewJob:
         release_id=release.id,
         is_detached=True,
         env=process.env,
-        resources=process.resources,
+        resources=process.job_resources,
         labels={"purpose": RELEASE_PROCESS},
     )

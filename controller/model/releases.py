@@ -149,6 +149,11 @@ class ProcessType(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the operator chose what this type runs. Deploys keep it, even if the code does not define it."""
         return self.command is not msgspec.UNSET or self.entrypoint is not msgspec.UNSET
 
+    @property
+    def job_resources(self) -> Resources:
+        """The limits of its jobs. They ignore `is_batch`, with which an app could hold up every build and backup."""
+        return msgspec.structs.replace(self.resources, is_batch=False)
+
 
 def common_volumes(processes: Iterable[ProcessType]) -> tuple[VolumeMount, ...]:
     """Return the volumes for a new process type: those that all existing non-global types mount."""

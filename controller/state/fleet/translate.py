@@ -338,7 +338,7 @@ def job_spec(
         mounts=_mounts(app, process, host),
         read_only_paths=("/",) if is_system(app) else (),
         store_prefixes=process.store_prefixes,
-        resources=process.resources,
+        resources=process.job_resources,
         capabilities_add=process.capabilities_add,
         has_host_network=process.has_host_network,
         user_namespace=process.user_namespace,

@@ -185,7 +185,7 @@ class AppJobs:
             if (process := release.processes.get(new.process_type)) is None:
                 raise UnknownProcessType(f"{app.name} has no process type {new.process_type[:40]!r}")
             check_changeable(app)  # the process types of system apps are privileged
-            new, volumes = msgspec.structs.replace(new, resources=process.resources), process.volumes
+            new, volumes = msgspec.structs.replace(new, resources=process.job_resources), process.volumes
         new = msgspec.structs.replace(new, volumes=self._store.qualify_volumes(app.id, volumes))
         artifact_ids = new.artifact_ids or (release.artifact_ids_of(new.process_type or "") if release else ())
         if not artifact_ids:

@@ -60,6 +60,7 @@ async def test_team_admin_cannot_refer_to_another_teams_objects(
         (f"POST {APP}/jobs", {"args": ["a"], "release_id": foreign["release"]}, NotFound),
         (f"POST {APP}/jobs", {"args": ["a"], "artifact_ids": [foreign["artifact"]]}, Forbidden),
         (f"POST {APP}/jobs", {"args": ["a"], "inherits_proxy": True}, Forbidden),
+        (f"POST {APP}/jobs", {"args": ["a"], "resources": {"is_batch": True}}, Forbidden),
         (f"GET {APP}/jobs/{build['id']}/exec", None, Forbidden),
         (f"GET {APP}/jobs/{foreign['job']}/exec", None, NotFound),
         (f"POST {APP}/resources", copy, ResourceNotFound),

@@ -178,9 +178,8 @@ def test_grant_mounts_the_host_directory_at_the_same_path() -> None:
     assert "DISCOVERD" not in build_job_spec(ProcessType(args=("a",))).env
 
 
-def test_batch_flag_is_passed_to_the_host() -> None:
-    assert build_job_spec(ProcessType(args=("a",), resources=Resources(is_batch=True))).resources.is_batch
-    assert not build_job_spec(ProcessType(args=("a",))).resources.is_batch
+def test_process_type_cannot_enter_the_queue_of_batch_jobs() -> None:
+    assert not build_job_spec(ProcessType(args=("a",), resources=Resources(is_batch=True))).resources.is_batch
 
 
 def test_store_prefixes_are_passed_to_the_host() -> None:
