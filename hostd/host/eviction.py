@@ -5,6 +5,7 @@ killer only when that fails too, which can take minutes. Like systemd-oomd, this
 
 The node *stalls* while less than its reserve is available and some job waits for memory. A job at its own limit does
 not count, because it suffers only from itself. Databases and the platform's jobs are never evicted.
+An app can feign a stall. Its stall therefore costs another app a job only once half of the reserve is really in use.
 
 An app that grows fast would reach the OOM killer before a stall can be measured, and the kernel takes the largest app.
 Such a *runaway* is therefore evicted once it has used up half of the reserve.
@@ -18,7 +19,7 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -57,6 +58,8 @@ _EXIT_TIMEOUT_S = 5.0
 @dataclass(frozen=True, kw_only=True)
 class EvictionCandidate:
     id: str
+    app_id: str
+    started_at: float
     job_class: JobClass
     anon_bytes: int
     growth_bytes: int
@@ -65,14 +68,26 @@ class EvictionCandidate:
 
 
 def choose_victim(jobs: Sequence[EvictionCandidate], stall_s: float) -> EvictionCandidate | None:
-    """Return the job to evict after the node has stalled for `stall_s`. A job that would free little is spared."""
-    sizable = [job for job in jobs if job.anon_bytes >= GROWTH_MIN_BYTES]
-    if repeatable := [job for job in sizable if job.job_class is JobClass.REPEATABLE]:
+    """Return the job to evict after the node has stalled for `stall_s`.
+
+    An app's jobs count together, and an app that would free little is spared. If none has grown, the newest job is the
+    one that overfilled the node.
+    """
+    used_bytes, grown_bytes = Counter[str](), Counter[str]()
+    for job in jobs:
+        used_bytes[job.app_id] += job.anon_bytes
+        grown_bytes[job.app_id] += job.growth_bytes
+    repeatable = [job for job in jobs if job.job_class is JobClass.REPEATABLE and job.anon_bytes >= GROWTH_MIN_BYTES]
+    if repeatable:
         return max(repeatable, key=lambda job: job.anon_bytes)
-    apps = [job for job in sizable if job.job_class is JobClass.APP]
+    apps = [job for job in jobs if job.job_class is JobClass.APP and used_bytes[job.app_id] >= GROWTH_MIN_BYTES]
     if stall_s < PERSISTENT_STALL_S:
         apps = [job for job in apps if job.growth_bytes >= GROWTH_MIN_BYTES and not job.is_migration]
-    return max(apps, key=lambda job: (job.growth_bytes // GROWTH_MIN_BYTES, job.anon_bytes), default=None)
+
+    def rank(job: EvictionCandidate) -> tuple[int, int, float]:
+        return grown_bytes[job.app_id] // GROWTH_MIN_BYTES, job.growth_bytes // GROWTH_MIN_BYTES, job.started_at
+
+    return max(apps, key=rank, default=None)
 
 
 def is_runaway(job: EvictionCandidate, growth_bytes_per_s: float, memory: MemoryCapacity) -> bool:
@@ -128,10 +143,17 @@ class Evictor:
         else:
             self._forget_shortage()
         batch_runs = [run for run in runs if run.spec.resources.is_batch]
+        self._limit_protection(batch_runs, memory)
         await self._end_thrashing(batch_runs)
         await self._free_disk(batch_runs)
         delay_s = memory.spare_bytes / _FILL_RATE_BYTES_PER_S
         return clock.until_tick_s(_INTERVAL_MAX_S) if delay_s > _INTERVAL_MAX_S else max(delay_s, _INTERVAL_MIN_S)
+
+    def _limit_protection(self, batch_runs: Sequence[JobRun], memory: MemoryCapacity) -> None:
+        """Keep the servers' cold page cache from taking the memory that was granted, or that other processes need."""
+        granted_bytes = sum(run.spec.resources.memory_bytes for run in batch_runs)
+        cache_bytes = max(memory.reserve_bytes, (memory.available_bytes - granted_bytes) // 2)
+        self._context.cgroups.limit_protection(cache_bytes, memory.size_bytes // 2, [run.spec.id for run in batch_runs])
 
     def _record_baselines(self, runs: Sequence[JobRun]) -> None:
         now_s = clock.monotonic_s()
@@ -145,10 +167,11 @@ class Evictor:
     def _pressures(self, runs: Sequence[JobRun]) -> dict[str, Pressure]:
         return {run.spec.id: self._context.cgroups.memory_pressure(run.spec.id) for run in runs}
 
-    def _is_stalled(self, runs: Sequence[JobRun]) -> bool:
+    def _stalled_classes(self, runs: Sequence[JobRun]) -> set[JobClass]:
         runs = [run for run in runs if not run.spec.resources.is_batch]  # They may be waiting for their swap.
         shares = self._stalls.add(clock.monotonic_s(), {id: item.some_s for id, item in self._pressures(runs).items()})
-        return any(shares[run.spec.id] >= STALLED_SHARE and not self._is_at_limit(run) for run in runs)
+        stalled_runs = [run for run in runs if shares[run.spec.id] >= STALLED_SHARE and not self._is_at_limit(run)]
+        return {class_of(run.spec) for run in stalled_runs}
 
     def _is_at_limit(self, run: JobRun) -> bool:
         charged_bytes = self._context.cgroups.memory(run.spec.id).charged_bytes
@@ -157,23 +180,26 @@ class Evictor:
     async def _relieve_shortage(self, runs: Sequence[JobRun], memory: MemoryCapacity) -> None:
         now_s, jobs = clock.monotonic_s(), [self._candidate(run) for run in runs]
         rates = self._growth.add(now_s, {job.id: job.anon_bytes for job in jobs})
-        if is_stalled := self._is_stalled(runs):
+        if stalled_classes := self._stalled_classes(runs):
             self._context.checks.record_stall()
-        self._stalled_since_s = min(self._stalled_since_s, now_s) if is_stalled else math.inf
-        stall_s = now_s - self._stalled_since_s
-        tolerated_s = MILD_STALL_S if memory.available_bytes > memory.reserve_bytes / 2 else 0
+        self._stalled_since_s = min(self._stalled_since_s, now_s) if stalled_classes else math.inf
+        stall_s, is_mild = now_s - self._stalled_since_s, memory.available_bytes > memory.reserve_bytes / 2
+        repeatable = [job for job in jobs if job.job_class is JobClass.REPEATABLE]
         if runaways := [job for job in jobs if is_runaway(job, rates[job.id], memory)]:
-            victim = choose_victim([*runaways, *(job for job in jobs if job.job_class is JobClass.REPEATABLE)], 0)
+            victim = choose_victim([*runaways, *repeatable], 0)
+        elif not stalled_classes or (is_mild and stall_s < MILD_STALL_S):
+            victim = None
         else:
-            victim = choose_victim(jobs, stall_s) if stall_s >= tolerated_s else None
+            victim = choose_victim(repeatable if is_mild and max(stalled_classes) <= JobClass.APP else jobs, stall_s)
         if victim is None:
             return
         use = f"the job used {victim.anon_bytes // MIB} MiB"
         if victim.job_class is JobClass.APP and GROWTH_MIN_BYTES <= victim.growth_bytes < victim.anon_bytes:
             use += f", and had grown by {victim.growth_bytes // MIB} MiB"
-        state = "stalled" if is_stalled else "was about to stall"
+        state = "stalled" if stalled_classes else "was about to stall"
         cause = f"node {self._node} {state} with {memory.available_bytes // MIB} MiB of memory available; {use}"
-        self._context.checks.record_shortage(f"job {victim.id} was evicted")
+        if victim.job_class is not JobClass.REPEATABLE:  # Otherwise whoever started the job learns of it.
+            self._context.checks.record_shortage(f"job {victim.id} was evicted")
         await self._evict(next(run for run in runs if run.spec.id == victim.id), cause)
         self._forget_shortage()  # The next eviction needs new evidence.
 
@@ -186,6 +212,8 @@ class Evictor:
         anon_bytes = self._context.cgroups.memory(run.spec.id).anon_bytes
         return EvictionCandidate(
             id=run.spec.id,
+            app_id=run.spec.labels.get("app", run.spec.id),
+            started_at=self._context.records.get(run.spec.id).job.started_at,
             job_class=class_of(run.spec),
             anon_bytes=anon_bytes,
             growth_bytes=max(0, anon_bytes - self._baselines_bytes.get(run.spec.id, 0)),

@@ -30,7 +30,7 @@ FAIR_SHARE = 0.75
 """A job starts at once if it gets this much of what it would get alone."""
 FULL_CLAIM_S = 30.0
 QUEUE_TIMEOUT_S = 600.0
-"""How long a job waits for other batch jobs. It then takes what is left, or fails."""
+"""How long a job waits for other batch jobs. It then ignores their claims, and fails if too little is available."""
 SHORTAGE_TIMEOUT_S = 20.0
 """How long it waits if no batch job holds the memory. The old processes of a deploy may be about to end."""
 SHORT_JOB_HEAD_START_S = 300.0
@@ -57,13 +57,14 @@ def plan_grant(
     requested_bytes: int, memory: MemoryCapacity, swap_bytes: int, others: list[RunningBatchJob], *, is_overdue: bool
 ) -> MemoryGrant | None:
     """Return the limits of a new job, or `None` if it must wait. `swap_bytes` is the node's free swap."""
+    others = [] if is_overdue else others  # A build that only sleeps must not keep its claim against a backup.
     minimum_bytes = min(requested_bytes, SWAPPING_GRANT_MIN_BYTES if swap_bytes >= GRANT_MIN_BYTES else GRANT_MIN_BYTES)
     limit_bytes = memory.spare_bytes - sum(job.claim_bytes for job in others)
     if not others and memory.available_bytes >= minimum_bytes * 3 // 4:
         limit_bytes = max(limit_bytes, memory.available_bytes // 2, minimum_bytes)
     limit_bytes = min(requested_bytes, limit_bytes)
     alone_bytes = min(requested_bytes, memory.spare_bytes + sum(job.anon_bytes for job in others))
-    if limit_bytes < minimum_bytes or (limit_bytes < FAIR_SHARE * alone_bytes and not is_overdue):
+    if limit_bytes < minimum_bytes or limit_bytes < FAIR_SHARE * alone_bytes:
         return None
     limit_bytes = limit_bytes // MIB * MIB
     return MemoryGrant(memory_bytes=limit_bytes, swap_bytes=min(requested_bytes - limit_bytes, swap_bytes) // MIB * MIB)

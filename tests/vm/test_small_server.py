@@ -40,6 +40,14 @@ require("http").createServer((request, response) => {
   response.end("Hello");
 }).listen(process.env.PORT);
 """
+SERVER_PATTERNS = (
+    "^haproxy",
+    "^python3 -m router",
+    "/hostd daemon$",
+    "^[^ ]*/postgres -D /data",
+    "^postgres: .*checkpointer",
+)
+"""PostgreSQL replaces its checkpointer when the kernel kills any of the server's processes."""
 APP_DIR = Path("/root/site")
 
 
@@ -66,14 +74,11 @@ def evicted_apps() -> list[str]:
 @pytest.fixture
 def servers_keep_their_processes() -> Iterator[None]:
     def pids() -> list[str]:
-        return [run(f"pgrep --oldest --exact {name}") for name in ("haproxy", "postgres", "hostd")]
+        return [run(f"pgrep --oldest --full '{pattern}'") for pattern in SERVER_PATTERNS]
 
-    def checkpointer_pid() -> str:  # PostgreSQL replaces it when the kernel kills any of the server's processes.
-        return run("pgrep --full '^postgres: .*checkpointer'")
-
-    before = pids(), checkpointer_pid()
+    before = pids()
     yield
-    assert (pids(), checkpointer_pid()) == before
+    assert pids() == before
     assert "42" in run("flynn pg psql -- -c 'SELECT answer FROM notes'")
     wait_until("the app serves", lambda: run("curl -fsS http://site.localhost/") == "Hello", 300)
 

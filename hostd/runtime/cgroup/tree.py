@@ -13,7 +13,7 @@ import os
 import re
 import signal
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from errno import EBUSY, ETIMEDOUT
 from pathlib import Path
@@ -242,6 +242,10 @@ class CgroupStep(ABC):
             write_file(self._weight_file(job_id), self.kernel_cpu_weight(priority.cpu_weight))
         with suppress(KernelError):
             self._set_io_weight(job_id, priority.io_weight)
+
+    @abstractmethod
+    def limit_protection(self, cache_bytes: int, max_bytes: int, excluded_job_ids: Sequence[str]) -> None:
+        """Protect about `cache_bytes` of the servers' page cache from reclaim, and at most `max_bytes` in all."""
 
     @abstractmethod
     def _set_io_weight(self, job_id: str, io_weight: int) -> None:

@@ -18,7 +18,7 @@ Limits are set through cgroupspy. Statistics are read directly, because cgroupsp
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from errno import ESRCH
 from pathlib import Path
@@ -123,6 +123,9 @@ class CgroupV1(CgroupStep):
                     with suppress(KernelError):  # the process has exited
                         write_file(directory.with_name("cgroup.procs"), pid)
                 await remove_tree(directory)
+
+    def limit_protection(self, cache_bytes: int, max_bytes: int, excluded_job_ids: Sequence[str]) -> None:
+        """Do nothing. v1 has no such protection."""
 
     def protect_daemon(self, name: str, pid: int) -> None:
         """Move a process into its own cpu cgroup. A failure is only logged, because the node works without it."""

@@ -6,8 +6,7 @@ scheduler, or io.cost enabled for the disk.
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -61,18 +60,17 @@ class CgroupV2(CgroupStep):
             write_file(self._parents[0] / "cpu.weight", str(100 * JOBS_CPU_WEIGHT))
 
     def set_priority(self, job_id: str, priority: JobPriority) -> None:
-        """Set the weights and memory.low.
-
-        The parent's memory.low bounds the sum of its children's, and the kernel divides it by their usage. It is half
-        of the memory, because protecting everything would direct all reclaim at the host's own processes.
-        """
+        """Set the weights and memory.low. `limit_protection` bounds the sum of the latter."""
         super().set_priority(job_id, priority)
         if priority.protected_memory_bytes and "memory" in self._enabled_controllers:
-            host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-            size_bytes = min([host_bytes, *(limit.size_bytes for limit in self.shared_memory_limits())])
             with suppress(KernelError):
-                write_file(self._parents[0] / "memory.low", str(size_bytes // 2))
                 write_file(Path(self._path(job_id) + "memory.low"), str(priority.protected_memory_bytes))
+
+    def limit_protection(self, cache_bytes: int, max_bytes: int, excluded_job_ids: Sequence[str]) -> None:
+        """Set the parent's memory.low, which the kernel divides among the jobs. Anonymous memory counts toward it."""
+        anon_bytes = _anon_bytes(self._v2_prefix) - sum(self.memory(id).anon_bytes for id in excluded_job_ids)
+        with suppress(KernelError):
+            write_file(self._parents[0] / "memory.low", str(min(max_bytes, max(0, anon_bytes) + cache_bytes)))
 
     def protect_daemon(self, name: str, pid: int) -> None:
         """Do nothing. The daemons compete with the jobs' parent, whose weight is fixed."""
@@ -166,9 +164,8 @@ class CgroupV2(CgroupStep):
                 yield MemoryCapacity(int(limit), max(0, int(limit) - used_bytes))
 
     def memory(self, job_id: str) -> JobMemory:
-        stat = read_file(self._path(job_id) + "memory.stat")
-        anon_bytes = stat_value(stat, "anon") + stat_value(stat, "shmem")
-        return JobMemory(charged_bytes=read_int(self._path(job_id) + "memory.current"), anon_bytes=anon_bytes)
+        path = self._path(job_id)
+        return JobMemory(charged_bytes=read_int(path + "memory.current"), anon_bytes=_anon_bytes(path))
 
     def cpu_s(self, job_id: str) -> float:
         return stat_value(read_file(self._path(job_id) + "cpu.stat"), "usage_usec") / 1e6
@@ -205,3 +202,10 @@ def _io_totals(text: str) -> dict[str, int]:
         if equals and name in totals:
             totals[name] += int(value)
     return totals
+
+
+def _anon_bytes(directory: str) -> int:
+    """Return what the kernel cannot take from a cgroup without swap. That includes its pipes and sockets."""
+    stat = read_file(directory + "memory.stat")
+    kernel_bytes = max(0, stat_value(stat, "kernel") - stat_value(stat, "slab_reclaimable"))
+    return stat_value(stat, "anon") + stat_value(stat, "shmem") + stat_value(stat, "sock") + kernel_bytes

@@ -39,7 +39,7 @@ def test_grant(
     assert plan_grant(2048 * MIB, with_spare(spare_mib), swap_mib * MIB, others, is_overdue=False) == expected
 
 
-def test_overdue_job_takes_what_is_not_claimed() -> None:
+def test_overdue_job_ignores_claims() -> None:
     others = [running(600, 500, 600)]
     assert plan_grant(2048 * MIB, with_spare(400), 0, others, is_overdue=False) is None
-    assert plan_grant(2048 * MIB, with_spare(400), 0, others, is_overdue=True) == MemoryGrant(memory_bytes=300 * MIB)
+    assert plan_grant(2048 * MIB, with_spare(400), 0, others, is_overdue=True) == MemoryGrant(memory_bytes=400 * MIB)

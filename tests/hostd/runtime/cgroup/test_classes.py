@@ -143,6 +143,7 @@ async def test_reclaim_takes_the_page_cache_of_a_worker_and_not_of_a_server(smal
         for spec, size_mib in ((SERVER, 32), (WORKER, 32), (replace(WORKER, id="reader"), 400)):
             state = await cgroups.apply(spec.id, spec.resources)
             cgroups.set_priority(spec.id, priority_of(spec))
+            cgroups.limit_protection(64 * MIB, 128 * MIB, ())
             script = f"cd {directory}; truncate -s {size_mib}M {spec.id}; cat {spec.id} >/dev/null"
             with start_in_cgroup(state, script) as process:
                 assert process.wait() == 0
