@@ -18,6 +18,7 @@ import signal
 import ssl
 import subprocess
 import sys
+import tempfile
 import time
 
 TYPE_CHECKING = False
@@ -51,7 +52,7 @@ def used_percent(directory: str | os.PathLike[str]) -> int:
 
 def probe_disk(directory: str | os.PathLike[str]) -> None:
     """Write and sync a file without a name. Blocks, and raises `OSError`."""
-    with os.fdopen(os.open(directory, os.O_TMPFILE | os.O_WRONLY, 0o600), "wb", buffering=0) as file:
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
         file.write(b"probe")
         os.fsync(file.fileno())
 

@@ -33,7 +33,8 @@ def swap_group() -> None:
 def enable_swap(target: DaemonTarget, size_mib: int) -> None:
     """Create a swap file in the state directory, and use it now and after each boot.
 
-    The file is not encrypted. A build's variables can end up in it.
+    The file is not encrypted. A build's variables can end up in it. Without systemd and cgroup v2, so can the cluster's
+    secrets.
     """
     background.require_root()
     file = target.local_config().swap_file

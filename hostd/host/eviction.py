@@ -49,6 +49,8 @@ RUNAWAY_GROWTH_BYTES, RUNAWAY_HORIZON_S = 48 * MIB, 2.0
 THRASH_WINDOW_S, THRASHING_SHARE = 15.0, 0.5
 """A batch job without swap cannot fit if all its processes wait for memory for this part of the window."""
 TEMP_DISK_MIN_BYTES = 128 * MIB
+_MIGRATION_LABELS = frozenset({"purpose", "task", "volume_backup"})
+"""They mark the jobs that the platform runs to change an app's data, such as a release command or a restore."""
 _AT_LIMIT_SHARE = 0.9
 _INTERVAL_MIN_S, _INTERVAL_MAX_S = 0.25, 5.0
 _FILL_RATE_BYTES_PER_S = 1024 * MIB
@@ -59,7 +61,7 @@ _EXIT_TIMEOUT_S = 5.0
 class EvictionCandidate:
     id: str
     app_id: str
-    started_at: float
+    started_s: float
     job_class: JobClass
     anon_bytes: int
     growth_bytes: int
@@ -85,7 +87,7 @@ def choose_victim(jobs: Sequence[EvictionCandidate], stall_s: float) -> Eviction
         apps = [job for job in apps if job.growth_bytes >= GROWTH_MIN_BYTES and not job.is_migration]
 
     def rank(job: EvictionCandidate) -> tuple[int, int, float]:
-        return grown_bytes[job.app_id] // GROWTH_MIN_BYTES, job.growth_bytes // GROWTH_MIN_BYTES, job.started_at
+        return grown_bytes[job.app_id] // GROWTH_MIN_BYTES, job.growth_bytes // GROWTH_MIN_BYTES, job.started_s
 
     return max(apps, key=rank, default=None)
 
@@ -131,7 +133,7 @@ class Evictor:
         self._stalls, self._thrashing = RateWindow(STALL_WINDOW_S), RateWindow(THRASH_WINDOW_S)
         self._growth = RateWindow(STALL_WINDOW_S)
         self._stalled_since_s = math.inf
-        self._first_seen_s: dict[str, float] = {}
+        self._started_s: dict[str, float] = {}
         self._baselines_bytes: dict[str, int] = {}
 
     async def check(self) -> float:
@@ -156,13 +158,20 @@ class Evictor:
         self._context.cgroups.limit_protection(cache_bytes, memory.size_bytes // 2, [run.spec.id for run in batch_runs])
 
     def _record_baselines(self, runs: Sequence[JobRun]) -> None:
-        now_s = clock.monotonic_s()
-        self._first_seen_s = {run.spec.id: self._first_seen_s.get(run.spec.id, now_s) for run in runs}
+        """Note the memory of each job that has reached `BASELINE_AGE_S`, or was older when hostd started."""
+        now_s, now_at = clock.monotonic_s(), clock.now_s()
+        self._started_s = {
+            run.spec.id: self._started_s.get(run.spec.id) or now_s - max(0, now_at - self._started_at(run))
+            for run in runs
+        }
         self._baselines_bytes = {
             id: self._baselines_bytes.get(id) or self._context.cgroups.memory(id).anon_bytes
-            for id, seen_s in self._first_seen_s.items()
-            if now_s - seen_s >= BASELINE_AGE_S
+            for id, started_s in self._started_s.items()
+            if now_s - started_s >= BASELINE_AGE_S
         }
+
+    def _started_at(self, run: JobRun) -> float:
+        return self._context.records.get(run.spec.id).job.started_at or clock.now_s()
 
     def _pressures(self, runs: Sequence[JobRun]) -> dict[str, Pressure]:
         return {run.spec.id: self._context.cgroups.memory_pressure(run.spec.id) for run in runs}
@@ -182,7 +191,9 @@ class Evictor:
         rates = self._growth.add(now_s, {job.id: job.anon_bytes for job in jobs})
         if stalled_classes := self._stalled_classes(runs):
             self._context.checks.record_stall()
-        self._stalled_since_s = min(self._stalled_since_s, now_s) if stalled_classes else math.inf
+            self._stalled_since_s = min(self._stalled_since_s, now_s)
+        elif not self._context.checks.has_stalled(now_s - STALL_WINDOW_S):  # A short pause does not end a stall.
+            self._stalled_since_s = math.inf
         stall_s, is_mild = now_s - self._stalled_since_s, memory.available_bytes > memory.reserve_bytes / 2
         repeatable = [job for job in jobs if job.job_class is JobClass.REPEATABLE]
         if runaways := [job for job in jobs if is_runaway(job, rates[job.id], memory)]:
@@ -213,11 +224,11 @@ class Evictor:
         return EvictionCandidate(
             id=run.spec.id,
             app_id=run.spec.labels.get("app", run.spec.id),
-            started_at=self._context.records.get(run.spec.id).job.started_at,
+            started_s=self._started_s[run.spec.id],
             job_class=class_of(run.spec),
             anon_bytes=anon_bytes,
             growth_bytes=max(0, anon_bytes - self._baselines_bytes.get(run.spec.id, 0)),
-            is_migration=run.spec.labels.get("purpose") == "release",
+            is_migration=not _MIGRATION_LABELS.isdisjoint(run.spec.labels),
             is_young=run.spec.id not in self._baselines_bytes,
         )
 

@@ -60,7 +60,7 @@ async def node_report(context: HostContext) -> NodeReport:
 
 
 def _largest_jobs(context: HostContext) -> dict[str, int]:
-    job_ids = (record.job.spec.id for record in context.records.active())
+    job_ids = (record.job.spec.id for record in context.records.active() if record.job.status == "running")
     return dict(Counter({id: context.cgroups.memory(id).anon_bytes for id in job_ids}).most_common(LARGEST_JOBS_MAX))
 
 

@@ -14,8 +14,6 @@ from hostd.node.checks import DISK_RESERVE_BYTES
 from hostd.types import MIB
 from rootfs import commands
 
-"""The node stops accepting jobs and blobs below this much free space."""
-
 
 def is_active(file: Path) -> bool:
     """Return whether the kernel swaps to a file."""

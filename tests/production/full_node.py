@@ -44,6 +44,8 @@ RUN mkdir /srv/www && echo Hello >/srv/www/index.html
 CMD exec busybox httpd -f -p $PORT -h /srv/www
 """
 COPY_SCRIPT = "cd /var/tmp && head -c 1500M /dev/zero >one && cp one two && cat one two | cksum && rm one two"
+COPY_PAUSE_S = 30.0
+"""The test itself shares the disk, and its commands would time out beside copies without a pause."""
 COPY_COMMANDS = (COPY_SCRIPT, f"hostd run --image base --memory 2048 --disk 8192 -- sh -c '{COPY_SCRIPT}'")
 
 
@@ -135,11 +137,15 @@ def leak_memory(operator: ClusterOperator) -> None:
 
 
 def build_and_copy(operator: ClusterOperator) -> None:
-    """Run two builds while a job and the host each copy more than the node's memory. No job may be evicted."""
+    """Run two builds while a job and the host each copy more than the node's memory. No job may be evicted.
+
+    Visits may fail, because nothing divides the lab's disk time, and Valkey's fsync can outlast its client's timeout.
+    """
+    operator.begin_fault("copies saturate the disk")
     has_built = threading.Event()
 
     def copy_until_built(command: str) -> None:
-        while not has_built.is_set():
+        while not has_built.wait(COPY_PAUSE_S):
             operator.run(command, operator.node)
 
     with operator.threads() as threads:
@@ -175,9 +181,7 @@ def fill_memory(operator: ClusterOperator, used_share: float) -> None:
     operator.run(f"hostd run -d --image system --memory {limit_mib} -- python3 -c '{program}'", operator.node)
 
 
-def run_step(
-    operator: ClusterOperator, action: Callable[[ClusterOperator], None], order_max_s: float = ORDER_MAX_S
-) -> None:
+def run_step(operator: ClusterOperator, action: Callable[[ClusterOperator], None]) -> None:
     """Run and judge a step like any other, and also require that no order is slow. Raises `StepAborted`."""
     runner.run_step(operator, getattr(action, "__name__", "step"), (), partial(action, operator))
     history, step = operator.history, operator.step
@@ -188,7 +192,7 @@ def run_step(
         and not any(item.apps for item in history.interruptions_in(order.started_at, order.ended_at))
     ]
     slowest_s = max((order.ended_at - order.started_at for order in orders), default=clock.now_s() - step.started_at)
-    if slowest_s > order_max_s:
+    if slowest_s > ORDER_MAX_S:
         operator.report("latency", f"an order took {slowest_s:.1f} s")
     print(f"{timeline.describe_step(history, ())}: {len(orders)} orders, the slowest in {slowest_s:.2f} s", flush=True)
     if step.violations:

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import math
 import time
 from functools import partial
 from pathlib import Path
 
 import pytest
 
-from tests.production import full_node, runner
+from tests.production import full_node, runner, timeline
 from tests.production.infrastructure import RentedServers
+from tests.production.operator import StepAborted
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -42,4 +42,7 @@ def test_hour_of_builds_and_copies_evicts_nothing_on_four_gib(tmp_path: Path) ->
     with runner.production_cluster([runner.CHECKOUT], tmp_path, RentedServers(1, 4 * GIB, cores=1)) as operator:
         deadline_s = time.monotonic() + 3600
         while time.monotonic() < deadline_s:
-            full_node.run_step(operator, full_node.build_and_copy, order_max_s=math.inf)
+            runner.run_step(operator, "build_and_copy", (), partial(full_node.build_and_copy, operator))
+            print(timeline.describe_step(operator.history, ()), flush=True)
+            if operator.step.violations:
+                raise StepAborted

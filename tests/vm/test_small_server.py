@@ -90,6 +90,9 @@ def test_release_installs() -> None:
     assert json.loads(run("hostd stats --json"))["node"]["memory_bytes"] < 2**30
     assert run("systemctl is-active hostd") == "active\n"
     assert Path("/sys/fs/cgroup/hostd/cgroup.controllers").exists()
+    assert Path("/sys/fs/cgroup/hostd.service/memory.swap.max").read_text() == "0\n"
+    lower_score = "echo 0 >/proc/self/oom_score_adj; cat /proc/self/oom_score_adj"
+    assert run(f"hostd run --image base -- sh -c '{lower_score}'").split()[-1] == "600"
 
 
 def test_app_with_postgresql_is_deployed() -> None:

@@ -250,7 +250,7 @@ class VolumeRuns(JobExecutor):
 
     async def outcome(self, job: Job) -> AttemptEnded:
         if job.error is not None:
-            outcome = f"could not start on node {job.host_id}:" if job.status == "failed" else "was"
+            outcome = f"could not start on node {job.host_id}:" if job.status == "failed" else "did not finish:"
             return AttemptEnded(f"its job {outcome} {job.error.message}")
         lines = [line async for line in self._client(job.host_id).log(job.spec.id)]
         try:

@@ -57,7 +57,7 @@ RUN_TIMEOUT_MIN_S, RUN_MIN_BYTES_PER_S = 86400.0, MIB
 """A run fails after this time, plus the time that its volumes take at this rate."""
 _START_ATTEMPTS_MAX = 3
 _POSTPONEMENTS_MAX = 2
-"""How often a backup or test restore may give way on a full node before that is a problem."""
+"""How often a backup or test restore may give way, or be lost in a restart of hostd, before that is a problem."""
 WAITING_GRACE_S = 900.0
 _PROBLEM_SOURCE = "volume-backups"
 
@@ -232,8 +232,8 @@ class VolumeBackupManager:
         if job.error.code == ImageNotFound.code:
             await ApplianceImages(self._store).forget_build_of(job, IMAGE)
             return 1
-        has_given_way = job.end_reason == "evicted" or job.error.code == MemoryShortage.code
-        return _POSTPONEMENTS_MAX if has_given_way and job.spec.resources.is_batch else 0
+        is_postponed = job.end_reason in ("evicted", "lost", "unknown") or job.error.code == MemoryShortage.code
+        return _POSTPONEMENTS_MAX if is_postponed and job.spec.resources.is_batch else 0
 
     async def _cancel(self, name: str, run: VolumeRun) -> None:
         """Cancel a run's task, and wait briefly. A job that keeps running only delays the removal of its volumes."""

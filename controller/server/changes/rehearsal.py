@@ -131,7 +131,7 @@ async def _wait_for_memory(run: ChangeRun, hosts: HostTracker) -> None:
         spare_bytes = max((stats.node.memory_spare_bytes for stats in samples.values()), default=MEMORY_MIN_BYTES)
         if len(samples) < len(hosts.by_id) or spare_bytes >= MEMORY_MIN_BYTES:
             return None
-        reason = f"it needs {MEMORY_MIN_BYTES // MIB} MiB, and no node can spare more than {max(0, spare_bytes) // MIB}"
+        reason = f"it needs {MEMORY_MIN_BYTES // MIB} MiB, but a node can spare only {max(0, spare_bytes) // MIB} MiB"
         return memory.MemoryShortfall(reason, any(memory.batch_job_count(hosts, id) for id in samples))
 
     async def report(reason: str) -> None:

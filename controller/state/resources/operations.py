@@ -33,6 +33,7 @@ class DatabaseJobs:
         """Place and start a job. A migration keeps the app locked until it has ended."""
         host_id, spec = await self.place(app, appliance, request, new)
         if is_migration:
+            spec = replace(spec, labels={"purpose": request.operation} | spec.labels)  # It is evicted last.
             await self._jobs.track(app, Attempt(spec.id, host_id), is_migration=True)
         return await self._jobs.start(host_id, spec)
 

@@ -42,7 +42,7 @@ time.sleep(600)
 
 
 def candidate(id: str, job_class: JobClass, anon_mib: int, growth_mib: int, **fields: Any) -> EvictionCandidate:
-    fields = {"app_id": id, "started_at": 0} | fields
+    fields = {"app_id": id, "started_s": 0} | fields
     return EvictionCandidate(
         id=id, job_class=job_class, anon_bytes=anon_mib * MIB, growth_bytes=growth_mib * MIB, **fields
     )
@@ -58,7 +58,7 @@ def test_jobs_give_way_in_the_order_of_importance() -> None:
         candidate("router", JobClass.PLATFORM, 900, 900),
         candidate("postgres", JobClass.DATABASE, 900, 900),
         candidate("large", JobClass.APP, 800, 5),
-        candidate("small", JobClass.APP, 50, 10, started_at=1),
+        candidate("small", JobClass.APP, 50, 10, started_s=1),
         candidate("migration", JobClass.APP, 300, 300, is_migration=True),
         candidate("leak", JobClass.APP, 200, 150),
         candidate("build", JobClass.REPEATABLE, 100, 100),
@@ -70,7 +70,7 @@ def test_jobs_give_way_in_the_order_of_importance() -> None:
 
 def test_app_cannot_hide_its_memory_in_small_jobs() -> None:
     shop = candidate("shop", JobClass.APP, 300, 0)
-    small_jobs = [candidate(f"small-{n}", JobClass.APP, 20, 0, app_id="many", started_at=n) for n in (1, 2, 3)]
+    small_jobs = [candidate(f"small-{n}", JobClass.APP, 20, 0, app_id="many", started_s=n) for n in (1, 2, 3)]
     assert eviction_order([shop, *small_jobs], PERSISTENT_STALL_S)[:2] == ["small-3", "small-2"]
 
 
