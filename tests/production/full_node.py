@@ -43,9 +43,12 @@ RUN apt-get update && apt-get install -y --no-install-recommends busybox
 RUN mkdir /srv/www && echo Hello >/srv/www/index.html
 CMD exec busybox httpd -f -p $PORT -h /srv/www
 """
-COPY_SCRIPT = "cd /var/tmp && head -c 1500M /dev/zero >one && cp one two && cat one two | cksum && rm one two"
-COPY_PAUSE_S = 30.0
-"""The test itself shares the disk, and its commands would time out beside copies without a pause."""
+COPY_SCRIPT = (
+    "cd /var/tmp && head -c 128M /dev/urandom >one && truncate -s 4G one && "
+    "cat one | cp --sparse=always /dev/stdin two && cmp one two && rm one two"
+)
+"""Most of the file is a hole. Reading it fills the page cache, and spares the disk that the test itself needs."""
+COPY_PAUSE_S = 20.0
 COPY_COMMANDS = (COPY_SCRIPT, f"hostd run --image base --memory 2048 --disk 8192 -- sh -c '{COPY_SCRIPT}'")
 
 
@@ -137,7 +140,7 @@ def leak_memory(operator: ClusterOperator) -> None:
 
 
 def build_and_copy(operator: ClusterOperator) -> None:
-    """Run two builds while a job and the host each copy more than the node's memory. No job may be evicted.
+    """Run two builds while a job and the host each copy a file as large as the node's memory. No job may be evicted.
 
     Visits may fail, because nothing divides the lab's disk time, and Valkey's fsync can outlast its client's timeout.
     """

@@ -34,7 +34,7 @@ class ShopCommit:
 def commit_all(directory: Path) -> str:
     git = ("git", "-C", str(directory), "-c", "user.name=Dev", "-c", "user.email=dev@example.test")
     sh(*git, "init", "-q", "-b", "main")
-    sh(*git, "add", "--all")
+    sh(*git, "add", "--all", timeout_s=600)  # It may compress a base image beside busy machines.
     sh(*git, "commit", "-q", "--no-gpg-sign", "-m", "Change the app")
     return sh(*git, "rev-parse", "HEAD").strip()
 
