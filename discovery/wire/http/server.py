@@ -573,7 +573,7 @@ async def listen_tcp(
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.create_server((host, port), family=family, backlog=_BACKLOG) as listener:
-        async with serve_listener(app, listener, context):
+        async with serve_listener(app, listener, context, connections_max=CONNECTIONS_MAX):
             yield listener.getsockname()[1]
 
 
