@@ -42,7 +42,8 @@ time.sleep(600)
 
 
 def candidate(id: str, job_class: JobClass, anon_mib: int, growth_mib: int, **fields: Any) -> EvictionCandidate:
-    fields = {"app_id": id, "started_s": 0} | fields
+    fields.setdefault("app_id", id)
+    fields.setdefault("started_s", 0)
     return EvictionCandidate(
         id=id, job_class=job_class, anon_bytes=anon_mib * MIB, growth_bytes=growth_mib * MIB, **fields
     )
