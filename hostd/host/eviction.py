@@ -209,7 +209,7 @@ class Evictor:
             use += f", and had grown by {victim.growth_bytes // MIB} MiB"
         state = "stalled" if stalled_classes else "was about to stall"
         cause = f"node {self._node} {state} with {memory.available_bytes // MIB} MiB of memory available; {use}"
-        if victim.job_class is not JobClass.REPEATABLE:  # Otherwise whoever started the job learns of it.
+        if victim.job_class is not JobClass.REPEATABLE:  # Repeatable work reports its own eviction.
             self._context.checks.record_shortage(f"job {victim.id} was evicted")
         await self._evict(next(run for run in runs if run.spec.id == victim.id), cause)
         self._forget_shortage()  # The next eviction needs new evidence.
