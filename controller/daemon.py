@@ -49,6 +49,7 @@ from controller.loops.databases.evacuation import ServerEvacuator
 from controller.loops.databases.manager import ResourceManager
 from controller.loops.databases.rollback_copies import RollbackCopyCleaner
 from controller.loops.forks import ForkCleaner
+from controller.loops.grants import GrantEnforcer
 from controller.loops.limits import ClusterLimitCheck
 from controller.loops.log_drains import report_failures
 from controller.loops.missing_blobs import MissingBlobs
@@ -339,6 +340,7 @@ class ControllerDaemon:
         scheduler.start(supervisor, informers)
         GarbageCollector(self.store, self.desired, self.hosts, scheduler.ports).start(supervisor, informers)
         Deployer(self.store, self.desired, self.hosts, scheduler).start(supervisor)
+        GrantEnforcer(self.store, self.desired, self.hosts).start(supervisor, informers)
         TrashManager(self.store, self.desired, self.backend.audit).start(supervisor)
         problems = AppProblems(self.store, self.desired, self.hosts, lambda: scheduler.waiting_reasons)
         problems.start(supervisor)

@@ -53,6 +53,7 @@ from hostd.types import (
     NodeStatus,
     PortWithdrawal,
     Roster,
+    SignalRequest,
     SnapshotOutcome,
     Stats,
     UsageReport,
@@ -164,6 +165,10 @@ class HostClient:
         """Stop a job: deregister, drain, signal, then kill. With `wait`, return only once it has ended."""
         path = _path(_job_path(job_id) + "/stop", "wait" if wait else "")
         return await self._http.request("POST", path, into=Job, query=self._fencing_query(), timeout_s=timeout_s)
+
+    async def signal(self, job_id: str, number: int) -> None:
+        """Send a signal to a job's first process. Raises `JobNotFound` or `JobNotRunning`."""
+        await self._http.request("POST", _job_path(job_id) + "/signal", body=SignalRequest(number=int(number)))
 
     def attach(self, job_id: str, *, replay_log: bool = False) -> AbstractAsyncContextManager[ClientWebSocket]:
         """Open a WebSocket that carries `wire.attach` frames. This starts a job that waits for its first client."""

@@ -29,7 +29,7 @@ from buildpack.receive.repositories import QUARANTINE_VARIABLES, Repositories
 from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.ssh_server import Pusher
 from controller.client.asynchronous import ControllerClient
-from controller.model.apps import REVIEW_BRANCH_META_KEY, REVIEW_TEMPLATE_META_KEY, App, BundleChain, NewReviewApp
+from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App, BundleChain, NewReviewApp
 from controller.model.builds import GitAccess
 from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.review_apps import ENSURE_REVIEW_APP, LIST_REVIEW_APPS
@@ -394,7 +394,7 @@ class HookServer:
     ) -> None:
         """Delete the review apps of deleted branches, and report those whose branch was pushed but not deployed."""
         for app in await self._controller.send(LIST_REVIEW_APPS(parent.id)):
-            branch = app.meta.get(REVIEW_BRANCH_META_KEY, "")
+            branch = app.fork.branch if app.fork else ""
             if pushed_branches.get(branch) == _ZERO_ID:
                 await self._controller.send(DELETE_APP(app.id, query={"volumes": "1"}))
                 await report(f"=====> Deleted review app {app.name}")

@@ -14,7 +14,7 @@ from controller.cli.edge.urls import get_urls, port_url, print_urls, urls_query
 from controller.cli.options import json_option, with_app, with_cluster, yes_option
 from controller.cli.pending import print_pending
 from controller.cli.session import APP_OPTION, DEFAULT_REMOTE, WITHOUT_SECRETS, Session
-from controller.model.apps import APPLIANCE_META_KEY, REVIEW_PARENT_META_KEY, App, NewApp
+from controller.model.apps import APPLIANCE_META_KEY, App, NewApp
 from controller.model.endpoints.apps import GET_APP, LIST_APP_STATUSES
 from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.forks import LIST_FORKS
@@ -178,7 +178,7 @@ def delete(session: Session, is_confirmed: bool, with_volumes: bool, purge: bool
             contents += f", and its forks {', '.join(fork.name for fork in forks)}"
     resources = session.send(LIST_APP_RESOURCES(session.app))
     resource_names = ", ".join(item.name for item in resources if item.attachments.keys() == {app.name})
-    is_recoverable = REVIEW_PARENT_META_KEY not in app.meta and not purge
+    is_recoverable = not app.fork and not purge
     if resource_names:
         contents += f", and its resources {resource_names}"
     contents += " (recoverable for 7 days)" if is_recoverable else " (permanently)"

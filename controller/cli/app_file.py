@@ -10,12 +10,13 @@ import sys
 from pathlib import Path
 
 import click
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.cli import output
 from controller.cli.change import new_request_id, report_denial, run_change
 from controller.cli.deploy import source_digest, upload_directory
-from controller.cli.options import json_option, with_app, yes_option
+from controller.cli.options import grant_option, json_option, with_app, yes_option
 from controller.cli.session import Session
 from controller.model.app_config import ApplyRequest, to_document
 from controller.model.endpoints.app_config import APPLY_CONFIG, EXPORT_CONFIG, PLAN_CONFIG
@@ -50,9 +51,12 @@ def export(session: Session, has_secrets: bool, is_json: bool) -> None:
 )
 @click.option("--dry-run", "is_dry_run", is_flag=True, help="Only validate the file and show the changes.")
 @click.option("--prune", "prunes", is_flag=True, help="Also remove the settings that the file does not list.")
+@grant_option
 @yes_option
 @with_app
-def apply(session: Session, file: str, is_dry_run: bool, prunes: bool, is_confirmed: bool) -> None:
+def apply(
+    session: Session, *, file: str, is_dry_run: bool, prunes: bool, grants: tuple[str, ...], is_confirmed: bool
+) -> None:
     """Show how a file differs from the app's configuration, and apply it.
 
     The app is the one that -a or FLYNN_APP selects, then the file's `name`, then that of the git remote. It is created
@@ -71,6 +75,7 @@ def apply(session: Session, file: str, is_dry_run: bool, prunes: bool, is_confir
         app=session.app if session.has_explicit_app or not config.name else "",
         team=os.environ.get("FLYNN_TEAM", ""),
         prunes=prunes,
+        grants=grants or UNSET,
         source_digest=source_digest(directory) if directory else "",
     )
     plan = session.send(PLAN_CONFIG(body=request))

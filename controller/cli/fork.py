@@ -7,6 +7,7 @@ import click
 from controller.cli import completion, output
 from controller.cli.change import new_request_id, run_change
 from controller.cli.edge.urls import get_urls, print_urls
+from controller.cli.env import parse_assignments
 from controller.cli.options import json_option, parse_duration_s, parse_restore_time, with_app, with_cluster, yes_option
 from controller.cli.session import Session
 from controller.model.endpoints.deletion import DELETE_APP
@@ -64,10 +65,11 @@ def _remaining_time(fork: ForkInfo) -> str:
 
 def _print_fork(session: Session, fork: ForkInfo) -> None:
     data = f"from the backups as of {format_time(fork.target_at)}" if fork.target_at else "copied"
+    masking = f"the mask could not reach {', '.join(fork.unmasked)}" if fork.unmasked else "not masked"
     fields = {
         "Fork of": fork.original,
         "Apps": ", ".join(fork.apps),
-        "Data": f"{data}, {'masked' if fork.is_masked else 'not masked'}",
+        "Data": f"{data}, {'masked' if fork.is_masked else masking}",
         "Allowed": ", ".join(fork.allowed) or "nothing",
         "Expires": _remaining_time(fork),
     }
@@ -89,15 +91,31 @@ def _print_fork(session: Session, fork: ForkInfo) -> None:
 )
 @click.option("--at", "time_text", metavar="TIME", help="Use the backups: `latest`, '10m ago' or an ISO 8601 time.")
 @click.option("--mask", metavar="COMMAND", help="Run this shell command first. If it fails, the fork is discarded.")
+@click.option("--set", "assignments", metavar="NAME=VALUE", multiple=True, help="Give a variable this value instead.")
+@click.option("--keep", "kept", metavar="ITEM", multiple=True, help="Pass on an item that would be left out.")
+@click.option("--omit", "omitted", metavar="ITEM", multiple=True, help="Leave out an item. Data then starts empty.")
 @click.option("--allow", "allowances", type=_ALLOWANCE, multiple=True, help="Lift a restriction. Repeatable.")
 @with_app
 def create(
-    session: Session, name: str, ttl: str, time_text: str | None, mask: str | None, allowances: tuple[str, ...]
+    session: Session,
+    *,
+    name: str,
+    ttl: str,
+    time_text: str | None,
+    mask: str | None,
+    assignments: tuple[str, ...],
+    kept: tuple[str, ...],
+    omitted: tuple[str, ...],
+    allowances: tuple[str, ...],
 ) -> None:
     """Copy the app, or its whole compose project, with its settings, databases and volumes.
 
     The fork is an app named NAME. It cannot connect to anything outside itself, runs no workers or schedules, and its
-    URL needs a password. It sleeps when it is idle. The output of --mask is not kept, as it may quote real data.
+    URL needs a password. It sleeps when it is idle. The command lists the values that it passes on.
+
+    An ITEM is a variable, a mounted file's path, a schedule, a resource, or a volume as APP/NAME. Variables with shared
+    values are left out unless you keep them. With --mask, so are all variables, files and schedules, of which
+    `--keep 'PREFIX*'` selects several. The mask runs in a private copy, and its output is not kept.
     """
     target_at, is_zone_assumed = (0.0, False) if time_text is None else parse_restore_time(time_text, clock.now_s())
     if is_zone_assumed:
@@ -111,6 +129,9 @@ def create(
         target_at=target_at,
         mask=(*SHELL_COMMAND, mask) if mask else (),
         allowed=tuple(map(ForkAllowance, allowances)),
+        values=parse_assignments(assignments),
+        kept=kept,
+        omitted=omitted,
         request_id=new_request_id(),
     )
     run_change(session, CREATE_FORK(session.app, body=new))
@@ -159,7 +180,7 @@ def allow(session: Session, name: str, allowances: tuple[str, ...]) -> None:
     """Lift restrictions of a fork. This needs the right to fork the original.
 
     WHAT is `outbound` (connections outside the cluster), `workers`, `cron`, `public` (no password), `drains` (those of
-    the cluster) or `alerts`. The fork has the original's variables, so with `outbound` it can use the original's keys.
+    the cluster) or `alerts`. With `outbound`, the fork can use any of the original's keys that it was given.
     """
     _update(session, name, ForkChange(allow=tuple(map(ForkAllowance, allowances))))
 

@@ -50,6 +50,7 @@ COMMANDS = {
     "drain": "controller.cli.drain:group",
     "access-log": "controller.cli.edge.access_log:group",
     "env": "controller.cli.env:group",
+    "grant": "controller.cli.grant:group",
     "limit": "controller.cli.limit:group",
     "healthcheck": "controller.cli.healthcheck:group",
     "volume": "controller.cli.volume:group",
@@ -102,7 +103,7 @@ HELP_SECTIONS = {
     "Databases and storage": ("resource", "pg", "mysql", "redis", "volume"),
     "Domains and networking": ("route", "cert", "maintenance", "port", "link", "network"),
     "Monitoring": ("problems", "metrics", "alert", "drain", "access-log", "node"),
-    "Users and access": ("user", "team", "token", "key", "audit"),
+    "Users and access": ("user", "team", "token", "key", "grant", "audit"),
     "This client": ("cluster", "logout", "completion", "version", "help"),
 }
 """The headings of `flynn --help`. Every command appears under exactly one."""
@@ -110,6 +111,7 @@ COMMAND_ALIASES = {
     "server": "cluster",
     "logs": "log",
     "drains": "drain",
+    "grants": "grant",
     "keys": "key",
     "users": "user",
     "teams": "team",

@@ -35,6 +35,9 @@ def _store_selection(ctx: click.Context, parameter: click.Parameter, value: str 
         ctx.meta[APP_OPTION if parameter.name == "app" else CLUSTER_OPTION] = value
 
 
+grant_option = click.option(
+    "--grant", "grants", metavar="NAME", multiple=True, help="Grant a shared variable or a port that it needs."
+)
 rehearse_option = click.option(
     "--rehearse", "is_rehearsed", is_flag=True, help="Deploy new code only after it has passed on a fork with the data."
 )

@@ -9,9 +9,11 @@ from controller.cli.edge.urls import get_urls
 from controller.cli.options import json_option, with_app
 from controller.cli.resources.selection import find_resource
 from controller.cli.session import Session
-from controller.model.apps import REVIEW_BRANCH_META_KEY, REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, AppChange
+from controller.model.apps import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, AppChange
 from controller.model.endpoints.apps import GET_APP, UPDATE_APP
+from controller.model.endpoints.grants import LIST_GRANTS
 from controller.model.endpoints.review_apps import LIST_REVIEW_APPS
+from controller.model.grants import GrantKind
 from controller.model.names import parse_app_name
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid
@@ -31,7 +33,7 @@ def list_review_apps(session: Session, is_json: bool) -> None:
     rows = []
     for app in apps:
         url = next((url.url for url in get_urls(session.for_app(app.id))), "")
-        rows.append((app.meta.get(REVIEW_BRANCH_META_KEY, ""), app.name, url, output.format_age(app.updated_at)))
+        rows.append((app.fork.branch if app.fork else "", app.name, url, output.format_age(app.updated_at)))
     output.print_table(("BRANCH", "APP", "URL", "UPDATED"), rows)
     if REVIEW_TEMPLATE_META_KEY not in session.send(GET_APP(session.app)).meta:
         output.print_notice("Review apps are disabled. To enable them, run: flynn review enable")
@@ -60,8 +62,9 @@ def enable(session: Session, template: str | None, reference: str | None) -> Non
     its data. It gets this app's limits, empty volumes, and only PORT and the build settings, such as APP_BASE.
     For each of this app's resources, it gets an empty one of its own in the same variable.
 
-    With --from, anyone who can push to this app can read the variables of the other app. With --copy-data, they can
-    read the copied data. Such a review app is a fork: it has a password and no Internet access (see `flynn fork`).
+    A review app is a fork, so it reaches the Internet but no other app. With --from, anyone who can push to this app
+    can read the other app's variables, except those with shared values, which are left out. With --copy-data, they
+    can read the copied data, and the review app has a password and no Internet access.
     """
     template_id = session.send(GET_APP(parse_app_name(template))).id if template else ""
     app = session.send(GET_APP(session.app))
@@ -80,6 +83,9 @@ def enable(session: Session, template: str | None, reference: str | None) -> Non
             f"Warning: every SSH key that can push to {app.name} can now read all variables of {template}, "
             "including keys that are limited with --app"
         )
+        grants = session.send(LIST_GRANTS(template_id))
+        if names := [item.name for item in grants if item.is_needed and item.kind == GrantKind.SHARED_VARIABLE]:
+            output.print_notice(f"Review apps get no variable that refers to these shared ones: {', '.join(names)}")
 
 
 @group.command("disable", example="flynn review disable")

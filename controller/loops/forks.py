@@ -7,8 +7,7 @@ from collections.abc import Awaitable, Callable
 from msgspec.structs import replace
 
 from controller import tables
-from controller.model.apps import is_standalone_fork
-from controller.model.forks import StoredFork
+from controller.model.forks import ForkKind, StoredFork
 from controller.state.audit.draft import AuditDraft
 from controller.state.audit.recorder import AuditRecorder
 from controller.state.desired import DesiredState
@@ -62,7 +61,7 @@ class ForkCleaner:
         if fork.expires_in_s <= 0 or (not app.fork.is_ready and await self._is_abandoned(fork_id, fork)):
             await self._delete(fork_id)
             return None
-        if not (app.fork.is_ready and is_standalone_fork(app)):
+        if not (app.fork.is_ready and app.fork.kind is ForkKind.STANDALONE):
             return None
         now_s, step_s = clock.monotonic_s(), countdown_step_s(fork.expires_in_s)
         seen, due_s = self._steps.get(fork_id, (None, 0.0))

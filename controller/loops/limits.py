@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import chain
 
 from controller import tables
-from controller.model.apps import REVIEW_PARENT_META_KEY, is_standalone_fork
+from controller.model.forks import ForkKind
 from controller.model.formations import PROCESS_COUNT_MAX
 from controller.state.admission import usage
 from controller.state.domains import ALIAS_NODES_MAX, PLACEHOLDER_DOMAINS
@@ -147,5 +147,5 @@ class ClusterLimitCheck:
             for app_id in resource.attachments or [resource.last_app_id]:
                 yield Limit.APP_RESOURCES, app_id
         for app in informers.of(tables.APPS).readable.values():
-            if REVIEW_PARENT_META_KEY in app.meta and not is_standalone_fork(app):
-                yield Limit.APP_REVIEW_APPS, app.meta[REVIEW_PARENT_META_KEY]
+            if app.fork_kind is ForkKind.REVIEW:
+                yield Limit.APP_REVIEW_APPS, app.parent_id

@@ -9,6 +9,7 @@ import msgspec
 
 from controller.model.apps import Link
 from controller.model.formations import NewAutoscaleRule
+from controller.model.grants import GrantList
 from controller.model.releases import PROCESS_FILES_MAX, PROCESS_TYPES_MAX, ProcessImage, Release
 from controller.model.routes import NewRoute
 from controller.model.schedules import NewSchedule
@@ -134,6 +135,7 @@ class ApplyRequest(msgspec.Struct, frozen=True, kw_only=True):
         source_digest: The digest of the files in `source.directory`.
         upload_id: The upload of those files, if the plan needs one.
         confirmed: Each `ConfigChange.key` that the user has seen. If it is set, any other difference is refused.
+        grants: The grants that the app receives if the configuration needs them.
     """
 
     config: AppConfig
@@ -144,6 +146,7 @@ class ApplyRequest(msgspec.Struct, frozen=True, kw_only=True):
     source_digest: NameStr = ""
     upload_id: NameStr = ""
     confirmed: Annotated[tuple[TextStr, ...], max_items(16384)] | None = None
+    grants: GrantList | msgspec.UnsetType = msgspec.UNSET
 
 
 class PlanSummary(msgspec.Struct, frozen=True, kw_only=True):

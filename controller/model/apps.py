@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from controller.model.errors import AppProtected
-from controller.model.forks import ForkAllowance, ForkSettings
+from controller.model.forks import ForkAllowance, ForkKind, ForkSettings
 from controller.model.names import is_web
 from controller.model.releases import PROCESS_TYPES_MAX, ProcessType
 from discovery.wire.limits import LineStr, Metadata, NameList, NameStr, max_entries, max_items
@@ -16,8 +16,8 @@ from hostd.types import LINKS_MAX, Variables
 SYSTEM_META_KEY = "system"
 REVIEW_TEMPLATE_META_KEY = "review.template"
 """Metadata key that enables review apps. Its value is the ID of the app whose variables they copy, or empty."""
-REVIEW_PARENT_META_KEY, REVIEW_BRANCH_META_KEY = "review.of", "review.branch"
-"""Metadata keys: the ID of the parent of a review app or a fork, and the branch of a review app."""
+LEGACY_PARENT_META_KEY, LEGACY_BRANCH_META_KEY = "review.of", "review.branch"
+"""Metadata keys in which release 1.0.0 keeps a fork's parent and branch. They are still written for its clients."""
 DEFAULT_DEPLOY_TIMEOUT_S = 120.0
 COMPOSE_PROJECT_META_KEY = "compose.project"
 """Metadata key of an app that `flynn compose` manages. Its value is the name of the project."""
@@ -28,7 +28,7 @@ APPLIANCE_META_KEY = "appliance"
 DISPOSABLE_META_KEY = "appliance.disposable"
 """Metadata key that such an app has if its server belongs to a fork."""
 REVIEW_COPY_META_KEY = "review.copy"
-"""Metadata key of a parent app: the name of the resource whose data new review apps copy. They are forks."""
+"""Metadata key of a parent app: the name of the resource whose data new review apps copy."""
 DELETED_APP_RETENTION_S = 7 * 86400.0
 SETUP_COUNT_MAX = 4
 """The maximum number of jobs of one process type that app.json can start."""
@@ -96,8 +96,31 @@ class App(msgspec.Struct, frozen=True, kw_only=True):
     networks: dict[str, ProcessNetworks] | msgspec.UnsetType = msgspec.UNSET
     """By process type. If set, the app is not open to its whole team. Changes apply to running jobs."""
     fork: ForkSettings | msgspec.UnsetType = msgspec.UNSET
+    grants: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """See `controller.model.grants`. It is unset in an app of release 1.0.0, until the leader has converted that."""
     created_at: float = 0
     updated_at: float = 0
+
+    def __post_init__(self) -> None:
+        if LEGACY_PARENT_META_KEY in self.meta and not self.parent_id:
+            msgspec.structs.force_setattr(self, "fork", _converted_fork(self))
+
+    @property
+    def parent_id(self) -> str:
+        """The ID of the app that this one copies, or an empty string."""
+        return self.fork.parent_id if self.fork else ""
+
+    @property
+    def fork_kind(self) -> ForkKind | None:
+        return self.fork.kind if self.fork else None
+
+
+def _converted_fork(app: App) -> ForkSettings:
+    """Return the settings of a fork or a review app that release 1.0.0 has stored. Only one with data had any."""
+    fork = app.fork or ForkSettings(id=app.id, allowed=tuple(map(str, ForkAllowance)), is_ready=True, is_empty=True)
+    branch = app.meta.get(LEGACY_BRANCH_META_KEY, "")
+    kind = ForkKind.REVIEW if branch or not app.fork else ForkKind.STANDALONE
+    return msgspec.structs.replace(fork, parent_id=app.meta[LEGACY_PARENT_META_KEY], kind=kind, branch=branch)
 
 
 AppState = Literal["new", "deploying", "up", "degraded", "down", "stopped", "asleep", "maintenance"]
@@ -143,7 +166,7 @@ class NewReviewApp(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PushedReviewApp(App, frozen=True, kw_only=True):
-    """The review app of a branch. If it is a fork, a caller who can run code in it also gets its URL's password."""
+    """The review app of a branch. A caller who can run code in it also gets its URL's password, if it needs one."""
 
     password: str | msgspec.UnsetType = msgspec.UNSET
 
@@ -234,11 +257,6 @@ def is_confined(app: App) -> bool:
 def is_allowed_to(app: App, allowance: ForkAllowance) -> bool:
     """Return whether an app may do this. Only forks are restricted."""
     return not app.fork or allowance in app.fork.allowed
-
-
-def is_standalone_fork(app: App) -> bool:
-    """Return whether an app belongs to a fork that is not the review app of a branch."""
-    return bool(app.fork) and REVIEW_BRANCH_META_KEY not in app.meta
 
 
 def is_worker(app: App, type: str, process: ProcessType) -> bool:

@@ -13,6 +13,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, App
 from controller.model.catalog import InstalledTemplate
+from controller.model.grants import GrantList
 from controller.model.releases import PROCESS_FILES_MAX
 from discovery.wire.errors import ErrorBody, Invalid
 from discovery.wire.limits import LineStr, NameList, NameStr, TextStr, max_chars, max_entries, max_items
@@ -129,6 +130,7 @@ class ComposeRequest(Struct, frozen=True, kw_only=True):
         confirmed: The `keys` of a plan. The change fails if it would do more than that plan.
         template: What the project must remember, if it comes from a catalog.
         is_rehearsed: Rehearse the new code of every app before any service changes, even if no app requires that.
+        grants: The grants that each app receives if its services need them.
     """
 
     project: ResolvedProject
@@ -142,6 +144,7 @@ class ComposeRequest(Struct, frozen=True, kw_only=True):
     request_id: NameStr = ""
     template: InstalledTemplate | None = None
     is_rehearsed: bool | UnsetType = UNSET
+    grants: GrantList | UnsetType = UNSET
 
 
 class TemplateResolution(Struct, frozen=True, kw_only=True):

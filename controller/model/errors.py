@@ -156,6 +156,12 @@ class AppProtected(Forbidden):
     code = "app_protected"
 
 
+class GrantMissing(Forbidden):
+    """A release needs a shared variable or a port that was not granted to its app."""
+
+    code = "grant_missing"
+
+
 class AppSuspended(Conflict):
     """Root has suspended the app with `hostd suspend`."""
 

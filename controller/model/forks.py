@@ -1,4 +1,4 @@
-"""Forks: confined copies of an app or a compose project, with their data."""
+"""Forks: confined copies of an app or a compose project. Review apps and rehearsals are kinds of forks."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import Annotated
 
 import msgspec
 
-from discovery.wire.limits import NameStr, max_items
-from hostd.types import ArgumentList
+from discovery.wire.limits import LineStr, NameStr, max_items
+from hostd.types import ArgumentList, Variables
 
 FORK_KIND = "fork"
 FORK_USERNAME = "fork"
@@ -33,21 +33,42 @@ class ForkAllowance(StrEnum):
     ALERTS = auto()
 
 
+class ForkKind(StrEnum):
+    """Why a fork exists, which decides how it ends."""
+
+    STANDALONE = auto()
+    """A user has asked for it. It expires."""
+    REVIEW = auto()
+    """The review app of a branch. It is deleted with that branch."""
+    REHEARSAL = auto()
+    """A deploy is tried in it. It is deleted when its change ends."""
+    MASK = auto()
+    """A mask runs in it, and a standalone fork is then built from the result. It is deleted when its change ends."""
+
+
 class ForkSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """What makes an app a fork. The app's parent is the app that it copies.
+    """What makes an app a fork.
 
     Attributes:
         id: The ID of the fork's first app. The apps of a forked compose project share it, and form one network.
         allowed: Values of `ForkAllowance`. They are strings, so that an older controller can read a newer one.
         is_ready: Whether its creation has finished.
+        parent_id: The app that this one copies.
+        branch: The branch of a review app.
+        is_empty: Whether it is a review app that gets none of its parent's data.
     """
 
     id: str
     allowed: tuple[str, ...] = ()
     is_ready: bool = False
+    parent_id: str = ""
+    kind: ForkKind = ForkKind.STANDALONE
+    branch: str = ""
+    is_empty: bool = False
 
 
 AllowanceList = Annotated[tuple[ForkAllowance, ...], max_items(16)]
+ItemList = Annotated[tuple[LineStr, ...], max_items(1024)]
 
 
 class NewFork(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -57,8 +78,13 @@ class NewFork(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         name: The name of the app's copy. The copies of a project's other apps are named `NAME-SERVICE`.
         ttl_s: The time from when it is ready until it is deleted.
         is_from_backup: Whether the data comes from the backups. `target_at` is then their time, or 0 for the newest.
-        mask: A command that runs in the app's copy before anything else can reach the data.
-        allowed: The restrictions to lift after that.
+        mask: A command that changes the data in a private copy, from which the fork is then built.
+        allowed: The restrictions to lift once it has been built.
+        values: Variables that replace those of the originals. The first app gets those that no app has.
+        kept: The *items* to pass on although a mask or a shared value rules that out by default. An item is a variable,
+            the path of a mounted file, a schedule, a resource, or a volume as `APP/NAME`. `PREFIX*` selects
+            variables without shared values, files and schedules.
+        omitted: The items to leave out. A resource or a volume then starts empty.
     """
 
     name: NameStr
@@ -67,6 +93,9 @@ class NewFork(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     target_at: float = 0
     mask: ArgumentList = ()
     allowed: AllowanceList = ()
+    values: Variables = {}
+    kept: ItemList = ()
+    omitted: ItemList = ()
     request_id: NameStr = ""
 
 
@@ -92,7 +121,9 @@ class StoredFork(msgspec.Struct, frozen=True, kw_only=True):
         app_ids: The IDs of its apps, by those of their originals.
         change_id: The change that creates it.
         expires_in_s: It counts down while the fork is ready and the cluster runs. At 0, the fork is being deleted.
-        is_prepared: Whether its data has been copied and masked. Until then, the API only reads or deletes it.
+        is_masked: Whether it had a mask. Release 1.0.0 also set this if the mask could not reach all data.
+        unmasked: For a fork that was built from a mask's result, the items of data that the mask could not reach.
+        is_prepared: Whether its data has been copied. Until then, the API only reads or deletes it.
     """
 
     app_ids: dict[str, str]
@@ -102,11 +133,15 @@ class StoredFork(msgspec.Struct, frozen=True, kw_only=True):
     password: str = ""
     target_at: float = 0
     is_masked: bool = False
+    unmasked: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     is_prepared: bool = False
 
 
 class ForkInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A fork. `name` is that of its first app. `password` is empty if it is hidden. A review app does not expire."""
+    """A fork. `name` is that of its first app. `password` is empty if it is hidden. A review app does not expire.
+
+    `is_masked` is set if all its data is the result of a mask. `unmasked` names what a mask could not reach.
+    """
 
     id: str
     name: str
@@ -119,4 +154,5 @@ class ForkInfo(msgspec.Struct, frozen=True, kw_only=True):
     expires_in_s: float | None = None
     target_at: float = 0
     is_masked: bool = False
+    unmasked: tuple[str, ...] = ()
     password: str = ""

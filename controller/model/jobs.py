@@ -11,6 +11,8 @@ from discovery.wire.limits import LineStr, Metadata, NameStr, max_items
 from hostd.types import ArgumentList, Resources, Variables, VolumeMount
 
 DEFAULT_SHELL = ("/bin/sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
+DATABASE_OPERATION_LABEL = "database_operation"
+"""The label of a console, dump or copy. Such a job has none of its app's settings."""
 ROOT_TRANSFER_PURPOSE = "root-transfer"
 """The `purpose` label of a database dump or load that root has started. No quota or suspension applies to it."""
 POSTDEPLOY_PURPOSE = "postdeploy"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import StrEnum, auto
 
-from controller.model.apps import APPLIANCE_META_KEY, REVIEW_PARENT_META_KEY, App, check_changeable, is_system
+from controller.model.apps import APPLIANCE_META_KEY, App, check_changeable, is_system
 from controller.model.auth import ROLES, AccessRole, Principal, PrincipalKind, RoleChoice, RoleGrant, Team
 from discovery.wire.errors import Forbidden
 
@@ -105,6 +105,8 @@ class Permission(StrEnum):
     FORMATION_AUTOSCALE = auto()
     FORMATION_READ = auto()
     FORMATION_SCALE = auto()
+    GRANT_WRITE = auto()
+    """Add or withdraw the app's grants. Each kind of grant needs a further right."""
     JOB_LIST = auto()
     JOB_READ = auto()
     JOB_WATCH = auto()
@@ -272,6 +274,7 @@ _PERMISSIONS_BY_ROLE: dict[AccessRole, set[Permission]] = {
         Permission.FORK_WRITE,
         Permission.FORMATION_AUTOSCALE,
         Permission.FORMATION_SCALE,
+        Permission.GRANT_WRITE,
         Permission.JOB_ATTACH,
         Permission.JOB_EXEC,
         Permission.JOB_RESTART,
@@ -369,7 +372,7 @@ def covers(grant: RoleGrant, target: AccessTarget) -> bool:
     if grant.app_id:
         if not isinstance(target, App):
             return False
-        return grant.app_id in (target.id, target.meta.get(REVIEW_PARENT_META_KEY), target.fork and target.fork.id)
+        return grant.app_id in (target.id, target.parent_id, target.fork and target.fork.id)
     if grant.team_id:
         return target is not None and grant.team_id == (target.team_id if isinstance(target, App) else target.id)
     return True

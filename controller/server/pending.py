@@ -10,7 +10,7 @@ import functools
 from collections.abc import Iterable
 
 from controller import tables
-from controller.model.apps import REVIEW_PARENT_META_KEY, App, PendingSetting, is_system
+from controller.model.apps import App, PendingSetting, is_system
 from controller.model.quotas import format_amount
 from controller.model.releases import SHARED_PREFIX, Release
 from controller.model.volumes import resize_command
@@ -73,8 +73,8 @@ async def _outdated_jobs(
 async def _outdated_references(
     store: ControllerStore, provisioner: AppProvisioner, app: App, release: Release, *, can_read_secrets: bool
 ) -> list[PendingSetting]:
-    """Review apps and forks keep their values by design. A comparison of shared values could confirm a guessed one."""
-    values = {} if REVIEW_PARENT_META_KEY in app.meta else release.referenced_values or {}
+    """A fork gets new values only with its next deploy. A comparison of shared values could confirm a guessed one."""
+    values = {} if app.fork else release.referenced_values or {}
     keys = [key for key in values if can_read_secrets or not key.startswith(SHARED_PREFIX)]
     current = await shared_variables.current_values(store, provisioner, app.team_id or "", keys)
     current |= await shared_variables.own_values(store, app.id, keys)

@@ -1,4 +1,6 @@
-"""Check, create, change and delete forks. `controller.server.changes.fork` puts the steps in order.
+"""Check, create, change and delete forks of every kind.
+
+`controller.server.changes.fork` and `controller.state.review_apps` put the steps in order.
 
 A fork's record and its first app are created in one transaction, and that app is deleted last. The record therefore
 names everything that may exist, and `controller.loops.forks` can finish any interrupted deletion. Each step can be
@@ -13,6 +15,7 @@ import secrets
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -20,24 +23,26 @@ from msgspec.structs import asdict, replace
 from controller import tables
 from controller.model.apps import (
     COMPOSE_PROJECT_META_KEY,
-    REVIEW_PARENT_META_KEY,
     App,
     check_changeable,
-    is_standalone_fork,
+    is_allowed_to,
     is_worker,
 )
 from controller.model.errors import AppNotFound, BudgetExceeded, NoRelease, ScheduleExists
-from controller.model.forks import FORKS_MAX, ForkAllowance, ForkSettings, NewFork, StoredFork
+from controller.model.forks import FORKS_MAX, ForkAllowance, ForkKind, ForkSettings, NewFork, StoredFork
 from controller.model.formations import DEFAULT_SLEEP_AFTER_S
+from controller.model.grants import GrantKind, grant_kind
 from controller.model.names import is_web
-from controller.model.releases import OWN_KEYS, RELEASE_PROCESS, Release, inherited_values
+from controller.model.releases import OWN_KEYS, RELEASE_PROCESS, NewRelease, Release, inherited_values, team_references
 from controller.model.resources import CopySource, Inventory, NewAttachment, NewResource, Resource
-from controller.model.schedules import NewSchedule
+from controller.model.schedules import NewSchedule, Schedule
 from controller.state import fork_settings, validation
 from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.usage import AppFootprint, mount_sizes
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.volumes import AppVolumes
+from controller.state.fork_settings import Selection
+from controller.state.grants import check_held, check_release, held_grants
 from controller.state.jobs.service import AppJobs
 from controller.state.provisioning import AppProvisioner
 from controller.state.resources import records
@@ -62,19 +67,39 @@ class AppCopy:
         source: The original's release that `release` copies.
         resources: By variable, the original's resources.
         volumes: The names of the original's volumes that have data to copy.
+        schedules: All schedules of the original.
     """
 
     original: App
     app: App
     source: Release
     release: Release
-    resources: Mapping[str, Resource]
-    volumes: Sequence[str]
+    selection: Selection
+    resources: Mapping[str, Resource] = dataclasses.field(default_factory=dict)
+    volumes: Sequence[str] = ()
+    schedules: Sequence[Schedule] = ()
 
-    def new_resource(self, variable: str, new: NewFork) -> NewResource:
-        """Return the request that copies one of the `resources`."""
-        resource = self.resources[variable]
-        source = CopySource(resource=resource.name, is_from_backup=new.is_from_backup, target_at=new.target_at)
+    def volume_item(self, name: str) -> str:
+        """Return how `NewFork.kept` and `NewFork.omitted` name one of the original's volumes."""
+        return f"{self.original.name}/{name}"
+
+    @property
+    def data_items(self) -> set[str]:
+        """The names of the original's resources and volumes."""
+        return {*(resource.name for resource in self.resources.values()), *map(self.volume_item, self.volumes)}
+
+    @property
+    def copied_volumes(self) -> list[str]:
+        """The volumes that do not start empty."""
+        return [name for name in self.volumes if self.volume_item(name) not in self.selection.omitted]
+
+    def new_resource(self, variable: str, new: NewFork, masked_names: Mapping[str, str]) -> NewResource:
+        """Return the request that copies one of the `resources`, or its masked copy if `masked_names` has one."""
+        resource, source = self.resources[variable], None
+        if resource.name in masked_names:
+            source = CopySource(resource=masked_names[resource.name])
+        elif resource.name not in self.selection.omitted:
+            source = CopySource(resource=resource.name, is_from_backup=new.is_from_backup, target_at=new.target_at)
         return NewResource(provider=resource.provider, variable=variable, source=source)
 
 
@@ -101,6 +126,7 @@ class ForkService:
         self._edge = edge
         self._routes = Routes(store.raw)
         self._creation_lock = asyncio.Lock()
+        self._rehearsal_locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
 
     # Queries
 
@@ -113,15 +139,20 @@ class ForkService:
         return sorted(apps, key=lambda app: app.id != fork_id)
 
     async def forks_of(self, app_id: str) -> list[str]:
-        """Return the IDs of the forks that have a copy of an app."""
-        copies = (app for app in await self.store.apps() if app.meta.get(REVIEW_PARENT_META_KEY) == app_id)
-        return [app.fork.id for app in copies if app.fork and is_standalone_fork(app)]
+        """Return the IDs of the standalone forks that have a copy of an app."""
+        copies = await self.store.forks_of(app_id)
+        return [app.fork.id for app in copies if app.fork and app.fork.kind is ForkKind.STANDALONE]
+
+    def rehearsal_lock(self, app: App) -> asyncio.Lock:
+        """Return the leader's lock for the rehearsals of an app or its project, each of which copies all its data."""
+        project = app.meta.get(COMPOSE_PROJECT_META_KEY) or app.id
+        return self._rehearsal_locks.setdefault((app.team_id or "", project), asyncio.Lock())
 
     async def originals_of(self, app: App) -> list[App]:
         """Return the app, followed by the other deployed apps of its project. Raises if it cannot be forked."""
         check_changeable(app)
-        if REVIEW_PARENT_META_KEY in app.meta:
-            kind = "a fork" if is_standalone_fork(app) else "a review app"
+        if app.fork:
+            kind = "a review app" if app.fork.kind is ForkKind.REVIEW else "a fork"
             raise Conflict(f"{app.name} is {kind}, which cannot be forked", hint="fork the app that it copies")
         if not await self.store.is_deployed(app):
             raise NoRelease(f"{app.name} has no release to fork", hint="deploy it first")
@@ -136,33 +167,57 @@ class ForkService:
 
     # Planning
 
-    async def plan(self, originals: Sequence[App], new: NewFork, new_id: Callable[[str], str]) -> list[AppCopy]:
+    async def plan(
+        self, originals: Sequence[App], new: NewFork, kind: ForkKind, new_id: Callable[[str], str]
+    ) -> list[AppCopy]:
         """Return what a fork consists of. `new_id` returns the ID for an original's copy. Changes nothing."""
-        inventory, now_s, copies = await self.resources.inventory.read(), clock.now_s(), []
-        apps = fork_settings.copied_apps(originals, [new_id(app.id) for app in originals], new.name, now_s)
-        for original, app in zip(originals, apps, strict=True):
+        inventory, ids, copies = await self.resources.inventory.read(), [new_id(app.id) for app in originals], []
+        apps = fork_settings.copied_apps(originals, ids, new.name, ForkSettings(id=ids[0], kind=kind), clock.now_s())
+        sources = [await self._source_release(original, new) for original in originals]
+        names = {name for source in sources for name, _ in fork_settings.settings_of(source)}
+        for original, app, source in zip(originals, apps, sources, strict=True):
             if inventory.unreadable_resources:
                 await self.resources.list_resources(original)  # It raises if the app has one of them.
-            source = await self._source_release(original, new)
-            resources = {item.attachments[original.id]: item for item in records.used_by(inventory, original.id)}
-            release = await self._with_own_url(_copied_release(inventory, app, source), original, app)
+            selection = await self._selection(original, source, new, kind)
+            settings = _copied_settings(inventory, app, source, selection)
+            if app.id == ids[0]:
+                added = {name: value for name, value in new.values.items() if name not in names}
+                settings = replace(settings, env=settings.env | added)
+            release = await self.release_of(app, original, settings, source)
             mounted = {mount.name for process in source.processes.values() for mount in process.volumes}
             volumes = await self.store.volumes(original.id)
             copies.append(
                 AppCopy(
                     original=original,
-                    app=app,
+                    app=replace(app, grants=tuple(sorted(selection.shared_names))),
                     source=source,
                     release=replace(release, id=app.id, reason=f"fork of {original.name} v{source.number}"),
-                    resources=resources,
+                    selection=selection,
+                    resources={item.attachments[original.id]: item for item in records.used_by(inventory, original.id)},
                     volumes=[item.name for name, item in volumes.items() if item.has_data and name in mounted],
+                    schedules=await ScheduleStore(self.store).list_schedules(original),
                 )
             )
+            await asyncio.sleep(0)  # A project can have many large releases.
         return copies
 
-    async def _with_own_url(self, release: Release, original: App, app: App) -> Release:
-        """Replace the original's URL with that of the copy `app`, which may not have its routes yet."""
-        if OWN_KEYS.isdisjoint(release.referenced_values or ()):
+    async def _selection(self, original: App, source: Release, new: NewFork, kind: ForkKind) -> Selection:
+        """No user can enter a rehearsal, so it has all shared variables of its original, as the real deploy will."""
+        granted = await held_grants(self.store, original)
+        names = {name for name in granted if grant_kind(name) is GrantKind.SHARED_VARIABLE}
+        kept, omitted = frozenset(new.kept), frozenset(new.omitted)
+        if kind is not ForkKind.REHEARSAL:
+            kept_values = (value for name, value in fork_settings.settings_of(source) if name in kept)
+            names &= {name for value in kept_values for name in fork_settings.shared_names_in(value)}
+        passes_all = not new.mask or kind is ForkKind.MASK
+        return Selection(passes_all=passes_all, values=new.values, kept=kept, omitted=omitted, shared_names=names)
+
+    async def release_of(self, app: App, original: App, settings: NewRelease, source: Release) -> Release:
+        """Return a release of the copy `app`, with the values of `source` that `settings` refer to, and its own URL."""
+        release = validation.validate_release(settings, app, clock.now_s())
+        validation.check_env_size(release.env, source.env)
+        release = replace(release, referenced_values=inherited_values(release, source))
+        if OWN_KEYS.isdisjoint(team_references(release.all_envs)):
             return release
         return await with_own_values(self.store, release, await self._new_routes(original, app, ""), is_copy=True)
 
@@ -173,24 +228,30 @@ class ForkService:
             return release
         return await self.store.release(original.id, original.release_id)
 
-    async def check(self, copies: Sequence[AppCopy], new: NewFork, *, is_counted: bool = True) -> None:
+    async def check(self, copies: Sequence[AppCopy], new: NewFork, forecast: PlanForecast) -> None:
         """Raise the error of a name, a limit, the quota, a database or the disk space. Changes nothing."""
-        if is_counted:
+        if copies[0].app.fork_kind is ForkKind.STANDALONE:
             await self._check_count(copies[0].original)
         self.jobs.admission.check_team_bytes(copies[0].app.team_id or "", is_listed=True)
-        forecast, database_bytes = PlanForecast(), dict[str, int]()
+        database_bytes = dict[str, int]()
         for copy in copies:
-            validation.check_app_size(copy.app)
-            await add_app(Transaction(self.store.raw), copy.app)
-            for route in await self._new_routes(copy.original, copy.app, "unused"):
-                await self._routes.add_in(Transaction(self.store.raw), route, is_default=True)
+            await self.check_names(copy.app, copy.original)
             await self._check_usage(copy, new, forecast)
             for variable, resource in copy.resources.items():
                 if resource.name not in database_bytes:
-                    await self.resources.check_addition(copy.app, copy.new_resource(variable, new), forecast)
-                    database_bytes[resource.name] = await self.resources.copy_size_bytes(resource.name)
+                    request = copy.new_resource(variable, new, {})
+                    await self.resources.check_addition(copy.app, request, forecast)
+                    size_bytes = await self.resources.copy_size_bytes(resource.name) if request.source else 0
+                    database_bytes[resource.name] = size_bytes
         for copy in copies:
-            await self.volumes.check_space(copy.original, sum(database_bytes.values()))
+            await self.volumes.check_space(copy.original, sum(database_bytes.values()), copy_count=2 if new.mask else 1)
+
+    async def check_names(self, app: App, original: App) -> None:
+        """Raise `AlreadyExists` if the name or a host name of a planned copy is in use."""
+        validation.check_app_size(app)
+        await add_app(Transaction(self.store.raw), app)
+        for route in await self._new_routes(original, app, "unused"):
+            await self._routes.add_in(Transaction(self.store.raw), route, is_default=True)
 
     async def _check_count(self, original: App) -> None:
         if len(await self.forks_of(original.id)) >= FORKS_MAX:
@@ -199,6 +260,7 @@ class ForkService:
 
     async def _check_usage(self, copy: AppCopy, new: NewFork, forecast: PlanForecast) -> None:
         counts = await self._counts(copy.app, copy.release, has_workers=ForkAllowance.WORKERS in new.allowed)
+        counts = {} if copy.app.fork_kind is ForkKind.MASK else counts
         sizes = mount_sizes(copy.app, (mount for item in copy.release.processes.values() for mount in item.volumes))
 
         def running(footprint: AppFootprint) -> AppFootprint:
@@ -222,52 +284,65 @@ class ForkService:
 
     # Creation
 
-    async def create_apps(self, copies: Sequence[AppCopy], record: StoredFork, *, is_counted: bool = True) -> None:
+    async def create_apps(self, copies: Sequence[AppCopy], record: StoredFork) -> None:
         """Create the record and the apps with their releases, but without routes and processes."""
-        fork_id = copies[0].app.id
-
-        async def create(copy: AppCopy, transaction: Transaction) -> None:
-            if await transaction.exists(tables.APPS, copy.app.id):
-                return
-            if await transaction.exists(tables.TOMBSTONES, copy.app.id):
-                raise fork_deleted()
-            if (await require_app(transaction, copy.original.id)).team_id != copy.app.team_id:
-                raise Conflict(f"{copy.original.name} has just moved to another team", hint="try again")
-            if copy.app.id == fork_id:
-                if is_counted:
-                    await self._check_count(copy.original)
-                await transaction.put(tables.FORKS, fork_id, replace(record, password=secrets.token_urlsafe(18)))
-            else:
-                await _require_record(transaction, fork_id)
-            await add_app(transaction, copy.app)
-
         for copy in copies:
-            async with self._creation_lock:  # Only the leader creates forks, so this makes the count exact.
-                await transact(self.store.raw, partial(create, copy))
-            await self.store.create_release(copy.release)
-            await transact(self.store.raw, partial(_set_release, copy.release))
-            await self._copy_schedules(copy)
+            await self.add_app(copy.app, record)
+            await self.set_first_release(copy.release)
+            for schedule in (item for item in copy.schedules if copy.selection.passes(item.name)):
+                with suppress(ScheduleExists):
+                    await ScheduleStore(self.store).add(copy.app, msgspec.convert(asdict(schedule), NewSchedule))
+
+    async def add_app(self, app: App, record: StoredFork) -> None:
+        """Store an app of a fork, and with the first one the fork's record, which gets a password."""
+        assert app.fork
+        fork = app.fork
+
+        async def create(transaction: Transaction) -> None:
+            if await transaction.exists(tables.APPS, app.id):
+                return
+            if await transaction.exists(tables.TOMBSTONES, app.id):
+                raise fork_deleted()
+            original = await require_app(transaction, fork.parent_id)
+            if original.team_id != app.team_id:
+                raise Conflict(f"{original.name} has just moved to another team", hint="try again")
+            await check_held(self.store, original, app.grants or ())  # One may have been withdrawn since the plan.
+            if app.id == fork.id:
+                if fork.kind is ForkKind.STANDALONE:
+                    await self._check_count(original)
+                await transaction.put(tables.FORKS, fork.id, replace(record, password=secrets.token_urlsafe(18)))
+            else:
+                await _require_record(transaction, fork.id)
+            await add_app(transaction, app)
+
+        async with self._creation_lock:  # Only the leader creates standalone forks, so this makes the count exact.
+            await transact(self.store.raw, create)
+
+    async def set_first_release(self, release: Release) -> None:
+        """Store a release, and make it current unless its app has one."""
+        await self.store.create_release(release)
+        await transact(self.store.raw, partial(_set_release, release))
 
     async def add_release(self, app: App, source: Release) -> Release:
-        """Give an app of a fork a copy of another release of its original, without deploying it."""
-        release = _copied_release((await self.resources.inventory.read()).complete(), app, source)
-        release = await self._with_own_url(release, await self.store.app(source.app_id), app)
+        """Give an app of a rehearsal a copy of another release of its original, without deploying it."""
+        inventory, original = (await self.resources.inventory.read()).complete(), await self.store.app(source.app_id)
+        await check_release(self.store, original, source)
+        settings = _copied_settings(inventory, app, source, Selection(passes_all=True, shared_names=app.grants or ()))
+        release = await self.release_of(app, original, settings, source)
         return await self.store.create_release(replace(release, reason=f"copy of v{source.number}"))
 
-    async def _copy_schedules(self, copy: AppCopy) -> None:
-        schedules = ScheduleStore(self.store)
-        for schedule in await schedules.list_schedules(copy.original):
-            with suppress(ScheduleExists):
-                await schedules.add(copy.app, msgspec.convert(asdict(schedule), NewSchedule))
-
-    async def add_resources(self, copies: Sequence[AppCopy], new: NewFork) -> dict[str, str]:
-        """Start one copy of each resource, for the first app that uses it. Return their names by source."""
+    async def add_resources(
+        self, copies: Sequence[AppCopy], new: NewFork, masked_names: Mapping[str, str]
+    ) -> dict[str, str]:
+        """Start one copy of each resource, for the first app that uses it. Return their names by the originals'."""
         inventory, names = await self.resources.inventory.read(), dict[str, str]()
         for copy in copies:
             for variable, resource in copy.resources.items():
                 if resource.name not in names:
                     existing = records.attached_as(inventory, copy.app.id, variable)
-                    added = existing or await self.resources.add(copy.app, copy.new_resource(variable, new))
+                    added = existing or await self.resources.add(
+                        copy.app, copy.new_resource(variable, new, masked_names)
+                    )
                     names[resource.name] = added.name
         return names
 
@@ -290,7 +365,7 @@ class ForkService:
 
     async def _counts(self, app: App, release: Release, *, has_workers: bool) -> dict[str, int]:
         """Return one job for each web type, and for each other permitted type that the original runs."""
-        original = await self.store.app(app.meta[REVIEW_PARENT_META_KEY])
+        original = await self.store.app(app.parent_id)
         running = {type for item in await self.store.formations(original.id) for type in item.processes}
         return {
             type: int(is_web(type) or (type in running and (has_workers or not is_worker(app, type, process))))
@@ -304,12 +379,18 @@ class ForkService:
 
     async def start(self, app: App) -> set[str]:
         """Start an app of a fork without its workers, and then add its routes. Return the started process types."""
-        release, record = await self.store.release(app.id, app.release_id), app.fork and await self.record(app.fork.id)
-        if not record:
-            raise fork_deleted()
+        release = await self.store.release(app.id, app.release_id)
         counts = {type: 1 for type, count in (await self._counts(app, release, has_workers=False)).items() if count}
         await self._scale(app, release, counts)
-        routes = await self._new_routes(await self.store.app(app.meta[REVIEW_PARENT_META_KEY]), app, record.password)
+        await self.add_routes(app)
+        return set(counts)
+
+    async def add_routes(self, app: App) -> None:
+        """Give an app its original's routes, with the password unless it is public. It then sleeps when idle."""
+        if not (record := app.fork and await self.record(app.fork.id)):
+            raise fork_deleted()
+        password = "" if is_allowed_to(app, ForkAllowance.PUBLIC) else record.password
+        routes = await self._new_routes(await self.store.app(app.parent_id), app, password)
 
         async def add_route(route: Route, transaction: Transaction) -> None:
             await require_app(transaction, app.id)
@@ -321,7 +402,6 @@ class ForkService:
                 await transact(self.store.raw, partial(add_route, route))
         if routes:
             await update_policy(self.store.raw, app.id, lambda old: replace(old, sleep_after_s=DEFAULT_SLEEP_AFTER_S))
-        return set(counts)
 
     async def _new_routes(self, original: App, app: App, password: str) -> list[Route]:
         if not (domain := (await self._edge.edge_settings()).domain):
@@ -405,11 +485,10 @@ class ForkService:
                 await self.store.delete_app((await self.store.app_with_revision(app_id))[0])
 
 
-def _copied_release(inventory: Inventory, app: App, source: Release) -> Release:
+def _copied_settings(inventory: Inventory, app: App, source: Release, selection: Selection) -> NewRelease:
     resources = records.used_by(inventory, source.app_id)
     urls = {item.attachments[source.app_id]: resource_url(inventory, with_app_logins(item)) for item in resources}
-    release = validation.validate_release(fork_settings.copied_release(app, source, urls), app, clock.now_s())
-    return replace(release, referenced_values=inherited_values(release, source))
+    return fork_settings.copied_release(app, source, source.app_id, selection, urls)
 
 
 def _returned(resource: Resource, fork_app_ids: Collection[str]) -> Resource:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Callable
 
 from msgspec import UNSET
@@ -10,12 +9,11 @@ from msgspec.structs import replace
 
 from controller.model.apps import App, NewApp
 from controller.model.errors import AppNotFound
-from controller.model.forks import FORK_TTL_MAX_S, ForkAllowance, ForkSettings, StoredFork
 from controller.model.routes import NewRoute
 from controller.state import validation
 from controller.state.admission.forecast import PlanForecast
 from controller.state.store import ControllerStore, add_app, require_app
-from controller.tables import APP_NAMES, FORKS
+from controller.tables import APP_NAMES
 from discovery import clock
 from discovery.client import compare_exists
 from discovery.kit.table import Transaction, transact
@@ -43,53 +41,24 @@ class AppProvisioner:
         settings = await read_settings(self._store.raw)
         return replace(settings, domain=settings.domain or self._initial_domain)
 
-    async def create_app(
-        self, new: NewApp, parent: App | None = None, *, team_id: str = "", is_dry_run: bool = False
-    ) -> App:
-        """Create an app with its default route. It gets the team, route users and allowed networks of `parent`.
+    async def create_app(self, new: NewApp, *, team_id: str = "", is_dry_run: bool = False) -> App:
+        """Create an app with its default route.
 
         Raises:
             AppExists: The name or ID is in use.
             RouteExists: Another app has a route for the default domain.
         """
         app = validation.validate_app(new, clock.now_s())
-        app = replace(app, team_id=parent.team_id if parent else team_id or UNSET)
+        app = replace(app, team_id=team_id or UNSET)
         domain = (await self.edge_settings()).domain
 
         async def create(transaction: Transaction) -> App:
             stored = await add_app(transaction, app)
             if stored is app and domain:
-                await self._add_default_route(transaction, app, domain, parent)
+                await self._add_default_route(transaction, app, domain)
             return stored
 
         return await (create(Transaction(self._store.raw)) if is_dry_run else transact(self._store.raw, create))
-
-    async def create_review_fork(self, new: NewApp, parent: App) -> App:
-        """Like `create_app`, for a review app that will get a copy of its parent's data.
-
-        It is ready at once, because it runs nothing before its first deploy. Its workers are up to the branch.
-        """
-        app, password = validation.validate_app(new, clock.now_s()), secrets.token_urlsafe(18)
-        settings = ForkSettings(id=app.id, allowed=(ForkAllowance.WORKERS.value,), is_ready=True)
-        app, domain = replace(app, team_id=parent.team_id, fork=settings), (await self.edge_settings()).domain
-        record = StoredFork(
-            app_ids={parent.id: app.id},
-            change_id="",
-            created_by="",
-            expires_in_s=FORK_TTL_MAX_S,
-            password=password,
-            is_prepared=True,
-        )
-
-        async def create(transaction: Transaction) -> App:
-            stored = await add_app(transaction, app)
-            if stored is app:
-                await transaction.put(FORKS, app.id, record)
-                if domain:
-                    await self._add_default_route(transaction, app, domain, parent, password)
-            return stored
-
-        return await transact(self._store.raw, create)
 
     async def add_route(self, app: App, new: NewRoute) -> Route:
         """Add a route to an app. Raises `RouteExists`, with the name of the owner in `detail["app"]`."""
@@ -142,21 +111,8 @@ class AppProvisioner:
                 f"{domain} belongs to the app {name}", hint="choose a name outside that app's default domain"
             )
 
-    async def _add_default_route(
-        self, transaction: Transaction, app: App, domain: str, parent: App | None, password: str = ""
-    ) -> None:
+    async def _add_default_route(self, transaction: Transaction, app: App, domain: str) -> None:
         route = validation.build_route(NewRoute(domain=f"{app.name}.{domain}"), app, clock.now_s())
-        if parent and (source := await self._access_template(parent)):
-            route = replace(
-                route,
-                allowed_networks=source.allowed_networks,
-                basic_auth=source.basic_auth,
-                inherited_salt=source.login_salt,
-            )
-        if password:
-            from controller.state.fork_settings import with_password  # A cluster without forks does not load it.
-
-            route = with_password(route, password)
         try:
             await self._add(transaction, route, is_default=True)
         except RouteExists as error:
@@ -165,15 +121,6 @@ class AppProvisioner:
             # An app with this name has just been created. The transaction found the name free, so this condition
             # forces another attempt, even if that app is already gone again.
             transaction.require(compare_exists(APP_NAMES.key(app.name)))
-
-    async def _access_template(self, app: App) -> Route | None:
-        """Return an app's default route if it is protected. Without one, return the oldest protected route for `/`."""
-        settings = await self.edge_settings()
-        routes = [route for route in await self._routes.list(app.id, kind="http") if route.path == "/"]
-        defaults = [r for r in routes if canonical_name(r.domain, settings) == f"{app.name}.{settings.domain}"]
-        if not defaults:
-            await self.require_readable_routes(app, lambda route: (route.kind, route.path) == ("http", "/"))
-        return next((route for route in defaults or routes if route.basic_auth or route.allowed_networks), None)
 
     async def require_readable_routes(self, app: App, matters: Callable[[Route], bool] = lambda _: True) -> None:
         """Raise `RecordUnreadable` for a route that may be the app's. A domain has only one owner."""

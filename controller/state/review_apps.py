@@ -1,10 +1,9 @@
 """Create and list review apps. An app that enables them gets one for each branch that is pushed to it.
 
-A review app inherits its parent's limits, its mount points (with empty volumes) and the variables that select the build
-and the port. It does not inherit other variables, because a branch could otherwise migrate the production database. If
-the parent names a template app, all variables and limits come from the template. `controller.state.resources.review`
-adds its databases. It sleeps when it is idle. Its route starts with the users and allowed networks of the parent.
-If the parent names a resource to copy, a new review app is a fork, which lasts as long as its branch.
+A review app is a fork without code, which lasts as long as its branch. It inherits its parent's limits, its mount
+points (with empty volumes) and the variables that select the build and the port. It does not inherit other variables,
+because a branch could otherwise migrate the production database. If the parent names a template app, the limits and
+all variables without shared values come from the template. `controller.state.resources.review` adds its databases.
 """
 
 from __future__ import annotations
@@ -12,56 +11,37 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
+from collections.abc import Callable
 from contextlib import suppress
+from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from controller.model.app_config import NO_RELEASE
 from controller.model.apps import (
-    REVIEW_BRANCH_META_KEY,
     REVIEW_COPY_META_KEY,
-    REVIEW_PARENT_META_KEY,
     REVIEW_TEMPLATE_META_KEY,
-    TEAM_NETWORK,
     App,
-    NewApp,
-    ProcessNetworks,
     check_changeable,
-    is_standalone_fork,
 )
 from controller.model.errors import AppNotFound
-from controller.model.formations import DEFAULT_SLEEP_AFTER_S
+from controller.model.forks import FORK_TTL_MAX_S, ForkAllowance, ForkKind, ForkSettings, StoredFork
 from controller.model.names import APP_NAME_LENGTH_MAX, service_name
-from controller.model.releases import BUILT_SOURCE_PREFIX, NewRelease, Release, inherited_values
-from controller.state import ownership
+from controller.model.releases import BUILT_SOURCE_PREFIX, NewRelease, Release
+from controller.state import fork_settings
 from controller.state.admission import specs
-from controller.state.provisioning import AppProvisioner
-from controller.state.shared_variables import with_own_values
-from controller.state.store import ControllerStore
+from controller.state.fork_settings import Selection
+from controller.state.store import ControllerStore, new_id
 from discovery import clock
 from discovery.wire.errors import AlreadyExists, Conflict
-from router.settings import update_policy
-from router.types import AppPolicy
+
+if TYPE_CHECKING:
+    from controller.state.forks import ForkService
 
 REVIEW_APPS_MAX = 10
 """The limit per parent app. It is needed because every pusher can create review apps."""
-_INHERITED_VARIABLES = (
-    "APP_BASE",
-    "APP_JSON_PATH",
-    "APTFILE_PACKAGES",
-    "BUILDPACK_URL",
-    "BUILD_NODE_VERSION",
-    "BUILD_PYTHON_VERSION",
-    "DISABLE_ASSET_BUILD",
-    "DISABLE_COLLECTSTATIC",
-    "DOCKERFILE_CONTEXT",
-    "DOCKERFILE_PATH",
-    "DOCKERFILE_TARGET",
-    "PORT",
-    "SLUGIGNORE",
-    "STATICFILE_ROOT",
-)
 
 
 def candidate_names(parent: App, branch: str) -> tuple[str, str]:
@@ -79,46 +59,21 @@ def initial_release(app: App, template: Release, *, copy_env: bool) -> NewReleas
         if process.image and process.image.source.startswith(BUILT_SOURCE_PREFIX):
             continue  # A push does not rebuild it, so it would run the parent's code.
         ports = [replace(item, number=0, service=service_name(app.name, type)) for item in process.ports[:1]]
-        env = process.env if copy_env else {}
-        processes[type] = replace(
-            ownership.copied_process(process, template.app_id, app),
-            ports=tuple(ports),
-            initial_count=UNSET,
-            env=env,
-            files=process.files if copy_env else UNSET,  # They hold secrets, as variables do.
-        )
-    env = {name: value for name, value in template.env.items() if copy_env or name in _INHERITED_VARIABLES}
-    return NewRelease(artifact_ids=(), env=env, processes=processes)
-
-
-def _own_networks(app: App, parent: App) -> dict[str, ProcessNetworks]:
-    """Return the parent's networks under new names, so that a branch is as confined but reaches none of its peers."""
-
-    def rename(name: str) -> str:
-        suffix = hashlib.sha256(f"{app.id}/{name}".encode()).hexdigest()[:16]
-        return name if name == TEAM_NETWORK else f"review-{suffix}"
-
-    return {type: replace(item, names=tuple(map(rename, item.names))) for type, item in (parent.networks or {}).items()}
-
-
-def _with_default_sleep(policy: AppPolicy) -> AppPolicy:
-    return replace(policy, sleep_after_s=policy.sleep_after_s or DEFAULT_SLEEP_AFTER_S)
+        processes[type] = replace(process, ports=tuple(ports), initial_count=UNSET)
+    settings = NewRelease(artifact_ids=(), env=template.env, processes=processes)
+    return fork_settings.copied_release(app, settings, template.app_id, Selection(passes_all=copy_env), {})
 
 
 class ReviewApps:
-    """Manage review apps."""
+    """Manage review apps. `forks` is called on first use, so that a cluster without any does not load the service."""
 
-    def __init__(self, store: ControllerStore, provisioner: AppProvisioner) -> None:
+    def __init__(self, store: ControllerStore, forks: Callable[[], ForkService]) -> None:
         self._store = store
-        self._provisioner = provisioner
+        self._forks = forks
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def list_review_apps(self, parent: App) -> list[App]:
-        return [app for app in await self.list_children(parent) if not is_standalone_fork(app)]
-
-    async def list_children(self, parent: App) -> list[App]:
-        """Return an app's review apps, and its copies in forks."""
-        return [app for app in await self._store.apps() if app.meta.get(REVIEW_PARENT_META_KEY) == parent.id]
+        return [app for app in await self._store.forks_of(parent.id) if app.fork_kind is ForkKind.REVIEW]
 
     async def ensure(self, parent: App, branch: str) -> App:
         """Return the review app of a branch. Create it, or complete an interrupted creation, if necessary.
@@ -129,39 +84,36 @@ class ReviewApps:
         """
         if REVIEW_TEMPLATE_META_KEY not in parent.meta:
             raise Conflict(f"review apps are not enabled for {parent.name}", hint="run `flynn review enable`")
-        if REVIEW_PARENT_META_KEY in parent.meta:  # They would be neither moved nor deleted with the first parent.
+        if parent.fork:  # They would be neither moved nor deleted with the first parent.
             raise Conflict(f"{parent.name} is a review app or a fork", hint="push the branch to its parent")
         async with self._locks.setdefault(parent.id, asyncio.Lock()):
             return await self._ensure(parent, branch)
 
     async def _ensure(self, parent: App, branch: str) -> App:
         review_apps = await self.list_review_apps(parent)
-        app = next((review for review in review_apps if review.meta.get(REVIEW_BRANCH_META_KEY) == branch), None)
+        app = next((review for review in review_apps if review.fork and review.fork.branch == branch), None)
         if app is not None and app.release_id:
             return app
         if app is None and len(review_apps) >= REVIEW_APPS_MAX:
             hint = "list them with `flynn review`, and delete one with `flynn -a NAME delete`"
             raise Conflict(f"{parent.name} already has {REVIEW_APPS_MAX} review apps", hint=hint)
-        template = await self._template_release(parent)
-        if template:  # A template that an older version stored must not leave an app without settings behind.
-            specs.validate_settings(initial_release(parent, template, copy_env=False), parent, 0)
-        app = app or await self._create_review(parent, branch)
-        await update_policy(self._store.raw, app.id, _with_default_sleep)
-        if networks := _own_networks(app, parent):
-            app = await self._store.change_app(app.id, lambda latest: replace(latest, networks=networks))
-        if template is None:
-            return app
-        new = initial_release(app, template, copy_env=bool(parent.meta[REVIEW_TEMPLATE_META_KEY]))
-        release = specs.validate_settings(new, app, clock.now_s())
-        release = replace(release, referenced_values=inherited_values(new, template))
-        release = await self._store.create_release(await with_own_values(self._store, release, is_copy=True))
+        forks, template, is_new = self._forks(), await self._template_release(parent), app is None
+        app = app or await self._plan_app(parent, branch)
+        settings = initial_release(app, template, copy_env=bool(parent.meta[REVIEW_TEMPLATE_META_KEY]))
+        specs.validate_settings(settings, app, 0)  # An older version may have stored the template.
+        release = replace(await forks.release_of(app, parent, settings, template), id=app.id)
+        if is_new:
+            app_ids = {parent.id: app.id}
+            record = StoredFork(
+                app_ids=app_ids, change_id="", created_by="", expires_in_s=FORK_TTL_MAX_S, is_prepared=True
+            )
+            await forks.add_app(app, record)
+        if await forks.record(app.id):  # Release 1.0.0 created a review app with its route, and without a record.
+            await forks.add_routes(app)
+        await forks.set_first_release(release)
+        return (await self._store.app_with_revision(app.id))[0]
 
-        def set_release(app: App) -> App:
-            return replace(app, release_id=app.release_id or release.id, deploy_timeout_s=parent.deploy_timeout_s)
-
-        return await self._store.change_app(app.id, set_release)
-
-    async def _template_release(self, parent: App) -> Release | None:
+    async def _template_release(self, parent: App) -> Release:
         try:
             app = await self._store.app(parent.meta[REVIEW_TEMPLATE_META_KEY] or parent.id)
         except AppNotFound as error:
@@ -172,16 +124,24 @@ class ReviewApps:
         if app.team_id != parent.team_id:
             hint = "choose an app of the same team with `flynn review enable --from APP`"
             raise Conflict("the template for review apps belongs to another team", hint=hint)
-        return await self._store.release(app.id, app.release_id) if app.release_id else None
+        return await self._store.release(app.id, app.release_id) if app.release_id else NO_RELEASE
 
-    async def _create_review(self, parent: App, branch: str) -> App:
-        meta = {REVIEW_PARENT_META_KEY: parent.id, REVIEW_BRANCH_META_KEY: branch}
+    async def _plan_app(self, parent: App, branch: str) -> App:
+        """It is ready at once, because it runs nothing before its first deploy. With data, it is fully restricted."""
+        id, is_empty = new_id(), not parent.meta.get(REVIEW_COPY_META_KEY)
+        allowed = tuple(sorted(map(str, ForkAllowance if is_empty else [ForkAllowance.WORKERS])))
+        fork = ForkSettings(
+            id=id, allowed=allowed, is_ready=True, kind=ForkKind.REVIEW, branch=branch, is_empty=is_empty
+        )
+
+        async def named(name: str) -> App:
+            (app,) = fork_settings.copied_apps([parent], [id], name, fork, clock.now_s())
+            await self._forks().check_names(app, parent)
+            return app
+
         preferred_name, fallback_name = candidate_names(parent, branch)
         with suppress(AppNotFound):  # If its record is unreadable, the branch must not get a second app.
             await self._store.app(preferred_name)
-        has_data = bool(parent.meta.get(REVIEW_COPY_META_KEY))
-        create = self._provisioner.create_review_fork if has_data else self._provisioner.create_app
-        try:
-            return await create(NewApp(name=preferred_name, meta=meta), parent)
-        except AlreadyExists:
-            return await create(NewApp(name=fallback_name, meta=meta), parent)
+        with suppress(AlreadyExists):
+            return await named(preferred_name)
+        return await named(fallback_name)

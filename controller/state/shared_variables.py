@@ -1,9 +1,8 @@
 """Look up what `${{shared.NAME}}`, `${{apps.NAME.url}}` and `${{self.url}}` stand for, and find the apps that use them.
 
-A *key* is the text between the braces. A release stores the values of its keys, so its jobs never see another value,
-and an app has access to exactly the keys that its current release stores. An empty team ID selects the apps without a
-team. Review apps and forks keep the values that they were given, so they do not count as users. Only their
-own URL is never copied.
+A *key* is the text between the braces. A release stores the values of its keys, so its jobs never see another value.
+A shared variable also needs a grant (`controller.state.grants`). An empty team ID selects the apps without a team.
+A fork gets new values only with its next release, so it does not count as a user.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
-from controller.model.apps import REVIEW_PARENT_META_KEY, App, is_system
+from controller.model.apps import App, is_system
 from controller.model.errors import AppNotFound
 from controller.model.releases import OWN_HOST_KEY, OWN_KEYS, OWN_URL_KEY, SHARED_PREFIX, Release, team_references
 from controller.state import domains
@@ -109,7 +108,7 @@ async def users_in(store: ControllerStore, team_id: str) -> tuple[list[tuple[App
     users: list[tuple[App, Mapping[str, str]]] = []
     unreadable = []
     for app in await store.apps():
-        if (app.team_id or "") == team_id and app.release_id and REVIEW_PARENT_META_KEY not in app.meta:
+        if (app.team_id or "") == team_id and app.release_id and not app.fork:
             try:
                 if values := (await store.release(app.id, app.release_id)).referenced_values:
                     users.append((app, values))

@@ -239,6 +239,10 @@ class ControllerStore:
     async def apps(self) -> list[App]:
         return sorted((await tables.APPS.list(self.raw)).readable.values(), key=lambda app: app.name)
 
+    async def forks_of(self, app_id: str) -> list[App]:
+        """Return the copies of an app in forks of every kind."""
+        return [app for app in await self.apps() if app.parent_id == app_id]
+
     async def app(self, app: str) -> App:
         """Return an app by name or ID. Raises `AppNotFound`."""
         app_id = await tables.APP_NAMES.get(self.raw, app)

@@ -16,6 +16,7 @@ import secrets
 from collections.abc import Mapping, Sequence
 
 import msgspec
+from msgspec import UNSET
 
 from controller.model.apps import SYSTEM_META_KEY, App, Link, NewApp, is_system
 from controller.model.builds import BUILD_COMMAND, BUILD_MEMORY_META_KEY, PULL_COMMAND
@@ -145,7 +146,14 @@ def validate_app(new: NewApp, now_s: float, *, is_system: bool = False) -> App:
     check_app_meta(new.meta)
     name = parse_app_name(new.name) if new.name else random_app_name()
     meta = {**new.meta, SYSTEM_META_KEY: "true"} if is_system else new.meta
-    app = App(id=checked_id(new.id), name=name, meta=meta, created_at=now_s, updated_at=now_s)
+    app = App(
+        id=checked_id(new.id),
+        name=name,
+        meta=meta,
+        grants=UNSET if is_system else (),
+        created_at=now_s,
+        updated_at=now_s,
+    )
     check_app_size(app)
     return app
 

@@ -16,8 +16,8 @@ from msgspec.structs import asdict
 from starlette.responses import Response
 
 from controller.model.apps import (
-    REVIEW_BRANCH_META_KEY,
-    REVIEW_PARENT_META_KEY,
+    LEGACY_BRANCH_META_KEY,
+    LEGACY_PARENT_META_KEY,
     App,
     AppDeleted,
     NewReviewApp,
@@ -151,10 +151,10 @@ class FakeController:
 
     async def _review_apps(self, call: RequestContext) -> list[App]:
         apps = {app.id: app for app in self.apps.values()}
-        return [app for app in apps.values() if app.meta.get(REVIEW_PARENT_META_KEY) == call.path["app"]]
+        return [app for app in apps.values() if app.meta.get(LEGACY_PARENT_META_KEY) == call.path["app"]]
 
     async def _ensure_review_app(self, call: RequestContext) -> App:
-        meta = {REVIEW_PARENT_META_KEY: call.path["app"], REVIEW_BRANCH_META_KEY: call.body.branch}
+        meta = {LEGACY_PARENT_META_KEY: call.path["app"], LEGACY_BRANCH_META_KEY: call.body.branch}
         app = self.add_app(f"review-{call.body.branch}", **meta)
         return PushedReviewApp(**asdict(app), password="open-sesame")
 

@@ -17,7 +17,9 @@ from controller.loops.rollouts import rollout
 from controller.model.alerts import Problem
 from controller.model.apps import App, NewApp
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.grants import EDIT_GRANTS
 from controller.model.formations import Scale
+from controller.model.grants import GrantEdit, needed_grants
 from controller.model.problem_kinds import PROBLEM_KINDS
 from controller.model.releases import NewArtifact, NewRelease, ProcessType, Release
 from controller.state.alerts import problems
@@ -184,17 +186,14 @@ async def new_release(
     processes: dict[str, ProcessType] | None = None,
     env: dict[str, str] | None = None,
 ) -> Release:
-    """Create a release whose web jobs run `args`."""
+    """Create a release whose web jobs run `args`, and grant its ports."""
     layers = (LayerRef(digest=DIGEST, size_bytes=1),)
     artifact = await client.create_artifact(NewArtifact(kind="image", layers=layers))
-    return await client.create_release(
-        app.id,
-        NewRelease(
-            artifact_ids=(artifact.id,),
-            env=env or {},
-            processes=processes or {"web": ProcessType(args=args or ("serve",))},
-        ),
-    )
+    processes = processes or {"web": ProcessType(args=args or ("serve",))}
+    new = NewRelease(artifact_ids=(artifact.id,), env=env or {}, processes=processes)
+    if ports := needed_grants(NewRelease(artifact_ids=(), processes=processes)):
+        await client.send(EDIT_GRANTS(app.id, body=GrantEdit(add=tuple(ports))))
+    return await client.create_release(app.id, new)
 
 
 def next_release(current: Release, env: dict[str, str]) -> NewRelease:

@@ -86,6 +86,7 @@ from hostd.types import (
     NodeReport,
     NodeStats,
     Port,
+    SignalRequest,
     SnapshotOutcome,
     Stats,
     Usage,
@@ -342,6 +343,7 @@ class FakeHost:
             ("GET", "/jobs/{id}", self.get_job, None),
             ("PUT", "/jobs/{id}", self.start, JobSpec),
             ("POST", "/jobs/{id}/stop", self.stop, None),
+            ("POST", "/jobs/{id}/signal", self.kill, SignalRequest),
             ("GET", "/jobs/{id}/attach", self.attach, None),
             ("GET", "/jobs/{id}/log", self.job_log, None),
             ("GET", "/log", self.log, None),
@@ -486,6 +488,10 @@ class FakeHost:
         finally:  # The job also ends if the caller disconnects.
             self._tasks.append(self._group.create_task(finish()))
         return await self.get_job(request) if request.query_flag("wait") else stopping_job
+
+    async def kill(self, request: RequestContext) -> None:
+        assert request.body.number == 9
+        self.end(self._job(request).spec.id, status="crashed", exit_status=137, is_stop_requested=True)
 
     async def attach(self, request: RequestContext) -> Response:
         job = self._job(request)

@@ -60,6 +60,8 @@ class FakeAgents:
                 if "task" in labels and self.copy_status is not None:
                     status = "crashed" if self.copy_status else "done"
                     self._host.end(job.spec.id, status=status, exit_status=self.copy_status)
+                elif "controller.appliances.volume_copy" in job.spec.args:
+                    self._host.end(job.spec.id, status="done", exit_status=0)
                 elif (server := inventory.appliances.get(labels["app_name"])) and labels["type"]:
                     (resource,) = inventory.resources_in(server)
                     if reported.get(job.spec.id) != (databases := encode(applied_status(resource).databases)):

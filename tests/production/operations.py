@@ -185,6 +185,13 @@ def fork(operator: ClusterOperator, _: int) -> None:
     _visit_fork(operator, command, dict.fromkeys((*STORES, "page"), Rewind(command.started_at, command.ended_at)))
 
 
+@operation(1)
+def fork_masked(operator: ClusterOperator, _: int) -> None:
+    """The mask changes nothing, so the fork that is built from its result must have all data."""
+    command = operator.run(f"flynn fork copy-{len(operator.history.steps)} --mask true --keep '*'")
+    _visit_fork(operator, command, dict.fromkeys((*STORES, "page"), Rewind(command.started_at, command.ended_at)))
+
+
 @operation(2)
 def fork_earlier(operator: ClusterOperator, choice: int) -> None:
     at, argument = _earlier_time(operator, choice)

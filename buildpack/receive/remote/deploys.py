@@ -23,7 +23,6 @@ from buildpack.receive.remote.fetch import BranchFetcher
 from buildpack.receive.repositories import CHUNK_BYTES
 from buildpack.receive.review_resources import wait_for_resources
 from controller.client.asynchronous import ControllerClient
-from controller.model.apps import REVIEW_PARENT_META_KEY, is_standalone_fork
 from controller.model.builds import (
     SOURCE_DIGEST_META_KEY,
     SOURCE_META_KEY,
@@ -33,6 +32,7 @@ from controller.model.builds import (
     UploadInfo,
 )
 from controller.model.endpoints.apps import GET_APP
+from controller.model.forks import ForkKind
 
 log = logging.getLogger(__name__)
 
@@ -109,7 +109,7 @@ class RemoteDeploys:
         app_id, requester = order.app_id, order.requester
         app = await self._controller.send(GET_APP(app_id))
         # A review app uses the repository of its parent. A fork has a repository of its own.
-        repository_id = app.id if is_standalone_fork(app) else app.meta.get(REVIEW_PARENT_META_KEY, app.id)
+        repository_id = app.parent_id if app.fork_kind is ForkKind.REVIEW else app.id
         if repository_id != app.id:
             await wait_for_resources(self._controller, app, report)
         lock = self._bundles.lock(GitLock.BUILD, app.id, f"a build by {requester}", report)

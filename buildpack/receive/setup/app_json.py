@@ -14,7 +14,8 @@ from typing import Any
 import msgspec
 
 from buildpack.errors import PushRefused
-from controller.model.apps import REVIEW_PARENT_META_KEY, SETUP_COUNT_MAX, App, AppSetup
+from controller.model.apps import SETUP_COUNT_MAX, App, AppSetup
+from controller.model.forks import ForkKind
 from controller.model.releases import RELEASE_PROCESS
 
 _ADDONS = {
@@ -82,7 +83,7 @@ class AppJson:
 
 def parse_app_json(content: bytes, app: App) -> AppJson:
     """Parse the file for an app. A review app gets the keys of `environments.review`. Raises `PushRefused`."""
-    document = _decode(content, is_review=REVIEW_PARENT_META_KEY in app.meta)
+    document = _decode(content, is_review=app.fork_kind is ForkKind.REVIEW)
     resources: dict[str, str] = {}
     counts, warnings = {}, []
     for entry in [document.addons] if isinstance(document.addons, str) else document.addons:

@@ -51,6 +51,7 @@ from controller.state.admission.usage import mount_sizes
 from controller.state.app_lock import hold_app_lock
 from controller.state.drill import refuse_in_drill
 from controller.state.fleet.volumes import new_volume_id
+from controller.state.grants import held_grants
 from controller.state.missing_blobs import find_missing, needed_blobs
 from controller.state.schedules import next_due_at
 from controller.state.store import ControllerStore, event_put
@@ -511,6 +512,7 @@ class AppRestore:
             app = replace(
                 app, team_id=current.team_id, allowed_clients=current.allowed_clients, networks=current.networks
             )
+            app = replace(app, grants=tuple(sorted(await held_grants(self._records, current))))
         journal = RestoreJournal(backup_id=saved_app.backup_id, is_committed=True)
         transaction.add(
             saved_app.put(tables.APPS, app.id, replace(app, updated_at=clock.now_s())),

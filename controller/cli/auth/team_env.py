@@ -54,7 +54,7 @@ def list_variables(session: Session, team: str, has_no_team: bool, is_json: bool
 def set_variables(session: Session, assignments: tuple[str, ...], team: str, has_no_team: bool) -> None:
     """Set shared variables, and deploy the apps that use them.
 
-    Review apps and forks keep the values that they have.
+    An app needs a grant for each one; see `flynn grant`. A fork with a grant gets the value with its next deploy.
     """
     _edit(session, _selected_team(team, has_no_team), parse_assignments(assignments))
 
@@ -65,7 +65,7 @@ def set_variables(session: Session, assignments: tuple[str, ...], team: str, has
 @_no_team_option
 @with_cluster
 def unset(session: Session, keys: tuple[str, ...], team: str, has_no_team: bool) -> None:
-    """Remove shared variables that no app uses."""
+    """Remove shared variables that no app uses, and withdraw their grants."""
     _edit(session, _selected_team(team, has_no_team), {}, tuple(map(parse_variable_name, keys)))
 
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from controller.cli import output
 from controller.cli.change import new_request_id, report_denial, run_change
 from controller.cli.edge.urls import urls_query
-from controller.cli.options import CommandCallback, json_option, rehearse_option, with_cluster, yes_option
+from controller.cli.options import CommandCallback, grant_option, json_option, rehearse_option, with_cluster, yes_option
 from controller.cli.session import Session
 from controller.model.catalog import (
     REFUSAL_HINT,
@@ -63,6 +63,7 @@ def _deploy_options(callback: CommandCallback) -> CommandCallback:
         ),
         click.option("--override", type=click.File(encoding="utf-8"), metavar="FILE", help="A compose file to merge."),
         click.option("--dry-run", "is_dry_run", is_flag=True, help="Only show the plan."),
+        grant_option,
         yes_option,
     ]
     for option in reversed(options):
@@ -205,6 +206,7 @@ def _deploy(
     catalog: str,
     unset: tuple[str, ...],
     pulls: bool,
+    grants: tuple[str, ...],
     is_dry_run: bool,
     is_confirmed: bool,
     is_rehearsed: bool = False,
@@ -214,7 +216,7 @@ def _deploy(
     wanted = replace(wanted, catalog=catalog, unset=unset, options=_template_options(**options), address=address)
     output.print_notice("Reading the template...")
     resolution = session.send(RESOLVE_TEMPLATE(body=wanted), timeout_s=COMPOSE_TIMEOUT_S)
-    request = replace(resolution.request, pulls=pulls, is_rehearsed=is_rehearsed or UNSET)
+    request = replace(resolution.request, pulls=pulls, is_rehearsed=is_rehearsed or UNSET, grants=grants or UNSET)
     plan = session.send(PLAN_PROJECT(body=request), timeout_s=COMPOSE_TIMEOUT_S)
     print(format_template_plan(resolution, plan, shows_notes=is_dry_run or bool(plan.lines)), flush=True)
     if plan.refusals:

@@ -17,7 +17,7 @@ from controller.cli import output
 from controller.cli.change import new_request_id, report_denial, run_change
 from controller.cli.compose.paths import to_local
 from controller.cli.deploy import source_digest, upload_directory
-from controller.cli.options import CommandCallback, rehearse_option, with_cluster, yes_option
+from controller.cli.options import CommandCallback, grant_option, rehearse_option, with_cluster, yes_option
 from controller.cli.session import Session
 from controller.model.compose import (
     COMPOSE_EDIT_DETAIL,
@@ -99,6 +99,7 @@ def _checked_name(name: str | None) -> str:
     help="Run it without Docker's socket, devices and other access to the host.",
 )
 @click.option("--pull", "pulls", is_flag=True, help="Copy and deploy the images again, in case their tags have moved.")
+@grant_option
 @rehearse_option
 @click.option("--dry-run", "is_dry_run", is_flag=True, help="Only show the plan.")
 @click.option("-d", "--detach", is_flag=True, expose_value=False, help="No effect: services always run detached.")
@@ -115,6 +116,7 @@ def up(
     resource_services: tuple[str, ...],
     unprivileged_services: tuple[str, ...],
     pulls: bool,
+    grants: tuple[str, ...],
     is_rehearsed: bool,
     is_dry_run: bool,
     is_confirmed: bool,
@@ -136,6 +138,7 @@ def up(
     team = os.environ.get("FLYNN_TEAM", "")
     request = ComposeRequest(project=project, contexts=contexts, kept_images=kept_images, pulls=pulls, team=team)
     request = replace(request, resource_services=resource_services, unprivileged_services=unprivileged_services)
+    request = replace(request, grants=grants or UNSET)
     plan = session.send(PLAN_PROJECT(body=request), timeout_s=COMPOSE_TIMEOUT_S)
     _print_plan(project.name, plan, is_dry_run=is_dry_run)
     for line in local.describe_outside_sources(project, directories) if plan.lines or is_dry_run else ():

@@ -14,7 +14,7 @@ from controller import tables
 from controller.loops.alerts.debounce import ProblemDebouncer
 from controller.loops.alerts.nodes import NodeChecker
 from controller.model.alerts import Problem
-from controller.model.apps import REVIEW_PARENT_META_KEY, is_allowed_to, is_confined
+from controller.model.apps import is_allowed_to, is_confined
 from controller.model.ci import DeliveryQueue
 from controller.model.forks import ForkAllowance
 from controller.state.alerts import problems
@@ -113,7 +113,7 @@ class ProblemMonitor:
     def tenant_of(self, problem: Problem) -> str:
         """Return the ID of the team or app whose share of a channel a problem uses. It is empty for the cluster."""
         if app := self._apps.last_known.get(problem.app_id):
-            return app.team_id or app.meta.get(REVIEW_PARENT_META_KEY, app.id)
+            return app.team_id or app.parent_id or app.id
         return "deleted apps" if problem.app_id else _CLUSTER
 
     async def _reconcile(self, health: TaskHealth, app_id: str) -> float | None:

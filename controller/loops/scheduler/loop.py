@@ -14,6 +14,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from msgspec import UNSET
+
 from controller import tables
 from controller.loops.scheduler.balance import Balancer, constraints_of
 from controller.loops.scheduler.commands import JobCommands, JobStart
@@ -21,10 +23,11 @@ from controller.loops.scheduler.events import JobEventWriter
 from controller.loops.scheduler.healing import Healer
 from controller.loops.scheduler.volume_manager import VolumeManager
 from controller.model.apps import is_system
+from controller.model.errors import GrantMissing
 from controller.model.jobs import ROOT_TRANSFER_PURPOSE
 from controller.model.names import is_web
 from controller.model.releases import Artifact, ProcessType, Release
-from controller.state import ownership
+from controller.state import grants, ownership
 from controller.state.desired import DesiredState
 from controller.state.fleet import backoff, translate
 from controller.state.fleet.backoff import CrashHistory
@@ -272,9 +275,11 @@ class Scheduler:
                 continue
             try:
                 release = await self._store.release(app_id, formation.release_id)
+                if (app := self._desired.apps.get(app_id)) and app.grants is not UNSET:
+                    await grants.check_release(self._store, app, release)
                 artifacts = await startable_artifacts(self._store, release)
                 templates[formation.release_id] = JobTemplate(release, artifacts, ownership.per_node_volumes(release))
-            except (NotFound, Invalid) as error:
+            except (NotFound, Invalid, GrantMissing) as error:
                 templates[formation.release_id] = error.message
                 if isinstance(error, NotFound):
                     self._queue.add_after(app_id, MISSING_RECORD_DELAY_S)

@@ -23,6 +23,7 @@ from functools import partial
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from controller.model.forks import ForkKind
 from controller.model.volumes import NodeState
 from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker, TrackedHost
@@ -121,7 +122,9 @@ class VolumeManager:
         if volumes:
             self._seen_volumes[app_id] = volumes
         self._supervise_moves(app_id, volumes.values())
-        for job in self._hosts.jobs_of(app_id):
+        # The job that copies a masked volume also mounts the volume of that name in the fork that it fills.
+        is_masking = bool(volumes) and self._desired.apps[app_id].fork_kind is ForkKind.MASK
+        for job in () if is_masking else self._hosts.jobs_of(app_id):
             is_active = job.status not in TERMINAL_JOB_STATUSES and job.status != "stopping"
             if is_active and self._hosts.node_state(job.host_id) == "up" and _mounts_replaced_copy(job, volumes):
                 await self._stop_if_replaced(app_id, job)

@@ -16,7 +16,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
-from controller.model.apps import REVIEW_BRANCH_META_KEY, App
+from controller.model.apps import App
 from controller.model.builds import BuildOutcome, NewBuild
 from controller.model.ci import Delivery, DeliveryQueue
 from controller.state.audit.draft import AuditDraft
@@ -152,7 +152,7 @@ class DeliveryRunner:
 
     async def _close(self, app: App, delivery: Delivery) -> Delivery:
         for review in await self._review_apps.list_review_apps(app):
-            if review.meta.get(REVIEW_BRANCH_META_KEY) == delivery.branch:
+            if review.fork and review.fork.branch == delivery.branch:
                 if await self._store.raw.get(SUSPENSIONS.key(review.id)):
                     return replace(delivery, state="skipped", message=f"{review.name} is suspended")
                 await self._store.delete_app(review)

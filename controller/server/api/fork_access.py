@@ -6,16 +6,14 @@ from collections.abc import Mapping
 from typing import Any
 
 from controller import tables
-from controller.model.apps import REVIEW_PARENT_META_KEY, App, AppChange, is_allowed_to, is_worker
+from controller.model.apps import App, AppChange, is_allowed_to, is_worker
 from controller.model.deployments import NewDeployment
 from controller.model.forks import ForkAllowance
 from controller.model.formations import Scale
 from controller.model.permissions import Permission
-from controller.model.releases import NewRelease
 from controller.model.resources import NewResource
 from controller.server.api.routing import ApiEndpoint, ApiRequest
 from controller.server.api.targets import app_by_id, resource_owners
-from controller.server.api.tenancy import public_ports
 from controller.state.ownership import service_owner
 from discovery.wire.errors import Conflict, Forbidden
 
@@ -47,9 +45,6 @@ async def check_request(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> None
     match body := request.body:
         case AppChange() if await _changes_reach(request, app.fork.id, body):
             await check_on_originals(request, Permission.APP_UPDATE)
-        case NewRelease() if public_ports([body]):
-            if public_ports([body]) - public_ports(await request.backend.store.releases(app.id)):
-                await check_on_originals(request, Permission.ROUTE_WRITE)
         case Scale() | NewDeployment():
             await _check_workers(request, body.release_id, body.processes)
         case _ if endpoint.permission is Permission.FORMATION_AUTOSCALE and endpoint.method == "PUT":
@@ -60,7 +55,7 @@ async def check_on_originals(request: ApiRequest[Any], permission: Permission) -
     """Raise `Forbidden` unless the caller holds a permission on every app that the request's fork copies."""
     app, store = request.app, request.backend.store
     record = await tables.FORKS.get(store.raw, app.fork.id) if app.fork else None
-    for original_id in record.app_ids if record else [app.meta.get(REVIEW_PARENT_META_KEY, "")]:
+    for original_id in record.app_ids if record else [app.parent_id]:
         if not request.can(permission, await app_by_id(store, original_id)):
             raise Forbidden(
                 f"{app.name} is a fork, so this needs the permission {permission} on the apps that it copies",

@@ -22,6 +22,7 @@ from controller.model.endpoints.jobs import RUN_JOB
 from controller.model.endpoints.releases import CREATE_RELEASE
 from controller.model.endpoints.resources import RESIZE_RESOURCE, RESTART_SERVER
 from controller.model.endpoints.routes import REMOVE_ROUTE
+from controller.model.grants import GrantEdit
 from controller.model.jobs import AppJob, NewJob
 from controller.model.permissions import AccessTarget, Permission, check_permission, is_allowed
 from controller.model.releases import NewRelease
@@ -30,7 +31,7 @@ from controller.model.routes import NewRoute
 from controller.model.volumes import VolumeResize
 from controller.server.api import auditing, fork_access, suspension
 from controller.server.api.app import ENDPOINTS, call_endpoint, check_content, check_target, flow_name
-from controller.server.api.endpoints import apps, releases, resources
+from controller.server.api.endpoints import apps, grants, releases, resources
 from controller.server.api.endpoints.edge import routes
 from controller.server.api.fairness import RequestFlow
 from controller.server.api.routing import ApiBackend, ApiEndpoint, ApiRequest
@@ -184,6 +185,8 @@ class LocalApi:
             case AppChange():
                 apply_change = await apps.admit_app_change(request)
                 apply_change(app)
+            case GrantEdit():
+                await grants.admit_grants(request)
             case NewBuild() if request.body.upload_id:
                 await find_upload(self.store.raw, request.principal, request.body.upload_id)
             case NewRoute():

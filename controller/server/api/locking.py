@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import Any
 
 from controller import tables
-from controller.model.apps import REVIEW_PARENT_META_KEY
 from controller.model.changes import AppHold
 from controller.model.forks import NewFork
 from controller.model.permissions import Permission, check_permission
@@ -39,7 +38,7 @@ def _is_exempt(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> bool:
     app, body = request.target_app, request.body
     if endpoint.permission is Permission.APP_DELETE:
         # A review app or a fork is deleted with its data, so nothing stays half done.
-        return app is not None and REVIEW_PARENT_META_KEY in app.meta
+        return app is not None and bool(app.fork)
     if isinstance(body, NewResourceJob):
         return not body.takes_app_lock  # An operator needs a console to inspect a migration that hangs.
     return isinstance(body, NewFork) and body.is_from_backup

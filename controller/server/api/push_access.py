@@ -12,8 +12,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from controller.model.apps import REVIEW_PARENT_META_KEY, is_standalone_fork
 from controller.model.builds import BUILD_COMMAND
+from controller.model.forks import ForkKind
 from controller.model.jobs import NewJob
 from controller.model.permissions import Permission
 from controller.model.releases import (
@@ -39,7 +39,7 @@ async def check_request(permission: Permission, request: ApiRequest[Any]) -> Non
 
 
 async def _is_review_app(request: ApiRequest[None]) -> bool:
-    return REVIEW_PARENT_META_KEY in request.app.meta and not is_standalone_fork(request.app)
+    return request.app.fork_kind is ForkKind.REVIEW
 
 
 async def _is_own_change(request: ApiRequest[None]) -> bool:

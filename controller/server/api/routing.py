@@ -124,7 +124,7 @@ class ApiBackend:
         self.alert_channels = AlertChannels(store, self.provisioner)
         self.resources = ResourceService(store, hosts, jobs)
         self.records = self.admission.records
-        self.review_apps = ReviewApps(store, self.provisioner)
+        self.review_apps = ReviewApps(store, lambda: self.forks)
         self.schedules = ScheduleStore(store)
         self.trash = AppTrash(store)
         self.signin = SigninService(store, self.directory)

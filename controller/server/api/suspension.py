@@ -12,7 +12,12 @@ from controller.server.api.routing import ApiEndpoint, ApiRequest
 from controller.server.api.tenancy import is_root_transfer
 from hostd.tables import SUSPENSIONS
 
-_UNAFFECTED_PERMISSIONS = {Permission.CHANGE_MANAGE, Permission.MEMBER_WRITE, Permission.RESOURCE_ADMINISTER}
+_UNAFFECTED_PERMISSIONS = {
+    Permission.CHANGE_MANAGE,
+    Permission.GRANT_WRITE,
+    Permission.MEMBER_WRITE,
+    Permission.RESOURCE_ADMINISTER,
+}
 """Changes must stay cancellable, access must stay revocable, and a database may also serve other apps."""
 _REPAIR_PERMISSIONS = {
     Permission.APP_DELETE,
@@ -45,7 +50,7 @@ async def check_request(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> None
         return
     await _check_app(endpoint, request, app)
     if endpoint.permission is Permission.APP_DELETE:  # This purges the review apps and forks.
-        for review_app in await request.backend.review_apps.list_children(app):
+        for review_app in await request.backend.store.forks_of(app.id):
             await _check_app(endpoint, request, review_app)
 
 

@@ -12,9 +12,9 @@ from controller.model.apps import (
     APPLIANCE_META_KEY,
     COMPOSE_PROJECT_META_KEY,
     COMPOSE_SERVICE_META_KEY,
-    REVIEW_BRANCH_META_KEY,
+    LEGACY_BRANCH_META_KEY,
+    LEGACY_PARENT_META_KEY,
     REVIEW_COPY_META_KEY,
-    REVIEW_PARENT_META_KEY,
     REVIEW_TEMPLATE_META_KEY,
     App,
     AppChange,
@@ -33,7 +33,7 @@ from controller.state.store import app_not_found
 from discovery.wire.errors import Forbidden
 from hostd.types import Job
 
-_PLATFORM_META_KEYS = {APPLIANCE_META_KEY, REVIEW_PARENT_META_KEY, REVIEW_BRANCH_META_KEY}
+_PLATFORM_META_KEYS = {APPLIANCE_META_KEY, LEGACY_PARENT_META_KEY, LEGACY_BRANCH_META_KEY}
 _COMPOSE_META_KEYS = {COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY}
 """These decide which app receives a service's code and secrets, so they are set only when an app is created."""
 _REVIEW_SOURCE_META_KEYS = {REVIEW_TEMPLATE_META_KEY, REVIEW_COPY_META_KEY}
@@ -116,12 +116,8 @@ async def _check_release(request: ApiRequest[Any], new: NewRelease) -> None:
     store = request.backend.store
     app = request.app
     releases = [await store.release(app.id, app.release_id)] if app.release_id else []
-    if _host_ports([new]) or public_ports([new]) or _new_artifacts(new, releases):
+    if _new_artifacts(new, releases):
         releases = await store.releases(app.id)
-    if _host_ports([new]) - _host_ports(releases):  # It could take the traffic of another app's TCP route.
-        raise _reserved("give a process a fixed port on the nodes")
-    if public_ports([new]) - public_ports(releases):
-        check_permission(request.principal, Permission.ROUTE_WRITE, request.app)  # It bypasses the rules of routes.
     # An artifact has no owner. It is available to the deployers of the apps whose releases contain it.
     if not _new_artifacts(new, releases):
         return
@@ -136,14 +132,3 @@ async def _check_release(request: ApiRequest[Any], new: NewRelease) -> None:
 
 def _new_artifacts(new: NewRelease, releases: Sequence[NewRelease]) -> set[str]:
     return set(new.all_artifact_ids).difference(*(release.all_artifact_ids for release in releases))
-
-
-def public_ports(releases: Sequence[NewRelease]) -> set[tuple[str, str, int, int]]:
-    """Return the process type, protocol, number and target of each public port."""
-    ports = ((type, port) for item in releases for type, process in item.processes.items() for port in process.ports)
-    return {(type, port.protocol, port.number, port.target) for type, port in ports if port.is_public}
-
-
-def _host_ports(releases: Sequence[NewRelease]) -> set[tuple[str, int]]:
-    ports = (port for release in releases for process in release.processes.values() for port in process.ports)
-    return {(port.protocol, port.number) for port in ports if port.number}

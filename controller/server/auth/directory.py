@@ -20,7 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from controller import tables
-from controller.model.apps import REVIEW_PARENT_META_KEY, App
+from controller.model.apps import App
 from controller.model.auth import DEFAULT_TOKEN_TTLS_S, TOKEN_PREFIX, AccessToken, RoleGrant, Team, TokenKind, User
 from controller.model.errors import InvalidName, TeamNotFound, UserNotFound
 from controller.state.store import ControllerStore, event_put, new_id
@@ -253,7 +253,7 @@ class UserDirectory:
         async def move(transaction: Transaction) -> None:
             # An unreadable app may be a review app, which must not stay in the old team.
             for member in (await tables.APPS.list(self._store.raw)).complete().values():
-                is_moved = app.id in (member.id, member.meta.get(REVIEW_PARENT_META_KEY))
+                is_moved = app.id in (member.id, member.parent_id)
                 if is_moved and (before := await transaction.get(tables.APPS, member.id)):
                     after = replace(before, team_id=team.id if team else msgspec.UNSET, updated_at=clock.now_s())
                     await transaction.put(tables.APPS, after.id, after)

@@ -34,7 +34,7 @@ class CallerApi(Protocol):
 
     @property
     def forks(self) -> ForkService:
-        """For a rehearsal, whose caller needs no right to fork."""
+        """It checks no rights, because the caller of a rehearsal needs none to fork."""
 
     async def send(self, call: JsonCall[ResultT]) -> ResultT:
         """Call an endpoint."""

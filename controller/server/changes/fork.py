@@ -1,4 +1,7 @@
-"""The change that forks an app: check everything, copy the settings and the data, mask the data, and start the copy.
+"""The change that forks an app: check everything, copy the chosen settings and the data, and start the copy.
+
+With a mask, the data first goes to a private fork, in which the mask runs. The fork that users get is filled with dumps
+and files of the result. It therefore never holds a value, a job, a log or a disk block that it may not have.
 
 It acts through `ForkService` and not with the caller's rights, because a rehearsal's caller may be unable to fork.
 """
@@ -6,33 +9,36 @@ It acts through `ForkService` and not with the caller's rights, because a rehear
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import math
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from controller.model import progress
 from controller.model.apps import App
-from controller.model.errors import AppJobNotFound, ChangeFailed
-from controller.model.forks import MASK_TIMEOUT_S, ForkRequest, NewFork, StoredFork
-from controller.model.jobs import AppJob, NewJob
+from controller.model.auth import Team
+from controller.model.envfile import check_value
+from controller.model.errors import ChangeFailed
+from controller.model.forks import ForkKind, ForkRequest, NewFork, StoredFork
 from controller.model.permissions import Permission
-from controller.model.releases import Release
+from controller.model.releases import HIDDEN_VALUE, OWN_KEYS, TEAM_REFERENCE
 from controller.model.resources import format_time
-from controller.server.changes import operations
+from controller.server.changes import mask, operations
+from controller.server.changes.caller import CallerApi
 from controller.server.changes.run import ChangeRun
 from controller.server.volume_backups import VolumeBackupService
-from controller.state import fork_settings, ownership
+from controller.state import fork_settings
+from controller.state.admission.forecast import PlanForecast
 from controller.state.forks import AppCopy, ForkService, fork_deleted
-from controller.state.jobs.service import AppJobs
 from controller.state.resources.service import ResourceService
 from controller.state.store import new_id
 from discovery import clock
-from discovery.wire.errors import Conflict, Forbidden, ServiceError
-from hostd.types import VolumeMount
+from discovery.wire.errors import Conflict, Forbidden, Invalid, ServiceError
+from hostd import cluster_version
 
-_CREATED_KEY, _MASK_KEY = "fork", "fork mask"
+_CREATED_KEY, _MASKED_KEY = "fork", "fork is masked"
 _POLL_INTERVAL_S = 0.25
 
 
@@ -40,19 +46,90 @@ def _backups(forks: ForkService) -> VolumeBackupService:
     return VolumeBackupService(forks.store, forks.hosts)
 
 
-async def check_fork(forks: ForkService, originals: Sequence[App], new: NewFork) -> None:
-    """Raise the error with which a fork would be refused now. Changes nothing."""
-    await _check(forks, await forks.plan(originals, new, lambda _: new_id()), new, is_counted=True)
+@dataclass(frozen=True)
+class _ForkPlan:
+    """The apps of a fork, and with a mask the only app of the private fork."""
+
+    copies: Sequence[AppCopy]
+    private: AppCopy | None
+
+    @property
+    def unmasked_items(self) -> list[str]:
+        """The copied data that the mask cannot reach, because it belongs only to other apps of the project."""
+        first, *others = self.copies
+        return sorted(
+            {item for copy in others for item in copy.data_items} - first.data_items - {*first.selection.omitted}
+        )
 
 
-async def _check(forks: ForkService, copies: Sequence[AppCopy], new: NewFork, *, is_counted: bool) -> None:
-    if new.mask:
-        _mask_volumes(copies[0].release)
+async def _plan(
+    forks: ForkService, originals: Sequence[App], new: NewFork, kind: ForkKind, new_id: Callable[[str], str]
+) -> _ForkPlan:
+    copies = await forks.plan(originals, new, kind, lambda id: new_id(f"fork {id}"))
+    if not new.mask:
+        return _ForkPlan(copies, None)
+    id = new_id("mask")
+    (private,) = await forks.plan(originals[:1], replace(new, name=f"mask-{id[:12]}"), ForkKind.MASK, lambda _: id)
+    if private.data_items != copies[0].data_items:
+        raise _data_changed(originals[0])
+    return _ForkPlan(copies, dataclasses.replace(private, schedules=()))
+
+
+def _data_changed(original: App) -> ChangeFailed:
+    """Return the error for data that would otherwise be copied without the mask."""
+    return ChangeFailed(f"the resources or volumes of {original.name} have just changed", hint="repeat the command")
+
+
+async def check_fork(api: CallerApi, originals: Sequence[App], new: NewFork) -> None:
+    """Raise the error with which a user's fork would be refused now. Changes nothing."""
+    await _check(api, await _plan(api.forks, originals, new, ForkKind.STANDALONE, lambda _: new_id()), new)
+
+
+async def _check(api: CallerApi, plan: _ForkPlan, new: NewFork) -> None:
+    forks, forecast, first = api.forks, PlanForecast(), plan.copies[0]
+    _check_items(plan, new)
+    names = sorted(name for copy in plan.copies for name in copy.app.grants or ())
+    if names and first.app.fork_kind is ForkKind.STANDALONE:
+        await cluster_version.require(forks.store.raw, cluster_version.RELEASE_1_1, "grants")
+        team = Team(id=first.app.team_id, name="") if first.app.team_id else None
+        if not await api.can(Permission.SECRET_READ, team):
+            hint = f"this needs a role with access to secrets on the whole {'team' if team else 'cluster'}; use --set"
+            raise Forbidden(f"you may not grant the shared variable {names[0]} to a fork", hint=hint)
     await forks.jobs.wait_for_hosts()
-    for copy in copies if new.is_from_backup else ():
-        for name in copy.volumes:
+    for copy in plan.copies if new.is_from_backup else ():
+        for name in copy.copied_volumes:
             await _backups(forks).check_restorable(copy.original, name, new.target_at or math.inf)
-    await forks.check(copies, new, is_counted=is_counted)
+    await forks.check(plan.copies, new, forecast)
+    if plan.private:
+        await cluster_version.require(forks.store.raw, cluster_version.RELEASE_1_1, "a mask")
+        mask.mask_volumes(first.release)
+        await forks.check([plan.private], new, forecast)
+
+
+def _check_items(plan: _ForkPlan, new: NewFork) -> None:
+    """Raise `Invalid` for a choice that would not do what it says, and `Conflict` for data beyond the mask's reach."""
+    for name, value in new.values.items():
+        check_value(name, value)
+        if value == HIDDEN_VALUE or set(TEAM_REFERENCE.findall(value)) - OWN_KEYS:
+            hint = "pass a real value, or pass the original's variable on with --keep"
+            raise Invalid(f"the value of {name} is a placeholder, or refers to a shared variable or an app", hint=hint)
+    if managed := new.values.keys() & {variable for copy in plan.copies for variable in copy.resources}:
+        raise Invalid(f"{min(managed)} is set by a resource", hint="the fork gets its own copy of that resource")
+    if twice := {*new.omitted} & {*new.kept, *new.values} | {*new.kept} & new.values.keys():
+        raise Invalid(f"{min(twice)[:80]} is named by more than one of --set, --keep and --omit", hint="choose one")
+    items = {item for copy in plan.copies for item in (*_setting_items(copy), *copy.data_items)}
+    if unknown := {*new.omitted, *(item for item in new.kept if not item.endswith("*"))} - items:
+        hint = "name a variable, the path of a mounted file, a schedule, a resource, or a volume with data as APP/NAME"
+        raise Invalid(f"{plan.copies[0].original.name} has no {min(unknown)[:80]!r}", hint=hint)
+    if new.mask and (unnamed := [item for item in plan.unmasked_items if item not in new.kept]):
+        raise Conflict(
+            f"the mask runs in {plan.copies[0].original.name}, so it cannot reach {', '.join(unnamed)}",
+            hint=f"start each of them empty, as with --omit {unnamed[0]}, or pass on its real data with --keep",
+        )
+
+
+def _setting_items(copy: AppCopy) -> set[str]:
+    return {*(name for name, _ in fork_settings.settings_of(copy.source)), *(item.name for item in copy.schedules)}
 
 
 async def run_fork(forks: ForkService, run: ChangeRun) -> None:
@@ -62,58 +139,67 @@ async def run_fork(forks: ForkService, run: ChangeRun) -> None:
     for app in await forks.originals_of(original):  # The project or the caller's roles may have changed.
         if not await run.api.can(Permission.FORK_WRITE, app):
             raise Forbidden("you may no longer fork all apps that this fork would copy", hint="ask an admin")
-    apps = await create_fork(run, forks, original, request.fork)
+    apps = await create_fork(run, forks, original, request.fork, ForkKind.STANDALONE)
     run.print(f"Forked {original.name} as {apps[original.id].name}")
 
 
 async def create_fork(
-    run: ChangeRun, forks: ForkService, original: App, new: NewFork, *, starts: bool = True
+    run: ChangeRun, forks: ForkService, original: App, new: NewFork, kind: ForkKind
 ) -> dict[str, App]:
     """Create or resume the change's fork, and return its apps by the IDs of their originals. A failure deletes it.
 
-    Without `starts`, the copy of `original` gets no jobs and no route, and the fork is deleted when the change ends.
+    In a rehearsal, the copy of `original` gets no jobs and no route.
     """
-    fork_id = run.derived_id(f"fork {original.id}")
+    fork_id, is_standalone = run.derived_id(f"fork {original.id}"), kind is ForkKind.STANDALONE
     try:
         record = await forks.record(fork_id)
         if (record is None and run.recall(_CREATED_KEY)) or (record and record.expires_in_s <= 0):
             raise fork_deleted()
         if record is None or not record.is_prepared:
-            record = await _prepare(run, forks, original, new, record, is_counted=starts)
+            record = await _prepare(run, forks, original, new, kind, record)
+        if new.mask:
+            await forks.delete(run.derived_id("mask"))
         apps = {id: (await forks.store.app_with_revision(copy_id))[0] for id, copy_id in record.app_ids.items()}
-        await _start(run, forks, [app for app in apps.values() if starts or app.id != fork_id], new)
-        if starts:
+        await _start(run, forks, [app for app in apps.values() if is_standalone or app.id != fork_id], new)
+        if is_standalone:
             await forks.mark_ready(fork_id)
         return {id: (await forks.store.app_with_revision(app.id))[0] for id, app in apps.items()}
     except ServiceError as error:
         if not error.retry:
+            await forks.delete(run.derived_id("mask"))
             await forks.delete(fork_id)
         raise
 
 
 async def _prepare(
-    run: ChangeRun, forks: ForkService, original: App, new: NewFork, record: StoredFork | None, *, is_counted: bool
+    run: ChangeRun, forks: ForkService, original: App, new: NewFork, kind: ForkKind, record: StoredFork | None
 ) -> StoredFork:
     originals = [app for app in await forks.originals_of(original) if record is None or app.id in record.app_ids]
-    copies = await forks.plan(originals, new, lambda id: run.derived_id(f"fork {id}"))
+    plan = await _plan(forks, originals, new, kind, run.derived_id)
     if record is None:
-        await _check(forks, copies, new, is_counted=is_counted)
-        record = StoredFork(
-            app_ids={copy.original.id: copy.app.id for copy in copies},
-            change_id=run.change.id,
-            created_by=run.change.actor,
-            expires_in_s=new.ttl_s,
-            target_at=new.target_at,
-            is_masked=bool(new.mask),
-        )
-    await forks.create_apps(copies, record, is_counted=is_counted)
-    await run.remember(_CREATED_KEY, copies[0].app.id)
-    await _describe(run, forks, copies, new)
-    await _copy_data(run, forks, copies, new)
-    if new.mask:
-        await _mask(run, forks, (await forks.store.app_with_revision(copies[0].app.id))[0], new)
-    await forks.update_record(copies[0].app.id, is_prepared=True)
+        await _check(run.api, plan, new)
+        record = _new_record(run, plan.copies, new)
+        if new.mask:
+            record = replace(record, is_masked=not plan.unmasked_items, unmasked=tuple(plan.unmasked_items))
+    elif new.mask and tuple(plan.unmasked_items) != record.unmasked:
+        raise _data_changed(original)
+    await forks.create_apps(plan.copies, record)
+    await run.remember(_CREATED_KEY, plan.copies[0].app.id)
+    await _describe(run, forks, plan.copies, new)
+    masked = await _mask_privately(run, forks, plan.private, new) if plan.private else None
+    await _copy_data(run, forks, plan.copies, new, masked)
+    await forks.update_record(plan.copies[0].app.id, is_prepared=True)
     return record
+
+
+def _new_record(run: ChangeRun, copies: Sequence[AppCopy], new: NewFork) -> StoredFork:
+    return StoredFork(
+        app_ids={copy.original.id: copy.app.id for copy in copies},
+        change_id=run.change.id,
+        created_by=run.change.actor,
+        expires_in_s=new.ttl_s,
+        target_at=new.target_at,
+    )
 
 
 async def _describe(run: ChangeRun, forks: ForkService, copies: Sequence[AppCopy], new: NewFork) -> None:
@@ -122,17 +208,61 @@ async def _describe(run: ChangeRun, forks: ForkService, copies: Sequence[AppCopy
         run.print(f"Created {copy.app.name} from {copy.original.name} v{copy.source.number}")
         if new.target_at and copy.source.created_at > new.target_at:
             run.print(f"  The release that served at {format_time(new.target_at)} no longer exists", is_notice=True)
+        if copy.app.fork_kind is ForkKind.STANDALONE:
+            for line in _selection_lines(copy):
+                run.print(f"  {line}")
         for description, texts in leftovers.items():
             if names := fork_settings.settings_containing(copy.release, texts):
                 run.print(f"  These settings still contain {description}: {', '.join(names)}", is_notice=True)
 
 
-async def _copy_data(run: ChangeRun, forks: ForkService, copies: Sequence[AppCopy], new: NewFork) -> None:
-    """The database servers copy their data while the volumes are copied."""
-    names = await forks.add_resources(copies, new)
+def _selection_lines(copy: AppCopy) -> Iterator[str]:
+    """Yield the names of everything that a copy gets from its original's settings, and of what it does not get."""
+    schedules = [item.name for item in copy.schedules if copy.selection.passes(item.name)]
+    present = {*(name for name, _ in fork_settings.settings_of(copy.release)), *schedules, *copy.resources}
+    lists = {
+        "Values passed on": fork_settings.passed_settings(copy.release, copy.selection),
+        "Shared variables granted": copy.app.grants or (),
+        "Commands passed on": fork_settings.types_with_commands(copy.release),
+        "Schedules passed on": schedules,
+        "Left out": sorted(_setting_items(copy) - present | copy.data_items & {*copy.selection.omitted}),
+    }
+    yield from (f"{title}: {', '.join(names)}" for title, names in lists.items() if names)
+    yield "The code is passed on as it was built, with any value that its build wrote into it"
+
+
+@dataclass(frozen=True)
+class _MaskedData:
+    """The private fork's app after the mask, and the names of its resources by those of the originals."""
+
+    app: App
+    resource_names: Mapping[str, str]
+
+
+async def _mask_privately(run: ChangeRun, forks: ForkService, private: AppCopy, new: NewFork) -> _MaskedData:
+    """The private fork never becomes prepared or ready, so the API only reads it, and it ends with the change."""
+    await forks.create_apps([private], _new_record(run, [private], new))
+    items = str(sorted(private.data_items))
+    if (run.recall(_MASKED_KEY) or items) != items:  # The mask of an earlier attempt has not seen the new data.
+        raise _data_changed(private.original)
+    names = await _copy_data(run, forks, [private], new, None)
+    await run.remember(_MASKED_KEY, items)
+    app, _ = await forks.store.app_with_revision(private.app.id)
+    await mask.run_mask(run, forks, app, new.mask)
+    return _MaskedData(app, {name: copy for name, copy in names.items() if name not in private.selection.omitted})
+
+
+async def _copy_data(
+    run: ChangeRun, forks: ForkService, copies: Sequence[AppCopy], new: NewFork, masked: _MaskedData | None
+) -> dict[str, str]:
+    """Return the names of the new resources by the originals'. Their servers copy data while the volumes are copied."""
+    names = await forks.add_resources(copies, new, masked.resource_names if masked else {})
     for copy in copies:
-        for name in copy.volumes:
-            if new.is_from_backup:
+        for name in copy.copied_volumes:
+            if masked and copy.original.id == masked.app.parent_id:
+                await mask.rebuild_volume(run, forks, masked.app, copy.app, name)
+                run.print(f"Copied the masked files of volume {name} to {copy.app.name}")
+            elif new.is_from_backup:
                 backup = await _backups(forks).restore_into(copy.original, copy.app, name, new.target_at or math.inf)
                 run.print(f"Restored volume {name} of {copy.original.name} as of {format_time(backup.finished_at)}")
             else:
@@ -140,8 +270,12 @@ async def _copy_data(run: ChangeRun, forks: ForkService, copies: Sequence[AppCop
                 run.print(f"Copied volume {name} of {copy.original.name}")
     for source_name, name in names.items():
         await _wait_for_copy(run, forks.resources, name)
-        run.print(f"Copied {source_name} to {name}")
+        if masked and source_name in masked.resource_names:
+            run.print(f"Loaded a dump of the masked {source_name} into {name}")
+        else:
+            run.print(f"Created the empty {name}" if source_name in new.omitted else f"Copied {source_name} to {name}")
     await forks.share_resources(copies, names)
+    return names
 
 
 async def _wait_for_copy(run: ChangeRun, resources: ResourceService, name: str) -> None:
@@ -156,50 +290,6 @@ async def _wait_for_copy(run: ChangeRun, resources: ResourceService, name: str) 
             last_message = resource.message
             run.print(f"  {name}: {resource.message}", is_notice=True)
         await asyncio.sleep(_POLL_INTERVAL_S)
-
-
-def _mask_volumes(release: Release) -> tuple[VolumeMount, ...]:
-    """Return the mounts of the mask's job. Raises `Conflict` if one volume would hide another from it."""
-    mounts: dict[str, VolumeMount] = {}
-    for mount in (mount for process in release.processes.values() for mount in process.volumes):
-        if mount.name in ownership.per_node_volumes(release):
-            continue
-        if mounts.setdefault(mount.path, replace(mount, is_read_only=False)).name != mount.name:
-            message = f"two volumes are mounted at {mount.path}, so the mask could reach only one"
-            raise Conflict(message, hint="mount them at different paths")
-    return tuple(mounts.values())
-
-
-async def _mask(run: ChangeRun, forks: ForkService, app: App, new: NewFork) -> None:
-    """Run the mask. It has no log, because it may print real data, and the fork's users must not see that."""
-    run.print("Masking the data")
-    job = None
-    if job_id := run.recall(_MASK_KEY):
-        with suppress(AppJobNotFound):  # It was not started, or its node is lost. The mask then runs again.
-            job = await _wait_for_job(forks.jobs, app, job_id)
-    if job is None:
-        release = await forks.store.release(app.id, app.release_id)
-        request = NewJob(args=new.mask, is_detached=True, has_log=False, volumes=_mask_volumes(release))
-        if web := release.processes.get("web"):
-            request = replace(request, resources=web.resources)
-        host_id, spec = await forks.jobs.place(app, request, name="mask")
-        await run.remember(_MASK_KEY, spec.id)
-        await forks.jobs.start(host_id, spec)
-        job = await _wait_for_job(forks.jobs, app, spec.id)
-    if job.exit_status != 0:
-        hint = (
-            "its output is not kept, as it may quote real data. To debug it, use `flynn run` in a fork without --mask"
-        )
-        raise ChangeFailed(f"the mask {operations.job_failure(job)}, so the fork was discarded", hint=hint)
-
-
-async def _wait_for_job(jobs: AppJobs, app: App, job_id: str) -> AppJob:
-    try:
-        async with asyncio.timeout(MASK_TIMEOUT_S):
-            return [job async for job in jobs.wait(app, job_id)][-1]
-    except TimeoutError:
-        message = f"the mask did not finish in {MASK_TIMEOUT_S / 3600:g} hours, so the fork was discarded"
-        raise ChangeFailed(message, hint="make it faster") from None
 
 
 async def _start(run: ChangeRun, forks: ForkService, apps: Sequence[App], new: NewFork) -> None:

@@ -23,7 +23,7 @@ from controller.model.endpoints.logs import STREAM_LOG
 from controller.model.endpoints.resources import LIST_APP_RESOURCES, RUN_RESOURCE_JOB
 from controller.model.endpoints.routes import LIST_URLS
 from controller.model.errors import ChangeFailed, RehearsalFailed
-from controller.model.forks import NewFork
+from controller.model.forks import ForkKind, NewFork
 from controller.model.jobs import NewJob
 from controller.model.masking import SecretMask, release_secrets, shorten_output
 from controller.model.permissions import Permission
@@ -93,6 +93,14 @@ async def rehearse(run: ChangeRun, app: App, release: Release) -> None:
 
 async def rehearse_together(run: ChangeRun, forks: ForkService, deploys: Sequence[TrialDeploy]) -> None:
     """Like `rehearse`, for deployed apps of one compose project: in this order, on one fork, and with one report."""
+    lock = forks.rehearsal_lock(deploys[0].app)
+    if lock.locked():
+        run.print("Waiting for another rehearsal of this app or its project", is_notice=True)
+    async with lock:
+        await _rehearse_alone(run, forks, deploys)
+
+
+async def _rehearse_alone(run: ChangeRun, forks: ForkService, deploys: Sequence[TrialDeploy]) -> None:
     store, first = run.api.store, deploys[0]
     key = f"rehearsal {first.app.id}"
     release_ids = " ".join(deploy.release.id for deploy in deploys)
@@ -107,7 +115,7 @@ async def rehearse_together(run: ChangeRun, forks: ForkService, deploys: Sequenc
     max_lock_s = min((rule.max_lock_s for rule in rules if rule), default=RehearsalRule().max_lock_s)
     new = NewFork(name=f"rehearsal-{run.derived_id(key)[:12]}")
     await _wait_for_memory(run, forks.hosts)
-    copies = await create_fork(run, forks, first.app, new, starts=False)
+    copies = await create_fork(run, forks, first.app, new, ForkKind.REHEARSAL)
     fork_id = copies[first.app.id].id
     try:
         await run.remember(key, "started")

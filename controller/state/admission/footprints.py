@@ -13,6 +13,7 @@ import msgspec
 from controller import tables
 from controller.model.apps import App
 from controller.model.errors import ArtifactNotFound, ReleaseNotFound
+from controller.model.forks import ForkKind
 from controller.model.releases import ProcessType, Release
 from controller.model.resources import Inventory
 from controller.state import ownership
@@ -37,13 +38,26 @@ class HostHoldings:
 
 @dataclass(frozen=True)
 class TeamFootprint:
-    """The usage of each app of a team by its ID, and an inventory that includes their databases."""
+    """The usage of each app of a team by its ID, an inventory that includes their databases, and which are forks."""
 
     apps: dict[str, Amounts]
     inventory: Inventory
+    fork_kinds: dict[str, ForkKind | None] = field(default_factory=dict)
 
     def usage(self) -> Amounts:
-        return sum(self.apps.values(), database_usage(self.inventory, self.apps))
+        return self.usage_of(None, *ForkKind)
+
+    def usage_of(self, *kinds: ForkKind | None) -> Amounts:
+        """Return the usage of the forks of some kinds, where `None` selects the apps that are not forks.
+
+        A database counts for the latter if one of them uses it.
+        """
+        own_ids = {id for id in self.apps if self.fork_kinds.get(id) is None}
+        selected_ids = {id for id in self.apps if self.fork_kinds.get(id) in kinds}
+        databases = database_usage(self.inventory, own_ids | selected_ids)
+        if None not in kinds:
+            databases -= database_usage(self.inventory, own_ids)
+        return sum((self.apps[id] for id in selected_ids), databases)
 
 
 def _is_slow_to_stop(job: Job) -> bool:
@@ -148,7 +162,7 @@ class FootprintReader:
                 resource = await tables.RESOURCES.get(raw, name)
                 if resource and (server := await tables.APPLIANCES.get(raw, resource.appliance)):
                     inventory.resources[name], inventory.appliances[resource.appliance] = resource, server
-        return TeamFootprint(await self.usages(apps, holdings), inventory)
+        return TeamFootprint(await self.usages(apps, holdings), inventory, {app.id: app.fork_kind for app in apps})
 
     async def usages(self, apps: Sequence[App], holdings: HostHoldings) -> dict[str, Amounts]:
         """Return the usage of each app by its ID."""

@@ -41,4 +41,5 @@ class PlanForecast:
         return {id: self.usages[id] for id, app in self.apps.items() if app.team_id == team_id}
 
     def applied_to(self, team_id: str, team: TeamFootprint) -> TeamFootprint:
-        return TeamFootprint(team.apps | self.team_usages(team_id), self.inventory or team.inventory)
+        fork_kinds = team.fork_kinds | {id: app.fork_kind for id, app in self.apps.items()}
+        return TeamFootprint(team.apps | self.team_usages(team_id), self.inventory or team.inventory, fork_kinds)

@@ -11,13 +11,18 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from weakref import WeakValueDictionary
+
+import msgspec
 
 from controller import tables
 from controller.model.apps import App, is_system
+from controller.model.forks import ForkKind
 from controller.model.quotas import DEFAULT_JOB_MAXIMUM, JobMaximum, Quota
 from controller.model.releases import Release
 from controller.model.resources import Inventory
+from controller.state import grants
 from controller.state.admission import specs, usage
 from controller.state.admission.footprints import FootprintReader, HostHoldings, TeamFootprint
 from controller.state.admission.forecast import PlanForecast
@@ -35,6 +40,21 @@ LOCK_TTL_S = 30
 LOCK_TIMEOUT_S = 25.0
 """The time to get a team's lock and to make the change. The holder gives up before its lease can expire."""
 _LOCK_RETRY_DELAY_S = 0.05
+
+
+def _check_shares(team_name: str, quota: Quota, before: TeamFootprint, after: TeamFootprint) -> None:
+    """Raise `LimitExceeded`. Forks get only what the team's other apps leave, and never count against those.
+
+    The forks that users can enter share half of the quota. They do not count against a rehearsal or a mask either,
+    because a deploy may depend on one.
+    """
+    usage.check_quota(team_name, quota, before.usage_of(None), after.usage_of(None))
+    temporary, lasting = (ForkKind.REHEARSAL, ForkKind.MASK), (ForkKind.STANDALONE, ForkKind.REVIEW)
+    for kinds in (temporary, lasting):
+        if growth := after.usage_of(*kinds) - before.usage_of(*kinds):
+            total = after.usage_of(None, *kinds)
+            usage.check_quota(team_name, quota, total - growth, total)
+    usage.check_fork_share(team_name, quota, before.usage_of(*lasting), after.usage_of(*lasting))
 
 
 class AppAdmission:
@@ -85,7 +105,8 @@ class AppAdmission:
             )
 
     async def check_processes(self, app: App, release: Release, types: Sequence[str]) -> None:
-        """Check that hostd would accept the jobs of these process types, and that they respect the maximum per job."""
+        """Check the release's grants, and these types' jobs against hostd's admission and the maximum per job."""
+        await grants.check_release(self._store, app, release)
         if any(release.processes[type].stop_signal for type in types):
             await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_1, "a process type's stop signal")
         for type in types:
@@ -111,13 +132,15 @@ class AppAdmission:
             before = await self.footprints.of_app(app, holdings, release)
             if before.app.team_id != app.team_id:
                 raise Conflict(f"{app.name} has just moved to another team", hint="try again", retry=True)
-            after = change(before)
+            # A plan's app already has the grants that an earlier step will add.
+            after = change(replace(before, app=msgspec.structs.replace(before.app, grants=app.grants)))
             old_usage, new_usage = forecast.usages.get(app.id, before.usage()), after.usage()
             if new_usage - old_usage:  # Shrinking must work even if another record of the team is unreadable.
                 usage.check_budgets(app, old_usage, new_usage)
                 await self._check_growing_types(before, after)
                 for team_id in team_ids:
                     team = forecast.applied_to(team_id, await self.footprints.of_team(team_id, holdings))
+                    team = replace(team, fork_kinds=team.fork_kinds | {app.id: app.fork_kind})
                     check = await self._quota_check(team_id, replace(team, apps=team.apps | {app.id: old_usage}))
                     check(replace(team, apps=team.apps | {app.id: new_usage}))
             forecast.set_usage(app, new_usage)
@@ -152,6 +175,7 @@ class AppAdmission:
             if team_id in await stack.enter_async_context(self._locked_teams(team_ids)):
                 holdings = await self.footprints.holdings()
                 team = await self.footprints.of_team(team_id, holdings)
+                team = replace(team, fork_kinds=team.fork_kinds | {app.id: app.fork_kind for app in apps})
                 check = await self._quota_check(team_id, team)
                 check(replace(team, apps=team.apps | await self.footprints.usages(apps, holdings)))
             yield
@@ -186,7 +210,7 @@ class AppAdmission:
     async def _quota_check(self, team_id: str, before: TeamFootprint) -> Callable[[TeamFootprint], None]:
         quota = await tables.QUOTAS.get(self._store.raw, team_id) or Quota()
         team = await tables.TEAMS.get(self._store.raw, team_id)
-        return lambda after: usage.check_quota(team.name if team else team_id, quota, before.usage(), after.usage())
+        return partial(_check_shares, team.name if team else team_id, quota, before)
 
     def _local_lock(self, name: str) -> asyncio.Lock:
         return self._locks.setdefault(name, asyncio.Lock())

@@ -59,6 +59,8 @@ APP_BUDGETS = {
     "spec_bytes": (32 * MIB, "of settings in its jobs", "use fewer jobs, or smaller variables and files"),
 }
 """The limit of each amount, its description, and the next step for an app that has reached it."""
+FORK_BUDGETS = {"job_count": 64, "one_off_count": 16, "port_count": 256}
+"""The lower limits for an app of a fork. They also apply without a quota."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -215,7 +217,8 @@ def check_route_ports(new: NewRoute, routes: Iterable[Route], team_app_ids: Coll
 
 def check_budgets(app: App, before: Amounts, after: Amounts) -> None:
     """Raise `BudgetExceeded`."""
-    for name, (limit, description, hint) in APP_BUDGETS.items():
+    for name, (app_limit, description, hint) in APP_BUDGETS.items():
+        limit = FORK_BUDGETS.get(name, app_limit) if app.fork else app_limit
         if after[name] > max(limit, before[name]):
             amount, budget = format_amount(name, after[name]), format_amount(name, limit)
             raise BudgetExceeded(f"{app.name} would have {amount} {description}, and its budget is {budget}", hint=hint)
@@ -245,6 +248,15 @@ def check_quota(team_name: str, quota: Quota, before: Amounts, after: Amounts) -
         amount, limit = excess
         hint = f"see `flynn team quota {team_name}`; scale down, lower limits, or ask a cluster admin for more"
         raise LimitExceeded(f"team {team_name} would use {amount}, and its quota is {limit}", hint=hint)
+
+
+def check_fork_share(team_name: str, quota: Quota, before: Amounts, after: Amounts) -> None:
+    """Raise `LimitExceeded` if a team's forks and review apps would use more than half of its quota."""
+    halves = {name: limit // 2 for name, limit in msgspec.structs.asdict(quota).items() if limit is not None}
+    if excess := _excess(msgspec.structs.replace(quota, **halves), before, after):
+        amount, limit = excess
+        message = f"the forks and review apps of team {team_name} would use {amount}, and their share is {limit}"
+        raise LimitExceeded(message, hint="they share half of the team's quota; scale down or delete some")
 
 
 def check_job_maximum(subject: str, maximum: JobMaximum, new: Resources, existing: Collection[Resources] = ()) -> None:

@@ -206,13 +206,13 @@ class AppVolumes:
 
     # Copies for forks
 
-    async def check_space(self, original: App, extra_bytes: int) -> None:
+    async def check_space(self, original: App, extra_bytes: int, *, copy_count: int = 1) -> None:
         """Raise `HostFull` unless each node can copy its volumes of an app, and one can also hold `extra_bytes`."""
-        needed_bytes: Counter[str] = Counter()
+        needed_bytes, extra_bytes = Counter[str](), extra_bytes * copy_count
         for volume in (await self._store.volumes(original.id)).values():
             if volume.has_data and not self.problem([volume]):  # `copy` refuses the others.
                 space = await self._hosts.by_id[volume.host_id].client.clone_space(volume.name_on_host)
-                needed_bytes[volume.host_id] += space.needed_bytes
+                needed_bytes[volume.host_id] += space.needed_bytes * copy_count
                 subject = f"a copy of the volumes of {original.name}"
                 require_space(subject, needed_bytes[volume.host_id], volume.host_id, space.available_bytes)
         if extra_bytes:

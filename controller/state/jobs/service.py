@@ -16,12 +16,12 @@ import msgspec
 from starlette.websockets import WebSocket
 
 from controller import tables
-from controller.model.apps import REVIEW_PARENT_META_KEY, App, check_changeable
+from controller.model.apps import App, check_changeable
 from controller.model.builds import BUILD_COMMAND
 from controller.model.errors import AppJobNotFound, NoHosts, NoRelease, UnknownProcessType, VolumeUnavailable
 from controller.model.jobs import AppJob, NewJob
 from controller.model.releases import Release, expand_references
-from controller.state import ownership, validation
+from controller.state import grants, ownership, validation
 from controller.state.admission import specs
 from controller.state.admission.references import check_expanded_size
 from controller.state.admission.service import AppAdmission
@@ -171,6 +171,7 @@ class AppJobs:
         release_id = new.release_id or app.release_id
         release = await self._store.release(app.id, release_id) if release_id else None
         if release and new.inherits_env:
+            await grants.check_release(self._store, app, release)
             resource_env = await self._store.resource_env(app.id)
             # A rollback with data replaces the release and these variables at once. The job must get both or neither.
             stored = await tables.APPS.get(self._store.raw, app.id) if resource_env and not new.release_id else None
@@ -238,8 +239,8 @@ class AppJobs:
     async def _place_build(self, app: App, new: NewJob, constraints: PlacementConstraints) -> tuple[str, NewJob]:
         """Return a host for a build, and the job to run there."""
         configured_bytes = validation.build_memory_bytes(app.meta)
-        if not configured_bytes and (parent_id := app.meta.get(REVIEW_PARENT_META_KEY)):
-            configured_bytes = validation.build_memory_bytes((await self._store.app(parent_id)).meta)
+        if not configured_bytes and app.parent_id:
+            configured_bytes = validation.build_memory_bytes((await self._store.app(app.parent_id)).meta)
         if configured_bytes:
             maximum_bytes = (await self.admission.job_maximum()).memory_bytes
             configured_bytes = min(configured_bytes, maximum_bytes or configured_bytes)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from controller.appliances.providers.registry import find_provider
 from controller.model.apps import App
 from controller.model.errors import ResourceNotReady
-from controller.model.jobs import NewJob
+from controller.model.jobs import DATABASE_OPERATION_LABEL, NewJob
 from controller.model.resources import JOB_UID, TASK_REQUEST_PATH, Appliance, TaskRequest
 from controller.state.jobs.service import AppJobs
 from controller.state.resources.images import ApplianceImages
@@ -52,6 +52,7 @@ class DatabaseJobs:
             is_batch=request.operation == "verify",
         )
         new = replace(new, args=_TASK_ARGS, artifact_ids=artifact_ids, inherits_env=False, resources=limits)
+        new = replace(new, labels=new.labels | {DATABASE_OPERATION_LABEL: request.operation})
         host_id, spec = await self._jobs.place(app, new, name=request.operation)
         content = msgspec.json.encode(request).decode()
         secret = SecretFile(path=TASK_REQUEST_PATH, content=content, uid=JOB_UID, gid=JOB_UID)

@@ -1,12 +1,13 @@
 """Give a review app its own resource for each resource of its parent.
 
 Only the parent's attachments and metadata decide what is created. A user who pushes controls neither. A push therefore
-cannot attach an existing resource or copy one that the operator has not named. Only a fork gets a copy.
+cannot attach an existing resource or copy one that the operator has not named.
+A review app that was created without a copy never gets one.
 """
 
 from __future__ import annotations
 
-from controller.model.apps import REVIEW_COPY_META_KEY, REVIEW_PARENT_META_KEY, App, ReviewResource
+from controller.model.apps import REVIEW_COPY_META_KEY, App, ReviewResource
 from controller.model.resources import CopySource, NewResource
 from controller.state.resources import records
 from controller.state.resources.service import ResourceService
@@ -25,7 +26,7 @@ async def ensure_review_resources(service: ResourceService, store: ControllerSto
     """
     inventory = await service.inventory.read()
     originals = {name: item for name, item in sorted(inventory.resources.items()) if parent.id in item.attachments}
-    source_name = parent.meta.get(REVIEW_COPY_META_KEY, "") if app.fork else ""
+    source_name = parent.meta.get(REVIEW_COPY_META_KEY, "") if app.fork and not app.fork.is_empty else ""
     env = (await store.release(app.id, app.release_id)).env if originals and app.release_id else {}
     wanted_names = {source_name, *(item.name for item in records.used_by(inventory, parent.id))}
     for name, original in originals.items():
@@ -34,9 +35,9 @@ async def ensure_review_resources(service: ResourceService, store: ControllerSto
         variable = original.attachments[parent.id]
         existing = records.attached_as(inventory, app.id, variable)
         if existing and existing.copy_error and existing.review_app_id == app.id:
-            if not app.fork:
+            if app.fork and app.fork.is_empty:
                 hint = "delete the branch on the server, and push it again"
-                raise Conflict(f"the copy {existing.name} has failed, and {app.name} is not a fork", hint=hint)
+                raise Conflict(f"the copy {existing.name} has failed, and {app.name} has no password", hint=hint)
             await service.detach(app, existing.name)
             await service.purge(existing.name)
         elif existing or variable in env:
@@ -52,7 +53,7 @@ async def ensure_review_resources(service: ResourceService, store: ControllerSto
 
 async def review_resources(service: ResourceService, store: ControllerStore, app: App) -> list[ReviewResource]:
     """Return the progress of the resources of a review app or an undeployed app. Otherwise return nothing."""
-    if REVIEW_PARENT_META_KEY not in app.meta and await store.is_deployed(app):
+    if not app.fork and await store.is_deployed(app):
         return []
     return [
         ReviewResource(name=info.name, variable=info.attachments[app.name], state=info.state, message=info.message)

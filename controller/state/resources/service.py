@@ -16,7 +16,7 @@ from controller import tables
 from controller.appliances.providers.base import Provider
 from controller.appliances.providers.registry import find_provider
 from controller.appliances.store_keys import appliance_prefix, config_key
-from controller.model.apps import REVIEW_PARENT_META_KEY, App
+from controller.model.apps import App
 from controller.model.errors import BudgetExceeded, ResourceNotFound, ResourceNotReady
 from controller.model.jobs import ROOT_TRANSFER_PURPOSE, AppJob, NewJob
 from controller.model.resources import (
@@ -255,7 +255,8 @@ class ResourceService:
     async def _seed_for(self, provider: Provider, new: NewResource, *, is_for_fork: bool) -> ApplianceSeed | None:
         """Return the seed for a restore from or into a dedicated server, or for a fork's live copy of one.
 
-        Unlike a dump, it works for every schema.
+        Unlike a dump, it works for every schema. A fork's server is always dumped, because its files, statistics and
+        WAL still hold what a mask has replaced.
         """
         if not (provider.has_physical_restore and new.source and (new.source.is_from_backup or is_for_fork)):
             return None
@@ -264,7 +265,7 @@ class ResourceService:
         server = inventory.appliances[source.appliance]
         if not new.source.is_from_backup:
             live_seed = ApplianceSeed(repository="", origin=server.name, database=source.database.name)
-            return None if server.is_shared else live_seed
+            return None if server.is_shared or server.is_disposable else live_seed
         if server.is_shared and not new.is_dedicated:
             return None
         history = reports.current_history(server, await self.inventory.status(server.id))
@@ -674,7 +675,7 @@ def add_resource(
         appliance=appliance.name,
         database=records.new_database(provider.connections_max(is_shared=is_shared)),
         attachments={app.id: new.variable or records.own_variable(name)},
-        review_app_id=app.id if REVIEW_PARENT_META_KEY in app.meta else "",
+        review_app_id=app.id if app.fork else "",
         source=new.source,
         created_at=clock.now_s(),
     )

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from starlette.responses import Response
 
-from controller.model.apps import REVIEW_PARENT_META_KEY, AppStatus, is_system
+from controller.model.apps import AppStatus, is_system
 from controller.model.endpoints.alerts import LIST_PROBLEMS
 from controller.model.endpoints.apps import LIST_APP_STATUSES
 from controller.model.endpoints.events import STREAM_APP_CHANGES, STREAM_CHANGES
@@ -55,8 +55,7 @@ def _with_forks_below_origins(apps: list[AppStatus]) -> list[AppStatus]:
     positions = {app.id: position for position, app in enumerate(apps)}
 
     def order(app: AppStatus) -> tuple[int, bool]:
-        origin_id = app.meta.get(REVIEW_PARENT_META_KEY, "") if app.fork else ""
-        return positions.get(origin_id, positions[app.id]), origin_id in positions
+        return positions.get(app.parent_id, positions[app.id]), app.parent_id in positions
 
     return sorted(apps, key=order)
 

@@ -24,7 +24,7 @@ from buildpack.receive import daemon, ssh_server
 from buildpack.receive.pipeline import jobs
 from buildpack.receive.pipeline.types import BuildSettings
 from controller import tables
-from controller.model.apps import REVIEW_BRANCH_META_KEY, REVIEW_PARENT_META_KEY, REVIEW_TEMPLATE_META_KEY, BundleChain
+from controller.model.apps import LEGACY_BRANCH_META_KEY, LEGACY_PARENT_META_KEY, REVIEW_TEMPLATE_META_KEY, BundleChain
 from controller.model.errors import InvalidName
 from controller.model.jobs import NewJob
 from controller.model.releases import ProcessType, Release
@@ -316,7 +316,7 @@ async def test_another_branch_is_refused_with_a_hint_and_may_be_pushed_as_main(s
 async def test_branch_is_deployed_to_its_review_app_and_deleted_with_it(server: GitTestServer) -> None:
     controller, git, url = server.controller, server.git(), server.url("example")
     parent = controller.add_app("example", **{REVIEW_TEMPLATE_META_KEY: ""})
-    controller.add_app("review-other", **{REVIEW_PARENT_META_KEY: parent.id, REVIEW_BRANCH_META_KEY: "other"})
+    controller.add_app("review-other", **{LEGACY_PARENT_META_KEY: parent.id, LEGACY_BRANCH_META_KEY: "other"})
     await git.commit(STATIC_SITE_FILES, "fix")
     result = await git("push", url, "fix")
     assert result.status == 0, result.text
@@ -841,7 +841,7 @@ async def test_only_a_push_to_main_moves_head_and_drops_old_lfs_objects(
     server: GitTestServer, cluster: GitTestCluster
 ) -> None:
     parent, git = server.controller.add_app("example", **{REVIEW_TEMPLATE_META_KEY: ""}), server.git()
-    server.controller.add_app("review-other", **{REVIEW_PARENT_META_KEY: parent.id, REVIEW_BRANCH_META_KEY: "other"})
+    server.controller.add_app("review-other", **{LEGACY_PARENT_META_KEY: parent.id, LEGACY_BRANCH_META_KEY: "other"})
     key, digests = tables.REPOSITORIES.key(parent.id), ("sha256:" + "a" * 64,)
     async with Store(cluster.store_url) as store:
         await store.put(key, msgspec.json.encode(BundleChain(bundles=(), head="", lfs_digests=digests)))

@@ -16,7 +16,7 @@ from buildpack.receive.cleanup import UNREFERENCED_RETENTION_S
 from buildpack.receive.remote.deploys import file_chunks
 from controller import tables
 from controller.cli import archive
-from controller.model.apps import REVIEW_PARENT_META_KEY, App
+from controller.model.apps import LEGACY_PARENT_META_KEY, App
 from controller.model.auth import Principal, PrincipalKind
 from controller.model.builds import UNRELEASED_DETAIL, BuildEvent, GitBranch, NewBuild, UploadInfo
 from controller.model.errors import BudgetExceeded, DeploymentFailed
@@ -200,7 +200,7 @@ async def test_failed_fetch_names_the_cause_and_token_does_not_follow_a_redirect
 async def test_fetch_for_a_review_app_locks_only_that_app_and_gets_no_app_variables(
     server: GitTestServer, cluster: GitTestCluster, client: BuildClient, app: App
 ) -> None:
-    review = server.controller.add_app("review", **{REVIEW_PARENT_META_KEY: app.id})
+    review = server.controller.add_app("review", **{LEGACY_PARENT_META_KEY: app.id})
     server.controller.command = lambda new: ["sh", "-c", r"printf 'working\033]0;x\007\n'; exec tail -f /dev/null"]
     events, text = client.build(review, NewBuild(git=GitBranch(url="https://a.test/b")), "tester"), ""
     async with Store(cluster.store_url) as store, aclosing(events):

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from controller.cli import config, cron
 from controller.model.alerts import AlertChannelInfo, JoinCommand, NodeJob, NodeList, NodeSummary, Problem
-from controller.model.apps import REVIEW_BRANCH_META_KEY, App, AppRestored, DeletedApp
+from controller.model.apps import LEGACY_BRANCH_META_KEY, App, AppRestored, DeletedApp
 from controller.model.audit import AuditEntry, AuditPage
 from controller.model.auth import TOKEN_PREFIX, PrincipalKind
 from controller.model.builds import ImageRegistry
@@ -429,7 +429,7 @@ def test_restore_names_the_routes_that_it_skipped(flynn: FlynnRunner, controller
 
 def test_review_apps_are_listed_with_their_own_urls(flynn: FlynnRunner, controller: ScriptedController) -> None:
     controller.script(
-        "GET /apps/shop/review-apps", [App(id="id", name="shop-fix", meta={REVIEW_BRANCH_META_KEY: "fix"})]
+        "GET /apps/shop/review-apps", [App(id="id", name="shop-fix", meta={LEGACY_BRANCH_META_KEY: "fix"})]
     )
     controller.script("GET /apps/id/urls", [RouteUrl(route_id="r", url="http://fix.test")])
     assert rows(flynn.ok("review"))[1:] == ["fix|shop-fix|http://fix.test"]

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.loops import limits
-from controller.model.apps import REVIEW_PARENT_META_KEY
+from controller.model.apps import LEGACY_PARENT_META_KEY
 from controller.model.jobs import NewJob
 from controller.model.resources import SessionUsage
 from controller.model.schedules import NewSchedule
@@ -64,7 +64,7 @@ async def test_every_budget_of_an_app_is_counted(servers: ManagedServers, monkey
     await add_server(servers, "review")
     resource, review = (await servers.inventory.read()).resources["review-db"], await servers.store.app("review")
     await tables.RESOURCES.put(store, resource.name, replace(resource, attachments={app.id: "REDIS_URL"}))
-    await tables.APPS.put(store, review.id, replace(review, meta={REVIEW_PARENT_META_KEY: app.id}))
+    await tables.APPS.put(store, review.id, replace(review, meta={LEGACY_PARENT_META_KEY: app.id}))
     await servers.client.run_job(app.id, NewJob(args=("serve",)))
     await Routes(store).add(port_route("tcp", 3000, owner=app.id))
     await Routes(store).add(port_route("udp", 3000, owner=app.id))

@@ -5,9 +5,17 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, App
+from controller.model.forks import ForkSettings
 from controller.model.names import parse_app_name
 from controller.model.releases import ProcessType, Release
-from controller.state.fork_settings import copied_apps, copied_release, copied_routes, release_at, with_password
+from controller.state.fork_settings import (
+    Selection,
+    copied_apps,
+    copied_release,
+    copied_routes,
+    release_at,
+    with_password,
+)
 from hostd.types import Port
 from router.types import BasicAuthUser, Route
 
@@ -19,12 +27,22 @@ def test_services_with_long_or_similar_names_get_distinct_valid_apps() -> None:
     metas = [{COMPOSE_PROJECT_META_KEY: "p", COMPOSE_SERVICE_META_KEY: name} for name in ("web", "a_b", "a-b", "a.B")]
     originals = [App(id=str(index), name=f"app{index}", meta=meta) for index, meta in enumerate(metas)]
     for name in ("copy", "c" * 40):
-        assert len({parse_app_name(app.name) for app in copied_apps(originals, list("abcd"), name, 0)}) == 4
+        assert (
+            len(
+                {
+                    parse_app_name(app.name)
+                    for app in copied_apps(originals, list("abcd"), name, ForkSettings(id="a"), 0)
+                }
+            )
+            == 4
+        )
 
 
 def test_fixed_port_becomes_the_target_of_an_own_service() -> None:
     source = replace(RELEASE, processes={"db": ProcessType(ports=(Port(number=81, service="db", is_public=True),))})
-    assert copied_release(COPY, source, {}).processes["db"].ports == (Port(target=81, service="copy--db"),)
+    assert copied_release(COPY, source, "1", Selection(passes_all=True), {}).processes["db"].ports == (
+        Port(target=81, service="copy--db"),
+    )
 
 
 def test_release_of_a_time_is_the_last_that_served_unless_one_is_missing() -> None:

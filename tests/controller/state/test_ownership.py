@@ -126,6 +126,7 @@ async def test_cluster_key_cannot_change_system_apps(
         ("POST", "/apps/{app}/schedules/{schedule}/runs"): None,
         ("POST", "/apps/{app}/forks"): {"name": "copy"},
         ("PATCH", "/apps/{app}/fork"): {},
+        ("PATCH", "/apps/{app}/grants"): {},
         ("PUT", "/apps/{app}/review-apps"): NewReviewApp(branch="fix"),
         ("PUT", "/apps/{app}/autoscaling/{type}"): {"min_count": 1, "max_count": 2},
         ("DELETE", "/apps/{app}/autoscaling/{type}"): None,

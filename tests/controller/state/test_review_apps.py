@@ -2,23 +2,31 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
 
-from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App, NewApp, ProcessNetworks
+from controller.daemon import ControllerDaemon
+from controller.model.apps import REVIEW_TEMPLATE_META_KEY, TEAM_NETWORK, App, NewApp, ProcessNetworks, is_allowed_to
 from controller.model.deployments import NewDeployment
 from controller.model.errors import AppProtected
+from controller.model.forks import ForkAllowance, ForkKind
 from controller.model.names import parse_app_name
 from controller.model.releases import ProcessImage, ProcessType, Release
 from controller.model.routes import NewRoute, RouteChange
-from controller.state.provisioning import AppProvisioner
-from controller.state.review_apps import REVIEW_APPS_MAX, ReviewApps, candidate_names, initial_release
+from controller.state.network_access import admitted_clients, clients_of
+from controller.state.review_apps import REVIEW_APPS_MAX, candidate_names, initial_release
 from controller.state.store import ControllerStore
+from controller.tables import APPS
 from discovery.client import Store
+from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Conflict
 from hostd.types import Port, SecretFile, VolumeMount
 from router.routes import Routes
 from router.settings import basic_auth_digest
+from router.tables import ROUTES
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 from tests.controller.state.test_store import APP, OTHER_APP, RELEASE
@@ -109,13 +117,15 @@ def test_review_app_gets_its_own_volumes_and_port_and_no_secret_variables() -> N
     )
 
 
-async def test_review_app_stays_in_the_team_of_its_parent_and_is_set_up_once(store: ControllerStore) -> None:
+async def test_review_app_stays_in_the_team_of_its_parent_and_is_set_up_once(
+    controller: ControllerDaemon, store: ControllerStore
+) -> None:
     parent = await store.create_app(
         replace(APP, team_id="t", release_id="r1", deploy_timeout_s=7, meta={REVIEW_TEMPLATE_META_KEY: ""})
     )
     await store.create_release(replace(RELEASE, env={"KEY": "secret"}))
     await store.create_app(OTHER_APP)
-    reviews = ReviewApps(store, AppProvisioner(store, Routes(store.raw), ""))
+    reviews = controller.backend.review_apps
     for _ in range(2):
         review = await reviews.ensure(parent, "fix")
     assert (review.team_id, review.deploy_timeout_s, [item.env for item in await store.releases(review.id)]) == (
@@ -138,12 +148,49 @@ def test_review_app_inherits_no_command_variable_and_no_image_with_the_code_of_i
     assert (release.env, list(release.processes)) == ({}, ["proxy"])
 
 
-async def test_review_app_is_confined_to_networks_of_its_own(
+async def test_review_app_shares_no_network_with_its_parent_or_another_branch(
     client: FullControllerClient, store: ControllerStore
 ) -> None:
     parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE_META_KEY: ""}))
-    back = ProcessNetworks(names=("back",), is_internal=True)
-    await store.change_app(parent.id, lambda app: replace(app, networks={"web": back, "queue": back}))
-    one, two = [(await client.ensure_review_app(parent.id, branch)).networks or {} for branch in ("one", "two")]
-    assert (one["web"], one["web"].is_internal) == (one["queue"], True)
-    assert len({back.names, one["web"].names, two["web"].names}) == 3
+    for networks in (UNSET, {"web": ProcessNetworks(names=("back", TEAM_NETWORK), is_internal=True)}):
+        parent = await store.change_app(parent.id, partial(replace, networks=networks))
+        one, two = [await client.ensure_review_app(parent.id, f"{name}{bool(networks)}") for name in ("one", "two")]
+        assert one.networks == networks
+        assert is_allowed_to(one, ForkAllowance.OUTBOUND)
+        assert {*clients_of(one)}.isdisjoint({*clients_of(two), *clients_of(parent), *admitted_clients(parent)})
+
+
+async def test_review_app_is_never_less_protected_than_its_parent(client: FullControllerClient) -> None:
+    await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE_META_KEY: ""}))
+    await client.add_route("shop", NewRoute(domain="shop.cluster.test", path="/admin", basic_auth={"ann": "x" * 16}))
+    routes = await client.routes((await client.ensure_review_app("shop", "fix")).id)
+    assert {route.path: len(route.basic_auth) for route in routes} == {"/": 0, "/admin/": 1}
+    for route in await client.routes("shop"):
+        await client.remove_route("shop", route.id)
+    assert await client.routes((await client.ensure_review_app("shop", "private")).id) == []
+
+
+async def test_review_app_is_not_public_because_a_route_of_its_parent_is_unreadable(
+    client: FullControllerClient, raw_store: Store
+) -> None:
+    for name in ("shop", "other"):
+        await client.create_app(NewApp(name=name, meta={REVIEW_TEMPLATE_META_KEY: ""}))
+    await raw_store.put(ROUTES.key("http/shop.cluster.test/admin/"), b"{")
+    with pytest.raises(RecordUnreadable):
+        await client.ensure_review_app("shop", "fix")
+    await client.ensure_review_app("other", "fix")
+
+
+@pytest.mark.parametrize(
+    ("stored", "kind", "is_empty"),
+    [
+        ('"meta": {"review.of": "1", "review.branch": "fix"}', ForkKind.REVIEW, True),
+        ('"meta": {"review.of": "1", "review.branch": "fix"}, "fork": {"id": "2"}', ForkKind.REVIEW, False),
+        ('"meta": {"review.of": "1"}, "fork": {"id": "2"}', ForkKind.STANDALONE, False),
+    ],
+)
+def test_copy_of_release_1_0_has_a_typed_parent_and_kind(stored: str, kind: ForkKind, is_empty: bool) -> None:
+    app = APPS.decode("2", f'{{"id": "2", "name": "copy", {stored}}}'.encode())
+    assert app.fork
+    assert (app.parent_id, app.fork.kind, app.fork.is_empty) == ("1", kind, is_empty)
+    assert is_allowed_to(app, ForkAllowance.OUTBOUND) == is_empty

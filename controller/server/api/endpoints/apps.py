@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from controller.model.apps import (
     COMPOSE_PROJECT_META_KEY,
-    REVIEW_PARENT_META_KEY,
+    LEGACY_PARENT_META_KEY,
     App,
     AppChange,
     AppSetup,
@@ -132,9 +132,9 @@ async def admit_app_change(request: ApiRequest[AppChange]) -> Callable[[App], Ap
         check_networks(change.networks)
     if change.meta is not None:
         validation.check_app_meta(change.meta)
-        if change.meta.get(REVIEW_PARENT_META_KEY) not in (None, request.app.meta.get(REVIEW_PARENT_META_KEY)):
+        if change.meta.get(LEGACY_PARENT_META_KEY) not in (None, request.app.meta.get(LEGACY_PARENT_META_KEY)):
             # Deleting a review app is permanent, and needs no admin.
-            raise Invalid(f"meta key {REVIEW_PARENT_META_KEY!r} is reserved for review apps", hint="remove it")
+            raise Invalid(f"meta key {LEGACY_PARENT_META_KEY!r} is reserved for review apps", hint="remove it")
         if (memory_bytes := validation.build_memory_bytes(change.meta)) > validation.build_memory_bytes(
             request.app.meta
         ):

@@ -7,10 +7,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from controller.model.apps import REVIEW_PARENT_META_KEY, App, is_standalone_fork
+from controller.model.apps import App
 from controller.model.changes import Change
 from controller.model.endpoints.forks import CREATE_FORK, GET_FORK, LIST_FORKS, UPDATE_FORK
-from controller.model.forks import FORK_KIND, FORK_TTL_MAX_S, ForkAllowance, ForkChange, ForkInfo, ForkRequest, NewFork
+from controller.model.forks import (
+    FORK_KIND,
+    FORK_TTL_MAX_S,
+    ForkAllowance,
+    ForkChange,
+    ForkInfo,
+    ForkKind,
+    ForkRequest,
+    NewFork,
+)
 from controller.model.permissions import Permission, check_permission
 from controller.model.resources import format_time
 from controller.server.api.endpoints.changes import submit
@@ -19,7 +28,7 @@ from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.changes.caller import CallerApi
 from controller.server.changes.records import NewChange
 from discovery import clock
-from discovery.wire.errors import Forbidden, Invalid, NotFound
+from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 
 endpoints = EndpointGroup()
 
@@ -31,7 +40,7 @@ async def create_fork(request: ApiRequest[NewFork]) -> Change:
 
     forks, app, new = request.backend.forks, request.app, request.body
 
-    async def prepare(_: CallerApi) -> NewChange:
+    async def prepare(api: CallerApi) -> NewChange:
         _check_ttl(new.ttl_s)
         if new.target_at and not (new.is_from_backup and 0 < new.target_at <= clock.now_s()):
             raise Invalid("the time to fork from must be in the past, and needs `is_from_backup`")
@@ -41,11 +50,11 @@ async def create_fork(request: ApiRequest[NewFork]) -> Change:
             raise Forbidden(f"a fork of {app.name} copies all apps of its compose project", hint=hint)
         for original in originals if ForkAllowance.PUBLIC in new.allowed else ():
             check_permission(request.principal, Permission.ROUTE_WRITE, original)
-        _record_allowances(request, allow=new.allowed)
+        _record_lists(request, allow=new.allowed, set=list(new.values), keep=new.kept, omit=new.omitted)
         request.audit.details |= {"ttl_s": f"{new.ttl_s:.0f}", "is_masked": str(bool(new.mask)).lower()}
         if new.is_from_backup:
             request.audit.details["at"] = format_time(new.target_at) if new.target_at else "latest"
-        await check_fork(forks, originals, new)
+        await check_fork(api, originals, new)
         # Only the request holds the original's lock, because its deploys must not wait for a long copy.
         summary = f"fork {app.name} as {new.name}"
         return NewChange(summary=summary, input=ForkRequest(app_id=app.id, fork=new), queues=(new.name,))
@@ -82,14 +91,19 @@ async def update_fork(request: ApiRequest[ForkChange]) -> ForkInfo:
         await check_on_originals(request, Permission.ROUTE_WRITE)
     if both := set(change.allow) & set(change.deny):
         raise Invalid(f"{min(both)} cannot be both allowed and denied")
-    _record_allowances(request, allow=change.allow, deny=change.deny)
+    _record_lists(request, allow=change.allow, deny=change.deny)
     if change.ttl_s is not None:
         _check_ttl(change.ttl_s)
-        if not is_standalone_fork(request.app):
+        if request.app.fork_kind is ForkKind.REVIEW:
             raise Invalid(f"{request.app.name} is a review app, which lasts as long as its branch")
         request.audit.details["ttl_s"] = f"{change.ttl_s:.0f}"
         await forks.update_record(fork_id, expires_in_s=change.ttl_s)
     if change.allow or change.deny:
+        if await forks.record(fork_id) is None:
+            hint = "delete it, and push its branch again"
+            raise Conflict(
+                f"{request.app.name} is a review app of release 1.0.0, which has no such settings", hint=hint
+            )
         await forks.change_allowances(fork_id, allow=change.allow, deny=change.deny)
     return replace(await _describe(request, await forks.apps_of(fork_id) or [request.app]), password="")
 
@@ -105,14 +119,14 @@ def _check_ttl(ttl_s: float) -> None:
         raise Invalid("the fork's lifetime is out of range", hint=f"use 1 second to {FORK_TTL_MAX_S / 86400:g} days")
 
 
-def _record_allowances(request: ApiRequest[Any], **lists: Collection[str]) -> None:
+def _record_lists(request: ApiRequest[Any], **lists: Collection[str]) -> None:
     request.audit.details |= {name: ",".join(values) for name, values in lists.items() if values}
 
 
 async def _describe(request: ApiRequest[Any], apps: Sequence[App]) -> ForkInfo:
     first = apps[0]
     assert first.fork
-    original = await request.backend.store.app(first.meta[REVIEW_PARENT_META_KEY])
+    original = await request.backend.store.app(first.parent_id)
     info = ForkInfo(
         id=first.fork.id,
         name=first.name,
@@ -127,8 +141,9 @@ async def _describe(request: ApiRequest[Any], apps: Sequence[App]) -> ForkInfo:
     return replace(
         info,
         created_by=record.created_by,
-        expires_in_s=record.expires_in_s if is_standalone_fork(first) else None,
+        expires_in_s=None if first.fork.kind is ForkKind.REVIEW else record.expires_in_s,
         target_at=record.target_at,
-        is_masked=record.is_masked,
+        is_masked=record.is_masked and record.unmasked == (),
+        unmasked=record.unmasked or (),
         password=record.password,
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from controller import tables
+from controller.model.apps import COMPOSE_PROJECT_META_KEY
 from controller.model.changes import Change
 from controller.model.endpoints.rehearsals import (
     CREATE_REHEARSAL,
@@ -40,7 +41,9 @@ async def create_rehearsal(request: ApiRequest[NewRehearsal]) -> Change:
             raise Invalid(f"v{release.number} cannot be rehearsed", hint=hint)
         # As for a fork, only the request holds the app's lock.
         new = replace(request.body, release_id=release.id)
-        return NewChange(summary=f"rehearse v{release.number}", input=new, app=app, is_queued=False)
+        # A deploy then waits for at most one rehearsal of each user. No app can have this name.
+        queues = (f"rehearsals of {app.meta.get(COMPOSE_PROJECT_META_KEY, app.id)}",)
+        return NewChange(summary=f"rehearse v{release.number}", input=new, app=app, is_queued=False, queues=queues)
 
     return await submit(request, REHEARSAL_KIND, request.body.request_id, prepare)
 

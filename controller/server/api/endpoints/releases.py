@@ -6,6 +6,7 @@ import dataclasses
 from functools import partial
 from typing import Any
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.model import redaction, release_history
@@ -22,10 +23,13 @@ from controller.model.endpoints.releases import (
     SET_CURRENT_RELEASE,
 )
 from controller.model.errors import NoRelease, ReleaseOutdated
+from controller.model.grants import shared_names
 from controller.model.permissions import Permission
 from controller.model.promotion import PROMOTION_KIND, NewPromotion
 from controller.model.releases import (
+    HIDDEN_VALUE,
     PLACEHOLDER_PROCESS,
+    SHARED_PREFIX,
     STAGED_ON_META_KEY,
     NewRelease,
     Release,
@@ -33,9 +37,9 @@ from controller.model.releases import (
     team_references,
 )
 from controller.server.api.endpoints.changes import submit
-from controller.server.api.references import check_activation, with_referenced_values
+from controller.server.api.references import with_referenced_values
 from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
-from controller.state import ownership, rollout, validation
+from controller.state import grants, ownership, rollout, validation
 from controller.state.admission import specs
 from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.references import check_references, references_of
@@ -139,6 +143,11 @@ async def promote_release(request: ApiRequest[NewPromotion]) -> Change:
 
 
 def _for_caller(request: ApiRequest[Any], release: Release) -> Release:
+    """Hide the secrets that the caller may not read, and the shared values whose grant was withdrawn."""
+    if release.referenced_values and request.app.grants is not UNSET:
+        withdrawn = shared_names(release.referenced_values).difference(request.app.grants)
+        hidden = {SHARED_PREFIX + name: HIDDEN_VALUE for name in withdrawn}
+        release = replace(release, referenced_values=release.referenced_values | hidden)
     if not redaction.has_secrets(release) and request.can(Permission.SECRET_READ, request.app):
         return release
     return release if request.disclose_secrets() else redaction.redacted(release)
@@ -157,7 +166,7 @@ async def prepare_release(request: ApiRequest[ReleaseRef] | ApiRequest[NewDeploy
     Raises:
         Conflict: The target of the rollback failed to deploy.
         DeploymentInProgress: A rollback was requested during a deployment.
-        Forbidden: The release has a shared variable that the app lacks, and that the caller may not grant.
+        GrantMissing: The release needs a shared variable or a port that is not granted to the app.
         RehearsalRequired: The app requires a rehearsal, and the release has code that has not passed one.
         ReleaseOutdated: `base_id` is no longer the current release.
         Invalid: The release is not admitted, or would replace a volume that holds data with an empty one.
@@ -166,10 +175,10 @@ async def prepare_release(request: ApiRequest[ReleaseRef] | ApiRequest[NewDeploy
     release = await store.confirmed_release(app.id, ref.release_id)
     current = await current_release(store, app) if app.release_id else None
     if current and release.number == current.number:
+        await grants.check_release(store, app, release)
         return release
     await check_rehearsed(store, app, release)
     if current is None or release.number > current.number or not release.artifact_ids:
-        await check_activation(request, release, current)
         await store.check_services(app, ownership.services_of([release]))  # The app may have had another name.
         await _admit_again(backend, app, release)
         if current and release.artifact_ids:

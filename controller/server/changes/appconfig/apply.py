@@ -31,6 +31,7 @@ from controller.server.changes.run import ChangeRun, ChangeStep
 from controller.state import validation
 from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.usage import Amounts
+from controller.state.grants import held_grants
 from controller.state.store import new_id
 from discovery.wire.errors import Invalid, ServiceError
 from router.validation import validate_route
@@ -47,7 +48,7 @@ async def plan_request(api: CallerApi, request: ApplyRequest) -> ConfigPlan:
     """Return the plan of a request. Raises `Invalid`."""
     config = await _named_config(api, request)
     prune = PRUNABLE_SECTIONS if request.prunes else ()
-    return await plan_config(api, config, prune, source_digest=request.source_digest)
+    return await plan_config(api, config, prune, source_digest=request.source_digest, grants=request.grants or ())
 
 
 async def _named_config(api: CallerApi, request: ApplyRequest) -> AppConfig:
@@ -173,14 +174,17 @@ async def check_plan(api: CallerApi, plan: ConfigPlan, *, team: str = "", upload
 async def check_steps(
     api: CallerApi, plan: ConfigPlan, forecast: PlanForecast, new_app: NewApp, upload_id: str = ""
 ) -> ConfigPlan:
-    """Check all but the release and its jobs. Return the plan, in which a new app has a provisional ID."""
+    """Check all but the release and its jobs. Return the plan, whose app has an ID and its new grants."""
     if not plan.snapshot.app.id:
         plan = _after_creation(plan, await api.check_new_app(new_app))
         forecast.set_usage(plan.snapshot.app, Amounts())
     for step in plan_steps(plan, upload_id) if plan.changes else ():
         if step.call:
             await api.check(step.call, plan.snapshot.app, forecast)
-    return plan
+    if not plan.grants:
+        return plan
+    app = replace(plan.snapshot.app, grants=(*await held_grants(api.store, plan.snapshot.app), *plan.grants))
+    return dataclasses.replace(plan, snapshot=dataclasses.replace(plan.snapshot, app=app))
 
 
 async def check_jobs(api: CallerApi, plan: ConfigPlan, forecast: PlanForecast, held_types: Iterable[str] = ()) -> None:

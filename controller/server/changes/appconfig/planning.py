@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.appliances.providers.registry import find_provider
@@ -14,7 +15,8 @@ from controller.model.apps import check_changeable
 from controller.model.builds import BUILD_MEMORY_META_KEY, DEFAULT_REGISTRY, SOURCE_DIGEST_META_KEY
 from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S
 from controller.model.formations import SLEEP_AFTER_MAX_S, Scale
-from controller.model.releases import Release
+from controller.model.grants import grant_kind, needed_grants, shared_names
+from controller.model.releases import Release, team_references
 from controller.model.routes import NewRoute
 from controller.server.changes.appconfig.diff import diff, resolve, route_label
 from controller.server.changes.appconfig.snapshot import (
@@ -42,6 +44,7 @@ _PLACEHOLDER_PORT = 3000
 """The port with which a route is validated if the controller has yet to choose one."""
 _ROUTE_COMPARISONS_MAX = 10_000
 """Planning blocks the event loop. `check_plan` finds the remaining conflicts, one route at a time."""
+GRANTS_SECTION = "grants"
 RESTART_META_KEY = "apply.restart"
 """App metadata key: the ID of a release whose jobs lack the links or resources that an interrupted apply added."""
 
@@ -56,6 +59,8 @@ class ConfigPlan:
     deploys_source: bool
     changes: list[ConfigChange]
     notes: list[str]
+    grants: tuple[str, ...] = ()
+    """The grants to add. `changes` also lists those that are needed but were not requested."""
     fetched_release: Release | None = None
     """Another app's release whose image has the target's source. It is deployed without a build or a pull."""
 
@@ -79,11 +84,12 @@ def plan(
     prune: Collection[str] = (),
     source_digest: str = "",
     has_default_route: bool = True,
+    grants: Collection[str] = (),
 ) -> ConfigPlan:
     """Plan the changes that `wanted` asks for. `source_digest` identifies the content of its source directory.
 
     `prune` names the `PRUNABLE_SECTIONS` whose unlisted entries are removed. With `has_default_route`, a web app that
-    lists no routes gets the default one. Raises `Invalid` or `AppProtected`.
+    lists no routes gets the default one. `grants` are those that the caller offers. Raises `Invalid` or `AppProtected`.
     """
     app, current = snapshot.app, current_config(snapshot)
     check_changeable(app)
@@ -102,7 +108,8 @@ def plan(
     for variable, resource in wanted.resources.items():
         with _section(f"resources.{variable}"):
             notes += _check_resource(snapshot, target, variable, resource)
-    changes = diff(current, target)
+    new_grants = _new_grants(snapshot, target)
+    changes = [*(_grant_change(name, is_offered=name in grants) for name in new_grants), *diff(current, target)]
     if not app.id:
         changes.insert(0, ConfigChange(action="+", path="app", detail=app.name))
     elif app.meta.get(RESTART_META_KEY) == app.release_id:
@@ -114,8 +121,27 @@ def plan(
     for name in sorted(_volume_names(current) - _volume_names(target)):
         notes.append(f"The volume {name} will be unmounted. Its data is kept.")
     return ConfigPlan(
-        snapshot=snapshot, current=current, target=target, deploys_source=deploys_source, changes=changes, notes=notes
+        snapshot=snapshot,
+        current=current,
+        target=target,
+        deploys_source=deploys_source,
+        changes=changes,
+        notes=notes,
+        grants=tuple(name for name in new_grants if name in grants),
     )
+
+
+def _new_grants(snapshot: AppSnapshot, target: AppConfig) -> list[str]:
+    """A reference that the current release holds as plain text, from before shared variables existed, stays text."""
+    current = snapshot.release
+    held = needed_grants(current) if snapshot.app.grants is UNSET else set(snapshot.app.grants)
+    plain_text = shared_names(team_references(current.all_envs)) - needed_grants(current)
+    return sorted(needed_grants(target_release(snapshot, target)) - held - plain_text)
+
+
+def _grant_change(name: str, *, is_offered: bool) -> ConfigChange:
+    action = "is granted" if is_offered else f"needs --grant {name}"
+    return ConfigChange(action="+", path=f"{GRANTS_SECTION}.{name}", detail=f"this {grant_kind(name)} {action}")
 
 
 def _selects_build(variable: str) -> bool:

@@ -86,10 +86,11 @@ async def plan_config(
     *,
     source_digest: str = "",
     has_default_route: bool = True,
+    grants: Collection[str] = (),
 ) -> planning.ConfigPlan:
     """Validate a configuration and compare it with the app `config.name`. See `planning.plan`."""
     snapshot = await read_snapshot(api, parse_app_name(config.name))
     await api.charge(config)
     return planning.plan(
-        snapshot, config, prune=prune, source_digest=source_digest, has_default_route=has_default_route
+        snapshot, config, prune=prune, source_digest=source_digest, has_default_route=has_default_route, grants=grants
     )

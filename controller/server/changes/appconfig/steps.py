@@ -23,6 +23,7 @@ from controller.model.endpoints.base import EndpointCall, JsonCall
 from controller.model.endpoints.builds import CREATE_BUILD
 from controller.model.endpoints.deployments import CREATE_DEPLOYMENT
 from controller.model.endpoints.formations import SCALE_APP
+from controller.model.endpoints.grants import EDIT_GRANTS
 from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.endpoints.resources import ADD_RESOURCE, ATTACH_RESOURCE, LIST_APP_RESOURCES, RESIZE_RESOURCE
 from controller.model.endpoints.routes import ADD_ROUTE, REMOVE_ROUTE, UPDATE_ROUTE
@@ -31,6 +32,7 @@ from controller.model.endpoints.sleep import SET_SLEEP
 from controller.model.endpoints.volumes import ENABLE_VOLUME_BACKUPS, RESIZE_VOLUME
 from controller.model.errors import ChangeFailed
 from controller.model.formations import Scale, SleepSettings
+from controller.model.grants import GrantEdit
 from controller.model.logs import AccessLogSetting
 from controller.model.releases import (
     BUILD_ENV_META_KEY,
@@ -112,6 +114,8 @@ def _needs_restart(plan: ConfigPlan) -> bool:
 
 def _app_steps(plan: ConfigPlan) -> Iterator[PlannedStep]:
     current, target, app = plan.current, plan.target, plan.snapshot.app
+    if plan.grants:
+        yield _request(f"grant {', '.join(plan.grants)}", EDIT_GRANTS(app.id, body=GrantEdit(add=plan.grants)))
     restart = {RESTART_META_KEY: app.release_id if _needs_restart(plan) else None}
     memory = {BUILD_MEMORY_META_KEY: str(target.build_memory_bytes) if target.build_memory_bytes else None}
     for description, changes in (("", restart), ("set the build memory", memory)):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import shlex
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
@@ -147,11 +147,15 @@ class ProjectPlanner:
             processes[type] = replace(config.processes[type], image=image)
         return replace(config, processes=config.processes | processes)
 
-    async def plan_app(self, main: str, config: AppConfig) -> ConfigPlan:
-        """Plan one app."""
-        source_digest = self.context_of(config).digest
+    async def plan_app(self, main: str, config: AppConfig, grants: Collection[str] = ()) -> ConfigPlan:
+        """Plan one app. It may receive `grants`, besides those of the request."""
         plan = await plan_config(
-            self._api, config, _PRUNED_SECTIONS, source_digest=source_digest, has_default_route=False
+            self._api,
+            config,
+            _PRUNED_SECTIONS,
+            source_digest=self.context_of(config).digest,
+            has_default_route=False,
+            grants={*grants, *(self._request.grants or ())},
         )
         pulls = self._request.pulls and main not in self.pulled_services
         if pulls and config.source and config.source.image and not plan.deploys_source:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from controller.model.app_config import AppConfig
 from controller.model.releases import PLACEHOLDER_PROCESS
 from controller.model.routes import NewRoute
-from controller.server.changes.appconfig.planning import ConfigPlan
+from controller.server.changes.appconfig.planning import GRANTS_SECTION, ConfigPlan
 from controller.server.changes.compose.images import pending_images
 from controller.server.changes.compose.isolation import describe_networks
 from controller.server.changes.compose.types import ProjectTranslation, ServiceStep
@@ -30,6 +30,7 @@ def format_plan(
         if not plan.snapshot.deployed_types - {PLACEHOLDER_PROCESS}:  # An earlier run may have only fetched its code.
             yield from format_new_app(translation.apps[main], steps)
             yield from (f"    {type} is {describe_networks(item)}" for type, item in translation.networks[main].items())
+            yield from (f"    {item}" for item in plan.changes if item.path.startswith(GRANTS_SECTION))
             continue
         lines = [
             str(replace(item, detail="") if item.path.endswith(("command", "entrypoint")) else item)
@@ -51,7 +52,7 @@ def format_plan(
 def replaces_jobs(plan: ConfigPlan) -> bool:
     """Return whether a plan needs a new release."""
     return any(
-        not re.fullmatch(r"processes\.[^.]+\.count|(routes|networks).*|deploy_timeout_s", item.path)
+        not re.fullmatch(r"processes\.[^.]+\.count|(routes|networks|grants).*|deploy_timeout_s", item.path)
         for item in plan.changes
     )
 

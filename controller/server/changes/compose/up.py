@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 
 import msgspec
@@ -55,6 +55,7 @@ from controller.server.changes.records import NewChange
 from controller.server.changes.run import ChangeRun, ChangeStep
 from controller.state.admission.forecast import PlanForecast
 from controller.state.forks import ForkService
+from controller.state.grants import held_grants
 from discovery import clock
 from discovery.wire.errors import Forbidden, Invalid, ServiceError
 from hostd.types import ImageDefaults
@@ -173,9 +174,11 @@ class _ProjectDeployer:
             refuse_project(self._name, refusals, self._notice)
         return plan
 
-    async def _plan_app(self, main: str, config: AppConfig, service: str = "") -> ConfigPlan:
+    async def _plan_app(
+        self, main: str, config: AppConfig, service: str = "", grants: Collection[str] = ()
+    ) -> ConfigPlan:
         """Plan an app that exists. It is found by name, and another team can take the name of a deleted app."""
-        plan = await self._planner.plan_app(main, config)
+        plan = await self._planner.plan_app(main, config, grants)
         if (service or main) not in project_apps([plan.snapshot.app], self._name):
             raise ChangeFailed(f"{config.name} was deleted or renamed during the change", hint="repeat the command")
         return plan
@@ -283,7 +286,9 @@ class _ProjectDeployer:
         """Fetch a source, and record its settings under `key` in the planner. The caller deletes the trial app."""
         name = self._trial_name
         await self._api.send(CREATE_APP(body=self._new_app(name, name)))
-        fetch = await self._plan_app(key, fetch_only(replace(config, name=name)), name)
+        owner = (await self._apps()).get(key.partition("/")[0])  # The build runs in its place, with its variables.
+        grants = await held_grants(self._api.store, owner) if owner else ()
+        fetch = await self._plan_app(key, fetch_only(replace(config, name=name)), name, grants)
         await self._fetch(key, _keeping_routes(fetch, fetch.current))
 
     async def _fetch(self, main: str, plan: ConfigPlan) -> None:

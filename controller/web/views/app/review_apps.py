@@ -5,16 +5,13 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from controller.model.apps import (
-    REVIEW_BRANCH_META_KEY,
     REVIEW_COPY_META_KEY,
-    REVIEW_PARENT_META_KEY,
     REVIEW_TEMPLATE_META_KEY,
     AppChange,
-    is_standalone_fork,
 )
 from controller.model.endpoints.apps import LIST_APP_STATUSES, UPDATE_APP
 from controller.model.endpoints.forks import GET_FORK, LIST_FORKS
-from controller.model.forks import ForkAllowance
+from controller.model.forks import ForkAllowance, ForkKind
 from controller.model.permissions import Permission
 from controller.web.pages import PageGroup, PageRequest, fill_path
 
@@ -34,20 +31,20 @@ pages = PageGroup()
 async def show_review_apps(request: PageRequest) -> Response:
     statuses, meta = await request.api.send(LIST_APP_STATUSES()), request.app.meta
     names = {"": ""} | {app.id: app.name for app in statuses}
-    children = [app for app in statuses if app.meta.get(REVIEW_PARENT_META_KEY) == request.app.id]
+    children = [app for app in statuses if app.parent_id == request.app.id]
+    review_apps = [app for app in children if app.fork_kind is ForkKind.REVIEW]
     if request.app.fork:
         forks = [await request.api.send(GET_FORK(request.app.id, query={"redact": "1"}))]
     else:
-        forks = await request.api.send(LIST_FORKS(request.app.id)) if any(map(is_standalone_fork, children)) else []
+        forks = await request.api.send(LIST_FORKS(request.app.id)) if len(children) > len(review_apps) else []
     copies = [app for app in statuses if app.id == request.app.id] if request.app.fork else children
     copies_by_fork = {app.fork.id: app for app in copies if app.fork}
     return request.render(
         "app/review_apps.html",
-        rows=[(app.meta.get(REVIEW_BRANCH_META_KEY, ""), app) for app in children if not is_standalone_fork(app)],
+        rows=review_apps,
         forks=[(fork, copies_by_fork[fork.id]) for fork in forks if fork.id in copies_by_fork],
         restrictions=_RESTRICTIONS,
         is_enabled=REVIEW_TEMPLATE_META_KEY in meta,
-        parent_name=names.get(meta.get(REVIEW_PARENT_META_KEY, ""), "another app"),
         template_name=names.get(meta.get(REVIEW_TEMPLATE_META_KEY, ""), "another app"),
         copied_resource=meta.get(REVIEW_COPY_META_KEY, ""),
     )

@@ -6,7 +6,7 @@ import asyncio
 
 from starlette.responses import Response
 
-from controller.model.apps import REVIEW_PARENT_META_KEY, NetworkPeer
+from controller.model.apps import NetworkPeer
 from controller.model.auth import AppMove
 from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.log_drains import ADD_DRAIN, LIST_DRAINS, REMOVE_DRAIN
@@ -38,14 +38,14 @@ async def show_settings(request: PageRequest) -> Response:
         network=await api.send(GET_NETWORK_ACCESS(app.id)),
         destinations=await _destination_teams(request),
         drains=await _drains(request),
-        is_review_app=REVIEW_PARENT_META_KEY in app.meta,
+        is_review_app=bool(app.fork),
     )
 
 
 async def _destination_teams(request: PageRequest) -> list[tuple[str, str]]:
     """Return the name and label of each team that the user may move the app to. That needs an admin of both teams."""
     assert request.viewer is not None
-    if not request.can(Permission.APP_MOVE) or REVIEW_PARENT_META_KEY in request.app.meta:
+    if not request.can(Permission.APP_MOVE) or request.app.fork:
         return []
     teams = {
         team.id if team else "": (team.name, team.name) if team else ("", "No team")
@@ -129,7 +129,7 @@ async def confirm_deletion(request: PageRequest) -> Response:
         volumes=[volume.name for volume in volumes if volume.state != "new"],
         resources=[item.name for item in resources if item.attachments.keys() == {app.name}],
         review_apps=[item.name for item in await api.send(LIST_REVIEW_APPS(app.id))],
-        is_review_app=REVIEW_PARENT_META_KEY in app.meta,
+        is_review_app=bool(app.fork),
     )
 
 
@@ -139,5 +139,5 @@ async def delete_app(request: PageRequest) -> Response:
     if request.text("name") != app.name:
         raise Invalid("the name does not match, so the app was not deleted", hint=f"type `{app.name}`")
     await request.api.send(DELETE_APP(app.id, query={"volumes": ""} if request.text("volumes") else {}))
-    advice = "" if REVIEW_PARENT_META_KEY in app.meta else " It can be restored for 7 days."
+    advice = "" if app.fork else " It can be restored for 7 days."
     return request.redirect("/deleted-apps" if advice else "/", f"Deleted {app.name}.{advice}")

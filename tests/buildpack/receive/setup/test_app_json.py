@@ -12,7 +12,7 @@ import pytest
 from buildpack.errors import PushRefused
 from buildpack.receive.setup.app_json import parse_app_json
 from buildpack.receive.setup.first_deploy import APP_JSON_MAX_BYTES, app_json_path, upload_and_read
-from controller.model.apps import REVIEW_PARENT_META_KEY, App, AppSetup
+from controller.model.apps import LEGACY_PARENT_META_KEY, App, AppSetup
 
 APP = App(id="1", name="shop")
 
@@ -48,7 +48,7 @@ def test_every_spelling_of_the_schema_is_read() -> None:
 
 def test_review_environment_applies_only_to_review_apps() -> None:
     content = b'{"addons": "jawsdb", "environments": {"review": {"addons": [], "scripts": {"postdeploy": "seed"}}}}'
-    review = parse_app_json(content, App(id="2", name="review", meta={REVIEW_PARENT_META_KEY: "1"}))
+    review = parse_app_json(content, App(id="2", name="review", meta={LEGACY_PARENT_META_KEY: "1"}))
     assert (review.postdeploy, review.setup) == ("seed", AppSetup())
     parent = parse_app_json(content, APP)
     assert (parent.postdeploy, parent.setup.resources) == ("", {"JAWSDB_URL": "mysql"})

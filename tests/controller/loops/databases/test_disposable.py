@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.loops.network import _routes_used_by
-from controller.model.apps import REVIEW_PARENT_META_KEY, App, NewApp
+from controller.model.apps import LEGACY_PARENT_META_KEY, App, NewApp
 from controller.model.endpoints.resources import GET_BACKUPS, GET_RESOURCE, REQUEST_BACKUP, REQUEST_VERIFICATION
 from controller.model.forks import ForkSettings
 from controller.model.resources import (
@@ -49,7 +49,7 @@ async def report_serving(servers: ManagedServers, appliance: Appliance) -> None:
 async def fork_database(servers: ManagedServers) -> tuple[App, Appliance]:
     """Copy `shop-db` to the resource `copy-db` of a new fork."""
     app = await servers.client.create_app(NewApp(name="copy"))
-    meta = {REVIEW_PARENT_META_KEY: (await servers.store.app("shop")).id}
+    meta = {LEGACY_PARENT_META_KEY: (await servers.store.app("shop")).id}
     await servers.store.change_app(app.id, lambda item: replace(item, fork=ForkSettings(id=app.id), meta=meta))
     new = NewResource(provider="postgres", name="copy-db", variable="DB_URL", source=CopySource(resource="shop-db"))
     info = await servers.controller.backend.resources.add(app := await servers.store.app(app.id), new)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from functools import partial
 from typing import Any
 
 import pytest
@@ -23,32 +24,36 @@ from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.deployments import CREATE_DEPLOYMENT
 from controller.model.endpoints.forks import CREATE_FORK, GET_FORK, LIST_FORKS, UPDATE_FORK
 from controller.model.endpoints.formations import SCALE_APP
-from controller.model.endpoints.jobs import RUN_JOB
+from controller.model.endpoints.grants import EDIT_GRANTS
+from controller.model.endpoints.jobs import LIST_JOBS, RUN_JOB
 from controller.model.endpoints.releases import CREATE_RELEASE
 from controller.model.endpoints.resources import ADD_RESOURCE, ATTACH_RESOURCE, GET_RESOURCE, LIST_APP_RESOURCES
 from controller.model.endpoints.review_apps import LIST_REVIEW_APPS
 from controller.model.endpoints.routes import ADD_ROUTE, UPDATE_ROUTE
+from controller.model.endpoints.shared_variables import EDIT_CLUSTER_ENV
 from controller.model.endpoints.tokens import CREATE_TOKEN
 from controller.model.errors import AppExists, AppNotFound, BudgetExceeded, ChangeFailed, LimitExceeded
-from controller.model.forks import FORK_USERNAME, ForkAllowance, ForkChange, NewFork
+from controller.model.forks import FORK_USERNAME, ForkAllowance, ForkChange, ForkKind, NewFork
 from controller.model.formations import Scale
+from controller.model.grants import GrantEdit
 from controller.model.jobs import NewJob
 from controller.model.quotas import Quota
 from controller.model.releases import NewRelease, ProcessType
 from controller.model.resources import CopySource, NewAttachment, NewResource
 from controller.model.routes import NewRoute, RouteChange
 from controller.model.schedules import NewSchedule
+from controller.model.shared_variables import SharedEnvEdit
 from controller.state import forks as fork_state
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 from hostd.errors import HostFull
 from hostd.tables import CONTROLLER_LEADER
-from hostd.types import CloneSpace, Port
+from hostd.types import CloneSpace, Port, SecretFile
 from router.routes import Routes
 from router.settings import basic_auth_digest, read_policy
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import PUSH_KEY, running_controller
+from tests.controller.conftest import KEY, PUSH_KEY, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.controller.fork_cluster import (
     PROCESSES,
@@ -65,6 +70,7 @@ from tests.controller.fork_cluster import (
 )
 from tests.controller.server.changes.helpers import outcome_of
 from tests.controller.server.changes.test_leader_loss import cut_off_after
+from tests.support.crawler import crawl, marker, places_in, requests_by_place
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until
@@ -201,6 +207,7 @@ async def test_admin_token_of_a_fork_cannot_lift_its_restrictions(
         UPDATE_APP("copy", body=AppChange(links=(Link(hostname="x", port=80, service="shop-web"),))),
         UPDATE_APP("copy", body=AppChange(meta={})),
         CREATE_RELEASE("copy", body=NewRelease(artifact_ids=release.artifact_ids, processes=public)),
+        EDIT_GRANTS("copy", body=GrantEdit(add=("web:0/tcp",))),
         SCALE_APP("copy", body=Scale(processes={"worker": 1})),
         CREATE_DEPLOYMENT("copy", body=NewDeployment(release_id=release.id, processes={"worker": 1})),
     ]
@@ -250,17 +257,18 @@ async def test_nothing_reaches_a_fork_before_its_mask_has_succeeded(
     await create_shop(client)
     new = NewFork(name="copy", mask=("serve",), allowed=(ForkAllowance.OUTBOUND,))
     change = await client.send(CREATE_FORK("shop", body=new))
-    await async_wait_until("the mask runs", lambda: up_types(host, "copy") == [""])
-    copy, mask = await client.app("copy"), host.starts[-1]
-    assert copy.fork
-    assert (copy.fork.allowed, mask.has_log, len(mask.volumes), "REDIS_URL" in mask.env) == ((), False, 1, True)
-    assert await Routes(store.raw).list(copy.id) == []
+    await async_wait_until("the mask runs", lambda: any("-mask-" in job.spec.id for job in host.up_jobs()))
+    mask = host.starts[-1]
+    private, copy = await client.app(mask.labels["app"]), await client.app("copy")
+    assert (private.fork and private.fork.allowed, private.fork_kind) == ((), ForkKind.MASK)
+    assert (mask.has_log, len(mask.volumes), "REDIS_URL" in mask.env) == (False, 1, True)
+    assert (await Routes(store.raw).list(copy.id), await store.volumes(copy.id)) == ([], {})
     calls: list[JsonCall[Any]] = [
-        RUN_JOB("copy", body=NewJob(args=("exit",))),
+        *(RUN_JOB(app.id, body=NewJob(args=("exit",))) for app in (private, copy)),
         SCALE_APP("copy", body=Scale(processes={"web": 1})),
-        UPDATE_FORK("copy", body=ForkChange(allow=(PUBLIC,))),
-        ATTACH_RESOURCE("shop", "copy-redis", body=NewAttachment(variable="OTHER_URL")),
-        ADD_RESOURCE("shop", body=NewResource(provider="redis", source=CopySource(resource="copy-redis"))),
+        UPDATE_FORK(private.id, body=ForkChange(allow=(PUBLIC,))),
+        ATTACH_RESOURCE("shop", f"{private.name}-redis", body=NewAttachment(variable="OTHER_URL")),
+        ADD_RESOURCE("shop", body=NewResource(provider="redis", source=CopySource(resource=f"{private.name}-redis"))),
     ]
     for call in calls:
         with pytest.raises(Conflict, match="still being copied or masked"):
@@ -269,6 +277,111 @@ async def test_nothing_reaches_a_fork_before_its_mask_has_succeeded(
     assert (await outcome_of(client, change)).error is None
     info = await client.send(GET_FORK("copy"))
     assert (info.is_masked, info.allowed) == (True, ("outbound",))
+    assert [app.name for app in await client.apps() if app.fork] == ["copy"]
+    assert [clone.name.partition(".")[0] for _, clone in host.clones] == [private.name]
+    assert [job.type for job in await client.send(LIST_JOBS("copy", query={"all": ""})) if job.type] == ["web"]
+
+
+async def test_token_of_a_masked_fork_gets_from_no_endpoint_more_than_was_passed_on(
+    client: FullControllerClient, controller: ControllerDaemon, host: FakeHost
+) -> None:
+    shop = await create_shop(client)
+    await outcome_of(client, await client.send(EDIT_CLUSTER_ENV(body=SharedEnvEdit(values={"MAIL": marker("shared")}))))
+    await client.send(EDIT_GRANTS("shop", body=GrantEdit(add=("MAIL",))))
+    await deploy(client, shop, PROCESSES, {"KEY": marker("earlier")})
+    files = (SecretFile(path="/key", content=marker("file")),)
+    processes = PROCESSES | {"worker": ProcessType(args=("serve",), env={"OWN": marker("process")}, files=files)}
+    env = {"KEY": marker("variable"), "THEME": marker("kept"), "NEW": marker("replaced"), "MAIL": "${{shared.MAIL}}"}
+    shop = await deploy(client, shop, processes, env | {"CACHE": "${{REDIS_URL}}"})
+    await controller.backend.schedules.add(
+        shop, NewSchedule(name="a", cron_expression="@yearly", args=(marker("cron"),))
+    )
+    job = await client.run_job("shop", NewJob(args=("serve", marker("command")), is_detached=True))
+    host.write_log(job.id, marker("log"))
+
+    new = NewFork(name="copy", mask=("exit", "0", marker("mask")), values={"NEW": "other"}, kept=("THE*",))
+    change = await client.send(CREATE_FORK("shop", body=new))
+    output = [line.text async for event in client.stream(WATCH_CHANGE(change.id)) for line in event.lines]
+    assert {"  Values passed on: THEME", "  Left out: /key, KEY, MAIL, OWN, a"} <= {*output}
+    release = await client.current_release("copy")
+    assert release.env == {"THEME": marker("kept"), "NEW": "other", "CACHE": "${{REDIS_URL}}"}
+    assert places_in(str([spec for spec in host.starts if spec.labels["app_name"] == "copy"])) == {"kept"}
+
+    original = {"app": "shop", "release": "v2", "job": job.id, "resource": "shop-redis", "change": change.id}
+    own = {"app": "copy", "release": "v1", "job": (await client.jobs("copy"))[0].id, "resource": "copy-redis"}
+    objects = [original, original | {"app": "copy", "release": shop.release_id}, own]
+    connect_raw = partial(asyncio.open_connection, "127.0.0.1", controller.port)
+    everything = requests_by_place(await crawl(connect_raw, "controller", KEY, objects[:1], writes=False))
+    assert everything.keys() >= {
+        "shared",
+        "earlier",
+        "file",
+        "process",
+        "variable",
+        "replaced",
+        "cron",
+        "command",
+        "log",
+    }
+    found = requests_by_place(await crawl(connect_raw, "controller", await _fork_token(client), objects, writes=True))
+    assert found.keys() == {"kept"}, found
+
+
+async def _create_project(client: FullControllerClient, **new_app: Any) -> None:
+    """`shop` and `shop-api` each have a volume."""
+    meta = {COMPOSE_PROJECT_META_KEY: "shop", COMPOSE_SERVICE_META_KEY: "web"}
+    await create_shop(client, has_database=False, meta=meta, **new_app)
+    api = await client.create_app(NewApp(name="shop-api", meta=meta | {COMPOSE_SERVICE_META_KEY: "api"}, **new_app))
+    await deploy(client, api, {"web": PROCESSES["web"]})
+
+
+async def test_fork_is_masked_only_if_the_mask_could_reach_all_copied_data(
+    client: FullControllerClient, host: FakeHost
+) -> None:
+    await _create_project(client)
+    for kept in ((), ("*",)):
+        with pytest.raises(Conflict, match="cannot reach shop-api/data"):
+            await fork(client, mask=("exit",), kept=kept)
+    with pytest.raises(Invalid, match="has no 'shop-api/dta'"):
+        await fork(client, omitted=("shop-api/dta",))
+    await fork(client, "empty", mask=("exit",), omitted=("shop-api/data",))
+    assert not [source for source, _ in host.clones if source.startswith("shop-api")]
+    await fork(client, "real", mask=("exit",), kept=("shop-api/data",))
+    infos = {info.name: (info.is_masked, info.unmasked) for info in await client.send(LIST_FORKS("shop"))}
+    assert infos == {"empty": (True, ()), "real": (False, ("shop-api/data",))}
+
+
+async def test_deployer_of_one_service_cannot_delete_the_fork_of_its_project(
+    client: FullControllerClient, controller: ControllerDaemon
+) -> None:
+    await _create_project(client)
+    await fork(client)
+    key = await sign_in(controller, "ann", _grant("deployer", (await client.app("shop-api")).id))
+    async with connect(controller, key) as ann:
+        for name in ("copy-api", "shop-api"):
+            with pytest.raises(Forbidden, match="may not delete"):
+                await ann.delete_app(name, with_volumes=True)
+    assert len(await client.send(LIST_FORKS("shop"))) == 1
+
+
+async def test_forks_get_half_of_the_quota_and_never_count_against_their_original(
+    client: FullControllerClient, controller: ControllerDaemon, store: ControllerStore
+) -> None:
+    team = await controller.backend.directory.add_team("red")
+    await create_shop(client, has_database=False, team="red")
+    await tables.QUOTAS.put(store.raw, team.id, Quota(job_count=12))
+    await fork(client)
+    with pytest.raises(LimitExceeded, match="their share is 6"):
+        await client.scale("copy", Scale(processes={"web": 7}))
+    await client.scale("copy", Scale(processes={"web": 6}))
+    await client.scale("shop", Scale(processes={"web": 9}))
+    await client.run_job("shop", NewJob(args=("serve",), is_detached=True))
+    await client.scale("copy", Scale(processes={"web": 1}))
+    with pytest.raises(LimitExceeded, match="its quota is 12"):
+        await client.scale("copy", Scale(processes={"web": 2}))
+    await tables.QUOTAS.delete(store.raw, team.id)
+    with pytest.raises(BudgetExceeded):
+        await client.scale("copy", Scale(processes={"web": 65}))
 
 
 @pytest.mark.parametrize("fault", ["mask", "copy", "cancel", "delete"])
@@ -284,7 +397,7 @@ async def test_failed_fork_leaves_nothing(
         await client.send(CANCEL_CHANGE(change.id) if fault == "cancel" else DELETE_APP("copy", query={"volumes": ""}))
         assert (await outcome_of(client, change)).error
     else:
-        with pytest.raises(ChangeFailed, match="status 3" if fault == "mask" else "copy-redis"):
+        with pytest.raises(ChangeFailed, match="status 3" if fault == "mask" else "-redis failed"):
             await fork(client, mask=("crash", "3"))
         assert await client.send(LIST_FORKS("shop")) == []
     await wait_until_nothing_is_left(store, host, before)
@@ -347,8 +460,10 @@ async def test_next_leader_completes_the_fork_after_any_write(
         await CONTROLLER_LEADER.delete(store.raw)
         async with running_controller(discovery) as controller, connect(controller) as client:
             assert (await outcome_of(client, change)).error is None, name
-            types = [spec.labels["type"] for spec in host.starts[start_count:] if spec.labels["app_name"] == name]
-            assert types == ["", "web"], name
+            starts = [
+                spec for spec in host.starts[start_count:] if spec.args == ("exit",) or spec.labels["type"] == "web"
+            ]
+            assert [spec.labels["app_name"][:4] for spec in starts] == ["mask", "copy"], name
             assert [item.name for item in await client.send(LIST_APP_RESOURCES(name))] == [f"{name}-redis"]
             assert len(await Routes(store.raw).list((await client.app(name)).id)) == 1
             await client.delete_app(name, with_volumes=True)

@@ -31,7 +31,7 @@ from controller.model.endpoints.releases import SET_CURRENT_RELEASE
 from controller.model.errors import DeploymentFailed, RehearsalRequired
 from controller.model.jobs import release_command_job
 from controller.model.rehearsals import OBSERVER_FINISHED, OBSERVER_READY, NewRehearsal, RehearsalRule, TableImpact
-from controller.model.releases import ProcessType, Release, ReleaseRef
+from controller.model.releases import NewRelease, ProcessType, Release, ReleaseRef
 from controller.model.routes import AppProbe
 from controller.server.changes import rehearsal
 from controller.state.store import ControllerStore
@@ -283,3 +283,18 @@ async def test_interrupted_push_cancels_its_rehearsal_and_no_other_change(
             await anext(git_receive.stream(WATCH_CHANGE(change.id)))
     migrations.status = 0
     assert (await outcome_of(client, change)).error is None  # A deployer may rehearse without the right to fork.
+
+
+async def test_rehearsals_of_one_app_run_one_at_a_time(
+    controller: ControllerDaemon, client: FullControllerClient, shop: App, migrations: FakeMigrations
+) -> None:
+    current, migrations.status = await client.current_release("shop"), None
+    processes = current.processes | {"release": ProcessType(args=("serve",))}
+    release = await client.create_release("shop", NewRelease(artifact_ids=current.artifact_ids, processes=processes))
+    changes = [await submit(client, release), await submit(client, release)]
+    async with connect(controller, await sign_in(controller, "ann", RoleGrant(role="deployer", app_id=shop.id))) as ann:
+        changes.append(await submit(ann, release))
+    await asyncio.sleep(60)
+    assert len([app for app in await client.apps() if app.fork]) == 1
+    migrations.status = 0
+    assert [(await outcome_of(client, change)).error for change in changes] == [None] * 3

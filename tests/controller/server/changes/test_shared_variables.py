@@ -11,19 +11,24 @@ import pytest
 from controller import tables
 from controller.admin.backup.selection import portable_records
 from controller.daemon import ControllerDaemon
+from controller.loops.grants import KILL_DELAY_S
 from controller.model.app_config import NO_RELEASE
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App, AppChange, AppSetup, NewApp
 from controller.model.auth import AppMove, NewTeam, RoleGrant, Team
 from controller.model.changes import ChangeOutcome
 from controller.model.config_patch import ConfigPatch, EnvEdit, Rollback
 from controller.model.deployments import AppRename, NewDeployment
+from controller.model.endpoints.app_config import APPLY_CONFIG, PLAN_CONFIG
 from controller.model.endpoints.apps import RENAME_APP, SET_UP_APP
 from controller.model.endpoints.changes import PATCH_CONFIG
+from controller.model.endpoints.formations import GET_WAITING_REASONS
+from controller.model.endpoints.grants import EDIT_GRANTS
 from controller.model.endpoints.jobs import RUN_JOB
-from controller.model.endpoints.releases import SET_CURRENT_RELEASE
+from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.endpoints.shared_variables import EDIT_CLUSTER_ENV, EDIT_TEAM_ENV, GET_TEAM_ENV
 from controller.model.endpoints.users import CREATE_TEAM, DELETE_TEAM, MOVE_APP
-from controller.model.errors import ReleaseOutdated
+from controller.model.errors import GrantMissing
+from controller.model.grants import GrantEdit
 from controller.model.jobs import NewJob
 from controller.model.masking import MASKED_PREFIX
 from controller.model.releases import (
@@ -32,23 +37,24 @@ from controller.model.releases import (
     STAGED_ON_META_KEY,
     NewRelease,
     ProcessType,
-    ReleaseRef,
 )
 from controller.model.routes import NewRoute
 from controller.model.shared_variables import SharedEnvEdit
 from controller.state.rollout import rollback_release
+from controller.state.store import ControllerStore
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
+from hostd import cluster_version
 from hostd.cluster_version import OLDEST_SUPPORTED
 from hostd.tables import CLUSTER_VERSION, CONTROLLER_LEADER
-from hostd.types import ClusterVersion, Port
+from hostd.types import ClusterVersion
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, PUSH_KEY, next_release, running_app, running_controller
+from tests.controller.conftest import KEY, PUSH_KEY, running_app, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.controller.fork_cluster import fork
 from tests.controller.probes import ScriptedProbes
 from tests.controller.server.api.access import client_of, connect
-from tests.controller.server.changes.helpers import SECRET, deploy_artifacts, outcome_of
+from tests.controller.server.changes.helpers import SECRET, apply_request, deploy_artifacts, outcome_of
 from tests.controller.server.changes.test_leader_loss import cut_off_after
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
@@ -68,6 +74,14 @@ async def set_env(client: FullControllerClient, app: str, *unset: str, **values:
     assert (await outcome_of(client, change)).error is None
 
 
+async def grant(client: FullControllerClient, app: str, *names: str) -> None:
+    await client.send(EDIT_GRANTS(app, body=GrantEdit(add=names)))
+
+
+async def withdraw(client: FullControllerClient, app: str, *names: str, stops_jobs: bool = False) -> None:
+    await client.send(EDIT_GRANTS(app, body=GrantEdit(remove=names, stops_jobs=stops_jobs)))
+
+
 def job_values(host: FakeHost, name: str = "KEY") -> dict[str, str | None]:
     return {job.spec.labels["app_name"]: job.spec.env.get(name) for job in host.running_jobs()}
 
@@ -81,6 +95,7 @@ async def team(client: FullControllerClient, host: FakeHost) -> Team:
         await running_app(client, host, 1, name)
         await client.send(MOVE_APP(name, body=AppMove(team="shop")))
         if name != "idle":
+            await grant(client, name, "TOKEN")
             await set_env(client, name, KEY=TOKEN)
     return team
 
@@ -128,18 +143,21 @@ def test_rollback_with_data_does_not_restore_a_replaced_value() -> None:
 
 async def test_references_must_resolve(client: FullControllerClient, host: FakeHost, team: Team) -> None:
     await running_app(client, host, 1, "outsider")
-    for text in ("${{shared.NO}}", "${{ shared.TOKEN }}", "${{apps.outsider.url}}", "${{apps.two.host}}"):
+    for text in ("${{ shared.TOKEN }}", "${{apps.outsider.url}}", "${{apps.two.host}}"):
         with pytest.raises(Invalid, match=r"does not exist|has no value"):
             await set_env(client, "one", NEW=text)
-    with pytest.raises(Invalid, match="does not exist"):
-        await set_env(client, "outsider", KEY=TOKEN)
+    with pytest.raises(NotFound, match="does not exist"):
+        await grant(client, "outsider", "TOKEN")
     with pytest.raises(Invalid, match="contains a reference"):
         await edit(client, NESTED="${{DATABASE_URL}}")
     with pytest.raises(Conflict, match="used by one, two"):
         await edit(client, "TOKEN")
     with pytest.raises(NotFound):
         await edit(client, "NO")
+    await grant(client, "one", "OTHER")
     await edit(client, "OTHER", DATABASE_URL="postgres://elsewhere")
+    assert (await client.app("one")).grants == ("TOKEN",)
+    await grant(client, "one", "DATABASE_URL")
     await set_env(client, "one", NEW="${{shared.DATABASE_URL}}")
     assert await client.send(GET_TEAM_ENV("shop")) == {"TOKEN": SECRET, "DATABASE_URL": "postgres://elsewhere"}
 
@@ -240,8 +258,11 @@ async def test_role_on_one_app_gives_no_further_value(
     key = await sign_in(controller, "alice", RoleGrant(role="admin", can_read_secrets=True, app_id=app.id))
     async with client_of(controller, key) as alice:
         for text in (other, "${{shared.NO}}"):
-            with pytest.raises(Forbidden, match="may not give one the value"):
+            with pytest.raises(GrantMissing):
                 await set_env(alice, "one", NEW=text)
+        for name in ("OTHER", "NO"):
+            with pytest.raises(Forbidden, match="may not grant"):
+                await grant(alice, "one", name)
         with pytest.raises(Invalid, match="does not exist"):
             await set_env(alice, "one", NEW="${{apps.two.url}}")
         with pytest.raises(Invalid, match="has no value"):
@@ -254,87 +275,112 @@ async def test_role_on_one_app_gives_no_further_value(
         await set_env(alice, "one", COPY=TOKEN)
         assert job_values(host, "COPY")["one"] == SECRET
         await set_env(client, "one", "KEY", "COPY")
-        with pytest.raises(Forbidden):  # The reference was taken away, and the value may have been replaced.
+        await withdraw(client, "one", "TOKEN")
+        assert (await alice.release("one", "v2")).referenced_values == {"shared.TOKEN": HIDDEN_VALUE}
+        with pytest.raises(GrantMissing):
             await alice.create_deployment("one", NewDeployment(release_id=(await alice.release("one", "v2")).id))
 
 
-async def test_push_keeps_and_takes_staged_values_but_adds_none(
+async def test_staged_release_gives_a_push_only_what_is_still_granted(
     probes: ScriptedProbes, controller: ControllerDaemon, client: FullControllerClient, team: Team
 ) -> None:
     current = await client.current_release("one")
-    env = current.env | {"NEW": "${{shared.OTHER}}"}
     await client.create_app(NewApp(name="fresh", team="shop"))
+    await grant(client, "one", "OTHER")
+    env = current.env | {"NEW": "${{shared.OTHER}}"}
+    staged = await client.create_release(
+        "one", NewRelease(artifact_ids=(), env=env, meta={STAGED_ON_META_KEY: current.id})
+    )
     async with client_of(controller, PUSH_KEY) as pusher:
         with pytest.raises(Invalid, match="has no value"):
             await pusher.send(SET_UP_APP("fresh", body=AppSetup(defaults={"KEY": TOKEN})))
-        processes = {"web": ProcessType(args=("serve",), ports=(Port(service="one-web"),))}
-        new = NewRelease(artifact_ids=current.artifact_ids, env=env, processes=processes)
-        await client.create_release("one", new)
-        current = await deploy_artifacts(pusher, "one", current.artifact_ids)
-        assert current.referenced_values == {"shared.TOKEN": SECRET}
-        settings = NewRelease(artifact_ids=(), env=env, meta={STAGED_ON_META_KEY: current.id})
-        staged = await client.create_release("one", settings)
+        await withdraw(client, "one", "OTHER")
+        for_build = await pusher.send(GET_CURRENT_RELEASE("one", query={"staged": staged.id}))
+        assert for_build.referenced_values == {"shared.TOKEN": SECRET, "shared.OTHER": HIDDEN_VALUE}
+        with pytest.raises(GrantMissing):
+            await deploy_artifacts(pusher, "one", current.artifact_ids, staged.id)
+        await grant(client, "one", "OTHER")
         values = (await deploy_artifacts(pusher, "one", current.artifact_ids, staged.id)).referenced_values
         assert values == {"shared.TOKEN": SECRET, "shared.OTHER": "other-secret"}
 
 
-async def test_stored_release_does_not_return_a_removed_reference(
-    controller: ControllerDaemon, client: FullControllerClient, team: Team
+async def test_withdrawal_ends_the_jobs_that_ignore_their_stop_signal_and_a_new_grant_starts_them(
+    client: FullControllerClient, host: FakeHost, team: Team
 ) -> None:
-    app = await client.create_app(NewApp(name="fresh", team="shop"))
-    await set_env(client, "fresh", KEY=TOKEN)
-    without_code = await client.current_release("fresh")
-    await set_env(client, "fresh", "KEY")
-    undeployed = await client.create_release("fresh", NewRelease(artifact_ids=(), env={"KEY": TOKEN}))
-    await edit(client, TOKEN="rotated")
-    key = await sign_in(controller, "alice", RoleGrant(role="admin", can_read_secrets=True, app_id=app.id))
-    async with client_of(controller, key) as alice:
-        for release in (without_code, undeployed):
-            with pytest.raises(Forbidden, match="may not give fresh the value"):
-                await alice.send(SET_CURRENT_RELEASE("fresh", body=ReleaseRef(release_id=release.id)))
-    await client.send(SET_CURRENT_RELEASE("fresh", body=ReleaseRef(release_id=undeployed.id)))
+    await client.run_job("one", NewJob(args=("serve",), is_detached=True))
+    with pytest.raises(Conflict, match="current release of one needs TOKEN"):
+        await withdraw(client, "one", "TOKEN")
+    host.stop_delay_s = 86400
+    await withdraw(client, "one", "TOKEN", stops_jobs=True)
+    await asyncio.sleep(KILL_DELAY_S + 2)
+    assert not [job for job in host.jobs.values() if job.spec.labels["app_name"] == "one" and not job.ended_at]
+    assert await client.send(GET_WAITING_REASONS("one")) == {"web": "the shared variable TOKEN is not granted to one"}
+    with pytest.raises(GrantMissing):
+        await client.run_job("one", NewJob(args=("serve",), is_detached=True))
+    await grant(client, "one", "TOKEN")
+    await async_wait_until("the app runs again", lambda: job_values(host).get("one") == SECRET)
 
 
-async def test_release_staged_in_another_team_grants_nothing(
+async def test_update_converts_what_the_current_release_uses_into_grants(
+    client: FullControllerClient, store: ControllerStore, host: FakeHost, team: Team
+) -> None:
+    await grant(client, "one", "OTHER")
+    await set_env(client, "one", NEW="${{shared.OTHER}}")
+    await set_env(client, "one", "NEW")
+    await CLUSTER_VERSION.put(store.raw, "", ClusterVersion(number=OLDEST_SUPPORTED))
+    await asyncio.sleep(1)
+    app = await client.app("one")
+    await store.raw.put(tables.APPS.key(app.id), tables.APPS.encode(msgspec.structs.replace(app, grants=msgspec.UNSET)))
+    await set_env(client, "one", A="1")
+    with pytest.raises(GrantMissing):
+        await set_env(client, "one", NEW="${{shared.OTHER}}")
+    assert (await client.app("one")).grants is msgspec.UNSET
+    stop_count = len(host.stops)
+    await cluster_version.advance(store.raw, cluster_version.RELEASE_1_1)
+    await asyncio.sleep(30)
+    assert ((await client.app("one")).grants, len(host.stops)) == (("TOKEN",), stop_count)
+
+
+async def test_plan_shows_each_new_grant_and_applies_only_those_that_were_offered(
+    client: FullControllerClient, team: Team
+) -> None:
+    processes = {"web": {"ports": [{"target": 8080, "is_public": True}]}}
+    request = msgspec.structs.replace(apply_request("new", env={"THEME": TOKEN}, processes=processes), team="shop")
+    plan = await client.send(PLAN_CONFIG(body=msgspec.structs.replace(request, grants=("TOKEN",))))
+    assert [str(change) for change in plan.changes if change.path.startswith("grants")] == [
+        "+ grants.TOKEN: this shared variable is granted",
+        "+ grants.web:8080/tcp: this public port needs --grant web:8080/tcp",
+    ]
+    assert plan.denial
+    with pytest.raises(GrantMissing):
+        await client.send(APPLY_CONFIG(body=request))
+    request = msgspec.structs.replace(request, grants=("TOKEN", "OTHER", "web:8080/tcp"))
+    assert (await outcome_of(client, await client.send(APPLY_CONFIG(body=request)))).error is None
+    assert (await client.app("new")).grants == ("TOKEN", "web:8080/tcp")
+    assert (await client.send(PLAN_CONFIG(body=request))).changes == ()
+
+
+async def test_review_app_gets_no_shared_value_of_its_template(client: FullControllerClient, team: Team) -> None:
+    await set_env(client, "two", COLOR="blue")
+    await client.change_app("one", AppChange(meta={REVIEW_TEMPLATE_META_KEY: (await client.app("two")).id}))
+    release = await client.current_release((await client.ensure_review_app("one", "topic")).id)
+    assert (release.env, release.referenced_values) == ({"COLOR": "blue"}, msgspec.UNSET)
+
+
+async def test_fork_gets_a_shared_value_only_by_a_grant_that_ends_with_that_of_its_original(
     controller: ControllerDaemon, client: FullControllerClient, host: FakeHost, team: Team
 ) -> None:
-    await outcome_of(client, await client.send(EDIT_CLUSTER_ENV(body=SharedEnvEdit(values={"TOKEN": "teamless"}))))
-    await running_app(client, host, 1, "moved")
-    current, env = await client.current_release("moved"), {"KEY": TOKEN}
-    processes = {"web": ProcessType(args=("serve",), ports=(Port(service="moved-web"),))}
-    new = NewRelease(artifact_ids=current.artifact_ids, env=env, processes=processes)
-    staged = await client.create_release("moved", msgspec.structs.replace(new, meta={STAGED_ON_META_KEY: current.id}))
-    await client.send(MOVE_APP("moved", body=AppMove(team="shop")))
-    async with client_of(controller, PUSH_KEY) as pusher:
-        with pytest.raises(ReleaseOutdated, match="has changed since"):
-            await deploy_artifacts(pusher, "moved", current.artifact_ids, staged.id)
-
-
-async def test_review_app_keeps_what_it_was_given(
-    controller: ControllerDaemon, client: FullControllerClient, team: Team
-) -> None:
-    parent, template = await client.app("one"), await client.app("two")
-    await client.change_app("one", AppChange(meta={REVIEW_TEMPLATE_META_KEY: template.id}))
-    review: App = await controller.backend.review_apps.ensure(await client.app(parent.id), "topic")
+    grants = RoleGrant(role="admin", can_read_secrets=True, app_id=(await client.app("one")).id)
+    async with client_of(controller, await sign_in(controller, "alice", grants)) as alice:
+        with pytest.raises(Forbidden, match="may not grant"):
+            await fork(alice, "copy", "one", kept=("KEY",))
+        assert (await fork(alice, "plain", "one", kept=("*",))).grants == ()
+    assert (await fork(client, "copy", "one", kept=("KEY",))).grants == ("TOKEN",)
     await edit(client, TOKEN="rotated")
-    release = await client.current_release(review.id)
-    assert (release.number, release.referenced_values) == (1, {"shared.TOKEN": SECRET})
-    later = await client.create_release(review.id, next_release(release, release.env | {"A": "1"}))
-    assert later.referenced_values == {"shared.TOKEN": SECRET}
-
-
-async def test_fork_keeps_what_it_was_given(
-    controller: ControllerDaemon, client: FullControllerClient, host: FakeHost, team: Team
-) -> None:
-    copy = await fork(client, "copy", "one")
-    await edit(client, TOKEN="rotated")
-    assert (await client.current_release("copy")).number == 1
-    key = await sign_in(controller, "agent", RoleGrant(role="deployer", can_read_secrets=True, app_id=copy.id))
-    async with client_of(controller, key) as agent:
-        with pytest.raises(Forbidden):
-            await set_env(agent, "copy", NEW="${{shared.OTHER}}")
-        await set_env(agent, "copy", A="1")
-    assert job_values(host) == {"idle": None, "one": "rotated", "two": "rotated", "copy": SECRET}
+    assert job_values(host) == {"idle": None, "one": "rotated", "two": "rotated", "copy": SECRET, "plain": None}
+    await set_env(client, "one", "KEY")
+    await withdraw(client, "one", "TOKEN")
+    await async_wait_until("the fork has stopped", lambda: "copy" not in job_values(host))
 
 
 async def test_values_are_secrets(
@@ -377,6 +423,7 @@ async def test_each_app_is_deployed_once_despite_a_lost_leader(
         await outcome_of(client, await client.send(EDIT_CLUSTER_ENV(body=SharedEnvEdit(values={"TOKEN": "0"}))))
         for name in ("one", "two"):
             await running_app(client, host, 1, name)
+            await grant(client, name, "TOKEN")
             await set_env(client, name, KEY=TOKEN)
     for write_count in itertools.count(1):
         await CONTROLLER_LEADER.delete(raw_store)

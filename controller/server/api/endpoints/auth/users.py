@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from controller import tables
-from controller.model.apps import REVIEW_PARENT_META_KEY, App, check_changeable
+from controller.model.apps import App, check_changeable
 from controller.model.auth import AppMove, GrantInfo, NewTeam, NewUser, RoleChoice, RoleGrant, Team, User, UserInfo
 from controller.model.endpoints.users import (
     ADD_USER,
@@ -154,13 +154,13 @@ async def delete_team(request: ApiRequest[None]) -> None:
 async def move_app(request: ApiRequest[AppMove]) -> App:
     """Move an app and its review apps to another team. The caller must administer both teams."""
     app, directory = request.app, request.backend.directory
-    if REVIEW_PARENT_META_KEY in app.meta:
+    if app.fork:
         raise Conflict(f"{app.name} is a review app or a fork", hint="move its parent, which takes it along")
     team = await request.find_team(request.body.team) if request.body.team else None
     for scope in ((await directory.read()).teams.get(app.team_id or ""), team):
         check_permission(request.principal, Permission.MEMBER_WRITE, scope)
-    apps = [app, *await request.backend.review_apps.list_children(app)]
-    await references.check_move(request, team)
+    apps = [app, *await request.backend.store.forks_of(app.id)]
+    await references.check_move(request, team, apps)
     async with request.backend.admission.moving(apps, team.id if team else ""):
         await directory.move_app(app, team)
     return (await request.backend.store.app_with_revision(app.id))[0]

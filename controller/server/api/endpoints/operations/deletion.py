@@ -6,13 +6,11 @@ import dataclasses
 
 from controller import tables
 from controller.model.apps import (
-    REVIEW_PARENT_META_KEY,
     App,
     AppDeleted,
     AppRestored,
     DeletedApp,
     NewAppRestore,
-    is_standalone_fork,
 )
 from controller.model.endpoints.deletion import DELETE_APP, LIST_DELETED_APPS, PURGE_APP, RESTORE_APP
 from controller.model.errors import AppHasVolumes, BudgetExceeded, LimitExceeded
@@ -22,6 +20,7 @@ from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from discovery import clock
 from discovery.client import compare_exists
 from discovery.types import Delete
+from discovery.wire.errors import Forbidden
 from hostd.errors import InvalidSpec
 
 TEMPORARY_AGE_MAX_S = 3600.0
@@ -33,7 +32,7 @@ endpoints = EndpointGroup()
 async def delete_app(request: ApiRequest[None]) -> AppDeleted:
     """Delete an app. Unless it is a review app or a fork, it can be restored for seven days."""
     backend, app, has_flag = request.backend, request.app, request.http.query_flag
-    is_disposable = REVIEW_PARENT_META_KEY in app.meta or (has_flag("temporary") and await _is_temporary(backend, app))
+    is_disposable = bool(app.fork) or (has_flag("temporary") and await _is_temporary(backend, app))
     if has_flag("purge") or is_disposable:
         request.audit.details["purge"] = "true"
     if has_flag("purge") and not is_disposable:
@@ -45,19 +44,29 @@ async def delete_app(request: ApiRequest[None]) -> AppDeleted:
             hint="run `flynn delete --with-volumes` to delete the app and its data",
         )
     routes, releases = await backend.routes.list(app.id), await backend.store.releases(app.id)
-    # Delete the review apps and forks first, so that an interruption does not orphan them.
-    for disposable_app in [*await backend.review_apps.list_children(app), *([app] if is_disposable else [])]:
-        if disposable_app.fork and is_standalone_fork(disposable_app):
-            await backend.forks.delete(disposable_app.fork.id)
-        else:
-            await backend.store.delete_app(disposable_app)
-            await backend.routes.remove_owned(disposable_app.id)
+    # Delete the forks first, so that an interruption does not orphan them.
+    for fork_id in await _deletable_forks(request):
+        await backend.forks.delete(fork_id)
+    if is_disposable and not app.fork:
+        await backend.store.delete_app(app)
+        await backend.routes.remove_owned(app.id)
     if not is_disposable:
         await backend.trash.delete(app.id, request.audit.actor)
         if has_flag("purge"):
             await _purge(backend, app)
     await backend.directory.forget_purged_apps()
     return AppDeleted(app_id=app.id, route_count=len(routes), release_count=len(releases), volume_count=len(volumes))
+
+
+async def _deletable_forks(request: ApiRequest[None]) -> list[str]:
+    """Return the IDs of the forks that are deleted with an app. Raises `Forbidden` unless the caller may delete all."""
+    apps = await request.backend.store.apps()
+    fork_ids = {app.fork.id for app in apps if app.fork and request.app.id in (app.id, app.parent_id)}
+    for app in apps:
+        if app.fork and app.fork.id in fork_ids and not request.can(Permission.APP_DELETE, app):
+            message = f"{request.app.name} is deleted together with a fork that also has apps which you may not delete"
+            raise Forbidden(message, hint="ask a deployer of the whole project to delete that fork")
+    return sorted(fork_ids)
 
 
 async def _is_temporary(backend: ApiBackend, app: App) -> bool:
