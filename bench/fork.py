@@ -1,4 +1,4 @@
-"""Measure `flynn fork` of an app with a dedicated 1 GiB database, beside `flynn pg fork` of release 0.3.0."""
+"""Measure `flynn fork` of an app with a dedicated 1 GiB database, beside release 1.0.0."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from bench.idle import BASELINE_RELEASE, interruptible_sleep
+from bench.idle import interruptible_sleep
 from bench.measure import Row, row
 from bench.support.interrupts import forward_interrupts, raise_if_interrupted
 from vagrant.lab.apps import new_app, set_up_user
@@ -16,6 +16,7 @@ from vagrant.lab.forks import fill_database, psql, state_disk, used_mib
 from vagrant.lab.releases import export_release
 from vagrant.lab.sandbox import ROOT, Sandbox, open_sandbox
 
+BASELINE_RELEASE = "1.0.0"
 APP, DATABASE_MIB = "shop", 1024
 SETTLE_S = 10.0
 """The time for a node to delete the previous copy."""
@@ -59,34 +60,20 @@ def fork_app(lab: Sandbox, number: int) -> tuple[float, float]:
     return sample
 
 
-def fork_database(lab: Sandbox, number: int) -> tuple[float, float]:
-    """The copy is kept, because the next one would reuse its space in the shared server's volume."""
-    name = f"{APP}-postgres-{number + 2}"
-    sample = time_and_space(lab, "pg", "fork", "-r", f"{APP}-postgres")
-    if psql(lab, APP, CHECK_SQL, "-r", name) != "t":
-        raise RuntimeError(f"{name} lacks rows")
-    return sample
-
-
 def measure_on(file_system: str, release_dir: Path, rounds: int) -> list[Row]:
     with (
         node_with_database(release_dir, file_system, "b") as baseline,
         node_with_database(ROOT, file_system, "") as current,
     ):
-        baseline.run("flynn", "create", "tenant", "--remote", "")
-        baseline.run("flynn", "-a", "tenant", "resource", "add", "postgres")  # starts the server that takes the copies
-        baseline.run("flynn", "-a", "tenant", "pg", "backups", "create")
-        baseline.run("flynn", "-a", "tenant", "pg", "backups", "verify")
-        arms = {"current": (fork_app, current), "baseline": (fork_database, baseline)}
+        arms = {"current": current, "baseline": baseline}
         times_s: dict[str, list[float]] = {arm: [] for arm in arms}
         sizes_mib: dict[str, list[float]] = {arm: [] for arm in arms}
         for number in range(rounds):
             for arm in reversed(arms) if number % 2 else arms:
-                fork, lab = arms[arm]
-                elapsed_s, added_mib = fork(lab, number)
+                elapsed_s, added_mib = fork_app(arms[arm], number)
                 times_s[arm].append(elapsed_s)
                 sizes_mib[arm].append(added_mib)
-    name = f"`pg fork` of release {BASELINE_RELEASE}"
+    name = f"release {BASELINE_RELEASE}"
     rows = [row(f"fork_{file_system}", times_s["current"], times_s["baseline"], name, "s")]
     if file_system == "xfs":
         rows.append(row("fork_disk_xfs", sizes_mib["current"], sizes_mib["baseline"], name, "MiB"))

@@ -79,7 +79,7 @@ BENCHMARKS = {
     "hostile_deployer": Benchmark(12, ("hostile_deployer_p99",)),
     "cold_start": Benchmark(5, ("pg_cold_start",)),
     "databases": Benchmark(5, ("pg_failover_crash", "pg_failover_power", "resource_add")),
-    "fork": Benchmark(2, ("fork_xfs", "fork_disk_xfs", "fork_ext4")),
+    "fork": Benchmark(4, ("fork_xfs", "fork_disk_xfs", "fork_ext4")),
     "pgbench": Benchmark(40, ("pgbench_url", "pgbench_select")),
     # Run last, because hypervisors throttle a virtual machine for a while after heavy CPU use.
     "noisy_neighbours": Benchmark(3, ("noisy_neighbours_p99", "noisy_neighbours_host_p99", *_NEIGHBOUR_ROWS)),

@@ -125,9 +125,9 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "volume_pause_btrfs": RowSpec("the same on Btrfs", 0.2),
     },
     "Forks": {
-        "fork_xfs": RowSpec("`flynn fork` of an app with a dedicated 1 GiB database, on XFS", 0.25),
-        "fork_ext4": RowSpec("the same on ext4", 0.5),
-        "fork_disk_xfs": RowSpec("the disk space that the new fork adds, on XFS", 0.1),
+        "fork_xfs": RowSpec("`flynn fork` of an app with a dedicated 1 GiB database, on XFS", 1),
+        "fork_ext4": RowSpec("the same on ext4", 1),
+        "fork_disk_xfs": RowSpec("the disk space that the new fork adds, on XFS"),
     },
     "Client": {
         "client_env_set": RowSpec("time from `flynn env set` to its deployment, with 50 ms of round-trip time", 0.35),

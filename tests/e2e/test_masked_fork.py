@@ -140,8 +140,9 @@ def test_token_of_a_masked_fork_finds_only_what_was_passed_on(sandbox: Sandbox) 
     assert [app["name"] for app in json.loads(as_holder(copy_key, "copy", "apps", "--json"))] == ["copy"]
     wait_until("the private fork's volumes are gone", lambda: "mask-" not in str(volume_images(sandbox)), 300)
     assert places_on_disk(sandbox, volume_images(sandbox) - production_images) == set()
-    for command in (("log",), *(("resource", "log", f"copy-{name}") for name in ("postgres", "redis", "mysql"))):
-        assert not places_in(as_holder(copy_key, "copy", *command))
+    assert not places_in(as_holder(copy_key, "copy", "log"))
+    for name in ("postgres", "redis", "mysql"):  # Only a role on the cluster can read these.
+        assert not places_in(sandbox.run("flynn", "-a", "copy", "resource", "log", f"copy-{name}").text)
     copy = objects_of(sandbox, "copy")
     assert len(json.loads(as_holder(copy_key, "copy", "release", "--json"))) == 1
     mixed = [item | {"app": "copy", "app_name": "copy"} for item in production]

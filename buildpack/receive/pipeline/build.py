@@ -187,7 +187,7 @@ class Builder:
     async def _report_missing_variables(
         self, source: BuildSource, env: Mapping[str, str], report: ProgressCallback
     ) -> None:
-        """Name the variables that a review app lacks, because its template got them later."""
+        """Name the variables that a review app lacks, because they are shared or its template got them later."""
         if source.repository_id in ("", source.app.id):
             return
         with contextlib.suppress(ServiceError):  # This is only a notice.

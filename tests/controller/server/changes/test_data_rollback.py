@@ -240,7 +240,7 @@ async def test_rollback_keeps_the_current_shared_values_and_grants_no_others(sho
     async def make_current(id: str, value: str) -> None:
         env, values = ({"KEY": "${{shared.KEY}}"}, {"shared.KEY": value}) if value else ({}, msgspec.UNSET)
         await shop.store.create_release(replace(first, id=id, env=env, referenced_values=values))
-        await shop.store.change_app(shop.app.id, lambda app: replace(app, release_id=id))
+        await shop.store.change_app(shop.app.id, lambda app: replace(app, release_id=id, grants=("KEY",)))
 
     first = await shop.store.release(shop.app.id, "v1")
     await make_current("a" * 32, "old")

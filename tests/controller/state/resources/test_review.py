@@ -92,7 +92,7 @@ async def test_existing_review_app_keeps_working_but_gets_no_copy(
     await controller.backend.review_apps.ensure(replace(parent, meta={REVIEW_TEMPLATE_META_KEY: ""}), "fix")
     app = await client.send(ENSURE_REVIEW_APP(parent.id, body=NewReviewApp(branch="fix")))
     inventory = await InventoryStore(store.raw).read()
-    assert (app.fork, app.password) == (UNSET, UNSET)
+    assert (app.fork and app.fork.is_empty, app.password) == (True, UNSET)
     assert [inventory.resources[item.name].source for item in await client.review_resources(app.id)] == [None, None]
 
 
