@@ -64,3 +64,7 @@ class BuildResult(msgspec.Struct, frozen=True, kw_only=True):
     """A `controller.model.survey.CodeSurvey` as JSON."""
     image_digest: str = ""
     """The digest that the reference of a pulled image resolved to."""
+    needs_secret_key: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the app needs the variable `SECRET_KEY_BASE`."""
+    secret_key: Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-f]{128})?\Z")] | msgspec.UnsetType = msgspec.UNSET
+    """The value that the app has used so far, if that was in its slug."""

@@ -12,6 +12,7 @@ Environment:
     SOURCE_URL, SLUG_URL, RESULT_URL: one-time blob store URLs.
     SOURCE_VERSION, SUBMODULES: the commit, and its submodules as `git ls-tree` lines.
     BLOBSTORES, LFS_TICKET: the instances to fetch Git LFS objects from, and the ticket that authorizes it.
+    KEY_LAYER: the SHA-256 and size of the current slug, if it may hold the app's secret key. The ticket covers it.
     BLOBSTORE_CA: see `buildpack.builder.transfer`.
     SLUG_UNPACKED_MAX_BYTES: the size limit of the unpacked slug.
     DEPENDENCY_LAYERS, LAYERS_URL: see `buildpack.builder.dependencies` and `buildpack.builder.image`.
@@ -55,7 +56,7 @@ from buildpack.builder.dependencies import DependencyLayers
 from buildpack.builder.errors import BuildError, DependenciesChanged, ImagesRequired
 from buildpack.builder.inputs import InstallInputs
 from buildpack.builder.memory import BuildMemory
-from buildpack.builder.packs import static
+from buildpack.builder.packs import ruby, static
 
 _STACK_MARKER = ".stack"
 _COMPILED_PACKAGE_CACHES = ("python/uv/sdists-*", "ruby/gems-*", "*/pnpm", "*/assets/pnpm")
@@ -179,7 +180,7 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
             raise nothing_to_run(detection.pack, task)
     if detection.pack.name != "dockerfile":  # which has a larger cache, and limits it itself
         limit_cache_size(task.cache_dir)  # done first, because a full cache may have made the previous build fail
-        clear_outdated_caches(task, detection.pack, job_environment)
+        clear_outdated_caches(task, job_environment)
     if detection.pack.name != "dockerfile" and not mounted and (packages := debian.read_aptfile(task.app_dir)):
         debian.install(packages, replace(root_ctx, app=task.app_dir), is_for_runtime=True)
     if detection.pack.name != "dockerfile":
@@ -206,8 +207,22 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
         image_fields = json.loads((task.app_dir / context.IMAGE_RESULT_FILE).read_bytes())
         upload_result(task, detection.display_name, processes, {**source_fields, **image_fields})
         return
+    if detection.pack == detect.Buildpack("ruby") and ruby.has_rails(task.app_dir):
+        key = previous_secret_key(task, job_environment.get("KEY_LAYER", ""), root_ctx)
+        source_fields |= {"needs_secret_key": True, "secret_key": key}
     launcher.install(task.root_dir, processes, task.subdirectory)
     upload_result(task, detection.display_name, processes, {**source_fields, **upload_slug(task, dependencies)})
+
+
+def previous_secret_key(task: BuildTask, key_layer: str, ctx: context.BuildContext) -> str:
+    """Return the key that a Rails app has in its current slug, if any. Raises `BuildError`."""
+    if not key_layer:
+        return ""
+    (sha256, size_bytes), file = key_layer.split(), task.work_dir / "previous-slug"
+    if not source.fetch_blob(file, sha256, int(size_bytes), task.blobstore_urls, task.lfs_ticket):
+        hint = "If it is lost, set a new key: flynn env set SECRET_KEY_BASE=$(openssl rand -hex 64)"
+        raise BuildError("Failed to download the current slug, which has the app's secret key", hint)
+    return ruby.key_in_old_slug(file, ctx)
 
 
 def buildpack_failure_hint(hint: str, app: Path, variables: Mapping[str, str]) -> str:
@@ -434,13 +449,12 @@ def clear_cache_of_other_stack(cache: Path, stack: str) -> None:
     marker.write_text(stack)
 
 
-def clear_outdated_caches(task: BuildTask, pack: detect.Buildpack, job_environment: Mapping[str, str]) -> None:
+def clear_outdated_caches(task: BuildTask, job_environment: Mapping[str, str]) -> None:
     """Remove the cached files that would make this build differ from a clean one."""
     cache, stack_id = task.cache_dir, job_environment.get("STACK_ID", "")
     if job_environment.get("IS_REBUILD") == "true" or context.read_optional(cache / ".stack-id") != stack_id:
         # Tools also read settings from the parents of their cache, where a malicious package may have left some.
-        _empty_directory(cache, keep=[pack.name, _STACK_MARKER])
-        _empty_directory(cache / pack.name, keep=[context.PERSISTENT_CACHE_FILE])
+        _empty_directory(cache, keep=[_STACK_MARKER])
         context.write(cache / ".stack-id", stack_id)
     key = _compiler_inputs(task).key(task.root_dir)
     if context.read_optional(cache / ".compiler-key") != key:

@@ -24,8 +24,6 @@ IMAGE_RESULT_FILE = Path(".hostd/image.json")
 COMPOSE_ARGS_VARIABLE = "DOCKERFILE_COMPOSE_ARGS"
 """See `controller.model.builds`. As in Docker, a build with this variable ignores the Procfile and `.slugignore`."""
 CONDA_PYTHON_DIR = Path(".hostd/conda-python")
-PERSISTENT_CACHE_FILE = "secret_key_base"
-"""The file in a buildpack's cache that a rebuild keeps, because a new secret would end the app's sessions."""
 GIT_NO_PROMPT = {"GIT_TERMINAL_PROMPT": "0", "GIT_SSH_COMMAND": "ssh -oBatchMode=yes"}
 NGINX_TEMP_PATHS = """\
 client_body_temp_path @RUN@/body;

@@ -96,7 +96,7 @@ def fetch_lfs_objects(pointers: Mapping[Path, tuple[str, int]], blobstore_urls: 
     missing_names = [
         path.name
         for path, pointer in remaining_pointers.items()
-        if not _fetch_lfs_object(path, *pointer, blobstore_urls, ticket)
+        if not fetch_blob(path, *pointer, blobstore_urls, ticket)
     ]
     if missing_names:
         suffix = f" and {len(missing_names) - 3} more" if len(missing_names) > 3 else ""
@@ -106,7 +106,7 @@ def fetch_lfs_objects(pointers: Mapping[Path, tuple[str, int]], blobstore_urls: 
         )
 
 
-def _fetch_lfs_object(path: Path, sha256: str, size_bytes: int, blobstore_urls: Sequence[str], ticket: str) -> bool:
+def fetch_blob(path: Path, sha256: str, size_bytes: int, blobstore_urls: Sequence[str], ticket: str) -> bool:
     """Download an object from the first blob store instance that has it. Return whether one did."""
     for instance_url in blobstore_urls:
         url = f"{instance_url}/sha256/{sha256}?ticket={ticket}"

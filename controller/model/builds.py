@@ -137,6 +137,7 @@ class BuiltCode(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         artifact_ids: An image, or the stack and a slug.
         process_args: By process type. They are empty for an image's default command.
+        secret_key: The app's `SECRET_KEY_BASE`, if that was in the slug which this code replaces.
         postdeploy: The shell command of app.json's `postdeploy` script, if it has yet to succeed.
         migrates_at_start: Whether a start command seems to migrate the database.
         push_command: The command that pushes the commit again, for hints.
@@ -146,6 +147,7 @@ class BuiltCode(msgspec.Struct, frozen=True, kw_only=True):
     artifact_ids: Annotated[tuple[NameStr, ...], msgspec.Meta(min_length=1), max_items(2)]
     process_args: Annotated[dict[str, ArgumentList], max_entries(4096)]
     meta: Metadata = {}
+    secret_key: LineStr = ""
     postdeploy: TextStr = ""
     migrates_at_start: bool = False
     push_command: LineStr = ""

@@ -32,6 +32,7 @@ from controller.model.apps import (
 )
 from controller.model.errors import AppNotFound
 from controller.model.formations import DEFAULT_SLEEP_AFTER_S
+from controller.model.generated_secrets import generated_variables
 from controller.model.names import APP_NAME_LENGTH_MAX, service_name
 from controller.model.releases import BUILT_SOURCE_PREFIX, NewRelease, Release, inherited_values
 from controller.state import ownership
@@ -88,6 +89,8 @@ def initial_release(app: App, template: Release, *, copy_env: bool) -> NewReleas
             files=process.files if copy_env else UNSET,  # They hold secrets, as variables do.
         )
     env = {name: value for name, value in template.env.items() if copy_env or name in _INHERITED_VARIABLES}
+    for name in generated_variables(template):  # The first deploy generates the app's own.
+        env.pop(name, None)
     return NewRelease(artifact_ids=(), env=env, processes=processes)
 
 

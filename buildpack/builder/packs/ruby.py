@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import secrets
 import shutil
 from collections.abc import Mapping
 from dataclasses import replace
@@ -11,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from buildpack.builder import conda, context, debian, output
+from buildpack.builder.errors import BuildError
 from buildpack.builder.inputs import InstallInputs, existing_paths
 from buildpack.builder.packs import assets
 
@@ -90,6 +90,7 @@ def _install(ctx: context.BuildContext) -> context.Pruner | None:
     shutil.rmtree(cached_gems, ignore_errors=True)
     if gems.is_dir():
         shutil.copytree(gems, cached_gems, symlinks=True)
+    shutil.rmtree(gems / "cache/bundler/git", ignore_errors=True)  # The URLs of these clones include their passwords.
     return assets.install(ruby_ctx, needs_modules=(ctx.app / "bin/rails").is_file())
 
 
@@ -98,13 +99,27 @@ def compile(ctx: context.BuildContext) -> None:
     ctx.dependencies.install(partial(_install, ctx))
     ruby_ctx = _with_ruby_env(ctx)
     ctx.write_profile("ruby", _PROFILE_SCRIPT)
-    is_rails = (ctx.app / "bin/rails").is_file()
+    is_rails = has_rails(ctx.app)
     if is_rails:
         defaults = {"RAILS_ENV": "production", "SECRET_KEY_BASE": "only for the build"}
         ruby_ctx = replace(ruby_ctx, environment={**defaults, **ruby_ctx.environment})
     with assets.built(ruby_ctx, needs_modules=is_rails) as assets_ctx:
         if is_rails:
             _prepare_rails(assets_ctx)
+
+
+def has_rails(app: Path) -> bool:
+    """Return whether the source is a Rails app."""
+    return (app / "bin/rails").is_file()
+
+
+def key_in_old_slug(layer: Path, ctx: context.BuildContext) -> str:
+    """Return the `SECRET_KEY_BASE` that version 1.0.0 wrote into a slug, or an empty string. Raises `BuildError`."""
+    result = ctx.capture("tar", "-xOf", str(layer), "--wildcards", "app/*.profile.d/rails.sh", errors="replace")
+    if result.returncode and "Not found in archive" not in result.stderr:
+        raise BuildError(f"Failed to read the app's secret key from its current slug: {result.stderr[-300:]}")
+    match = re.search(r"\$\{SECRET_KEY_BASE:-([0-9a-f]{128})\}", result.stdout)
+    return match[1] if match else ""
 
 
 def requested_version(app: Path) -> str:
@@ -137,18 +152,7 @@ def _remove_matches(pattern: str, file: Path) -> None:
 
 
 def _prepare_rails(ctx: context.BuildContext) -> None:
-    """Generate a secret if the Rails app has none, and precompile its assets, as Heroku does."""
-    if not {"SECRET_KEY_BASE", "RAILS_MASTER_KEY"} & ctx.app_environment.keys():
-        secret_file = ctx.cache / context.PERSISTENT_CACHE_FILE
-        secret = context.read_optional(secret_file)
-        if not re.fullmatch("[0-9a-f]{128}", secret):  # It survives a rebuild, and becomes part of a shell script.
-            secret = secrets.token_hex(64)
-        secret_file.write_text(secret)
-        ctx.write_profile("rails", f'export SECRET_KEY_BASE="${{SECRET_KEY_BASE:-{secret}}}"\n')
-        output.warn(
-            "SECRET_KEY_BASE was generated and will change when the build cache is cleared, ending all sessions.\n"
-            "To set a permanent one: flynn env set SECRET_KEY_BASE=SECRET"
-        )
+    """Precompile the assets of a Rails app, as Heroku does."""
     rails = ["ruby", "bin/rails"]
     tasks: list[str] = []
     output.run([*rails, "--prereqs"], cwd=ctx.app, environment=ctx.environment, silent=True, captured_lines=tasks)

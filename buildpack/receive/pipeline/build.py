@@ -35,6 +35,7 @@ from controller.model.builds import BUILD_COMMAND, build_variables
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.artifacts import CREATE_ARTIFACT
 from controller.model.endpoints.releases import GET_CURRENT_RELEASE
+from controller.model.generated_secrets import generated_variables, has_secret_key, may_hold_secret_key
 from controller.model.jobs import AppJob, NewJob
 from controller.model.releases import APP_ENV_MAX_BYTES, Artifact, NewArtifact, Release
 from discovery.wire.errors import ServiceError
@@ -55,7 +56,7 @@ class _TemporaryBlobs:
 
     `lfs` names the build's ticket for Git LFS objects, which is registered at each of `lfs_instances`. The
     layers of an image or of the dependencies are the parts of `slug`, except for the `known_layers`, which need no
-    upload.
+    upload. The ticket also covers `key_layer`, from which the build takes a secret key that version 1.0.0 put there.
     """
 
     instance: str
@@ -65,6 +66,7 @@ class _TemporaryBlobs:
     lfs: str
     lfs_instances: Sequence[str]
     known_layers: Mapping[str, LayerRef]
+    key_layer: LayerRef | None
 
 
 class _BuildOutputRelay:
@@ -129,11 +131,14 @@ class Builder:
             source = replace(source, has_dockerfile=True)
         await self._report_missing_variables(source, env, report)
         prefix = secrets.token_hex(16)
+        current_slug, key_layer = await slug_of(self._controller, current_release, report), None
+        is_keyless = current_release and not has_secret_key(current_release.env)
+        if is_keyless and current_slug and may_hold_secret_key(current_slug) and not source.app.fork:
+            key_layer = current_slug.layers[-1]  # In a fork, it would have the key of the original.
         instance, lfs_instances = (
             await self._blobstore.pick_instance(),
-            await self._blobstore.instance_urls() if source.lfs_objects else [],
+            await self._blobstore.instance_urls() if source.lfs_objects or key_layer else [],
         )
-        current_slug = await slug_of(self._controller, current_release, report)
         known_layers = await self._known_layers(current_slug, report) if source.may_be_image else {}
         blobs = _TemporaryBlobs(
             instance,
@@ -143,6 +148,7 @@ class Builder:
             f"{prefix}-lfs",
             lfs_instances,
             known_layers,
+            key_layer,
         )
         try:
             await self.jobs.stop_orphans(source.app)
@@ -194,7 +200,7 @@ class Builder:
             parent = await self._controller.send(GET_APP(source.repository_id))
             if template_id := parent.meta.get(REVIEW_TEMPLATE_META_KEY):
                 template = await self._controller.send(GET_CURRENT_RELEASE(template_id))
-                if names := ", ".join(sorted(template.env.keys() - env.keys())):
+                if names := ", ".join(sorted(template.env.keys() - {*env, *generated_variables(template)})):
                     await report(f"-----> {source.app.name} lacks these variables of its template: {names}")
 
     async def _known_layers(self, slug: Artifact | None, report: ProgressCallback) -> dict[str, LayerRef]:
@@ -291,7 +297,8 @@ class Builder:
         ttl_s = settings.timeout_s + CLEANUP_TIMEOUT_S
         cache_bytes = settings.layer_cache_bytes if source.has_dockerfile else settings.cache_bytes
         may_restart = source.has_dockerfile or has_dependencies
-        create_ticket = blobstore.create_ticket
+        create_ticket, key_layer = blobstore.create_ticket, blobs.key_layer
+        readable_digests = {*source.lfs_objects, key_layer.digest} if key_layer else source.lfs_objects
         return NewJob(
             args=BUILD_COMMAND,
             artifact_ids=(settings.build_artifact,),
@@ -304,8 +311,9 @@ class Builder:
                 "BLOBSTORE_CA": blobstore.ca_pem(),
                 "BLOBSTORES": " ".join(blobs.lfs_instances),
                 "LFS_TICKET": await blobstore.create_read_ticket(
-                    blobs.lfs_instances, blobs.lfs, source.lfs_objects, ttl_s=ttl_s
+                    blobs.lfs_instances, blobs.lfs, readable_digests, ttl_s=ttl_s
                 ),
+                "KEY_LAYER": f"{key_layer.digest.removeprefix('sha256:')} {key_layer.size_bytes}" if key_layer else "",
                 "SLUG_UNPACKED_MAX_BYTES": str(settings.slug_unpacked_max_bytes),
                 "SOURCE_URL": await create_ticket(
                     blobs.instance, "GET", blobs.source, ttl_s=ttl_s, keeps_blob=may_restart

@@ -8,6 +8,7 @@ from contextlib import suppress
 import msgspec
 
 from buildpack.types import BuildChoices, BuildResult
+from controller.model.generated_secrets import NEEDS_KEY_META_KEY
 from controller.model.releases import (
     IMAGE_REFERENCE_META_KEY,
     STAGED_ON_META_KEY,
@@ -19,9 +20,10 @@ _CHOICES_META_KEY = "build.choices"
 
 
 def artifact_meta(result: BuildResult) -> dict[str, str]:
-    """Return the metadata of a build's artifact that `describe` reads."""
+    """Return the metadata of a build's artifact that `describe` and the controller read."""
     choices = {_CHOICES_META_KEY: msgspec.json.encode(result.choices).decode()} if result.choices else {}
-    return {"buildpack": result.buildpack[:100], **choices}
+    needs_key = "true" if result.needs_secret_key else "false"
+    return {"buildpack": result.buildpack[:100], NEEDS_KEY_META_KEY: needs_key, **choices}
 
 
 def describe(release: Release | None, slug: Artifact | None, settings: Release | None) -> str:

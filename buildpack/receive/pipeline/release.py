@@ -25,6 +25,7 @@ from controller.model.endpoints.builds import DEPLOY_CODE
 from controller.model.endpoints.changes import CANCEL_CHANGE, WATCH_CHANGE
 from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.errors import NoRelease
+from controller.model.generated_secrets import generated_variables
 from controller.model.releases import (
     BUILD_ENV_META_KEY,
     LAUNCHER_COMMAND,
@@ -57,9 +58,10 @@ class Releaser:
             return None
 
     async def app_env(self, source: BuildSource) -> dict[str, str]:
-        """Return the variables that the new release will have."""
-        release = await self._staged_release(source) or await self.current_release(source.app)
-        return _build_env(release) if release else {}
+        """Return the variables that the new release will have, except for the generated ones."""
+        current = await self.current_release(source.app)
+        release = await self._staged_release(source) or current
+        return _build_env(release, current) if release else {}
 
     async def previous_build(self, source: BuildSource) -> str:
         """Return the build job's `PREVIOUS_BUILD`. A new review app is built like its parent."""
@@ -82,7 +84,7 @@ class Releaser:
         """
         current_release = await self.current_release(app)
         if current_release is None or current_release.meta.get(BUILD_ENV_META_KEY) != self._inputs_digest(
-            _build_env(current_release)
+            _build_env(current_release, current_release)
         ):
             return "", []
         if SOURCE_META_KEY in current_release.meta:  # It was not pushed, so its files may differ from its commit.
@@ -112,6 +114,7 @@ class Releaser:
                 BUILD_ENV_META_KEY: self._inputs_digest(output.env),
                 _PATHS_META_KEY: paths if len(paths) <= PATHS_CHARS_MAX else "",
             },
+            secret_key=result.secret_key or "",
             postdeploy=output.postdeploy,
             migrates_at_start="migrat" in commands or "upgrade" in commands,
             push_command=source.push_command,
@@ -187,6 +190,8 @@ def _process_args(type: str, result: BuildResult) -> tuple[str, ...]:
     return (*result.image.entrypoint, *SHELL_COMMAND, command) if command else ()
 
 
-def _build_env(release: Release) -> dict[str, str]:
+def _build_env(release: Release, current: Release | None) -> dict[str, str]:
     """A build gets shared variables and URLs like the app's own variables. The controller hides the resources."""
-    return expand_references(release.env, release.referenced_values or {})
+    generated = generated_variables(current) if current else []  # A build cannot leave them in a slug.
+    env = {name: value for name, value in release.env.items() if name not in generated}
+    return expand_references(env, release.referenced_values or {})

@@ -9,6 +9,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from controller.model import release_notices
+from controller.model.app_config import NO_RELEASE
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, AppSetup
 from controller.model.builds import BuildEvent, BuildOutcome, BuiltCode, NewBuild, NewCodeDeploy
 from controller.model.deployments import Deployment, ReleaseDiagnosis
@@ -35,6 +36,7 @@ from controller.server.changes.caller import CallerApi
 from controller.server.changes.pipeline import DeployPipeline
 from controller.server.changes.records import NewChange
 from controller.server.changes.run import ChangeRun, ChangeStep
+from controller.server.changes.secret_key import with_secret_key
 from discovery.wire.errors import Invalid, ServiceError
 
 _JOB_END_TIMEOUT_S, _POLL_INTERVAL_S = 10.0, 0.5
@@ -135,6 +137,7 @@ class _CodeDeploy:
         id = self._run.derived_id(f"release {app.id} {app.release_id} {code.artifact_ids} {detected_port}")
         env = settings.env if settings else {}
         new = NewRelease(id=id, artifact_ids=code.artifact_ids, env=env, processes=processes, meta=meta)
+        new = await with_secret_key(self._run, new, app.id, current or NO_RELEASE, code.secret_key)
         release = await operations.create_release(api, app.id, app.release_id, new)
         return await DeployPipeline.begin(self._run, app.id, release.id, app.release_id)
 

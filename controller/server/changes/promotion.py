@@ -19,13 +19,14 @@ from controller.server.changes.caller import CallerApi
 from controller.server.changes.pipeline import DeployPipeline
 from controller.server.changes.records import NewChange
 from controller.server.changes.run import ChangeRun, ChangeStep
+from controller.server.changes.secret_key import check_promoted_key, with_secret_key
 from discovery.wire.errors import Forbidden, Invalid
 
 
 async def prepare_promotion(app: App, request: NewPromotion, api: CallerApi) -> NewChange:
     """Check a request. The change names its source by IDs, so that a later rename or deploy does not affect it."""
     source_app, source = await _source(api, app, request)
-    await api.check_release(app, _new_release(source_app, source, app, await _current(api, app)), {})
+    await api.check_release(app, await _new_release(api, source_app, source, app, await _current(api, app)), {})
     pinned = replace(request, source=source_app.id, release_id=source.id)
     return NewChange(summary=f"promote {source_app.name} v{source.number}", input=pinned, app=app)
 
@@ -50,11 +51,12 @@ async def _current(api: CallerApi, app: App) -> Release:
     return await api.store.release(app.id, app.release_id) if app.release_id else NO_RELEASE
 
 
-def _new_release(source_app: App, source: Release, app: App, current: Release) -> NewRelease:
+async def _new_release(api: CallerApi, source_app: App, source: Release, app: App, current: Release) -> NewRelease:
     new = promoted_release(source_app.name, source, app, current)
     if not new.processes.keys() - {RELEASE_PROCESS}:
         hint = f"the commands of {source_app.name} are its own settings; set those of {app.name} with `flynn apply`"
         raise Invalid(f"{app.name} would have nothing to run", hint=hint)
+    await check_promoted_key(api.store, source_app.name, source, app.name, current)
     return new
 
 
@@ -73,10 +75,11 @@ async def _begin(run: ChangeRun) -> DeployPipeline | None:
     app = await api.send(GET_APP(run.change.app_id))
     source_app, source = await _source(api, app, run.input(NewPromotion))
     current = await _current(api, app)
-    new = _new_release(source_app, source, app, current)
+    new = await _new_release(api, source_app, source, app, current)
     if new.artifact_ids == current.artifact_ids:
         run.print(f"{app.name} already has this code in v{current.number}")
         return None
+    new = await with_secret_key(run, new, app.id, current)
     release = await operations.create_release(api, app.id, current.id, replace(new, id=run.derived_id("release")))
     run.print(f"Created release v{release.number} from {source_app.name} v{source.number}")
     pipeline = await DeployPipeline.begin(run, app.id, release.id, current.id)

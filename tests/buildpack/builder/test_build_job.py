@@ -106,17 +106,39 @@ def test_failed_build_prints_its_cause(
 
 
 @pytest.mark.parametrize("settings", [{"IS_REBUILD": "true"}, {"STACK_ID": "new"}])
-def test_rebuild_or_new_stack_clears_the_cache_except_for_a_generated_secret(
+def test_rebuild_or_new_stack_clears_the_cache(
     run_job: RunJob, tools: FakeBuildTools, job_environment: dict[str, str], settings: dict[str, str]
 ) -> None:
     assert run_job({"index.html": ""})
-    names = ("debian/a", "static/.b", "apt/lists/a", "uv.toml", "other/a", "static/secret_key_base")
+    names = ("debian/a", "static/.b", "apt/lists/a", "uv.toml", "other/a")
     files = [tools.root / "cache" / name for name in names]
     for path in files:
         context.write(path, "")
     job_environment |= settings
     assert run_job({"index.html": ""})
-    assert [path.name for path in files if path.exists()] == ["secret_key_base"]
+    assert not any(path.exists() for path in files)
+
+
+def test_rails_build_takes_the_key_from_an_old_slug_and_leaves_it_out_of_the_new_one(
+    run_job: RunJob, tools: FakeBuildTools, blob_server: MemoryBlobServer, job_environment: dict[str, str]
+) -> None:
+    tools.add(
+        "bundle", 'mkdir -p "$GEM_HOME/cache/bundler/git/a"; echo secret-url >"$GEM_HOME/cache/bundler/git/a/config"'
+    )
+    tools.add("ruby")
+    key, files = "5e" * 64, {"Gemfile": "", "bin/rails": ""}
+    profile = f'export SECRET_KEY_BASE="${{SECRET_KEY_BASE:-{key}}}"\n'.encode()
+    for path, expected in (("app/.profile.d/rails.sh", key), ("app/api/.profile.d/rails.sh", key), ("app/a", "")):
+        layer = blob_server.blobs["sha256/old"] = zstandard.compress(tar_of(file(path, profile)))
+        job_environment |= {"KEY_LAYER": f"old {len(layer)}", "BLOBSTORES": blob_server.url("").partition("/?")[0]}
+        result = run_job(files)
+        assert result
+        assert (result.needs_secret_key, result.secret_key) == (True, expected)
+        uploaded = b"".join(decompress(blob_server.blobs[name]) for name in blob_server.uploads[:-1])
+        assert key.encode() not in uploaded
+        assert b"secret-url" not in uploaded
+    del blob_server.blobs["sha256/old"]
+    assert run_job(files) is None
 
 
 # Dockerfiles

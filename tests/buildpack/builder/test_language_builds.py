@@ -39,19 +39,18 @@ def test_other_ruby_comes_from_conda_forge_and_its_pin_is_removed(tools: FakeBui
     assert (ctx.app / ".hostd/ruby/lib/ruby/a/b/rbconfig.rb").read_text() == "CC=cc\n"
 
 
-def test_rails_app_gets_assets_and_a_stable_secret_unless_it_has_one(tools: FakeBuildTools) -> None:
+def test_rails_app_gets_assets_and_no_secret_key(tools: FakeBuildTools) -> None:
     def build(task: str, **variables: str) -> tuple[str, str]:
         tools.add("ruby", f"echo bin/rails {task}")
         ruby.compile(ctx := new_build(tools, {"Gemfile": "", "bin/rails": ""}, **variables))
         return tools.take_commands()[-1].split()[-1], runtime_environment(ctx.app).get("SECRET_KEY_BASE", "")
 
     tools.add("bundle")
-    last_task, secret = build("assets:precompile")
-    assert (last_task, len(secret), tools.environment("ruby")["RAILS_ENV"]) == ("assets:precompile", 128, "production")
-    assert build("db:migrate") == ("--prereqs", secret)
-    (tools.root / "cache/secret_key_base").write_text("$(echo planted by a gem)")
-    assert len(build("")[1]) == 128
-    assert build("", RAILS_MASTER_KEY="key", RAILS_ENV="staging") == ("--prereqs", "")
+    assert (build("assets:precompile"), tools.environment("ruby")["RAILS_ENV"]) == (
+        ("assets:precompile", ""),
+        "production",
+    )
+    assert build("db:migrate", RAILS_ENV="staging") == ("--prereqs", "")
     assert tools.environment("ruby")["RAILS_ENV"] == "staging"
 
 

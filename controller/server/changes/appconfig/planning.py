@@ -14,6 +14,7 @@ from controller.model.apps import check_changeable
 from controller.model.builds import BUILD_MEMORY_META_KEY, DEFAULT_REGISTRY, SOURCE_DIGEST_META_KEY
 from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S
 from controller.model.formations import SLEEP_AFTER_MAX_S, Scale
+from controller.model.generated_secrets import generated_variables
 from controller.model.releases import Release
 from controller.model.routes import NewRoute
 from controller.server.changes.appconfig.diff import diff, resolve, route_label
@@ -91,6 +92,7 @@ def plan(
     wanted, notes = _normalize(snapshot, current, wanted)
     if is_private:
         wanted = replace(wanted, routes=())
+    wanted = replace(wanted, env=dict.fromkeys(generated_variables(snapshot.release)) | wanted.env)  # Never pruned.
     if source_digest and source_digest == snapshot.release.meta.get(SOURCE_DIGEST_META_KEY):
         current = replace(current, source=wanted.source)
     target = resolve(current, wanted, prune)

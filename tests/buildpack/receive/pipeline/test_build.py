@@ -107,7 +107,8 @@ async def test_app_json_is_applied_before_the_first_build(
     assert [volume.size_bytes for volume in spec.volumes] == [4 * 2**30]
     (layer,) = output.slug.layers
     assert (layer.digest, layer.size_bytes, layer.unpacked_max_bytes) == (DIGEST, len(CONTENT), 4 * 2**30)
-    assert (output.slug.config.working_dir, output.slug.meta) == ("/app", {"git.commit": "a" * 40, "buildpack": "Test"})
+    meta = {"git.commit": "a" * 40, "buildpack": "Test", "build.needs_secret_key": "false"}
+    assert (output.slug.config.working_dir, output.slug.meta) == ("/app", meta)
 
     await client.set_up_app(app.id, AppSetup(is_postdeploy_done=True))
     output, _ = await asyncio.gather(builder.build(new_source(app, app_json), report), finish_job(host, **SLUG_FIELDS))
