@@ -76,18 +76,20 @@ class FairSemaphore:
 
 
 class BuildQueue:
-    """The build slots of git-receive. Apps that were built before have their own, and never wait for a first build."""
+    """The build slots of git-receive, in three groups that never wait for each other.
+
+    Review apps and forks run less trusted code, and have one group. The others are for first and for later builds.
+    """
 
     def __init__(self, builds_max: int) -> None:
-        self._cold = FairSemaphore(builds_max, max(1, builds_max - 1))
-        self._cached = FairSemaphore(builds_max, max(1, builds_max - 1))
+        self._copies, self._cold, self._cached = (FairSemaphore(builds_max, max(1, builds_max - 1)) for _ in range(3))
 
     def request_count(self, key: str) -> int:
         """Return the number of slots that a key holds or waits for."""
-        return self._cold.request_count(key) + self._cached.request_count(key)
+        return sum(group.request_count(key) for group in (self._copies, self._cold, self._cached))
 
     def slot(
-        self, key: str, notify: Callable[[int], Awaitable[None]], *, is_cached: bool
+        self, key: str, notify: Callable[[int], Awaitable[None]], *, is_cached: bool, is_copy: bool = False
     ) -> AbstractAsyncContextManager[None]:
         """Like `FairSemaphore.slot`."""
-        return (self._cached if is_cached else self._cold).slot(key, notify)
+        return (self._copies if is_copy else self._cached if is_cached else self._cold).slot(key, notify)

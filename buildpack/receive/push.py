@@ -29,7 +29,14 @@ from buildpack.receive.repositories import QUARANTINE_VARIABLES, Repositories
 from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.ssh_server import Pusher
 from controller.client.asynchronous import ControllerClient
-from controller.model.apps import REVIEW_BRANCH_META_KEY, REVIEW_TEMPLATE_META_KEY, App, BundleChain, NewReviewApp
+from controller.model.apps import (
+    REVIEW_BRANCH_META_KEY,
+    REVIEW_PARENT_META_KEY,
+    REVIEW_TEMPLATE_META_KEY,
+    App,
+    BundleChain,
+    NewReviewApp,
+)
 from controller.model.builds import GitAccess
 from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.review_apps import ENSURE_REVIEW_APP, LIST_REVIEW_APPS
@@ -414,9 +421,10 @@ class HookServer:
         if REBUILD_OPTION not in request.options and await self._is_built(push, app, target.commit, quarantine):
             return None
         is_cached = REBUILD_OPTION not in request.options and await self._builder.is_cached(app)
+        is_copy = REVIEW_PARENT_META_KEY in app.meta
         async with (
             self._bundles.lock(GitLock.BUILD, app.id, f"the build of {push.description}", report),
-            self.build_slots.slot(push.pusher.key.sha256, report_position, is_cached=is_cached),
+            self.build_slots.slot(push.pusher.key.sha256, report_position, is_cached=is_cached, is_copy=is_copy),
         ):
             push.deadline.reschedule(asyncio.get_running_loop().time() + PUSH_TIMEOUT_S)
             source = BuildSource(

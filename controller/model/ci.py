@@ -82,6 +82,10 @@ class Delivery(msgspec.Struct, frozen=True, kw_only=True):
         return self.state == "queued" and self.forge is not msgspec.UNSET and not self.forge.is_released
 
     @property
+    def is_review(self) -> bool:
+        return self.action != "deploy"
+
+    @property
     def is_pending(self) -> bool:
         return self.state in ("queued", "running")
 

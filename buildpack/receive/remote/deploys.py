@@ -113,10 +113,8 @@ class RemoteDeploys:
         if repository_id != app.id:
             await wait_for_resources(self._controller, app, report)
         lock = self._bundles.lock(GitLock.BUILD, app.id, f"a build by {requester}", report)
-        async with (
-            lock,
-            self._build_slots.slot(requester, report_position, is_cached=await self._builder.is_cached(app)),
-        ):
+        is_cached, is_copy = await self._builder.is_cached(app), REVIEW_PARENT_META_KEY in app.meta
+        async with lock, self._build_slots.slot(requester, report_position, is_cached=is_cached, is_copy=is_copy):
             try:
                 async with asyncio.timeout(PUSH_TIMEOUT_S):
                     yield BuildSource(

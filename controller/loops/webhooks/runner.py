@@ -1,5 +1,6 @@
-"""Run queued webhook deliveries in the leader, one at a time for each app.
+"""Run queued webhook deliveries in the leader, one at a time for each app and one for its review apps.
 
+The two do not wait for each other, because the author of a pull request decides how long its deploy takes.
 A delivery stays pending in the store until it has a result. If the leader or git-receive fails, it is run again.
 """
 
@@ -41,10 +42,12 @@ log = logging.getLogger(__name__)
 
 ATTEMPTS_MAX = 5
 TEAM_DELIVERIES_MAX = 2
-"""How many deliveries of one team run at a time. Each app would otherwise get its own turn in the queue of builds."""
+"""The limit for a team's apps, and again for its review apps. Each would otherwise get a turn in the build queue."""
 RETRY_DELAY_S = 5.0
 OUTPUT_CHARS_MAX = 16_000
 SAVE_INTERVAL_S = 10.0
+_REVIEW_SUFFIX = "/review"
+"""Follows an app's ID in the work queue's key for its review apps."""
 
 
 class DeliveryRunner:
@@ -68,8 +71,8 @@ class DeliveryRunner:
         self._resources = resources
         self._routes = routes
         self._audit = audit
-        self._team_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        self._running: dict[str, asyncio.Timeout] = {}
+        self._team_slots: WeakValueDictionary[tuple[str, bool], asyncio.Semaphore] = WeakValueDictionary()
+        self._running: dict[tuple[str, bool], asyncio.Timeout] = {}
 
     def start(self, supervisor: Supervisor, informers: Informers, desired: DesiredState) -> None:
         """Run the deliveries, and add the route after a restore or a change of the domain."""
@@ -80,17 +83,19 @@ class DeliveryRunner:
             if webhooks.revisions:
                 await self._webhooks.ensure_route()
 
-        async def reconcile(app_id: str) -> None:
+        async def reconcile(key: str) -> None:
             start_forge_loops_once()
-            if next_delivery(queues.get(app_id) or DeliveryQueue()):
+            app_id, is_review = key.removesuffix(_REVIEW_SUFFIX), key.endswith(_REVIEW_SUFFIX)
+            if next_delivery(queues.get(app_id) or DeliveryQueue(), is_review=is_review):
                 await desired.wait_synced()
-                await self._run_next(app_id, desired)
+                await self._run_next(app_id, desired, is_review=is_review)
 
         def app_changed(app_id: str) -> None:
-            if app_id in queues.revisions:
-                work.add(app_id)
-            elif deadline := self._running.pop(app_id, None):
-                deadline.reschedule(0)  # Removing the webhook cancels its delivery.
+            for key, is_review in ((app_id, False), (app_id + _REVIEW_SUFFIX, True)):
+                if app_id in queues.revisions:
+                    work.add(key)
+                elif deadline := self._running.pop((app_id, is_review), None):
+                    deadline.reschedule(0)  # Removing the webhook cancels its deliveries.
 
         route = supervisor.loop("webhook route", ensure_route)
         webhooks.subscribe(route.wake)
@@ -110,16 +115,18 @@ class DeliveryRunner:
         DeliveryGate(self._webhooks, transport, desired).start(supervisor, informers)
         CommitStatusReporter(self._store, self._webhooks, transport, desired).start(supervisor, informers)
 
-    async def _run_next(self, app_id: str, desired: DesiredState) -> None:
+    async def _run_next(self, app_id: str, desired: DesiredState, *, is_review: bool) -> None:
         app = desired.apps.get(app_id)
-        slots = self._team_slots.setdefault((app and app.team_id) or app_id, asyncio.Semaphore(TEAM_DELIVERIES_MAX))
-        deadline = self._running[app_id] = asyncio.timeout(None)
+        owner_id = (app and app.team_id) or app_id
+        slots = self._team_slots.setdefault((owner_id, is_review), asyncio.Semaphore(TEAM_DELIVERIES_MAX))
+        deadline = self._running[app_id, is_review] = asyncio.timeout(None)
         try:
             async with deadline, slots:
                 # An unreadable webhook raises here, before an attempt is counted.
                 if desired.is_held(app_id) or not await tables.WEBHOOKS.get(self._store.raw, app_id):
                     return
-                if delivery := next_delivery(await self._webhooks.change_queue(app_id, start_next)):
+                queue = await self._webhooks.change_queue(app_id, partial(start_next, is_review=is_review))
+                if delivery := next_delivery(queue, is_review=is_review):
                     result = await self._attempt(app_id, delivery)
                     await self._webhooks.change_queue(app_id, partial(with_delivery, delivery=result))
                     if result.is_pending:
@@ -128,7 +135,7 @@ class DeliveryRunner:
             if not deadline.expired():
                 raise
         finally:
-            self._running.pop(app_id, None)
+            self._running.pop((app_id, is_review), None)
 
     async def _attempt(self, app_id: str, delivery: Delivery) -> Delivery:
         """Return the delivery with its result. It is queued again if a service was unavailable."""

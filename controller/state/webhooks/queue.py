@@ -31,7 +31,7 @@ def enqueue(queue: DeliveryQueue, delivery: Delivery, pull: PullRequest | None) 
         for old in queue.deliveries
     ] + [delivery]
     pending = [item for item in deliveries if item.is_pending]
-    if len(pending) > PENDING_MAX:
+    if sum(item.is_review == delivery.is_review for item in pending) > PENDING_MAX:
         raise Unavailable(f"{PENDING_MAX} deliveries are waiting", hint="redeliver this one later")
     ignored = [item for item in deliveries if item.state == "ignored"][-IGNORED_MAX:]
     finished = [item for item in deliveries if not item.is_pending and item.state != "ignored"][-FINISHED_MAX:]
@@ -65,14 +65,15 @@ def with_delivery(queue: DeliveryQueue, delivery: Delivery) -> DeliveryQueue:
     return replace(queue, deliveries=tuple(items))
 
 
-def next_delivery(queue: DeliveryQueue) -> Delivery | None:
-    """Return the delivery that is running, or else the next one to run. The app precedes its review apps."""
+def next_delivery(queue: DeliveryQueue, *, is_review: bool) -> Delivery | None:
+    """Return the running delivery of the app or of its review apps, or else the next one to run."""
     pending = (item for item in queue.deliveries if item.is_pending and not item.is_waiting)
-    return min(pending, key=lambda item: (item.state != "running", item.action != "deploy"), default=None)
+    own = (item for item in pending if item.is_review == is_review)
+    return min(own, key=lambda item: item.state != "running", default=None)
 
 
-def start_next(queue: DeliveryQueue) -> DeliveryQueue:
+def start_next(queue: DeliveryQueue, *, is_review: bool) -> DeliveryQueue:
     """Mark `next_delivery` as running, and count the attempt."""
-    if delivery := next_delivery(queue):
+    if delivery := next_delivery(queue, is_review=is_review):
         return with_delivery(queue, replace(delivery, state="running", attempt_count=delivery.attempt_count + 1))
     return queue

@@ -437,6 +437,22 @@ async def test_review_app_is_deployed_during_a_push_to_its_parent_and_both_branc
     assert (clone.directory / "index.html").read_text() == STATIC_SITE_FILES["index.html"]
 
 
+async def test_blocked_release_command_of_a_review_app_does_not_delay_a_push_to_its_parent(
+    server: GitTestServer,
+) -> None:
+    server.controller.add_app("example", **{REVIEW_TEMPLATE_META_KEY: ""})
+    gate = server.controller.deploy_gates["id-review-fix"] = asyncio.Event()
+    git, other = server.git(), server.git("other")
+    await git.commit(STATIC_SITE_FILES)
+    await other.commit({"index.html": "a fix"}, "fix")
+    review_push = await other.start("push", server.url("example"), "fix")
+    await _read_until(review_push, "Creating release")
+    assert (await git("push", server.url("example"), "master")).status == 0
+    gate.set()
+    await asyncio.wait_for(review_push.communicate(), TIMEOUT_S)
+    assert review_push.returncode == 0
+
+
 async def test_unavailable_controller_is_reported(server: GitTestServer) -> None:
     server.controller.is_unavailable = True
     git = server.git()

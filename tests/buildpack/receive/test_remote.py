@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -16,7 +16,7 @@ from buildpack.receive.cleanup import UNREFERENCED_RETENTION_S
 from buildpack.receive.remote.deploys import file_chunks
 from controller import tables
 from controller.cli import archive
-from controller.model.apps import REVIEW_PARENT_META_KEY, App
+from controller.model.apps import REVIEW_PARENT_META_KEY, REVIEW_TEMPLATE_META_KEY, App
 from controller.model.auth import Principal, PrincipalKind
 from controller.model.builds import UNRELEASED_DETAIL, BuildEvent, GitBranch, NewBuild, UploadInfo
 from controller.model.errors import BudgetExceeded, DeploymentFailed
@@ -220,3 +220,20 @@ async def test_fetch_for_a_review_app_locks_only_that_app_and_gets_no_app_variab
         2**34,
         2**32,
     )
+
+
+async def test_blocked_builds_of_review_apps_delay_neither_a_deploy_nor_a_push_to_their_parent(
+    server: GitTestServer, client: BuildClient, site: bytes
+) -> None:
+    controller, git = server.controller, server.git()
+    parent = controller.add_app("example", **{REVIEW_TEMPLATE_META_KEY: ""})
+    real_command, controller.command = controller.command, lambda new: SLOW_BUILD_COMMAND
+    async with AsyncExitStack() as stack, asyncio.timeout(TIMEOUT_S):
+        for name in ("one", "two", "three"):  # One for each build slot.
+            review = controller.add_app(name, **{REVIEW_PARENT_META_KEY: parent.id})
+            events = client.build(review, NewBuild(git=GitBranch(url="https://a.test/b")), name)
+            await read_until(await stack.enter_async_context(aclosing(events)), "working")
+        controller.command = real_command
+        await git.commit(STATIC_SITE_FILES)
+        assert "Application deployed" in (await git("push", server.url("example"), "master")).text
+        assert "Application deployed" in await output_of(upload(client, parent, site))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from functools import partial
 
 import pytest
 from starlette.responses import Response
@@ -27,6 +28,7 @@ from controller.state import builds
 from controller.state.certificates.acme.names import select_names
 from controller.state.provisioning import AppProvisioner
 from controller.state.store import ControllerStore
+from controller.state.webhooks.queue import enqueue
 from controller.state.webhooks.service import WebhookService
 from discovery.client import Services
 from discovery.types import Instance
@@ -282,3 +284,17 @@ async def test_busy_team_and_unreadable_queue_delay_no_other_app(
     await controller.backend.webhooks.remove(apps[0])  # This cancels its delivery, which frees a slot.
     await asyncio.sleep(1)
     assert [app_id for app_id, _, _ in build_requests] == ["0", "1", "id-shop", "2"]
+
+
+@pytest.mark.usefixtures("secret", "build_requests")
+async def test_blocked_review_apps_do_not_delay_their_parents(controller: ControllerDaemon) -> None:
+    webhooks, parents = controller.backend.webhooks, [f"parent{n}" for n in range(runner.TEAM_DELIVERIES_MAX)]
+    for name in parents:
+        app = App(id=name, name=name, team_id="blue", meta={REVIEW_TEMPLATE_META_KEY: ""})
+        await webhooks.put(await controller.store.create_app(app), GIT)
+    review = Delivery(event="push", action="review", branch="slow")
+    for delivery in (review, Delivery(event="push", action="deploy", branch="main")):
+        for name in parents:
+            await webhooks.change_queue(name, partial(enqueue, delivery=delivery, pull=None))
+        await asyncio.sleep(2)
+    assert [item.state for item in (await webhooks.queue(parents[0])).deliveries] == ["running", "released"]

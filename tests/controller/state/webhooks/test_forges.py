@@ -78,7 +78,7 @@ def test_closing_finds_a_deleted_branch_and_spares_a_shared_one() -> None:
 
 
 def test_history_is_bounded_and_keeps_pending_deliveries() -> None:
-    state = queue.start_next(received(push_event()))
+    state = queue.start_next(received(push_event()), is_review=False)
     closed = [pull_event("github", "closed", 1, number=number) for number in range(queue.PULL_REQUESTS_MAX + 10)]
     state = received(*[push_event(), push_event(ref="other")] * 50, *closed, state=state)
     assert pending(pull_event("github", "opened", number=999), state=state) == ["deploy main"] * 2 + ["close fix"]
@@ -96,18 +96,14 @@ def test_unsafe_repository_is_refused_without_repeating_credentials(url: str) ->
     assert "secret" not in error.value.message
 
 
-def test_running_delivery_precedes_the_app_which_precedes_review_apps() -> None:
-    review = pull_event("github", "opened")
-    state = queue.start_next(received(review, push_event()))
-    assert [(item.state, item.attempt_count) for item in state.deliveries] == [("queued", 0), ("running", 1)]
-    state = queue.start_next(received(push_event(), state=queue.start_next(received(review))))
-    assert [(item.state, item.attempt_count) for item in state.deliveries] == [("running", 2), ("queued", 0)]
-
-
-def test_full_queue_refuses_another_branch() -> None:
+def test_review_apps_neither_delay_nor_displace_a_delivery_of_their_parent() -> None:
     state = received(*(pull_event("github", "opened", branch=f"b{n}", number=n) for n in range(queue.PENDING_MAX)))
     with pytest.raises(Unavailable):
-        received(push_event(), state=state)
+        received(pull_event("github", "opened", number=999), state=state)
+    state = received(push_event(), state=queue.start_next(state, is_review=True))
+    state = queue.start_next(queue.start_next(state, is_review=False), is_review=True)
+    running = [(item.branch, item.attempt_count) for item in state.deliveries if item.state == "running"]
+    assert running == [("b0", 2), ("main", 1)]
 
 
 def test_close_is_not_prevented_by_closed_or_unrelated_pull_requests() -> None:
