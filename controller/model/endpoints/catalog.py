@@ -12,14 +12,14 @@ _CATALOG_QUERY = {"catalog": "coolify (the default), dokploy or a URL"}
 SEARCH_CATALOG = JsonEndpoint(
     "GET",
     UrlPath[()]("/catalog/templates"),
-    Permission.SOURCE_UPLOAD,
+    Permission.APP_CREATE,
     response=list[CatalogEntry],
     query=_CATALOG_QUERY | {"words": "words that the name, description or tags must contain"},
 )
 GET_TEMPLATE = JsonEndpoint(
     "GET",
     UrlPath[str]("/catalog/templates/{template}"),
-    Permission.SOURCE_UPLOAD,
+    Permission.APP_CREATE,
     response=TemplateDetails,
     query=_CATALOG_QUERY,
 )

@@ -10,11 +10,18 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.daemon import ControllerDaemon
-from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, NewApp, NewAppRestore
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, REVIEW_PARENT_META_KEY, App, NewApp, NewAppRestore
 from controller.model.auth import RoleGrant
 from controller.model.catalog import AppTemplate, InstalledTemplate, TemplateOptions, TemplateRequest, catalog_url
-from controller.model.endpoints.catalog import GET_INSTALLED_TEMPLATE, RESOLVE_TEMPLATE, SET_INSTALLED_TEMPLATE
-from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, DEPLOY_PROJECT
+from controller.model.compose import ComposeInputs, ComposeRequest, ResolvedProject
+from controller.model.endpoints.catalog import (
+    GET_INSTALLED_TEMPLATE,
+    GET_TEMPLATE,
+    RESOLVE_TEMPLATE,
+    SEARCH_CATALOG,
+    SET_INSTALLED_TEMPLATE,
+)
+from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, DEPLOY_PROJECT, PLAN_PROJECT, RESOLVE_PROJECT
 from controller.model.endpoints.deletion import DELETE_APP, RESTORE_APP
 from controller.server.changes.catalog import fetch
 from controller.server.changes.catalog.started import STARTED
@@ -129,6 +136,29 @@ async def test_generated_values_are_never_replaced_or_disclosed(
         await client.send(resolve)
     await store.raw.delete(tables.INSTALLED_TEMPLATES.key(apps[0].id))
     assert await client.send(GET_INSTALLED_TEMPLATE("notes")) == installed
+
+
+async def test_role_on_one_app_starts_no_fetch_and_a_role_on_a_copy_starts_no_job(
+    real_controller: ControllerDaemon, store: ControllerStore, host: ComposeHost, served_catalog: ServedCatalog
+) -> None:
+    url = served_catalog.publish_coolify("notes", NOTES)
+    install = RESOLVE_TEMPLATE(body=TemplateRequest(project="notes", template="notes", catalog=url))
+    fetches = [install, SEARCH_CATALOG(query={"catalog": url}), GET_TEMPLATE("notes", query={"catalog": url})]
+    project = ComposeRequest(project=ResolvedProject(name="notes", directory="/a", document="{}"))
+    jobs = [
+        RESOLVE_PROJECT(body=ComposeInputs(contents=(), files=())),
+        PLAN_PROJECT(body=project),
+        DEPLOY_PROJECT(body=project),
+    ]
+    shop = await store.create_app(App(id="a" * 32, name="shop"))
+    copy = await store.create_app(App(id="b" * 32, name="copy", meta={REVIEW_PARENT_META_KEY: shop.id}))
+    for app, calls in ((shop, fetches), (copy, [*fetches, *jobs])):
+        key = await sign_in(real_controller, app.name, RoleGrant(role="deployer", can_read_secrets=True, app_id=app.id))
+        async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", key) as user:
+            for call in calls:
+                with pytest.raises(Forbidden):
+                    await user.send(call)
+    assert not host.starts
 
 
 async def store_project(client: FullControllerClient, app_name: str, team: str, password: str) -> App:

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from controller import tables
-from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, REVIEW_PARENT_META_KEY, App
 from controller.model.auth import RoleChoice
 from controller.model.catalog import (
     CatalogEntry,
@@ -32,7 +32,7 @@ from controller.model.endpoints.catalog import (
     SET_INSTALLED_TEMPLATE,
 )
 from controller.model.names import parse_app_name
-from controller.model.permissions import Permission, has_role
+from controller.model.permissions import Permission, check_permission, has_role
 from controller.model.releases import IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY
 from controller.server import pulls
 from controller.server.api.routing import ApiRequest, EndpointGroup
@@ -72,6 +72,8 @@ async def resolve_template(request: ApiRequest[TemplateRequest]) -> TemplateReso
     catalogs, caller = request.backend.catalogs, request.principal.name
     name = request.audit.details["name"] = parse_app_name(request.body.project)
     apps = await _project_apps(request, name)
+    if all(REVIEW_PARENT_META_KEY in app.meta for app in apps):  # The caller manages no project, or only a copy.
+        check_permission(request.principal, Permission.APP_CREATE, None)
     team = await _project_team(request, apps)
     old = await _disclose_installed(request, name, apps) if apps or not request.body.template else None
     new = await next_installation(catalogs, caller, request.body, old)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Any
 
 from msgspec.structs import replace
 
+from controller.model.apps import REVIEW_PARENT_META_KEY
 from controller.model.changes import Change
 from controller.model.compose import (
     DOWN_KIND,
@@ -18,6 +20,7 @@ from controller.model.compose import (
 )
 from controller.model.endpoints.compose import DEPLOY_PROJECT, PLAN_PROJECT, RESOLVE_PROJECT, STOP_PROJECT
 from controller.model.errors import AppSuspended, LimitExceeded
+from controller.model.permissions import Permission
 from controller.server.api.endpoints.changes import submit
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.changes.caller import CallerApi
@@ -31,6 +34,7 @@ endpoints = EndpointGroup()
 @endpoints.add(RESOLVE_PROJECT)
 async def resolve_project(request: ApiRequest[ComposeInputs]) -> ComposeResolution:
     """Run Compose on a project's files, in a job without keys."""
+    await _check_may_run_compose(request)
     return await request.backend.compose.resolve(request.principal.name, request.body)
 
 
@@ -41,6 +45,7 @@ async def plan_project(request: ApiRequest[ComposeRequest]) -> ComposePlan:
     from controller.server.changes.compose.up import check_project
 
     request.audit.details["name"] = request.body.project.name
+    await _check_may_run_compose(request)
     api, backend = request.as_caller(), request.backend
     planner = ProjectPlanner(api, backend.compose, request.principal.name, request.body, backend.digest_key)
     plan = await planner.plan()
@@ -68,6 +73,7 @@ async def deploy_project(request: ApiRequest[ComposeRequest]) -> Change:
         return await prepare_up(request.body, api)
 
     request.audit.details["name"] = request.body.project.name
+    await _check_may_run_compose(request)
     return await submit(request, UP_KIND, request.body.request_id, prepare)
 
 
@@ -77,3 +83,13 @@ async def stop_project(request: ApiRequest[ComposeDownRequest]) -> Change:
     from controller.server.changes.compose.down import prepare_down
 
     return await submit(request, DOWN_KIND, request.body.request_id, partial(prepare_down, request.body))
+
+
+async def _check_may_run_compose(request: ApiRequest[Any]) -> None:
+    """Refuse a caller who may deploy only copies. A project controls its job, which is not confined as they are."""
+    if request.can(Permission.APP_CREATE):
+        return
+    apps = (app for app in await request.backend.store.apps() if REVIEW_PARENT_META_KEY not in app.meta)
+    if not any(request.can(Permission.BUILD_CREATE, app) for app in apps):
+        hint = "this needs the deployer role on a team or on the project's apps; use `flynn deploy` for a fork"
+        raise Forbidden(f"{request.principal.name} may not deploy a compose project", hint=hint)
