@@ -1,4 +1,4 @@
-"""`hostd signin`: recover access to the dashboard, and set up OpenID Connect."""
+"""`hostd signin`: recover access to the dashboard, revoke tokens, and set up OpenID Connect."""
 
 from __future__ import annotations
 
@@ -13,15 +13,16 @@ import click
 from controller import tables
 from controller.admin import rootcommand
 from controller.cli import output
+from controller.model.auth import AccessToken
 from controller.model.signin import OIDC_CALLBACK_PATH, OidcProvider
-from controller.server.auth.directory import UserDirectory
+from controller.server.auth.directory import ROOT_NAME, DirectorySnapshot, UserDirectory
 from controller.server.auth.signin import links
 from controller.server.auth.signin.accounts import SigninAccounts
 from controller.server.auth.signin.worker import SigninWorkers
 from controller.state.dashboard import require_dashboard_origins
 from controller.state.store import ControllerStore
 from discovery.kit.cli import CliGroup, parse_url
-from discovery.wire.errors import Invalid, ServiceError
+from discovery.wire.errors import Invalid, NotFound, ServiceError
 
 T = TypeVar("T")
 
@@ -38,7 +39,7 @@ def _with_store(run_dir: Path, action: Callable[[ControllerStore], Awaitable[T]]
 @rootcommand.run_dir_option
 @click.pass_context
 def signin_command(ctx: click.Context, run_dir: Path) -> None:
-    """Recover access to the dashboard, or set up OpenID Connect."""
+    """Recover access to the dashboard, revoke tokens, or set up OpenID Connect."""
     ctx.obj = run_dir
 
 
@@ -68,6 +69,56 @@ def print_link(run_dir: Path, user: str, is_optional: bool) -> None:
         rootcommand.print_line(f"To {purpose}, open this link within {link.lifetime_s // 3600} h:\n\n    {link.url}")
 
     _with_store(run_dir, create)
+
+
+@signin_command.command("tokens", example="hostd signin tokens")
+@click.pass_obj
+def list_tokens(run_dir: Path) -> None:
+    """List the tokens, logins and browser sessions of all users. It needs no controller."""
+    snapshot = _with_store(run_dir, lambda store: UserDirectory(store).read())
+    _print_tokens(snapshot, snapshot.valid_tokens())
+
+
+@signin_command.command("revoke", example="hostd signin revoke ci --user alice")
+@click.argument("token", default="", help="The ID or the name of a token. Default: all of the user's.")
+@click.option("--user", default="", metavar="USER", help=f"The owner. Tokens of the cluster key belong to {ROOT_NAME}.")
+@click.pass_obj
+def revoke_tokens(run_dir: Path, token: str, user: str) -> None:
+    """Revoke tokens, logins or browser sessions. It needs no controller.
+
+    The user can still sign in again, and push with an SSH key.
+    """
+    if not (token or user):
+        raise Invalid("name a token or a user", hint="`hostd signin tokens` lists them")
+
+    async def revoke(store: ControllerStore) -> None:
+        directory = UserDirectory(store)
+        snapshot = await directory.read()
+        owned = [item for item in snapshot.tokens.values() if user in ("", _owner_name(snapshot, item))]
+        selected = [item for item in owned if token in ("", item.id, item.name)]
+        if not selected:
+            raise NotFound("no token matches", hint="`hostd signin tokens` lists them")
+        if len({item.user_id for item in selected}) > 1:
+            raise Invalid(f"several users have a token named {token}", hint="add --user USER, or pass its ID")
+        ids = {item.id for item in selected}
+        await directory.revoke_tokens(lambda item: item.id in ids)
+        rootcommand.print_line("Revoked:")
+        _print_tokens(snapshot, selected)
+
+    _with_store(run_dir, revoke)
+
+
+def _owner_name(snapshot: DirectorySnapshot, token: AccessToken) -> str:
+    user = snapshot.users.get(token.user_id)
+    return user.name if user else token.user_id or ROOT_NAME
+
+
+def _print_tokens(snapshot: DirectorySnapshot, tokens: Sequence[AccessToken]) -> None:
+    rows = [
+        (item.id, item.name, _owner_name(snapshot, item), item.kind, output.format_age(item.last_used_at) or "never")
+        for item in tokens
+    ]
+    output.print_table(("ID", "NAME", "USER", "KIND", "LAST USED"), rows)
 
 
 oidc_group = CliGroup(

@@ -32,7 +32,7 @@ ADMIN_COMMANDS = {
     "domain": "Show or change the cluster's domain.",
     "router": "Show or change the trusted proxies and HTTP/3.",
     "acme": "Get certificates for all routes from Let's Encrypt or another ACME CA.",
-    "signin": "Recover access to the dashboard, or set up OpenID Connect.",
+    "signin": "Recover access to the dashboard, revoke tokens, or set up OpenID Connect.",
 }
 """The external commands that are installed with hostd, and their summaries for `hostd --help`."""
 

@@ -295,7 +295,12 @@ class UserDirectory:
         return token, secret
 
     async def revoke_tokens(self, is_selected: Callable[[AccessToken], bool]) -> None:
-        await self.change(lambda snapshot: [Delete(_token_key(t)) for t in snapshot.tokens.values() if is_selected(t)])
+        def plan(snapshot: DirectorySnapshot) -> list[AccessChange]:
+            return [Delete(_token_key(token)) for token in snapshot.tokens.values() if is_selected(token)]
+
+        while len(plan(await self.read())) > _WRITES_MAX:
+            await self.change(lambda snapshot: plan(snapshot)[:_WRITES_MAX])
+        await self.change(plan)
 
     async def revoke_unreadable_tokens(self, user_id: str) -> None:
         """Delete a user's unreadable tokens, so that a later repair cannot undo a revocation."""

@@ -1,4 +1,4 @@
-"""`hostd signin oidc`, with a real store."""
+"""`hostd signin`, with a real store and no controller."""
 
 from __future__ import annotations
 
@@ -14,8 +14,12 @@ from controller import tables
 from controller.admin import signin
 from controller.admin.bootstrap.dashboard import set_route
 from controller.model.apps import App
+from controller.model.auth import RoleGrant, User
 from controller.model.signin import OIDC_CALLBACK_PATH, OidcProvider
+from controller.server.auth.authenticator import SNAPSHOT_AGE_MAX_S, Authenticator
+from controller.server.auth.directory import TOKENS_PER_KIND_MAX, UserDirectory
 from controller.state.store import ControllerStore
+from discovery.wire.errors import Unauthorized
 
 
 async def test_provider_is_shown_without_its_secret_and_survives_invalid_changes(
@@ -46,3 +50,34 @@ async def test_provider_is_shown_without_its_secret_and_survives_invalid_changes
     assert [line.split()[-1] for line in (await run("show")).splitlines()] == list(shown.values())
     assert "Removed" in await run("remove")
     assert "No provider" in await run("remove")
+
+
+async def test_tokens_are_revoked_by_id_name_or_user(
+    short_dir: Path, store: ControllerStore, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def run(line: str, status: int = 0) -> str:
+        assert await asyncio.to_thread(signin.main, ["--run-dir", str(short_dir), *line.split()]) == status
+        return "".join(capsys.readouterr())
+
+    directory, limit = UserDirectory(store), RoleGrant(role="viewer")
+    await directory.add_user(User(id="a" * 32, name="alice"))
+    (first, secret), _, (kept, _) = [
+        await directory.create_token("", "api", name=name, limit=limit) for name in ("one", "ci", "kept")
+    ]
+    for _ in range(TOKENS_PER_KIND_MAX):
+        await directory.create_token("a" * 32, "api", name="ci", limit=limit)
+        await directory.create_token("a" * 32, "session")
+    authenticator, headers = Authenticator(directory, []), {"Authorization": f"Bearer {secret}"}
+    await authenticator.authenticate(headers)
+
+    assert "name a token" in await run("revoke", 64)
+    assert "several users" in await run("revoke ci", 64)
+    assert "no token matches" in await run("revoke kept --user alice", 66)
+    for arguments in (first.id, "ci --user root", "--user alice"):
+        await run(f"revoke {arguments}")
+    assert [line.split() for line in (await run("tokens")).splitlines()[1:]] == [
+        [kept.id, "kept", "root", "api", "never"]
+    ]
+    await asyncio.sleep(SNAPSHOT_AGE_MAX_S)
+    with pytest.raises(Unauthorized):
+        await authenticator.authenticate(headers)
