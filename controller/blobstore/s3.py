@@ -51,6 +51,7 @@ _WHOLE_OBJECT_BYTES_MAX = 2 * 1024**3
 _SMALL_OBJECT_BYTES_MAX = 2 * 1024**2
 _UPLOAD_MIN_BYTES_PER_S = 50_000
 _PROBE_KEY = "probe"
+_BLOB_NAME = re.compile(r"sha256/[0-9a-f]{64}/(0|[1-9][0-9]{0,11})(\.[^/]+)?")
 _REASON_PATTERNS = (
     r"<Message>(.+?)</Message>",
     r"<Code>(.+?)</Code>",
@@ -221,7 +222,9 @@ class Bucket:
     async def _list_versions(self, hex_digest: str = "") -> list[_BlobVersion]:
         """Return the versions of one blob or of all, newest last."""
         objects = await self.list_objects(f"sha256/{hex_digest}".rstrip("/"))
-        return sorted(_BlobVersion.parse(item.path, item.size_bytes) for item in objects)
+        return sorted(
+            _BlobVersion.parse(item.path, item.size_bytes) for item in objects if _BLOB_NAME.fullmatch(item.path)
+        )
 
     async def current_key_id(self) -> str:
         """Return the ID of the key for new objects, or an empty string if the cluster has no key yet."""

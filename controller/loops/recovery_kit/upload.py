@@ -4,12 +4,17 @@ A deposed leader cannot make old state the newest, although S3 cannot fence it. 
 makes a fenced write to the store. The listing therefore has no object of a later leader. The version gets the listing's
 next sequence number, and only listed objects are deleted. A later leader gets at least the same number, and between
 equal numbers the revision of the fenced write decides.
+
+Anyone with access to the bucket can add names, so a listed version counts only once its MAC has been checked. A forged
+or damaged one is deleted. Each pass checks a bounded amount, and leaves the rest as it is. Forged names can thus hide
+the newest version for some passes, so the number is also higher than the last one that the store has recorded.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -24,6 +29,7 @@ from controller.state.recovery_kit.layout import KitVersion, RecordPacker
 from controller.state.recovery_kit.records import is_in_kit
 from discovery import clock
 from discovery.client import Store
+from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Unavailable
 
 CHANGES_BYTES_MIN = 1024 * 1024
@@ -31,6 +37,11 @@ CHANGES_BYTES_MIN = 1024 * 1024
 LATEST_KEPT = 10
 PERIODS_KEPT = {600: 6, 3600: 24, 86400: 8}
 """By length in seconds, the number of periods whose last version is kept."""
+CHECKED_BYTES_MAX, CHECK_COST_MIN_BYTES = 64 * 1024**2, 1024**2
+"""What one pass reads to check listed versions, and the least that each of them counts as."""
+DELETIONS_MAX = 256
+_ADOPTED_SEQUENCE_MAX = 10**9
+"""The highest number that is taken from an unchecked name. It leaves room in the ten digits of a name."""
 
 
 def kept_versions(versions: Sequence[KitVersion], settings: KitSettings) -> set[KitVersion]:
@@ -58,6 +69,7 @@ class KitUploader:
         self._bucket = Bucket(access)
         self._base_bytes = 0
         self._last: KitVersion | None = None
+        self._authentic_paths: set[str] = set()
         changes.restart()
 
     async def update(self, *, checks_content: bool) -> None:
@@ -74,11 +86,38 @@ class KitUploader:
         if last and is_current and versions and versions[-1].path == last.path:
             return
         self._last = None
-        version = await self._write_version(versions[-1].sequence + 1 if versions else 1)
-        await self._thin(objects, versions, version)
+        older = await self._without_forged(objects, versions)
+        version = await self._write_version(await self._last_sequence(older) + 1)
+        self._authentic_paths.add(version.path)
+        await self._thin(objects, older, version)
         status = KitStatus(sequence=version.sequence, revision=version.revision, written_at=clock.now_s())
         await tables.KIT_STATUS.put(self._store, "", status)
         self._last = version
+
+    async def _without_forged(
+        self, objects: Sequence[BucketObject], versions: Sequence[KitVersion]
+    ) -> list[KitVersion]:
+        """Check the newest unchecked versions of the current key. Return all versions but those that have failed."""
+        sizes_bytes = {item.path: max(item.size_bytes, CHECK_COST_MIN_BYTES) for item in objects}
+        self._authentic_paths.intersection_update(sizes_bytes)
+        remaining_bytes, forged = CHECKED_BYTES_MAX, set()
+        for version in reversed(versions):
+            is_unchecked = version.key_id == self._settings.key_id and version.path not in self._authentic_paths
+            if is_unchecked and sizes_bytes[version.path] <= remaining_bytes:
+                remaining_bytes -= sizes_bytes[version.path]
+                if await self._is_intact(version, with_base=False):
+                    self._authentic_paths.add(version.path)
+                else:
+                    forged.add(version)
+        return [version for version in versions if version not in forged]
+
+    async def _last_sequence(self, versions: Sequence[KitVersion]) -> int:
+        numbers = [version.sequence for version in versions if version.path in self._authentic_paths]
+        with suppress(RecordUnreadable):
+            numbers.append((await tables.KIT_STATUS.get(self._store) or KitStatus()).sequence)
+        if not any(numbers):  # The first version must follow those of a replaced key, which cannot be checked.
+            numbers = [version.sequence for version in versions if version.sequence <= _ADOPTED_SEQUENCE_MAX]
+        return max(numbers, default=0)
 
     async def _write_version(self, sequence: int) -> KitVersion:
         changes, settings = self._changes, self._settings
@@ -125,8 +164,12 @@ class KitUploader:
 
     async def _thin(self, objects: Sequence[BucketObject], older: Sequence[KitVersion], newest: KitVersion) -> None:
         """Delete versions before their bases, so that an interruption leaves no partial version."""
-        kept = kept_versions([*older, newest], self._settings)
+        key_id = self._settings.key_id
+        unchecked = {item for item in older if item.key_id == key_id and item.path not in self._authentic_paths}
+        earlier = [item for item in older if item < newest and item not in unchecked]
+        kept = kept_versions([*earlier, newest], self._settings) | unchecked
         bases = {item.path for item in objects if item.path.startswith(f"{layout.BASES_DIR}/")}
         unused_bases = sorted(bases - {version.base_path for version in kept})
-        for path in [version.path for version in older if version not in kept] + unused_bases:
+        unused_versions = [version.path for version in reversed(layout.versions_of(objects)) if version not in kept]
+        for path in (unused_versions + unused_bases)[:DELETIONS_MAX]:
             await self._bucket.delete_object(path)

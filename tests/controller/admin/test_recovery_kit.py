@@ -176,6 +176,31 @@ async def test_idle_kit_is_rewritten_only_after_damage(raw_store: Store, s3: S3S
         s3.put(f"hostd-idle/{getattr(version, damage)}", b"damaged")
 
 
+@pytest.mark.parametrize("has_status", [True, False])
+async def test_forged_names_neither_number_nor_displace_versions(
+    raw_store: Store, s3: S3Server, has_status: bool
+) -> None:
+    key, access = RecoveryKey.generate(), s3.access(prefix=f"hostd-forged-{has_status:d}")
+
+    async def lead() -> list[KitVersion]:
+        changes = KitChanges()
+        changes.apply(WatchEvent(is_current=True, revision=10**6))
+        await upload.KitUploader(raw_store, changes, access, key.settings()).update(checks_content=False)
+        return (await list_kits(access))[access.prefix]
+
+    await lead()
+    *_, real = await lead()
+    forged = [replace(real, sequence=9999999999 - n) for n in range(100 if has_status else upload.LATEST_KEPT)]
+    for version in (*forged, replace(forged[0], key_id="0" * 16)):
+        await Bucket(access).put_object(version.path, b"")
+    if not has_status:
+        await tables.KIT_STATUS.delete(raw_store)
+    assert (len(await lead()) > 3) == has_status, "one pass checks only a part of a flood"
+    assert [version.sequence for version in await lead()] == [1, 2, 3, 4]
+    for sequence in (0, 1):
+        await open_kit(access, key, sequence)
+
+
 async def test_late_upload_of_a_deposed_leader_is_not_the_newest(
     raw_store: Store, s3: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -146,6 +146,13 @@ async def test_newest_version_is_served_and_verified(s3: S3Server) -> None:
         _ = [chunk async for chunk in chunks]
 
 
+async def test_object_that_is_no_blob_does_not_prevent_a_listing(s3: S3Server) -> None:
+    bucket, name = Bucket(s3.access()), SMALL_DIGEST.replace(":", "/")
+    for path in ("sha256/other", f"{name}/other", f"{name}/1"):
+        await bucket.put_object(path, SMALL_CONTENT)
+    assert [blob.digest for blob in await bucket.list_blobs()] == [SMALL_DIGEST]
+
+
 async def test_search_reports_why_the_bucket_is_unusable(stores: BlobStoreCluster, s3: S3Server) -> None:
     await stores.start("one", bucket=encode_access(s3.access(secret_access_key="other")))
     with pytest.raises(Unavailable, match=r"cannot be used: .*signature"):
