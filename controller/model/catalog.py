@@ -22,13 +22,6 @@ TEMPLATE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _CATALOG_URL = re.compile(r"https?://[A-Za-z0-9.-]{1,253}(:[0-9]{1,5})?(/[A-Za-z0-9._~%@+/-]{0,1000})?")
 
 TemplateFormat = Literal["coolify", "dokploy"]
-TrialStatus = Literal["started", "planned", "refused", "untried"]
-TRIAL_DESCRIPTIONS: dict[TrialStatus, str] = {
-    "started": "We have installed it and used it over HTTP.",
-    "planned": "It gave us a plan, but we have not started it.",
-    "refused": "It gave us no plan without changes. Its plan says why.",
-    "untried": "We have not tried this version of the template.",
-}
 REFUSAL_HINT = "leave out a part with --drop SERVICE[:KEY or :/MOUNT], or change the file with --override FILE"
 
 _Source = Annotated[str, max_chars(TEMPLATE_MAX_BYTES)]
@@ -56,14 +49,14 @@ class AppTemplate(Struct, frozen=True, kw_only=True):
 
 
 class CatalogEntry(Struct, frozen=True, kw_only=True):
-    """A template's description. Dokploy's index has no `digest`. `trial` says how a started template was started."""
+    """A template's description. Dokploy's index has no `digest`. `status` and `trial` are never set."""
 
     name: str
     description: str = ""
     tags: tuple[str, ...] = ()
     website: str = ""
     digest: str = ""
-    status: TrialStatus = "untried"
+    status: Literal["started", "planned", "refused", "untried"] = "untried"
     trial: str = ""
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import re
 import sys
 import tempfile
@@ -34,7 +33,6 @@ from controller.server.changes.caller import CallerApi
 from controller.server.changes.catalog.fetch import fetch_blueprint, fetch_index
 from controller.server.changes.catalog.installation import build_resolution
 from controller.server.changes.catalog.render import render_template
-from controller.server.changes.catalog.tried import PLANNED_PATH
 from controller.server.changes.catalog.types import RenderOrder
 from controller.server.changes.compose import job
 from controller.server.changes.compose.planner import ProjectPlanner
@@ -109,7 +107,7 @@ def cause_of(refusal: str) -> str:
 
 
 def run_catalog(url: str, pattern: str, output: Path | None) -> dict[str, tuple[str, str]]:
-    """Print a catalog's counts, and return its part of `planned.json`."""
+    """Print a catalog's counts, and return the digest and the outcome of each template."""
     index, results = fetch_index(url), {}
     causes: dict[str, set[str]] = defaultdict(set)
     counts: Counter[str] = Counter()
@@ -141,7 +139,6 @@ def main() -> int:
     parser.add_argument("catalogs", nargs="+")
     parser.add_argument("--only", default=".*", help="a regular expression for the templates' names")
     parser.add_argument("--output", type=Path, help="a directory for each template with its plan")
-    parser.add_argument("--record", action="store_true", help="replace planned.json with the results")
     args = parser.parse_args()
     results: dict[str, tuple[str, str]] = {}
     with ExitStack() as stack:
@@ -151,9 +148,6 @@ def main() -> int:
             path = Path(catalog)
             url = f"{stack.enter_context(serve_directory(path.parent))}/{path.name}" if path.exists() else catalog
             results |= run_catalog(catalog_url(url), args.only, args.output)
-    if args.record:
-        rows = (f"{json.dumps(name)}: {json.dumps(result)}" for name, result in sorted(results.items()))
-        PLANNED_PATH.write_text("{\n" + ",\n".join(rows) + "\n}\n")
     planned_count = sum(status == "planned" for _, status in results.values())
     print(f"In all, {planned_count} of {len(results)} give a plan. The target is 90%.")
     return int(planned_count < 0.9 * len(results))

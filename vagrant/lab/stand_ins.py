@@ -36,16 +36,6 @@ def build_stand_in(image: str) -> str:
     return _export(_build_base(image))
 
 
-def build_app_stand_in(app: str, base: str, version: str) -> str:
-    """Like `build_stand_in`, for one version of an app that has a recipe. `base` names the stand-in that it extends.
-
-    For an app that comes from Debian, `version` is a suite.
-    """
-    base_name = _build("app-tools", BASE=_build_base(base)) if base == "debian" else _build_base(base)
-    installer = _build("installer", BASE=_build_base("debian"))
-    return _export(_build(app, BASE=base_name, INSTALLER=installer, VERSION=version))
-
-
 def _build_base(image: str) -> str:
     name, _, tag = image.partition(":")
     words = set(tag.split("-")) - {"", "latest", "stable", "lts"}

@@ -18,7 +18,6 @@ from controller.cli.options import CommandCallback, json_option, rehearse_option
 from controller.cli.session import Session
 from controller.model.catalog import (
     REFUSAL_HINT,
-    TRIAL_DESCRIPTIONS,
     TemplateOptions,
     TemplateRequest,
     default_project_name,
@@ -76,17 +75,14 @@ def _deploy_options(callback: CommandCallback) -> CommandCallback:
 @json_option
 @with_cluster
 def search(session: Session, words: tuple[str, ...], catalog: str, is_json: bool) -> None:
-    """Find templates.
-
-    TRIED says whether hostd's authors have started the template, have only planned it, or saw it refused.
-    """
+    """Find templates."""
     query = {"catalog": catalog, "words": " ".join(words)}
     entries = session.send(SEARCH_CATALOG(query=query), timeout_s=COMPOSE_TIMEOUT_S)
     if is_json:
         output.print_json(entries)
     elif entries:
-        rows = [(item.name, item.status, textwrap.shorten(item.description, 75, placeholder="...")) for item in entries]
-        output.print_table(("NAME", "TRIED", "DESCRIPTION"), rows)
+        rows = [(item.name, textwrap.shorten(item.description, 75, placeholder="...")) for item in entries]
+        output.print_table(("NAME", "DESCRIPTION"), rows)
     else:
         output.print_notice("No template matches. Try fewer words, or another catalog: --catalog dokploy")
 
@@ -111,7 +107,6 @@ def show(session: Session, *, template: str, catalog: str, shows_source: bool, i
             "About": entry.description,
             "Website": entry.website,
             "Digest": entry.digest,
-            "Tried": f"{TRIAL_DESCRIPTIONS[entry.status]} {entry.trial}".strip(),
             "Problem": details.problem,
             "Images": ", ".join(f"{service}={image}" for service, image in details.images.items()),
             "Required": ", ".join(details.required),

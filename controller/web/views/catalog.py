@@ -11,7 +11,6 @@ from starlette.responses import Response
 from controller.model.catalog import (
     DEFAULT_CATALOG,
     PUBLIC_CATALOGS,
-    TRIAL_DESCRIPTIONS,
     TemplateOptions,
     TemplateRequest,
     default_project_name,
@@ -59,7 +58,6 @@ async def show_template(request: PageRequest) -> Response:
         "catalog/template.html",
         details=details,
         catalog=_catalog(request),
-        trial=TRIAL_DESCRIPTIONS[details.entry.status],
         name=default_project_name(details.entry.name),
         teams=await team_choices(request),
     )

@@ -24,7 +24,6 @@ from controller.model.endpoints.catalog import (
 from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, DEPLOY_PROJECT, PLAN_PROJECT, RESOLVE_PROJECT
 from controller.model.endpoints.deletion import DELETE_APP, RESTORE_APP
 from controller.server.changes.catalog import fetch
-from controller.server.changes.catalog.started import STARTED
 from controller.state.store import ControllerStore
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Conflict, Forbidden
@@ -72,12 +71,11 @@ async def test_search_and_show_trust_nothing_in_a_catalog(
     flynn: AsyncFlynnRunner, host: ComposeHost, served_catalog: ServedCatalog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = served_catalog.publish_coolify("notes", NOTES, "Take\x1b\nnotes")
-    assert rows((await flynn("catalog", "search", "TAKE", "--catalog", url)).out)[1:] == ["notes|untried|Take notes"]
+    assert rows((await flynn("catalog", "search", "TAKE", "--catalog", url)).out)[1:] == ["notes|Take notes"]
     assert "did you mean notes?" in (await flynn("catalog", "show", "nots", "--catalog", url, code=66)).err
     assert len(host.starts) == 1
-    monkeypatch.setitem(STARTED, fetch.fetch_index(url).entries["notes"].digest, "With its own image.")
     shown = (await flynn("catalog", "show", "notes", "--catalog", url)).out
-    assert all(text in shown for text in ("app=notes:1", "OWNER", "used it over HTTP. With its own image."))
+    assert all(text in shown for text in ("app=notes:1", "OWNER"))
 
     monkeypatch.setattr(fetch, "INDEX_MAX_BYTES", 1024)
     (served_catalog.directory / "large.json").write_text(" " * 1025)

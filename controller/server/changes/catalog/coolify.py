@@ -37,7 +37,7 @@ _GENERATORS: dict[str, tuple[Callable[[int], str], int]] = {
     "HEX": (values.random_hex, 32),
 }
 _TOKEN_ROLES = {"SUPABASEANON": "anon", "SUPABASESERVICE": "service_role"}
-_HEX_KEY_USE = re.compile(r'(?:ENCRYPTION_KEY|CREDS_KEY|CREDS_IV)": "\$\{?(SERVICE_PASSWORD_\w+)')
+_HEX_KEY_USE = re.compile(r'ENCRYPTION_KEY": "\$\{?(SERVICE_PASSWORD_\w+)')
 """Many apps decode such a key as hexadecimal. The others accept any text of the same length."""
 _IMAGE_URLS = {
     "minio": {"MINIO_SERVER_URL": 9000, "MINIO_BROWSER_REDIRECT_URL": 9001},

@@ -15,7 +15,7 @@ from controller.server.changes.compose.types import Remarks
 _URL_HOST = re.compile(
     r"\b(?:https?|wss?|amqp|mongodb|mysql|postgres\w*|redis)://(?:[^\s/]*@)?([\w-]+)(?::\d+)?(?:/|$)"
 )
-_BROWSER_VARIABLE = re.compile(r"(NEXT_PUBLIC|NUXT_PUBLIC|REACT_APP|VITE|VUE_APP|SHLINK_SERVER)_\w+")
+_BROWSER_VARIABLE = re.compile(r"(NEXT_PUBLIC|NUXT_PUBLIC|REACT_APP|VITE|VUE_APP)_\w+")
 _ACCESS_VARIABLE = re.compile(
     r"(?i)(.*_)?(ADMIN|AUTH|INSTANCE|JWT|ROOT|SESSION)_(\w+_)?(PASS|PASSWORD|SECRET|TOKEN)|API_KEYS"
 )
@@ -29,17 +29,14 @@ _LOOPBACK_URL = re.compile(r"http://(?:localhost|127\.0\.0\.1):(\d+)(/.*)?")
 _RELATIVE_DATA_PATH = re.compile(r".*(CONFIG|DATA|DATABASE|DB|STORAGE|UPLOADS?)_(DIR|PATH)=[\w.]+/.*")
 _DATA_DIRECTORIES = {"postgres|pgvector/pgvector": "/var/lib/postgresql", "mysql|mariadb": "/var/lib/mysql"}
 _POSTGRES_18 = re.compile(r"(docker\.io/)?(library/)?postgres(:(latest|alpine|1[89]\b.*))?")
-_STEAM_IMAGE = re.compile("steamcmd|enshrouded|palworld|satisfactory|valheim|zomboid|vrising")
 _OPEN_SETTINGS = (
     r"(?i)(?!.*(SMTP|MAIL|LDAP|OIDC))((.*[_.])?"
     r"((ENABLE|REQUIRE|USE)_?(AUTH|LOGIN|SECURITY)|(AUTH|AUTHENTICATION|SECURITY)([_.](ENABLED|MODE|POLICY|TYPE))?"
-    r"|RANDOM_?PASSWORD|CONFIG_SERVER_MODE)=(false|0|no|off|none|disabled)"
+    r"|RANDOM_?PASSWORD)=(false|0|no|off|none|disabled)"
     r"|(.*_)?(ALLOW_(ANONYMOUS|UNAUTHENTICATED)|AUTO_LOGIN|(DISABLE|NO)_AUTH)=(true|1|yes))"
 )
 _DOUBTFUL_SETTINGS = {
     _OPEN_SETTINGS: "may leave it without a login, or with a known password",
-    r"CREATE_SUPERUSER=\w+:.*": "may need an email address as the user's name",
-    r"CALENDSO_ENCRYPTION_KEY=.{33,}": "may need to have 32 characters",
     r"((APP|DJANGO|FLASK)_)?DEBUG=(?i:true|1)": "may show its settings to visitors",
     r"(?!.*INTERNAL)(.*(ORIGINS?|DOMAIN|(APP|AUTH|BASE|PUBLIC|ROOT|SITE)_?URL)|URL|HOST)=(https?://)?localhost\b.*": (
         "names localhost, but may need the public address"
@@ -100,20 +97,12 @@ def _doubtful_settings(document: TemplateDocument, name: str) -> Iterator[str]:
     service, env = document.services[name], document.env(name)
     if examples := [key for key in env if _EXAMPLE_SETTING.fullmatch(f"{key}={env[key]}")]:
         yield f"it has only an example for {', '.join(examples)}; if the app needs it, use --set or --override"
-    if _STEAM_IMAGE.search(service["image"]):
-        yield "it probably cannot download its game, because SteamCMD is a 32-bit program that gets no network here"
     if not _is_public(service):
         return
     if any(port["target"] == 25 for port in service.get("ports", ())):
         yield "all mail on port 25 comes from the router's address, so SPF fails, and trusting it makes an open relay"
-    files = {mount["target"]: document.files.get(mount.get("source", "")) for mount in service.get("volumes", ())}
-    has_login = any(files.get(env[key], env[key]) for key in env if re.search("UI_AUTH|MH_AUTH|WEB_PASS", key))
-    if re.search("mail(pit|hog|catcher|dev)", service["image"]) and not has_login:
-        yield "every visitor can read its mail, including password resets; `flynn route update` can protect it"
     if {"-dev", "start-dev"} & set(service.get("command") or ()):
         yield "it runs in development mode, which may keep data only in memory; --override can change its command"
-    if service["image"].startswith("emqx/") and not any(re.fullmatch("EMQX_(NODE__?NAME|HOST)", key) for key in env):
-        yield "it stores its data under its address, which a restart changes; set EMQX_NODE__NAME with --override"
     for pattern, problem in _DOUBTFUL_SETTINGS.items():
         for key in (key for key in env if re.fullmatch(pattern, f"{key}={env[key]}")):
             yield f"{key} {problem}; --set or --override changes it"

@@ -7,8 +7,6 @@ from collections.abc import Collection
 from msgspec.structs import asdict, replace
 
 from controller.model.catalog import (
-    TRIAL_DESCRIPTIONS,
-    CatalogEntry,
     InstalledTemplate,
     TemplateOptions,
     TemplateRequest,
@@ -16,7 +14,6 @@ from controller.model.catalog import (
 )
 from controller.model.compose import ComposeRequest, TemplateResolution
 from controller.server.changes.catalog.service import TemplateCatalogs
-from controller.server.changes.catalog.tried import with_status
 from controller.server.changes.catalog.types import RenderedTemplate
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.limits import check_maxima
@@ -83,17 +80,16 @@ def build_resolution(
         unprivileged_services=new.options.unprivileged_services,
     )
     check_maxima(request)
-    [entry] = with_status(new.catalog, [CatalogEntry(name=template.name, digest=template.digest)])
     version = template.digest[:12]
     if old:
         version += ", as installed" if old.template == template else f", replacing {old.template.digest[:12]}"
     origin = new.catalog if is_fetched else "the project's own copy, which its deployers can change"
-    details = [TRIAL_DESCRIPTIONS[entry.status], entry.trial]
+    summary = [f"Template {template.name} ({version}) from {origin}"]
     if old and (kept := sorted(_option_labels(old.options) & _option_labels(new.options))):
-        details.append(f"The project's deployers stored these options, which --unset removes: {', '.join(kept)}")
+        summary.append(f"The project's deployers stored these options, which --unset removes: {', '.join(kept)}")
     return TemplateResolution(
         request=request,
-        summary=(f"Template {template.name} ({version}) from {origin}", " ".join(filter(None, details))),
+        summary=tuple(summary),
         urls=rendered.urls,
         notes=rendered.notes,
         missing=rendered.missing,

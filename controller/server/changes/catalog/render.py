@@ -35,10 +35,8 @@ from hostd.types import MIB, Resources
 _SHAPE_ERRORS = (yaml.YAMLError, ValueError, TypeError, KeyError, AttributeError, RecursionError)
 _COPY_HINT = "correct a copy from `flynn catalog show --source`, and install it from your own catalog"
 _INSTRUCTION = re.compile(r'(?im)^[ \t]*"?#.* (run|must|need to|after|before|important|manually)\b')
-_NEVER_HTTP_PORTS = frozenset({1883, 3306, 5432, 5672, 6379, 8883, 25565, 27017, 47335})
+_NEVER_HTTP_PORTS = frozenset({1883, 3306, 5432, 5672, 6379, 8883, 25565, 27017})
 """The ports of MQTT, AMQP, Minecraft and databases. Templates give them URLs, which would fail the deploy."""
-_UNPRIVILEGED_SETTINGS = {"pgadmin4": ("PGADMIN_LISTEN_PORT", "80"), "upsnap": ("UPSNAP_PING_PRIVILEGED", "false")}
-"""By image, the variable that makes it work without file capabilities and raw sockets. pgAdmin would move to 8080."""
 
 
 def render_template(order: RenderOrder) -> RenderedTemplate:
@@ -194,10 +192,6 @@ def _adapt_service(document: TemplateDocument, name: str, converted: ConvertedTe
     service = document.services[name]
     if service.pop("build", None):
         remarks.note(name, "build is ignored, and the image is pulled")
-    for image, (key, value) in _UNPRIVILEGED_SETTINGS.items():
-        if re.search(rf"/{image}\b", service["image"]) and document.env(name).get(key, "true") == "true":
-            service.setdefault("environment", {})[key] = value
-            remarks.note(name, f"gets {key}={value}, because jobs have fewer privileges than in Docker")
     labels = service.setdefault("labels", {})
     labels.pop(ROUTES_LABEL, None)  # It could name any domain.
     labels.pop(PUBLIC_DATABASE_LABEL, None)

@@ -8,7 +8,6 @@ import difflib
 from msgspec.structs import replace
 
 from controller.model.catalog import AppTemplate, CatalogEntry, TemplateDetails, default_project_name
-from controller.server.changes.catalog.tried import with_status
 from controller.server.changes.catalog.types import (
     BlueprintOrder,
     CatalogIndex,
@@ -35,7 +34,7 @@ class TemplateCatalogs:
         self._cache: dict[str, tuple[CatalogIndex, asyncio.TimerHandle]] = {}
 
     async def search(self, caller: str, url: str, text: str) -> list[CatalogEntry]:
-        """Return the entries that contain every word. Matches in the name come first, and then started templates."""
+        """Return the entries that contain every word. Matches in the name come first."""
         words = text[:200].lower().split()
 
         def matches(*texts: str) -> bool:
@@ -43,8 +42,8 @@ class TemplateCatalogs:
             return all(word in joined for word in words)
 
         entries = (await self._index(caller, url)).entries.values()
-        found = with_status(url, (item for item in entries if matches(item.name, item.description, *item.tags)))
-        return sorted(found, key=lambda item: (not matches(item.name), item.status != "started", item.name.lower()))
+        found = (item for item in entries if matches(item.name, item.description, *item.tags))
+        return sorted(found, key=lambda item: (not matches(item.name), item.name.lower()))
 
     async def template(self, caller: str, url: str, name: str) -> tuple[CatalogEntry, AppTemplate]:
         """Return a template with its entry."""
@@ -63,7 +62,7 @@ class TemplateCatalogs:
             index.templates[template.digest] = template
             for oldest in list(index.templates)[:-CACHED_BLUEPRINTS_MAX]:
                 del index.templates[oldest]
-        [entry] = with_status(url, [replace(entry, digest=template.digest)])
+        entry = replace(entry, digest=template.digest)
         return entry, replace(template, name=name)  # Two names can have the same content.
 
     async def details(self, caller: str, url: str, name: str) -> TemplateDetails:

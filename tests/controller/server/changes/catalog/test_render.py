@@ -339,15 +339,12 @@ def test_dokploy_settings_without_an_effect_are_named_or_refused() -> None:
         ("PUBLIC_PORT=443", "ENABLE_AUTH=0", "without a login"),
         ("PUBLIC_PORT=443", "DEBUG=1", "show its settings"),
         ("expose: [80]", "command: server -dev", "development mode"),
-        ("image: app", "image: emqx/emqx", "under its address"),
         ("PUBLIC_PORT=443", "'BACKEND=http://localhost:3000'", "names port 3000 of the job itself"),
         ("PUBLIC_PORT=443", "DATA_DIR=app/data", "relative path"),
         ("postgresql/data", "postgres/data", "mounts nothing at"),
         ("PUBLIC_PORT=443", "SMTP_HOST=smtp.example.com", "only an example"),
         ("image: api", "image: api, environment: [SERVICE_URL_API_81]", "API leads to port 80"),
-        ("image: app", "image: mailpit", "read its mail"),
         ("ADMIN_PASS=x", "API_KEYS=", "without a value for API_KEYS"),
-        ("image: app", "image: me/palworld-server", "SteamCMD"),
         ("expose: [80]", "ports: ['25:25']", "open relay"),
         ("image: api", "image: api, environment: [A=$SERVICE_FQDN_APP, PROTOCOL=http]", "it has PROTOCOL=http"),
         ("/files", "/files:ro", "nothing fills it"),
@@ -456,34 +453,10 @@ def test_health_check_gates_the_deploy_only_if_something_relies_on_it() -> None:
         assert text in "\n".join(rendered.notes)
 
 
-def test_image_that_needs_a_capability_gets_its_unprivileged_setting() -> None:
-    compose = """
-        services:
-          a: {image: dpage/pgadmin4}
-          b: {image: 'dpage/pgadmin4:9', environment: [PGADMIN_LISTEN_PORT=81]}
-          c: {image: me/upsnap, environment: [UPSNAP_PING_PRIVILEGED=true]}
-        """
-    rendered, services = render(compose)
-    assert [value for service in services.values() for value in service.env.values()] == ["80", "81", "false"]
-    assert "sudo, setuid programs" in "".join(rendered.notes)
-
-
 def test_password_that_only_clients_receive_gets_a_warning() -> None:
     client = "{image: app, environment: [CLICKHOUSE_PASSWORD=fixed]}"
     rendered, _ = render(f"services: {{web: {client}, worker: {client}, events: {{image: events}}}}")
     assert "receives the new CLICKHOUSE_PASSWORD" in "".join(rendered.notes)
-
-
-@pytest.mark.parametrize(("logins", "is_open"), [("", True), ("me:hash", False)])
-def test_mail_catcher_is_open_unless_its_ui_has_a_login(logins: str, *, is_open: bool) -> None:
-    compose = f"""
-        services:
-          mail:
-            image: mailpit
-            environment: [SERVICE_URL_MAIL_80, MP_SMTP_AUTH_ACCEPT_ANY=1, MP_UI_AUTH_FILE=/logins]
-            volumes: [{{source: ./logins, target: /logins, content: '{logins}'}}]
-        """
-    assert ("read its mail" in "".join(render(compose)[0].notes)) == is_open
 
 
 def test_plan_lists_empty_values_and_how_to_publish_a_port() -> None:

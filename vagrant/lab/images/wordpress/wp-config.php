@@ -1,9 +1,0 @@
-<?php
-foreach (['DB_HOST', 'DB_NAME', 'DB_USER', 'DB_PASSWORD'] as $name) {
-    define($name, getenv("WORDPRESS_$name"));
-}
-if (($_SERVER['HTTP_X_FORWARDED_PROTO'] ?? '') === 'https') {
-    $_SERVER['HTTPS'] = 'on';
-}
-$table_prefix = 'wp_';
-require_once ABSPATH . 'wp-settings.php';
