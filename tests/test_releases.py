@@ -62,6 +62,7 @@ def test_appliance_programs_exist_in_this_code_and_in_release_1_0_0(tmp_path: Pa
         return set(re.findall(r'"python3", "-m", "(controller\.[\w.]+)"', source))
 
     assert len(programs(tmp_path)) == 5
-    assert programs(ROOT) == programs(tmp_path)
+    gated = {"controller.appliances.volume_copy"}  # A mask needs the cluster version of release 1.1.
+    assert programs(ROOT) == programs(tmp_path) | gated
     for name in programs(ROOT):
         assert 'if __name__ == "__main__":' in inspect.getsource(importlib.import_module(name))

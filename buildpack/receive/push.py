@@ -394,7 +394,7 @@ class HookServer:
     ) -> None:
         """Delete the review apps of deleted branches, and report those whose branch was pushed but not deployed."""
         for app in await self._controller.send(LIST_REVIEW_APPS(parent.id)):
-            branch = app.fork.branch if app.fork else ""
+            branch = app.branch
             if pushed_branches.get(branch) == _ZERO_ID:
                 await self._controller.send(DELETE_APP(app.id, query={"volumes": "1"}))
                 await report(f"=====> Deleted review app {app.name}")
@@ -414,9 +414,10 @@ class HookServer:
         if REBUILD_OPTION not in request.options and await self._is_built(push, app, target.commit, quarantine):
             return None
         is_cached = REBUILD_OPTION not in request.options and await self._builder.is_cached(app)
+        is_copy = bool(app.fork)
         async with (
             self._bundles.lock(GitLock.BUILD, app.id, f"the build of {push.description}", report),
-            self.build_slots.slot(push.pusher.key.sha256, report_position, is_cached=is_cached),
+            self.build_slots.slot(push.pusher.key.sha256, report_position, is_cached=is_cached, is_copy=is_copy),
         ):
             push.deadline.reschedule(asyncio.get_running_loop().time() + PUSH_TIMEOUT_S)
             source = BuildSource(

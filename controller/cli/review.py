@@ -33,7 +33,7 @@ def list_review_apps(session: Session, is_json: bool) -> None:
     rows = []
     for app in apps:
         url = next((url.url for url in get_urls(session.for_app(app.id))), "")
-        rows.append((app.fork.branch if app.fork else "", app.name, url, output.format_age(app.updated_at)))
+        rows.append((app.branch, app.name, url, output.format_age(app.updated_at)))
     output.print_table(("BRANCH", "APP", "URL", "UPDATED"), rows)
     if REVIEW_TEMPLATE_META_KEY not in session.send(GET_APP(session.app)).meta:
         output.print_notice("Review apps are disabled. To enable them, run: flynn review enable")

@@ -61,7 +61,7 @@ class ForkCleaner:
         if fork.expires_in_s <= 0 or (not app.fork.is_ready and await self._is_abandoned(fork_id, fork)):
             await self._delete(fork_id)
             return None
-        if not (app.fork.is_ready and app.fork.kind is ForkKind.STANDALONE):
+        if not (app.fork.is_ready and app.fork_kind is ForkKind.STANDALONE):
             return None
         now_s, step_s = clock.monotonic_s(), countdown_step_s(fork.expires_in_s)
         seen, due_s = self._steps.get(fork_id, (None, 0.0))

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from controller.model.errors import AppProtected
-from controller.model.forks import ForkAllowance, ForkKind, ForkSettings
+from controller.model.forks import ForkAllowance, ForkKind, ForkOrigin, ForkSettings
 from controller.model.names import is_web
 from controller.model.releases import PROCESS_TYPES_MAX, ProcessType
 from discovery.wire.limits import LineStr, Metadata, NameList, NameStr, max_entries, max_items
@@ -102,25 +102,34 @@ class App(msgspec.Struct, frozen=True, kw_only=True):
     updated_at: float = 0
 
     def __post_init__(self) -> None:
-        if LEGACY_PARENT_META_KEY in self.meta and not self.parent_id:
+        if LEGACY_PARENT_META_KEY in self.meta and not self.origin:
             msgspec.structs.force_setattr(self, "fork", _converted_fork(self))
 
     @property
+    def origin(self) -> ForkOrigin | None:
+        """What the app copies, if it belongs to a fork."""
+        return (self.fork and self.fork.origin) or None
+
+    @property
     def parent_id(self) -> str:
-        """The ID of the app that this one copies, or an empty string."""
-        return self.fork.parent_id if self.fork else ""
+        return self.origin.parent_id if self.origin else ""
 
     @property
     def fork_kind(self) -> ForkKind | None:
-        return self.fork.kind if self.fork else None
+        return self.origin.kind if self.origin else None
+
+    @property
+    def branch(self) -> str:
+        return self.origin.branch if self.origin else ""
 
 
 def _converted_fork(app: App) -> ForkSettings:
     """Return the settings of a fork or a review app that release 1.0.0 has stored. Only one with data had any."""
-    fork = app.fork or ForkSettings(id=app.id, allowed=tuple(map(str, ForkAllowance)), is_ready=True, is_empty=True)
     branch = app.meta.get(LEGACY_BRANCH_META_KEY, "")
     kind = ForkKind.REVIEW if branch or not app.fork else ForkKind.STANDALONE
-    return msgspec.structs.replace(fork, parent_id=app.meta[LEGACY_PARENT_META_KEY], kind=kind, branch=branch)
+    origin = ForkOrigin(parent_id=app.meta[LEGACY_PARENT_META_KEY], kind=kind, branch=branch, is_empty=not app.fork)
+    fork = app.fork or ForkSettings(id=app.id, allowed=tuple(map(str, ForkAllowance)), is_ready=True)
+    return msgspec.structs.replace(fork, origin=origin)
 
 
 AppState = Literal["new", "deploying", "up", "degraded", "down", "stopped", "asleep", "maintenance"]

@@ -46,6 +46,21 @@ class ForkKind(StrEnum):
     """A mask runs in it, and a standalone fork is then built from the result. It is deleted when its change ends."""
 
 
+class ForkOrigin(msgspec.Struct, frozen=True, kw_only=True):
+    """What an app of a fork copies, and why.
+
+    Attributes:
+        parent_id: The app that it copies.
+        branch: The branch of a review app.
+        is_empty: Whether it is a review app that gets none of its parent's data.
+    """
+
+    parent_id: str
+    kind: ForkKind
+    branch: str = ""
+    is_empty: bool = False
+
+
 class ForkSettings(msgspec.Struct, frozen=True, kw_only=True):
     """What makes an app a fork.
 
@@ -53,18 +68,13 @@ class ForkSettings(msgspec.Struct, frozen=True, kw_only=True):
         id: The ID of the fork's first app. The apps of a forked compose project share it, and form one network.
         allowed: Values of `ForkAllowance`. They are strings, so that an older controller can read a newer one.
         is_ready: Whether its creation has finished.
-        parent_id: The app that this one copies.
-        branch: The branch of a review app.
-        is_empty: Whether it is a review app that gets none of its parent's data.
+        origin: Release 1.0.0 does not store it. `App` then derives it from its metadata.
     """
 
     id: str
     allowed: tuple[str, ...] = ()
     is_ready: bool = False
-    parent_id: str = ""
-    kind: ForkKind = ForkKind.STANDALONE
-    branch: str = ""
-    is_empty: bool = False
+    origin: ForkOrigin | msgspec.UnsetType = msgspec.UNSET
 
 
 AllowanceList = Annotated[tuple[ForkAllowance, ...], max_items(16)]
@@ -154,5 +164,5 @@ class ForkInfo(msgspec.Struct, frozen=True, kw_only=True):
     expires_in_s: float | None = None
     target_at: float = 0
     is_masked: bool = False
-    unmasked: tuple[str, ...] = ()
+    unmasked: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     password: str = ""

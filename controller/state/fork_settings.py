@@ -19,7 +19,7 @@ from controller.model.apps import (
     App,
     Link,
 )
-from controller.model.forks import FORK_USERNAME, ForkSettings
+from controller.model.forks import FORK_USERNAME, ForkOrigin, ForkSettings
 from controller.model.grants import shared_names
 from controller.model.names import APP_NAME_LENGTH_MAX, parse_app_name, service_name
 from controller.model.releases import (
@@ -104,19 +104,22 @@ def _describes_the_fork(value: str) -> bool:
     return bool(RESOURCE_REFERENCE.fullmatch(value) or (own_reference and own_reference[1] in OWN_KEYS))
 
 
-def copied_apps(originals: Sequence[App], ids: Sequence[str], name: str, fork: ForkSettings, now_s: float) -> list[App]:
-    """Return the copies of the originals. The first is named `name`, and the others after their services."""
+def copied_apps(originals: Sequence[App], ids: Sequence[str], name: str, origin: ForkOrigin, now_s: float) -> list[App]:
+    """Return the copies of the originals. The first is named `name`, and the others after their services.
+
+    Each gets `origin` with its own parent.
+    """
     names = {app.name: _sibling_name(name, app) for app in originals} | {originals[0].name: parse_app_name(name)}
     return [
         App(
             id=id,
             name=names[app.name],
-            meta=_copied_meta(app, name, fork.branch),
+            meta=_copied_meta(app, name, origin.branch),
             deploy_timeout_s=app.deploy_timeout_s,
             links=tuple(_copied_link(link, names[app.name], names) for link in app.links or ()) or UNSET,
             team_id=app.team_id,
             networks=app.networks,  # A network's name has another meaning in each fork.
-            fork=replace(fork, parent_id=app.id),
+            fork=ForkSettings(id=ids[0], origin=replace(origin, parent_id=app.id)),
             grants=(),
             created_at=now_s,
             updated_at=now_s,

@@ -29,8 +29,9 @@ from controller.model.apps import (
     is_worker,
 )
 from controller.model.errors import AppNotFound, BudgetExceeded, NoRelease, ScheduleExists
-from controller.model.forks import FORKS_MAX, ForkAllowance, ForkKind, ForkSettings, NewFork, StoredFork
+from controller.model.forks import FORKS_MAX, ForkAllowance, ForkKind, ForkOrigin, ForkSettings, NewFork, StoredFork
 from controller.model.formations import DEFAULT_SLEEP_AFTER_S
+from controller.model.generated_secrets import generated_variables
 from controller.model.grants import GrantKind, grant_kind
 from controller.model.names import is_web
 from controller.model.releases import OWN_KEYS, RELEASE_PROCESS, NewRelease, Release, inherited_values, team_references
@@ -141,7 +142,7 @@ class ForkService:
     async def forks_of(self, app_id: str) -> list[str]:
         """Return the IDs of the standalone forks that have a copy of an app."""
         copies = await self.store.forks_of(app_id)
-        return [app.fork.id for app in copies if app.fork and app.fork.kind is ForkKind.STANDALONE]
+        return [app.fork.id for app in copies if app.fork and app.fork_kind is ForkKind.STANDALONE]
 
     def rehearsal_lock(self, app: App) -> asyncio.Lock:
         """Return the leader's lock for the rehearsals of an app or its project, each of which copies all its data."""
@@ -152,7 +153,7 @@ class ForkService:
         """Return the app, followed by the other deployed apps of its project. Raises if it cannot be forked."""
         check_changeable(app)
         if app.fork:
-            kind = "a review app" if app.fork.kind is ForkKind.REVIEW else "a fork"
+            kind = "a review app" if app.fork_kind is ForkKind.REVIEW else "a fork"
             raise Conflict(f"{app.name} is {kind}, which cannot be forked", hint="fork the app that it copies")
         if not await self.store.is_deployed(app):
             raise NoRelease(f"{app.name} has no release to fork", hint="deploy it first")
@@ -172,7 +173,8 @@ class ForkService:
     ) -> list[AppCopy]:
         """Return what a fork consists of. `new_id` returns the ID for an original's copy. Changes nothing."""
         inventory, ids, copies = await self.resources.inventory.read(), [new_id(app.id) for app in originals], []
-        apps = fork_settings.copied_apps(originals, ids, new.name, ForkSettings(id=ids[0], kind=kind), clock.now_s())
+        origin = ForkOrigin(parent_id=originals[0].id, kind=kind)
+        apps = fork_settings.copied_apps(originals, ids, new.name, origin, clock.now_s())
         sources = [await self._source_release(original, new) for original in originals]
         names = {name for source in sources for name, _ in fork_settings.settings_of(source)}
         for original, app, source in zip(originals, apps, sources, strict=True):
@@ -210,7 +212,9 @@ class ForkService:
             kept_values = (value for name, value in fork_settings.settings_of(source) if name in kept)
             names &= {name for value in kept_values for name in fork_settings.shared_names_in(value)}
         passes_all = not new.mask or kind is ForkKind.MASK
-        return Selection(passes_all=passes_all, values=new.values, kept=kept, omitted=omitted, shared_names=names)
+        renewed_names = () if passes_all else {*generated_variables(source)} - kept - omitted
+        values = {name: secrets.token_hex(64) for name in renewed_names} | new.values
+        return Selection(passes_all=passes_all, values=values, kept=kept, omitted=omitted, shared_names=names)
 
     async def release_of(self, app: App, original: App, settings: NewRelease, source: Release) -> Release:
         """Return a release of the copy `app`, with the values of `source` that `settings` refer to, and its own URL."""
@@ -303,12 +307,12 @@ class ForkService:
                 return
             if await transaction.exists(tables.TOMBSTONES, app.id):
                 raise fork_deleted()
-            original = await require_app(transaction, fork.parent_id)
+            original = await require_app(transaction, app.parent_id)
             if original.team_id != app.team_id:
                 raise Conflict(f"{original.name} has just moved to another team", hint="try again")
             await check_held(self.store, original, app.grants or ())  # One may have been withdrawn since the plan.
             if app.id == fork.id:
-                if fork.kind is ForkKind.STANDALONE:
+                if app.fork_kind is ForkKind.STANDALONE:
                     await self._check_count(original)
                 await transaction.put(tables.FORKS, fork.id, replace(record, password=secrets.token_urlsafe(18)))
             else:

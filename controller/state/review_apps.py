@@ -27,7 +27,8 @@ from controller.model.apps import (
     check_changeable,
 )
 from controller.model.errors import AppNotFound
-from controller.model.forks import FORK_TTL_MAX_S, ForkAllowance, ForkKind, ForkSettings, StoredFork
+from controller.model.forks import FORK_TTL_MAX_S, ForkAllowance, ForkKind, ForkOrigin, ForkSettings, StoredFork
+from controller.model.generated_secrets import generated_variables
 from controller.model.names import APP_NAME_LENGTH_MAX, service_name
 from controller.model.releases import BUILT_SOURCE_PREFIX, NewRelease, Release
 from controller.state import fork_settings
@@ -61,7 +62,8 @@ def initial_release(app: App, template: Release, *, copy_env: bool) -> NewReleas
         ports = [replace(item, number=0, service=service_name(app.name, type)) for item in process.ports[:1]]
         processes[type] = replace(process, ports=tuple(ports), initial_count=UNSET)
     settings = NewRelease(artifact_ids=(), env=template.env, processes=processes)
-    return fork_settings.copied_release(app, settings, template.app_id, Selection(passes_all=copy_env), {})
+    selection = Selection(passes_all=copy_env, omitted=generated_variables(template))  # Its deploy generates its own.
+    return fork_settings.copied_release(app, settings, template.app_id, selection, {})
 
 
 class ReviewApps:
@@ -91,7 +93,7 @@ class ReviewApps:
 
     async def _ensure(self, parent: App, branch: str) -> App:
         review_apps = await self.list_review_apps(parent)
-        app = next((review for review in review_apps if review.fork and review.fork.branch == branch), None)
+        app = next((review for review in review_apps if review.branch == branch), None)
         if app is not None and app.release_id:
             return app
         if app is None and len(review_apps) >= REVIEW_APPS_MAX:
@@ -130,14 +132,12 @@ class ReviewApps:
         """It is ready at once, because it runs nothing before its first deploy. With data, it is fully restricted."""
         id, is_empty = new_id(), not parent.meta.get(REVIEW_COPY_META_KEY)
         allowed = tuple(sorted(map(str, ForkAllowance if is_empty else [ForkAllowance.WORKERS])))
-        fork = ForkSettings(
-            id=id, allowed=allowed, is_ready=True, kind=ForkKind.REVIEW, branch=branch, is_empty=is_empty
-        )
+        origin = ForkOrigin(parent_id=parent.id, kind=ForkKind.REVIEW, branch=branch, is_empty=is_empty)
 
         async def named(name: str) -> App:
-            (app,) = fork_settings.copied_apps([parent], [id], name, fork, clock.now_s())
+            (app,) = fork_settings.copied_apps([parent], [id], name, origin, clock.now_s())
             await self._forks().check_names(app, parent)
-            return app
+            return replace(app, fork=ForkSettings(id=id, allowed=allowed, is_ready=True, origin=origin))
 
         preferred_name, fallback_name = candidate_names(parent, branch)
         with suppress(AppNotFound):  # If its record is unreadable, the branch must not get a second app.

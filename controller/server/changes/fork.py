@@ -22,6 +22,7 @@ from controller.model.auth import Team
 from controller.model.envfile import check_value
 from controller.model.errors import ChangeFailed
 from controller.model.forks import ForkKind, ForkRequest, NewFork, StoredFork
+from controller.model.generated_secrets import SECRET_KEY_VARIABLE, may_hold_secret_key
 from controller.model.permissions import Permission
 from controller.model.releases import HIDDEN_VALUE, OWN_KEYS, TEAM_REFERENCE
 from controller.model.resources import format_time
@@ -39,6 +40,7 @@ from discovery.wire.errors import Conflict, Forbidden, Invalid, ServiceError
 from hostd import cluster_version
 
 _CREATED_KEY, _MASKED_KEY = "fork", "fork is masked"
+_KEY_NOTICE = f"its files may contain the {SECRET_KEY_VARIABLE} of production"
 _POLL_INTERVAL_S = 0.25
 
 
@@ -95,6 +97,10 @@ async def _check(api: CallerApi, plan: _ForkPlan, new: NewFork) -> None:
         if not await api.can(Permission.SECRET_READ, team):
             hint = f"this needs a role with access to secrets on the whole {'team' if team else 'cluster'}; use --set"
             raise Forbidden(f"you may not grant the shared variable {names[0]} to a fork", hint=hint)
+    for copy in plan.copies if new.mask else ():
+        if await _may_hold_key(forks, copy):
+            message = f"v{copy.source.number} of {copy.original.name} was built by an older version, and {_KEY_NOTICE}"
+            raise Conflict(message, hint=f"build {copy.original.name} again with `git push -o rebuild`, and fork that")
     await forks.jobs.wait_for_hosts()
     for copy in plan.copies if new.is_from_backup else ():
         for name in copy.copied_volumes:
@@ -104,6 +110,10 @@ async def _check(api: CallerApi, plan: _ForkPlan, new: NewFork) -> None:
         await cluster_version.require(forks.store.raw, cluster_version.RELEASE_1_1, "a mask")
         mask.mask_volumes(first.release)
         await forks.check([plan.private], new, forecast)
+
+
+async def _may_hold_key(forks: ForkService, copy: AppCopy) -> bool:
+    return any(map(may_hold_secret_key, await forks.store.artifacts(copy.source.artifact_ids[-1:])))
 
 
 def _check_items(plan: _ForkPlan, new: NewFork) -> None:
@@ -211,6 +221,8 @@ async def _describe(run: ChangeRun, forks: ForkService, copies: Sequence[AppCopy
         if copy.app.fork_kind is ForkKind.STANDALONE:
             for line in _selection_lines(copy):
                 run.print(f"  {line}")
+            if await _may_hold_key(forks, copy):
+                run.print(f"  An older version has built the code, and {_KEY_NOTICE}", is_notice=True)
         for description, texts in leftovers.items():
             if names := fork_settings.settings_containing(copy.release, texts):
                 run.print(f"  These settings still contain {description}: {', '.join(names)}", is_notice=True)

@@ -26,7 +26,7 @@ async def ensure_review_resources(service: ResourceService, store: ControllerSto
     """
     inventory = await service.inventory.read()
     originals = {name: item for name, item in sorted(inventory.resources.items()) if parent.id in item.attachments}
-    source_name = parent.meta.get(REVIEW_COPY_META_KEY, "") if app.fork and not app.fork.is_empty else ""
+    source_name = parent.meta.get(REVIEW_COPY_META_KEY, "") if app.origin and not app.origin.is_empty else ""
     env = (await store.release(app.id, app.release_id)).env if originals and app.release_id else {}
     wanted_names = {source_name, *(item.name for item in records.used_by(inventory, parent.id))}
     for name, original in originals.items():
@@ -35,7 +35,7 @@ async def ensure_review_resources(service: ResourceService, store: ControllerSto
         variable = original.attachments[parent.id]
         existing = records.attached_as(inventory, app.id, variable)
         if existing and existing.copy_error and existing.review_app_id == app.id:
-            if app.fork and app.fork.is_empty:
+            if app.origin and app.origin.is_empty:
                 hint = "delete the branch on the server, and push it again"
                 raise Conflict(f"the copy {existing.name} has failed, and {app.name} has no password", hint=hint)
             await service.detach(app, existing.name)

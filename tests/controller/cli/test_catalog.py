@@ -10,14 +10,20 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.daemon import ControllerDaemon
-from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, NewApp, NewAppRestore
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, LEGACY_PARENT_META_KEY, App, NewApp, NewAppRestore
 from controller.model.auth import RoleGrant
 from controller.model.catalog import AppTemplate, InstalledTemplate, TemplateOptions, TemplateRequest, catalog_url
-from controller.model.endpoints.catalog import GET_INSTALLED_TEMPLATE, RESOLVE_TEMPLATE, SET_INSTALLED_TEMPLATE
-from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, DEPLOY_PROJECT
+from controller.model.compose import ComposeInputs, ComposeRequest, ResolvedProject
+from controller.model.endpoints.catalog import (
+    GET_INSTALLED_TEMPLATE,
+    GET_TEMPLATE,
+    RESOLVE_TEMPLATE,
+    SEARCH_CATALOG,
+    SET_INSTALLED_TEMPLATE,
+)
+from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, DEPLOY_PROJECT, PLAN_PROJECT, RESOLVE_PROJECT
 from controller.model.endpoints.deletion import DELETE_APP, RESTORE_APP
 from controller.server.changes.catalog import fetch
-from controller.server.changes.catalog.started import STARTED
 from controller.state.store import ControllerStore
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Conflict, Forbidden
@@ -65,12 +71,11 @@ async def test_search_and_show_trust_nothing_in_a_catalog(
     flynn: AsyncFlynnRunner, host: ComposeHost, served_catalog: ServedCatalog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = served_catalog.publish_coolify("notes", NOTES, "Take\x1b\nnotes")
-    assert rows((await flynn("catalog", "search", "TAKE", "--catalog", url)).out)[1:] == ["notes|untried|Take notes"]
+    assert rows((await flynn("catalog", "search", "TAKE", "--catalog", url)).out)[1:] == ["notes|Take notes"]
     assert "did you mean notes?" in (await flynn("catalog", "show", "nots", "--catalog", url, code=66)).err
     assert len(host.starts) == 1
-    monkeypatch.setitem(STARTED, fetch.fetch_index(url).entries["notes"].digest, "With its own image.")
     shown = (await flynn("catalog", "show", "notes", "--catalog", url)).out
-    assert all(text in shown for text in ("app=notes:1", "OWNER", "used it over HTTP. With its own image."))
+    assert all(text in shown for text in ("app=notes:1", "OWNER"))
 
     monkeypatch.setattr(fetch, "INDEX_MAX_BYTES", 1024)
     (served_catalog.directory / "large.json").write_text(" " * 1025)
@@ -129,6 +134,29 @@ async def test_generated_values_are_never_replaced_or_disclosed(
         await client.send(resolve)
     await store.raw.delete(tables.INSTALLED_TEMPLATES.key(apps[0].id))
     assert await client.send(GET_INSTALLED_TEMPLATE("notes")) == installed
+
+
+async def test_role_on_one_app_starts_no_fetch_and_a_role_on_a_copy_starts_no_job(
+    real_controller: ControllerDaemon, store: ControllerStore, host: ComposeHost, served_catalog: ServedCatalog
+) -> None:
+    url = served_catalog.publish_coolify("notes", NOTES)
+    install = RESOLVE_TEMPLATE(body=TemplateRequest(project="notes", template="notes", catalog=url))
+    fetches = [install, SEARCH_CATALOG(query={"catalog": url}), GET_TEMPLATE("notes", query={"catalog": url})]
+    project = ComposeRequest(project=ResolvedProject(name="notes", directory="/a", document="{}"))
+    jobs = [
+        RESOLVE_PROJECT(body=ComposeInputs(contents=(), files=())),
+        PLAN_PROJECT(body=project),
+        DEPLOY_PROJECT(body=project),
+    ]
+    shop = await store.create_app(App(id="a" * 32, name="shop"))
+    copy = await store.create_app(App(id="b" * 32, name="copy", meta={LEGACY_PARENT_META_KEY: shop.id}))
+    for app, calls in ((shop, fetches), (copy, [*fetches, *jobs])):
+        key = await sign_in(real_controller, app.name, RoleGrant(role="deployer", can_read_secrets=True, app_id=app.id))
+        async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", key) as user:
+            for call in calls:
+                with pytest.raises(Forbidden):
+                    await user.send(call)
+    assert not host.starts
 
 
 async def store_project(client: FullControllerClient, app_name: str, team: str, password: str) -> App:

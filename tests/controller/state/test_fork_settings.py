@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, App
-from controller.model.forks import ForkSettings
+from controller.model.forks import ForkKind, ForkOrigin
 from controller.model.names import parse_app_name
 from controller.model.releases import ProcessType, Release
 from controller.state.fork_settings import (
@@ -20,6 +20,7 @@ from hostd.types import Port
 from router.types import BasicAuthUser, Route
 
 COPY = App(id="2", name="copy")
+ORIGIN = ForkOrigin(parent_id="0", kind=ForkKind.STANDALONE)
 RELEASE = Release(app_id="1", number=1, artifact_ids=("a",), outcome="served")
 
 
@@ -27,15 +28,7 @@ def test_services_with_long_or_similar_names_get_distinct_valid_apps() -> None:
     metas = [{COMPOSE_PROJECT_META_KEY: "p", COMPOSE_SERVICE_META_KEY: name} for name in ("web", "a_b", "a-b", "a.B")]
     originals = [App(id=str(index), name=f"app{index}", meta=meta) for index, meta in enumerate(metas)]
     for name in ("copy", "c" * 40):
-        assert (
-            len(
-                {
-                    parse_app_name(app.name)
-                    for app in copied_apps(originals, list("abcd"), name, ForkSettings(id="a"), 0)
-                }
-            )
-            == 4
-        )
+        assert len({parse_app_name(app.name) for app in copied_apps(originals, list("abcd"), name, ORIGIN, 0)}) == 4
 
 
 def test_fixed_port_becomes_the_target_of_an_own_service() -> None:

@@ -191,6 +191,6 @@ async def test_review_app_is_not_public_because_a_route_of_its_parent_is_unreada
 )
 def test_copy_of_release_1_0_has_a_typed_parent_and_kind(stored: str, kind: ForkKind, is_empty: bool) -> None:
     app = APPS.decode("2", f'{{"id": "2", "name": "copy", {stored}}}'.encode())
-    assert app.fork
-    assert (app.parent_id, app.fork.kind, app.fork.is_empty) == ("1", kind, is_empty)
+    assert app.origin
+    assert (app.parent_id, app.fork_kind, app.origin.is_empty) == ("1", kind, is_empty)
     assert is_allowed_to(app, ForkAllowance.OUTBOUND) == is_empty

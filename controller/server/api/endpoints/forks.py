@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.model.apps import App
@@ -141,9 +142,9 @@ async def _describe(request: ApiRequest[Any], apps: Sequence[App]) -> ForkInfo:
     return replace(
         info,
         created_by=record.created_by,
-        expires_in_s=None if first.fork.kind is ForkKind.REVIEW else record.expires_in_s,
+        expires_in_s=None if first.fork_kind is ForkKind.REVIEW else record.expires_in_s,
         target_at=record.target_at,
         is_masked=record.is_masked and record.unmasked == (),
-        unmasked=record.unmasked or (),
+        unmasked=record.unmasked or UNSET,
         password=record.password,
     )

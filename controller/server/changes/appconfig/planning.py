@@ -15,6 +15,7 @@ from controller.model.apps import check_changeable
 from controller.model.builds import BUILD_MEMORY_META_KEY, DEFAULT_REGISTRY, SOURCE_DIGEST_META_KEY
 from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S
 from controller.model.formations import SLEEP_AFTER_MAX_S, Scale
+from controller.model.generated_secrets import generated_variables
 from controller.model.grants import grant_kind, needed_grants, shared_names
 from controller.model.releases import Release, team_references
 from controller.model.routes import NewRoute
@@ -97,6 +98,7 @@ def plan(
     wanted, notes = _normalize(snapshot, current, wanted)
     if is_private:
         wanted = replace(wanted, routes=())
+    wanted = replace(wanted, env=dict.fromkeys(generated_variables(snapshot.release)) | wanted.env)  # Never pruned.
     if source_digest and source_digest == snapshot.release.meta.get(SOURCE_DIGEST_META_KEY):
         current = replace(current, source=wanted.source)
     target = resolve(current, wanted, prune)

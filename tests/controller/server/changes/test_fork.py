@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
@@ -35,10 +36,11 @@ from controller.model.endpoints.tokens import CREATE_TOKEN
 from controller.model.errors import AppExists, AppNotFound, BudgetExceeded, ChangeFailed, LimitExceeded
 from controller.model.forks import FORK_USERNAME, ForkAllowance, ForkChange, ForkKind, NewFork
 from controller.model.formations import Scale
+from controller.model.generated_secrets import GENERATED_META_KEY, NEEDS_KEY_META_KEY, SECRET_KEY_VARIABLE
 from controller.model.grants import GrantEdit
 from controller.model.jobs import NewJob
 from controller.model.quotas import Quota
-from controller.model.releases import NewRelease, ProcessType
+from controller.model.releases import NewArtifact, NewRelease, ProcessType
 from controller.model.resources import CopySource, NewAttachment, NewResource
 from controller.model.routes import NewRoute, RouteChange
 from controller.model.schedules import NewSchedule
@@ -49,12 +51,12 @@ from discovery import clock
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 from hostd.errors import HostFull
 from hostd.tables import CONTROLLER_LEADER
-from hostd.types import CloneSpace, Port, SecretFile
+from hostd.types import CloneSpace, ImageDefaults, Port, SecretFile
 from router.routes import Routes
 from router.settings import basic_auth_digest, read_policy
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, PUSH_KEY, running_controller
-from tests.controller.fake_host import FakeHost
+from tests.controller.fake_host import LAYERS, FakeHost
 from tests.controller.fork_cluster import (
     PROCESSES,
     FakeAgents,
@@ -327,6 +329,27 @@ async def test_token_of_a_masked_fork_gets_from_no_endpoint_more_than_was_passed
     assert found.keys() == {"kept"}, found
 
 
+async def test_masked_fork_gets_no_generated_key_of_its_original(client: FullControllerClient) -> None:
+    shop = await client.create_app(NewApp(name="shop"))
+
+    async def deploy_slug(**meta: str) -> None:
+        slug = await client.create_artifact(
+            NewArtifact(kind="slug", layers=LAYERS, config=ImageDefaults(user="1"), meta={"buildpack": "Ruby"} | meta)
+        )
+        env, generated = {SECRET_KEY_VARIABLE: "key"}, {GENERATED_META_KEY: SECRET_KEY_VARIABLE}
+        new = NewRelease(
+            artifact_ids=(slug.id,), env=env, processes={"web": ProcessType(args=("serve",))}, meta=generated
+        )
+        await client.set_release(shop.id, (await client.create_release(shop.id, new)).id)
+
+    await deploy_slug()
+    with pytest.raises(Conflict, match="may contain the SECRET_KEY_BASE"):
+        await fork(client, mask=("exit",))
+    await deploy_slug(**{NEEDS_KEY_META_KEY: "true"})
+    await fork(client, mask=("exit",), kept=("*",))
+    assert len((await client.current_release("copy")).env[SECRET_KEY_VARIABLE]) == 128
+
+
 async def _create_project(client: FullControllerClient, **new_app: Any) -> None:
     """`shop` and `shop-api` each have a volume."""
     meta = {COMPOSE_PROJECT_META_KEY: "shop", COMPOSE_SERVICE_META_KEY: "web"}
@@ -348,7 +371,7 @@ async def test_fork_is_masked_only_if_the_mask_could_reach_all_copied_data(
     assert not [source for source, _ in host.clones if source.startswith("shop-api")]
     await fork(client, "real", mask=("exit",), kept=("shop-api/data",))
     infos = {info.name: (info.is_masked, info.unmasked) for info in await client.send(LIST_FORKS("shop"))}
-    assert infos == {"empty": (True, ()), "real": (False, ("shop-api/data",))}
+    assert infos == {"empty": (True, UNSET), "real": (False, ("shop-api/data",))}
 
 
 async def test_deployer_of_one_service_cannot_delete_the_fork_of_its_project(
