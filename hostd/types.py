@@ -839,7 +839,7 @@ class JobStats(msgspec.Struct, frozen=True, kw_only=True):
     log_dropped_bytes: int = 0
     temp_disk_bytes: int = 0
     temp_disk_limit_bytes: int = 0
-    anon_memory_bytes: int = 0
+    anon_memory_bytes: int | msgspec.UnsetType = msgspec.UNSET
     pressure: dict[str, Pressure] = {}
 
 
@@ -859,7 +859,7 @@ class NodeStats(msgspec.Struct, frozen=True, kw_only=True):
     spawner_memory_bytes: int
     spawner_cpu_s: float
     pressure: dict[str, Pressure] = {}
-    swap_bytes: int = 0
+    swap_bytes: int | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def memory_spare_bytes(self) -> int:
@@ -1443,7 +1443,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     disk_free_bytes: int = 0
     memory_bytes: int = 0
     memory_available_bytes: int = 0
-    job_memory_bytes: dict[str, int] = {}
+    job_memory_bytes: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
     """By job ID, for the jobs that use the most."""
     conditions: tuple[Condition, ...] = ()
     network_problems: tuple[str, ...] = ()

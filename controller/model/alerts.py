@@ -134,7 +134,7 @@ class NodeUsage(msgspec.Struct, frozen=True, kw_only=True):
     disk_percent: int
     memory_bytes: int
     memory_percent: int
-    job_memory_bytes: dict[str, int] = {}
+    job_memory_bytes: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
     """By job ID, for the largest jobs. It excludes their page cache."""
 
 

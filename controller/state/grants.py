@@ -31,7 +31,7 @@ async def held_grants(store: ControllerStore, app: App) -> set[str]:
     deployment_id = await tables.DEPLOYMENT_LOCKS.get(store.raw, app.id)
     deployment = await tables.DEPLOYMENTS.get(store.raw, deployment_id) if deployment_id else None
     names: set[str] = set()
-    for release_id in filter(None, [app.release_id, deployment and deployment.new_release_id]):
+    for release_id in filter(None, [app.release_id, deployment.new_release_id if deployment else ""]):
         with suppress(ReleaseNotFound):
             names |= needed_grants(await store.release(app.id, release_id))
     return names

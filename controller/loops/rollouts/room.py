@@ -64,7 +64,7 @@ async def find_shortfall(hosts: HostTracker, app_id: str, type: str) -> MemorySh
     is_pinned = any(job.claim.has_volumes for job in jobs)
     host_ids = sorted({job.host_id for job in jobs} if is_pinned else hosts.by_id)
     samples, job_ids = await memory.read_stats(hosts, host_ids), {job.id for job in jobs}
-    uses_bytes = [job.anon_memory_bytes for stats in samples.values() for job in stats.jobs if job.id in job_ids]
+    uses_bytes = [job.anon_memory_bytes or 0 for stats in samples.values() for job in stats.jobs if job.id in job_ids]
     if not any(uses_bytes) or len(samples) < len(host_ids):
         return None
     room_bytes, host_id = max(

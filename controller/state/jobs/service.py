@@ -227,7 +227,7 @@ class AppJobs:
         """Raise `Invalid` if no node has this much memory and swap."""
         samples = await memory.read_stats(self._hosts, list(self._hosts.by_id))
         sizes_bytes = [
-            host.info.memory_bytes + (samples[id].node.swap_bytes if id in samples else 0)
+            host.info.memory_bytes + ((samples[id].node.swap_bytes or 0) if id in samples else 0)
             for id, host in self._hosts.fleet.hosts.items()
         ]
         if 0 < (node_bytes := max(sizes_bytes, default=0)) < memory_bytes:

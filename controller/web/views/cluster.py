@@ -33,7 +33,7 @@ async def show_node(request: PageRequest) -> Response:
     if node is None:
         raise NotFound(f"node {node_id[:80]!r} not found", hint="the Cluster page lists the nodes")
     problems = [item for item in await request.api.send(LIST_PROBLEMS()) if item.node == node_id]
-    memory_bytes = node.usage.job_memory_bytes if node.usage else {}
+    memory_bytes = (node.usage.job_memory_bytes if node.usage else None) or {}
     jobs = sorted(node.jobs, key=lambda job: -memory_bytes.get(job.id, 0))
     return request.render("cluster/node.html", node=node, jobs=jobs, problems=problems)
 
