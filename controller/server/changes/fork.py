@@ -240,7 +240,7 @@ def _selection_lines(copy: AppCopy) -> Iterator[str]:
         "Left out": sorted(_setting_items(copy) - present | copy.data_items & {*copy.selection.omitted}),
     }
     yield from (f"{title}: {', '.join(names)}" for title, names in lists.items() if names)
-    yield "The code is passed on as it was built, with any value that its build wrote into it"
+    yield "The code is passed on with the description of its commit, and with any value that its build wrote into it"
 
 
 @dataclass(frozen=True)
