@@ -39,6 +39,7 @@ def test_promotion_and_shared_variables(sandbox: Sandbox) -> None:
     flynn("team", "env", "set", "--team", "shop", "TOKEN=one")
     for app in ("staging", "production"):
         flynn("create", app, "--team", "shop", "--remote", app)
+        flynn("-a", app, "grant", "add", "TOKEN")
         flynn("-a", app, "env", "set", f"STAGE={app}", "TOKEN=${{shared.TOKEN}}")
     flynn("-a", "staging", "env", "set", "PEER=${{apps.production.url}}")
     sandbox.run("git", "push", "staging", "main", cwd=directory)

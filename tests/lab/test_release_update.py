@@ -102,6 +102,11 @@ def create_apps(node: Machine) -> None:
     node.run("flynn", "create", "-r", "", failover.APP)
     move(node, failover.APP, "red")
     node.run("flynn", "-a", "hello", "scale", "web=3")
+    node.run("flynn", "team", "env", "set", "--team", "blue", "USED=1", "UNUSED=2")
+    node.run("flynn", "-a", "rival", "env", "set", "KEY=${{shared.UNUSED}}")
+    node.run("flynn", "-a", "rival", "env", "set", "KEY=${{shared.USED}}")
+    node.run("flynn", "-a", "hello", "review", "enable")
+    node.run("git", "push", "flynn", "main:fix", cwd="/root/hello")
     node.run("flynn", "-a", "rival", "deploy", cwd="/root/hello")
     node.run("flynn", "-a", "rival", "cron", "add", "tick", "* * * * *", "true")
 
@@ -116,6 +121,14 @@ def assert_teams_are_isolated(lab: Lab, workload: InsertWorkload) -> None:
     assert probe("rival", web_jobs + members) == {"closed"}
     route = f"router.internal/{urlsplit(workload.url).port}"
     assert results(lab["a"], "rival", "exec", "web", "--", *PROBE, route) == {"closed"}
+
+
+def assert_rights_are_converted(lab: Lab) -> None:
+    node, review_app = lab["a"], "hello-review-fix"
+    assert [grant["name"] for grant in json.loads(node.run("flynn", "-a", "rival", "grant", "--json"))] == ["USED"]
+    assert node.run("curl", "-s", "-H", f"Host: {review_app}.flynn.test", "http://127.0.0.1") == "Hello\n"
+    ports = [f"{job.host_ip}/{job.ports[0]}" for machine in lab.machines() for job in up_jobs(machine, "hello")]
+    assert results(node, review_app, "run", "--", *PROBE, *ports) == {"closed"}
 
 
 def database_password(node: Machine) -> str:
@@ -192,6 +205,7 @@ def test_update_from_the_release_fails_no_request_and_loses_no_data(lab: Lab, wo
         failover.wait_until_rejoined(workload)
         assert_teams_are_isolated(lab, workload)
     failover.check_history(workload)
+    assert_rights_are_converted(lab)
     secrets = [up_jobs(node, "controller")[0].spec.env["CONTROLLER_KEY"], database_password(node)]
     for machine in lab.machines():
         assert find_secrets(state_files(machine), secrets) == []
