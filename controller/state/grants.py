@@ -43,8 +43,7 @@ async def check_held(store: ControllerStore, app: App, needed: Collection[str]) 
         first, names = missing[0], " ".join(missing[:_NAMED_GRANTS_MAX])
         raise GrantMissing(
             f"the {grant_kind(first)} {first} is not granted to {app.name}",
-            hint=f"remove it from the settings, or run `flynn -a {app.name} grant add {names}`. "
-            "`apply`, `compose up` and `catalog install` take --grant NAME",
+            hint=f"run `flynn -a {app.name} grant add {names}`, or pass --grant NAME to a command that shows a plan",
         )
 
 

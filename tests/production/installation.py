@@ -55,8 +55,16 @@ def set_up_kit(operator: ClusterOperator) -> None:
     operator.secrets["HOSTD_RECOVERY_KEY"] = re.findall(r"AGE-SECRET-KEY-1\w+", output)[0]
 
 
+def has_grants(operator: ClusterOperator) -> bool:
+    """Return whether the installed version is newer than release 1.0.0, which needs no grants."""
+    return (operator.sources[0] / "controller/model/grants.py").exists()
+
+
 def share_variable(operator: ClusterOperator) -> None:
-    operator.run(f"flynn team env set --team shop SEASON=first && flynn env set BANNER=Welcome/{SEASON_REFERENCE}")
+    grant = " && flynn grant add SEASON" if has_grants(operator) else ""
+    operator.run(
+        f"flynn team env set --team shop SEASON=first{grant} && flynn env set BANNER=Welcome/{SEASON_REFERENCE}"
+    )
 
 
 def set_up(operator: ClusterOperator, *, is_old: bool) -> None:

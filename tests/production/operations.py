@@ -160,6 +160,11 @@ def _expect_rewind(operator: ClusterOperator, store: str, rewind: Rewind, starte
     operator.step.rewinds[store] = replace(rewind, started_at=started_at, ended_at=clock.now_s())
 
 
+def _fork(operator: ClusterOperator, options: str = "") -> OperatorCommand:
+    keep = "--keep BANNER" if installation.has_grants(operator) else ""  # It has a shared value.
+    return operator.run(f"flynn fork copy-{len(operator.history.steps)} {keep} {options}")
+
+
 def _visit_fork(operator: ClusterOperator, created: OperatorCommand, rewinds: dict[str, Rewind]) -> None:
     login = ":".join(re.findall(r"^(?:User|Password): +(\S+)", created.output, re.MULTILINE))
     shop, history = operator.visitor.shop, operator.history
@@ -181,21 +186,21 @@ def back_up(operator: ClusterOperator, _: int) -> None:
 
 @operation(2)
 def fork(operator: ClusterOperator, _: int) -> None:
-    command = operator.run(f"flynn fork copy-{len(operator.history.steps)}")
+    command = _fork(operator)
     _visit_fork(operator, command, dict.fromkeys((*STORES, "page"), Rewind(command.started_at, command.ended_at)))
 
 
 @operation(1)
 def fork_masked(operator: ClusterOperator, _: int) -> None:
     """The mask changes nothing, so the fork that is built from its result must have all data."""
-    command = operator.run(f"flynn fork copy-{len(operator.history.steps)} --mask true --keep '*'")
+    command = _fork(operator, "--mask true --keep '*'" if installation.has_grants(operator) else "--mask true")
     _visit_fork(operator, command, dict.fromkeys((*STORES, "page"), Rewind(command.started_at, command.ended_at)))
 
 
 @operation(2)
 def fork_earlier(operator: ClusterOperator, choice: int) -> None:
     at, argument = _earlier_time(operator, choice)
-    command = operator.run(f"flynn fork copy-{len(operator.history.steps)} --at {argument}")
+    command = _fork(operator, f"--at {argument}")
     _visit_fork(operator, command, _from_backups(operator, at))
 
 
