@@ -5,11 +5,13 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterable, Mapping
+from itertools import islice
 from typing import Annotated, Literal
 from urllib.parse import SplitResult, urlsplit
 
 import msgspec
 
+from discovery.wire.errors import Invalid
 from discovery.wire.limits import LineStr, Metadata, NameList, NameStr, max_entries, max_items
 from hostd.types import (
     INTERNAL_ROUTER_HOST,
@@ -46,6 +48,8 @@ TEAM_REFERENCE = re.compile(
 `${{self.url}}` and `${{self.host}}` are the app's own URL and its host name.
 """
 _REFERENCE = re.compile(f"{RESOURCE_REFERENCE.pattern}|{TEAM_REFERENCE.pattern}")
+REFERENCES_MAX, INSERTED_MAX_BYTES = 1000, 100 * 1024
+"""The limits for the references of a release or a one-off job. A few bytes can repeat a large value many times."""
 HIDDEN_VALUE = "(hidden)"
 """Replaces a secret in a response. In a new release, it stands for the value in the current release."""
 DETECTED_PORT_META_KEY = "web.port"
@@ -266,22 +270,47 @@ def inherited_values(new: NewRelease, base: Release | None) -> dict[str, str] | 
     return {key: value for key, value in base.referenced_values.items() if key in keys} or msgspec.UNSET
 
 
+def _value_of(reference: re.Match[str], values: Mapping[str, str]) -> str | None:
+    variable, part, key = reference.groups()
+    if not part or variable not in values:
+        return values.get(key or variable)
+    url = urlsplit(values[variable])
+    login = {"user": url.username, "password": url.password}
+    parts = {**login, "host": url.hostname, "port": url.port, "database": url.path[1:], **_read_only_parts(url)}
+    return str(parts[part] or "") if part in parts else None
+
+
+def measure_references(envs: Iterable[Mapping[str, str]], values: Mapping[str, str]) -> tuple[int, int]:
+    """Return the number of references, and the size as JSON of what they insert, without building that text.
+
+    It stops at the first reference beyond `REFERENCES_MAX`.
+    """
+    text = "\n".join("\n".join(env.values()) for env in envs)
+    references = list(islice(_REFERENCE.finditer(text), REFERENCES_MAX + 1))
+    distinct = {reference[0]: reference for reference in references}
+    sizes = {name: len(msgspec.json.encode(_value_of(match, values) or "")) - 2 for name, match in distinct.items()}
+    return len(references), sum(sizes[reference[0]] for reference in references)
+
+
+def check_expansion(envs: Iterable[Mapping[str, str]], values: Mapping[str, str]) -> None:
+    """Raise `Invalid` if the references exceed a limit."""
+    count, inserted_bytes = measure_references(envs, values)
+    if count > REFERENCES_MAX:
+        raise Invalid(f"the variables contain more than {REFERENCES_MAX} references", hint="remove some")
+    if inserted_bytes > INSERTED_MAX_BYTES:
+        message = f"the references would insert {inserted_bytes} bytes, and the limit is {INSERTED_MAX_BYTES}"
+        raise Invalid(message, hint="refer to fewer or smaller values")
+
+
 def expand_references(env: Mapping[str, str], resource_env: Mapping[str, str]) -> dict[str, str]:
-    """Replace the references in the values. One that `resource_env` lacks is left as it is.
+    """Replace the references in the values, after `check_expansion`. One that `resource_env` lacks is left as it is.
 
     Besides the variables of resources, `resource_env` may have a release's `referenced_values`.
     """
 
-    def expand(match: re.Match[str]) -> str:
-        if match[3]:
-            return resource_env.get(match[3], match[0])
-        if match[1] not in resource_env:
-            return match[0]
-        if match[2] is None:
-            return resource_env[match[1]]
-        url = urlsplit(resource_env[match[1]])
-        login = {"user": url.username, "password": url.password}
-        parts = {**login, "host": url.hostname, "port": url.port, "database": url.path[1:], **_read_only_parts(url)}
-        return str(parts.get(match[2], match[0]) or "")
+    def expand(reference: re.Match[str]) -> str:
+        value = _value_of(reference, resource_env)
+        return reference[0] if value is None else value
 
-    return {name: _REFERENCE.sub(expand, value) for name, value in env.items()}
+    check_expansion([env], resource_env)
+    return {name: _REFERENCE.sub(expand, value) if "${{" in value else value for name, value in env.items()}

@@ -22,6 +22,7 @@ from controller.state.fleet.volume_sizes import VolumeSizes
 from controller.state.provisioning import AppProvisioner
 from controller.state.rollout import is_active
 from controller.state.store import ControllerStore
+from discovery.wire.errors import Invalid
 from hostd.types import JobSpec, is_volume_smaller
 
 _NAMES_SHOWN_MAX = 5
@@ -45,7 +46,10 @@ async def _outdated_jobs(
     store: ControllerStore, hosts: HostTracker, app: App, release: Release
 ) -> list[PendingSetting]:
     """Compare each running job with the one that the scheduler would start in its place."""
-    release = translate.with_resource_env(release, await store.resource_env(app.id))
+    try:
+        release = translate.with_resource_env(release, await store.resource_env(app.id))
+    except Invalid:
+        return []  # The scheduler would start none.
     artifacts = {type: await store.artifacts(release.artifact_ids_of(type)) for type in release.processes}
 
     @functools.cache

@@ -34,6 +34,7 @@ from controller.model.releases import (
     ProcessType,
     Release,
     ReleaseRef,
+    check_expansion,
 )
 from controller.model.routes import BASIC_AUTH_PASSWORD_LENGTH_MIN, NewRoute
 from controller.model.ssh_keys import SshKey
@@ -262,6 +263,7 @@ def check_release(new: NewRelease, owner: App) -> None:
     if sum(len(process.ports) for process in new.processes.values()) > RELEASE_PORTS_MAX:
         raise Invalid(f"the process types have more than {RELEASE_PORTS_MAX} ports", hint="remove some")
     check_maxima(new)
+    check_expansion(new.all_envs, {})
     check_env(new.env)
     if len(set(new.artifact_ids)) < len(new.artifact_ids):
         raise Invalid("the release lists an artifact more than once", hint="remove the duplicates")

@@ -26,7 +26,7 @@ from discovery.errors import RecordUnreadable
 from discovery.kit.backoff import Backoff
 from discovery.kit.informer import Informer, Informers
 from discovery.kit.supervisor import Supervisor
-from discovery.wire.errors import DeadlineExceeded, NotFound, ServiceError
+from discovery.wire.errors import DeadlineExceeded, Invalid, NotFound, ServiceError
 from hostd import admission, cluster_version
 from hostd.errors import HostFull, StaleLeader
 from hostd.tables import CLUSTER_VERSION
@@ -130,7 +130,12 @@ class JobCommands:
         job = start.job
         if job.id not in self._fleet.jobs:
             return
-        spec = start.sent_spec or await self._build_spec(start)
+        try:
+            spec = start.sent_spec or await self._build_spec(start)
+        except Invalid as error:  # An older version stored the release, or a referenced value has grown.
+            labels = translate.job_labels(start.app, start.release.id, job.group.type)
+            self._record_rejection(job.host_id, JobSpec(id=job.id, layers=(), args=(), labels=labels), error)
+            return
         try:
             if start.sent_spec is None:
                 admission.check(spec)  # An older version may have stored a release that reserves too much.

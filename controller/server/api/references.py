@@ -19,7 +19,6 @@ from controller.model.permissions import Permission
 from controller.model.releases import OWN_KEYS, SHARED_PREFIX, STAGED_ON_META_KEY, Release, inherited_values
 from controller.server.api.routing import ApiRequest
 from controller.state import shared_variables
-from controller.state.admission.references import check_expanded_size
 from discovery.wire.errors import Conflict, Forbidden, Invalid
 
 URL_REFERENCES_MAX = 32
@@ -46,9 +45,7 @@ async def with_referenced_values(
     values |= await shared_variables.current_values(backend.store, backend.provisioner, team_id, keys)
     if missing_keys := new_keys - values.keys():
         raise _unknown(min(missing_keys))
-    release = await shared_variables.with_own_values(backend.store, replace(release, referenced_values=values or UNSET))
-    check_expanded_size(release.all_envs, release.referenced_values or {})
-    return release
+    return await shared_variables.with_own_values(backend.store, replace(release, referenced_values=values or UNSET))
 
 
 async def _staged_values(request: ApiRequest[Any], release: Release, held_keys: Collection[str]) -> dict[str, str]:

@@ -96,6 +96,7 @@ class FootprintReader:
             app=app,
             counts=counts,
             releases=releases,
+            resource_env=await self._store.resource_env(app.id),
             deployment=deployment,
             autoscale_counts={rule.type: rule.max_count for rule in rules},
             one_offs=tuple(spec for spec in active_specs if not spec.labels.get("type")),

@@ -3,16 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App
-from controller.model.releases import (
-    APP_ENV_MAX_BYTES,
-    NewRelease,
-    Release,
-    expand_references,
-    team_references,
-)
+from controller.model.releases import NewRelease, Release, expand_references
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Invalid
 
@@ -43,13 +37,6 @@ def references_of(release: NewRelease | None) -> set[tuple[str, str]]:
 
 def is_resolved(reference: str, resource_env: Mapping[str, str]) -> bool:
     return expand_references({"": reference}, resource_env)[""] != reference
-
-
-def check_expanded_size(envs: Iterable[Mapping[str, str]], values: Mapping[str, str]) -> None:
-    """Raise `Invalid` if references would insert too much text. A few bytes can repeat a large value many times."""
-    if values and sum(len(values.get(key, "")) for key in team_references(envs)) > APP_ENV_MAX_BYTES:
-        message = f"the references to shared variables would insert more than {APP_ENV_MAX_BYTES} characters"
-        raise Invalid(message, hint="refer to fewer or smaller values")
 
 
 async def check_references(
@@ -88,13 +75,12 @@ def _hint(text: str, urls: Mapping[str, str]) -> str:
     match = _INTENDED_REFERENCE.fullmatch(text)
     assert match is not None
     wanted = (match["variable"] or match["qualified"] or "DATABASE_URL").upper()
-    variables = get_close_matches(
-        wanted, [name for name in urls if name.endswith("_URL") and "." not in name], n=1, cutoff=0
-    )
+    variables = [name for name in urls if name.endswith("_URL") and "." not in name]
     if not variables or (wanted in ("DATABASE_URL", "REDIS_URL") and wanted not in urls):
         provider = "redis" if "REDIS" in wanted else "mysql" if "MYSQL" in wanted else "postgres"
         return f"add the resource first, as in: flynn resource add {provider}"
-    variable, part = variables[0], (match["part"] or match["libpq_part"] or "").lower()
+    variable = max(variables, key=lambda name: sum(map(str.__eq__, name, wanted)))  # difflib takes up to cubic time.
+    part = (match["part"] or match["libpq_part"] or "").lower()
     forms = {name: "${{" + f"{variable}.{name}" + "}}" for name in _PARTS}
     parts = [name for name, form in forms.items() if is_resolved(form, urls)]
     similar_parts = get_close_matches(_PARTS_BY_SYNONYM.get(part, part), parts, n=1)

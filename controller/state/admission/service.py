@@ -23,6 +23,7 @@ from controller.state.admission.footprints import FootprintReader, HostHoldings,
 from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.usage import AppFootprint
 from controller.state.fleet.hosts import HostTracker
+from controller.state.fleet.translate import with_resource_env
 from controller.state.record_check import RecordCheck
 from controller.state.store import ControllerStore
 from discovery.client import compare_missing
@@ -88,6 +89,7 @@ class AppAdmission:
         """Check that hostd would accept the jobs of these process types, and that they respect the maximum per job."""
         if any(release.processes[type].stop_signal for type in types):
             await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_1, "a process type's stop signal")
+        release = with_resource_env(release, await self._store.resource_env(app.id))
         for type in types:
             specs.check_process(app, release, type, await self._store.artifacts(release.artifact_ids_of(type)))
             await asyncio.sleep(0)  # A release can have many large types.

@@ -20,7 +20,7 @@ from controller.model.deployments import Deployment
 from controller.model.errors import BudgetExceeded, DeploymentInProgress, LimitExceeded
 from controller.model.jobs import ROOT_TRANSFER_PURPOSE
 from controller.model.quotas import AMOUNT_LABELS, JobMaximum, Quota, format_amount
-from controller.model.releases import Release
+from controller.model.releases import Release, measure_references
 from controller.model.resources import Inventory
 from controller.model.routes import NewRoute
 from controller.state.fleet.ports import check_team_share, port_count
@@ -78,6 +78,7 @@ class AppFootprint:
     counts: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     releases: Mapping[str, Release] = field(default_factory=dict)
     artifact_bytes: Mapping[str, int] = field(default_factory=dict)
+    resource_env: Mapping[str, str] = field(default_factory=dict)
     deployment: Deployment | None = None
     autoscale_counts: Mapping[str, int] = field(default_factory=dict)
     one_offs: tuple[JobSpec, ...] = ()
@@ -126,12 +127,16 @@ class AppFootprint:
         if release is None or not any(counts.values()):
             return Amounts()
         usage = Amounts(release_count=1)
-        env_bytes = _encoded_bytes(release.env)
+        values = {**self.resource_env, **(release.referenced_values or {})}
+        _, inserted_bytes = measure_references([release.env], values)
+        env_bytes = _encoded_bytes([release.env, self.resource_env, self.app.links or ()]) + inserted_bytes
         for type, process in release.processes.items():
             if count := counts.get(type):
                 copy_count = self.node_count if process.is_global else 1
                 shared_bytes = env_bytes + sum(self.artifact_bytes.get(id, 0) for id in release.artifact_ids_of(type))
-                per_job = job_usage(process.resources) + Amounts(spec_bytes=shared_bytes + _encoded_bytes(process))
+                _, inserted_bytes = measure_references([process.env], values)
+                spec_bytes = shared_bytes + _encoded_bytes(process) + inserted_bytes
+                per_job = job_usage(process.resources) + Amounts(spec_bytes=spec_bytes)
                 usage += _times(per_job, count * copy_count)
                 usage["port_count"] += port_count(ports_of(self.app.name, type, process), count)
                 volume_bytes |= _times(mount_sizes(self.app, process.volumes), copy_count)

@@ -13,6 +13,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from controller.model.errors import AppJobNotFound
 from controller.model.volumes import NodeState
 from controller.state.fleet.diff import JobGroup, ObservedJob
@@ -358,7 +360,12 @@ class HostTracker:
             self._record_job(host, job)
 
     def record_rejection(self, job: Job) -> None:
-        """Record a job that its host rejected, so that users and rollouts can see the reason."""
+        """Record a job that its host rejected, so that users and rollouts can see the reason.
+
+        Most of its spec is dropped, because no budget counts it.
+        """
+        spec = JobSpec(id=job.spec.id, layers=(), args=(), labels=job.spec.labels, resources=job.spec.resources)
+        job = replace(job, spec=spec)
         if len(self._rejected_jobs) == _REJECTED_JOBS_MAX:
             # The app with the most rejections loses its oldest, so that it cannot hide those of other apps.
             app_ids = [group_of(rejected).app_id for rejected in self._rejected_jobs]

@@ -22,7 +22,14 @@ from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, is_confined, is
 from controller.model.builds import BUILD_COMMAND, COMPOSE_ARGS_VARIABLE, IMAGE_PORT_LABEL, PULL_COMMAND
 from controller.model.jobs import AppJob, JobState, NewJob
 from controller.model.names import is_port, is_web, service_name
-from controller.model.releases import DETECTED_PORT_META_KEY, Artifact, ProcessType, Release, expand_references
+from controller.model.releases import (
+    DETECTED_PORT_META_KEY,
+    Artifact,
+    ProcessType,
+    Release,
+    check_expansion,
+    expand_references,
+)
 from controller.state.fleet.observed import fixed_ports
 from discovery.types import Instance
 from discovery.wire.tls.services import SERVICES_DIR
@@ -224,6 +231,10 @@ def job_id(app_name: str, type: str, random_hex: str) -> str:
     return f"{_label_part(app_name, 28)}-{_label_part(type or 'run', 16) or 'job'}-{random_hex}"
 
 
+def job_labels(app: App, release_id: str, type: str) -> dict[str, str]:
+    return {"app": app.id, "app_name": app.name, "release": release_id, "type": type}
+
+
 def _platform_env(app: App, release_id: str, type: str, host: TargetHost, process: ProcessType) -> dict[str, str]:
     env = {
         "FLYNN_APP_ID": app.id,
@@ -257,8 +268,12 @@ def _mounts(app: App, process: ProcessType, host: TargetHost) -> tuple[BindMount
 
 
 def with_resource_env(release: Release, resource_env: Mapping[str, str]) -> Release:
-    """Return a release with the variables of the app's resources. They are not stored in it, to survive a rollback."""
+    """Return a release with the variables of the app's resources, and with its references expanded.
+
+    Those variables are not stored in it, to survive a rollback. Raises `Invalid` before it expands too much.
+    """
     values = {**resource_env, **(release.referenced_values or {})}
+    check_expansion(release.all_envs, values)
     processes = {
         type: msgspec.structs.replace(process, env=expand_references(process.env, values))
         for type, process in release.processes.items()
@@ -305,7 +320,7 @@ def job_spec(
     """Build the spec of one job of a formation. The release must define the process type."""
     process = _sized_for_host(app, release.processes[type], host)
     config = config_of(artifacts)
-    labels = {"app": app.id, "app_name": app.name, "release": release.id, "type": type}
+    labels = job_labels(app, release.id, type)
     if is_confined(app):
         labels[CONFINEMENT_LABEL] = CONFINED_JOB
     if process.is_global:
@@ -409,7 +424,7 @@ def one_off_spec(
         can_bind_mount=new.can_bind_mount,
         can_mount_overlay=True if new.can_bind_mount and new.args == BUILD_COMMAND else msgspec.UNSET,
         inherits_proxy=new.inherits_proxy,
-        labels=labels | {"app": app.id, "app_name": app.name, "release": release_id, "type": ""},
+        labels=labels | job_labels(app, release_id, ""),
     )
 
 

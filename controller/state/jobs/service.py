@@ -23,7 +23,6 @@ from controller.model.jobs import AppJob, NewJob
 from controller.model.releases import Release, expand_references
 from controller.state import ownership, validation
 from controller.state.admission import specs
-from controller.state.admission.references import check_expanded_size
 from controller.state.admission.service import AppAdmission
 from controller.state.fleet import memory, translate
 from controller.state.fleet.hosts import HostTracker
@@ -178,7 +177,6 @@ class AppJobs:
                 return await self.place(stored, new, name=name)
             release = translate.with_resource_env(release, resource_env)
             values = release.referenced_values or {}
-            check_expanded_size([new.env], values)
             new = msgspec.structs.replace(new, env=expand_references(new.env, resource_env | values))
         volumes = new.volumes or (_shared_volumes(release) if release and not new.artifact_ids else ())
         if release and new.process_type:

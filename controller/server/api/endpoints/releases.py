@@ -76,12 +76,12 @@ async def admit_release(request: ApiRequest[NewRelease], forecast: PlanForecast 
     release = replace(release, processes=processes)
     await request.backend.volumes.check_release(app, release)
     validation.check_env_size(release.env, current.env if current else {})
-    await request.backend.admission.check_processes(app, release, list(release.processes))
     specs.check_code_is_visible(app, release, current, await store.artifacts(release.artifact_ids))
     added = references_of(release) - references_of(current)
     release = await with_referenced_values(
         request, release, current, team_references({name: text} for name, text in added)
     )
+    await request.backend.admission.check_processes(app, release, list(release.processes))
     # New code only copies admitted variables. Compose fetches an app's code before it adds the resources.
     if request.principal.kind is not PrincipalKind.CODE_DEPLOY and PLACEHOLDER_PROCESS not in release.processes:
         planned = forecast.providers_by_variable(app.id) if forecast else {}

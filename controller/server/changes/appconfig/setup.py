@@ -15,11 +15,19 @@ from msgspec.structs import replace
 from controller.appliances.providers.registry import find_provider
 from controller.model.app_config import NO_RELEASE
 from controller.model.apps import SETUP_COUNT_MAX, App, AppSetup, AppSetupResult
-from controller.model.releases import NewRelease, ProcessType, Release, ReleaseRef, common_volumes, inherited_values
+from controller.model.releases import (
+    NewRelease,
+    ProcessType,
+    Release,
+    ReleaseRef,
+    check_expansion,
+    common_volumes,
+    inherited_values,
+)
 from controller.model.resources import NewResource
 from controller.state import validation
 from controller.state.admission import specs
-from controller.state.admission.references import check_expanded_size, check_references, references_of
+from controller.state.admission.references import check_references, references_of
 from controller.state.resources import records
 from controller.state.resources.service import ResourceService
 from controller.state.shared_variables import with_own_values
@@ -55,7 +63,7 @@ async def set_up_app(store: ControllerStore, service: ResourceService, app: App,
     release = specs.validate_settings(_release_with_setup(base, current, setup, provided), app, clock.now_s())
     validation.check_env_size(release.env, current.env)
     release = await with_own_values(store, replace(release, referenced_values=inherited_values(release, current)))
-    check_expanded_size(release.all_envs, release.referenced_values or {})
+    check_expansion(release.all_envs, resource_env | (release.referenced_values or {}))
     await check_references(store, app, references_of(release) - references_of(current), new_resources, release)
     if (release.env, release.processes) != (current.env, current.processes):
         await store.create_release(replace(release, reason=_REASON, meta={_BASE_META_KEY: current.id}))

@@ -114,6 +114,7 @@ async def test_rejections_of_one_app_do_not_displace_another_apps(store: Control
         for number in range(150):
             hosts.record_rejection(web_job(str(number), {"app": "noisy"}, status="failed"))
         assert (len(hosts.jobs_of(APP.id)), len(hosts.jobs_of("noisy"))) == (1, 99)
+        assert not any(job.spec.args or job.spec.layers for job in hosts.jobs_of("noisy"))
 
 
 async def test_job_keeps_its_age_and_stays_ended(store: ControllerStore, host: FakeHost) -> None:
