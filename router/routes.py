@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import builtins
 import contextlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -87,17 +87,21 @@ def find_other_owner(
 ) -> Route | None:
     """Return a route of another owner that claims the domain of `route`, directly or as an alias."""
     new_name = canonical_name(route.domain, settings)
-    overlapping_routes = []
-    for other in (other for other in routes if other.domain):
-        name = canonical_name(other.domain, settings)
-        pairs = ((name, new_name), (other.domain, route.domain))
-        if any(covers(first, second) or covers(second, first) for first, second in pairs):
-            overlapping_routes.append((other, name == new_name))
-    if any((other.owner, other.domain) == (route.owner, route.domain) for other, _ in overlapping_routes):
+
+    def overlapping(*, is_own: bool) -> Iterator[tuple[Route, bool]]:
+        for other in (other for other in routes if other.domain and (other.owner == route.owner) == is_own):
+            name = canonical_name(other.domain, settings)
+            pairs = ((name, new_name), (other.domain, route.domain))
+            if any(covers(first, second) or covers(second, first) for first, second in pairs):
+                yield other, name == new_name
+
+    foreign_routes = list(overlapping(is_own=False))
+    own_routes = list(overlapping(is_own=True)) if foreign_routes else []  # A plan can add thousands.
+    if any(other.domain == route.domain for other, _ in own_routes):
         return None
-    has_name = any(other.owner == route.owner and is_same_name for other, is_same_name in overlapping_routes)
-    for other, is_same_name in overlapping_routes:
-        if other.owner != route.owner and (is_same_name or not (is_default or has_name)):
+    has_name = any(is_same_name for _, is_same_name in own_routes)
+    for other, is_same_name in foreign_routes:
+        if is_same_name or not (is_default or has_name):
             return other
     return None
 

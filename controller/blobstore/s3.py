@@ -83,7 +83,10 @@ class _BlobVersion(NamedTuple):
 class Bucket:
     """The cluster's prefix in a bucket. Every method raises `Unavailable` if S3 is unreachable or refuses a request."""
 
-    def __init__(self, access: BucketAccess, read_keys: encryption.BlobKeySource | None = None) -> None:
+    def __init__(
+        self, access: BucketAccess, read_keys: encryption.BlobKeySource | None = None, *, listed_max: float = math.inf
+    ) -> None:
+        self._listed_max = listed_max
         self._read_keys = read_keys or encryption.fixed_keys({})
         self._keys: dict[str, BlobKey] = {}
         self.url = access.url
@@ -161,6 +164,8 @@ class Bucket:
                     for entry in batch:
                         stored_at = entry["last_modified"].timestamp()
                         objects.append(BucketObject(path=entry["path"], size_bytes=entry["size"], stored_at=stored_at))
+                    if len(objects) > self._listed_max:
+                        raise OSError(f"{directory} has more than {self._listed_max} objects")
         return sorted(objects, key=lambda item: item.path)
 
     async def get_object(self, path: str) -> bytes | None:

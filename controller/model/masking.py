@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from urllib.parse import quote, quote_plus, unquote
 
 import msgspec
@@ -61,8 +62,11 @@ class SecretMask:
 
     def apply(self, text: str) -> str:
         """Return the start of `text` with `(hidden:NAME)` for each secret, including one that crosses the cut."""
+        matches = list(islice(self._matches(text), MASKED_TEXT_CHARS_MAX))
+        if len(matches) == MASKED_TEXT_CHARS_MAX:  # Overlapping secrets can match a million times.
+            return HIDDEN_VALUE
         pieces, position = [], 0
-        for start, end, replacement in sorted(self._matches(text), key=lambda match: (match[0], -match[1])):
+        for start, end, replacement in sorted(matches, key=lambda match: (match[0], -match[1])):
             if position <= start < MASKED_TEXT_CHARS_MAX:
                 pieces += [text[position:start], replacement]
             if start < MASKED_TEXT_CHARS_MAX:

@@ -37,6 +37,7 @@ _PULL_JOB = NewJob(
     args=PULL_COMMAND, inherits_env=False, is_detached=True, inherits_proxy=True, labels={"purpose": "build"}
 )
 SETTINGS_PATH = "/run/registries.json"
+_OUTPUT_LINES_MAX = 500
 
 
 def _settings_file(registries: Iterable[ImageRegistry]) -> SecretFile:
@@ -127,4 +128,5 @@ async def _run_pull_job(
         await jobs.stop(app, job.id)
         raise
     host = hosts.by_id.get(job.host_id)
-    return job, [line.text.lstrip(" !") async for line in host.client.log(job.id) if line.stream == 1] if host else []
+    lines = [line async for line in host.client.log(job.id, lines=_OUTPUT_LINES_MAX)] if host else []
+    return job, [line.text.lstrip(" !") for line in lines if line.stream == 1]

@@ -55,7 +55,7 @@ class KitUploader:
         self._changes = changes
         self._access = access
         self._settings = settings
-        self._bucket = Bucket(access)
+        self._bucket = Bucket(access, listed_max=100_000)  # Far more than a kit has.
         self._base_bytes = 0
         self._last: KitVersion | None = None
         changes.restart()

@@ -19,6 +19,8 @@ from controller.model.errors import TlsRequired
 from discovery.wire.errors import Invalid, Unauthorized
 
 _UPDATE_ACTIONS = ("opened", "reopened", "synchronize", "synchronized", "open", "reopen")
+FORM_MAX_BYTES = 1024 * 1024
+"""Decoding a form takes far more time and memory than JSON."""
 _CLOSE_ACTIONS = ("closed", "close", "merge")
 
 
@@ -86,7 +88,10 @@ def interpret(
         return _ignored(event[:40], "the secret is correct, but only pushes and pull requests are deployed")
     try:
         is_form = body.startswith(b"payload=")  # GitHub's default content type
-        payload = msgspec.json.decode(parse_qs(body.decode())["payload"][0] if is_form else body, type=_ForgePayload)
+        if is_form and len(body) > FORM_MAX_BYTES:
+            raise ValueError(f"the form has more than {FORM_MAX_BYTES} bytes")
+        document = parse_qs(body.decode(), max_num_fields=8)["payload"][0] if is_form else body
+        payload = msgspec.json.decode(document, type=_ForgePayload)
         name = payload.project.path_with_namespace or payload.repository.full_name
         if not git.url.lower().rstrip("/").removesuffix(".git").endswith(f"/{name.lower()}"):
             return _ignored("push" if is_push else "pull request", f"it is from another repository: {name[:100]!r}")

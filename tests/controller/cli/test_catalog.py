@@ -66,7 +66,7 @@ async def test_search_and_show_trust_nothing_in_a_catalog(
 ) -> None:
     url = served_catalog.publish_coolify("notes", NOTES, "Take\x1b\nnotes")
     assert rows((await flynn("catalog", "search", "TAKE", "--catalog", url)).out)[1:] == ["notes|untried|Take notes"]
-    assert "did you mean notes?" in (await flynn("catalog", "show", "nots", "--catalog", url, code=66)).err
+    assert "flynn catalog search" in (await flynn("catalog", "show", "nots", "--catalog", url, code=66)).err
     assert len(host.starts) == 1
     monkeypatch.setitem(STARTED, fetch.fetch_index(url).entries["notes"].digest, "With its own image.")
     shown = (await flynn("catalog", "show", "notes", "--catalog", url)).out

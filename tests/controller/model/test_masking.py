@@ -45,6 +45,10 @@ def test_overlapping_secrets_leave_no_remainder() -> None:
     assert masked("<0123456789abcdef>", A="0123456789", B="6789abcdef", C="12345678") == "<(hidden:A)>"
 
 
+def test_text_with_too_many_matches_is_hidden_entirely() -> None:
+    assert masked("visible " + "a" * 7000, A="\n".join("a" * length for length in range(8, 100))) == "(hidden)"
+
+
 def test_unknown_tokens_and_url_passwords_are_hidden() -> None:
     assert masked(f"amqp://me:p@ss@host/ flynn_{'a' * 16}_{'b' * 64}") == "amqp://me:(hidden)@host/ (hidden)"
 

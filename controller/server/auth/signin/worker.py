@@ -23,6 +23,7 @@ from discovery.wire.errors import ErrorBody, Internal, ServiceError, Unavailable
 
 T = TypeVar("T")
 TIMEOUT_S = 25.0
+RESULT_MAX_BYTES = 256 * 1024
 CONCURRENCY_MAX = 2
 """The limit for each kind of work, so that a slow identity provider does not delay passwords and passkeys."""
 _PACKAGE = "controller.server.auth.signin"
@@ -77,7 +78,10 @@ def main() -> int:
         result, status = function(**{name: msgspec.convert(value, types[name]) for name, value in arguments.items()}), 0
     except ServiceError as error:
         result, status = error.to_body(), _EXIT_SERVICE_ERROR
-    sys.stdout.buffer.write(msgspec.json.encode(result))
+    output = msgspec.json.encode(result)
+    if len(output) > RESULT_MAX_BYTES:  # It can quote an identity provider.
+        sys.exit(f"the result exceeds {RESULT_MAX_BYTES} bytes")
+    sys.stdout.buffer.write(output)
     return status
 
 

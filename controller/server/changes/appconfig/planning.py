@@ -41,7 +41,7 @@ from router.validation import validate_route
 _PLACEHOLDER_PORT = 3000
 """The port with which a route is validated if the controller has yet to choose one."""
 _ROUTE_COMPARISONS_MAX = 10_000
-"""Planning blocks the event loop. `check_plan` finds the remaining conflicts, one route at a time."""
+"""Planning cannot be interrupted. `check_plan` finds the remaining conflicts, one route at a time."""
 RESTART_META_KEY = "apply.restart"
 """App metadata key: the ID of a release whose jobs lack the links or resources that an interrupted apply added."""
 

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 from collections.abc import Collection
 from contextlib import suppress
+from functools import partial
+
+import msgspec
 
 from controller import tables
 from controller.model.app_config import NO_RELEASE, AppConfig
@@ -25,6 +29,9 @@ from controller.model.names import parse_app_name
 from controller.server.changes.appconfig import planning
 from controller.server.changes.appconfig.snapshot import AppSnapshot, current_config
 from controller.server.changes.caller import CallerApi
+
+_LARGE_PLAN_BYTES = 32 * 1024
+"""Larger plans are made in a thread, because the largest would hold the event loop for half a second."""
 
 
 async def find_app(api: CallerApi, name_or_id: str) -> App | None:
@@ -90,6 +97,8 @@ async def plan_config(
     """Validate a configuration and compare it with the app `config.name`. See `planning.plan`."""
     snapshot = await read_snapshot(api, parse_app_name(config.name))
     await api.charge(config)
-    return planning.plan(
-        snapshot, config, prune=prune, source_digest=source_digest, has_default_route=has_default_route
+    plan = partial(
+        planning.plan, snapshot, config, prune=prune, source_digest=source_digest, has_default_route=has_default_route
     )
+    is_large = len(msgspec.json.encode([config, snapshot.release, snapshot.routes])) > _LARGE_PLAN_BYTES
+    return await asyncio.to_thread(plan) if is_large else plan()

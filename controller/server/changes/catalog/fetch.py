@@ -19,13 +19,12 @@ from controller.model.catalog import (
     printable,
 )
 from controller.model.names import is_port
-from controller.server.changes.catalog.types import CatalogIndex
+from controller.server.changes.catalog.types import ENTRIES_MAX, CatalogIndex
 from discovery.wire.errors import Invalid
 from discovery.wire.fields import DECODE_ERRORS
 from discovery.wire.http.redirects import HttpsRedirects, InsecureRedirect
 
 INDEX_MAX_BYTES = 4 * 1024 * 1024
-ENTRIES_MAX = 5000
 _SOCKET_TIMEOUT_S = 20.0
 _FORMAT_HINT = "name a .json file in Coolify's format, or the directory that has Dokploy's meta.json"
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import difflib
 
 from msgspec.structs import replace
 
 from controller.model.catalog import AppTemplate, CatalogEntry, TemplateDetails, default_project_name
 from controller.server.changes.catalog.tried import with_status
 from controller.server.changes.catalog.types import (
+    ENTRIES_MAX,
     BlueprintOrder,
     CatalogIndex,
     IndexOrder,
@@ -21,6 +21,7 @@ from controller.server.changes.compose.types import ComposeReply
 from discovery.wire.errors import Invalid, NotFound
 
 CATALOG_JOB_COMMAND = ("python3", "-m", "controller.server.changes.catalog.job")
+SEARCH_WORDS_MAX = 8
 CACHE_S = 600.0
 CACHED_CATALOGS_MAX = 3
 CACHED_BLUEPRINTS_MAX = 8
@@ -36,7 +37,7 @@ class TemplateCatalogs:
 
     async def search(self, caller: str, url: str, text: str) -> list[CatalogEntry]:
         """Return the entries that contain every word. Matches in the name come first, and then started templates."""
-        words = text[:200].lower().split()
+        words = text[:200].lower().split()[:SEARCH_WORDS_MAX]
 
         def matches(*texts: str) -> bool:
             joined = " ".join(texts).lower()
@@ -50,10 +51,7 @@ class TemplateCatalogs:
         """Return a template with its entry."""
         index = await self._index(caller, url)
         if (entry := index.entries.get(name)) is None:
-            similar = [other for other in index.entries if name.lower() in other.lower()][:4]
-            nearest = " or ".join(similar or difflib.get_close_matches(name[:100], index.entries))
-            hint = f"did you mean {nearest}?" if nearest else "list them with `flynn catalog search`"
-            raise NotFound(f"{url} has no template {name[:100]!r}", hint=hint)
+            raise NotFound(f"{url} has no template {name[:100]!r}", hint="list them with `flynn catalog search`")
         if entry.digest in index.templates:
             template = index.templates[entry.digest]
         else:
@@ -98,6 +96,8 @@ class TemplateCatalogs:
             return index
         reply_type = ComposeReply[CatalogIndex]
         index = await self._sandbox.call(caller, IndexOrder(url), reply_type, CATALOG_JOB_COMMAND, inherits_proxy=True)
+        if len(index.entries) > ENTRIES_MAX:  # The catalog's author may control the job.
+            raise Invalid(f"{url} has more than {ENTRIES_MAX} templates", hint="use a smaller catalog")
         self.forget(url)
         self._cache[url] = (index, asyncio.get_running_loop().call_later(CACHE_S, self.forget, url))
         for oldest in list(self._cache)[:-CACHED_CATALOGS_MAX]:

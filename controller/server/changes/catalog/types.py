@@ -9,6 +9,7 @@ from msgspec import Struct
 from controller.model.catalog import AppTemplate, CatalogEntry, TemplateOptions
 from controller.model.compose import ResolvedProject
 
+ENTRIES_MAX = 5000
 PROJECT_DIRECTORY = "/template/code"
 """Where a template's compose file appears to be. Never change it: the names of volumes can depend on it."""
 

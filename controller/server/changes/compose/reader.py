@@ -19,10 +19,9 @@ from typing import Any
 import msgspec
 
 from controller.model.compose import ComposeInputs, ComposeResolution, LocalPath, ResolvedProject, is_system_path
-from controller.server.changes.compose.types import ComposeProject, OtherKey
+from controller.server.changes.compose.types import ComposeProject, OtherKey, check_service_count
 from discovery.wire.errors import Invalid, NotFound
 
-SERVICES_MAX = 100
 _LOG_LINE = re.compile(r'time="[^"]*" level=\w+ msg="(.*)"')
 
 
@@ -87,8 +86,7 @@ def _convert(document: dict[str, Any]) -> ComposeProject:
         project = msgspec.convert(document, ComposeProject, strict=False)
     except msgspec.ValidationError as error:
         raise Invalid(f"the compose file has an unsupported value: {error}") from error
-    if len(project.services) > SERVICES_MAX:
-        raise Invalid(f"the compose file has more than {SERVICES_MAX} services", hint="split it into several projects")
+    check_service_count(len(project.services))
     return project
 
 

@@ -19,7 +19,13 @@ import msgspec
 from controller import tables
 from controller.model.compose import ComposeInputs, ComposeResolution
 from controller.model.errors import NoHosts
-from controller.server.changes.compose.types import ComposeReply, ProjectTranslation, ResolveOrder, TranslateOrder
+from controller.server.changes.compose.types import (
+    ComposeReply,
+    ProjectTranslation,
+    ResolveOrder,
+    TranslateOrder,
+    check_service_count,
+)
 from controller.state.dashboard import dashboard_app
 from controller.state.fleet import translate
 from controller.state.fleet.hosts import HostTracker
@@ -32,6 +38,7 @@ from discovery.kit.stored_task import Attempt, StoredTask
 from discovery.wire.attach import frames
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.fields import DECODE_ERRORS
+from discovery.wire.http.client import exchange_observer
 from discovery.wire.http.server import MessageSocket, iter_frames
 from hostd.types import MIB, JobSpec, Resources
 
@@ -41,6 +48,8 @@ JOB_COMMAND = ("python3", "-m", "controller.server.changes.compose.job")
 JOBS_MAX = 4
 TIMEOUT_S = 60.0
 REPLY_MAX_BYTES = 4 * MIB
+REPLY_ELEMENTS_MAX = 200_000
+"""Estimated from the punctuation, because a decoded element can take a hundred times its size in memory."""
 _LIMITS = Resources(memory_bytes=256 * MIB, temp_disk_bytes=64 * MIB, cpu_quota_millicores=1000, pids_max=256)
 _PAYLOAD_MAX_BYTES = frames.FRAME_MAX_BYTES - 2
 _TOO_LARGE_HINT = "use fewer aliases and ports, or split the project"
@@ -62,7 +71,9 @@ class ComposeSandbox:
 
     async def translate(self, caller: str, order: TranslateOrder) -> ProjectTranslation:
         """Translate a project to app configurations."""
-        return await self.call(caller, order, ComposeReply[ProjectTranslation])
+        translation = await self.call(caller, order, ComposeReply[ProjectTranslation])
+        check_service_count(max(len(translation.apps), len(translation.steps)))  # A plan compares them in pairs.
+        return translation
 
     @asynccontextmanager
     async def turn(self, caller: str) -> AsyncIterator[None]:
@@ -84,6 +95,10 @@ class ComposeSandbox:
         async with self.turn(caller):
             spec = await self._spec(command, inherits_proxy=inherits_proxy)
             output = await self._run(spec, msgspec.json.encode(order))
+        if charge := exchange_observer.get():
+            charge(len(output))
+        if sum(map(output.count, b"{[,")) > REPLY_ELEMENTS_MAX:
+            raise Invalid(f"the project expands to over {REPLY_ELEMENTS_MAX} elements", hint=_TOO_LARGE_HINT)
         with suppress(*DECODE_ERRORS):
             reply = msgspec.json.decode(output, type=into)
             if reply.error:

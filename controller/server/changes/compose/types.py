@@ -16,10 +16,17 @@ from controller.model.app_config import AppConfig
 from controller.model.apps import ProcessNetworks
 from controller.model.builds import COMPOSE_ARGS_VARIABLE
 from controller.model.compose import ComposeInputs, LocalPath, ResolvedProject
-from discovery.wire.errors import ErrorBody
+from discovery.wire.errors import ErrorBody, Invalid
 from hostd.types import ImageDefaults
 
 T = TypeVar("T")
+SERVICES_MAX = 100
+
+
+def check_service_count(count: int) -> None:
+    """Raise `Invalid`."""
+    if count > SERVICES_MAX:
+        raise Invalid(f"the compose file has more than {SERVICES_MAX} services", hint="split it into several projects")
 
 
 class ComposeBuild(Struct, frozen=True):

@@ -62,6 +62,12 @@ def test_malformed_payload_is_refused(body: bytes) -> None:
         pending(ForgeRequest("github", "pull_request", body))
 
 
+@pytest.mark.parametrize("padding", [b"+" * 2**20, b"&a=b" * 8], ids=["bytes", "fields"])
+def test_oversized_form_is_refused(padding: bytes) -> None:
+    with pytest.raises(Invalid, match="malformed push payload"):
+        pending(replace(push_event(), body=urlencode({"payload": push_event().body}).encode() + padding))
+
+
 @pytest.mark.parametrize("forge", FORGES)
 def test_latest_event_of_a_pull_request_wins_in_any_order(forge: str) -> None:
     events = [pull_event(forge, "opened", 1), pull_event(forge, "synchronize", 2), pull_event(forge, "closed", 2)]
