@@ -77,6 +77,7 @@ BENCHMARKS = {
     "compose": Benchmark(2, ("compose_shared_build",)),
     "dashboard": Benchmark(3, ("overview_paint", "overview_transfer", "open_pages_p99")),
     "hostile_deployer": Benchmark(12, ("hostile_deployer_p99",)),
+    "largest_inputs": Benchmark(3, ("largest_inputs_p99", "largest_inputs_memory")),
     "cold_start": Benchmark(5, ("pg_cold_start",)),
     "databases": Benchmark(5, ("pg_failover_crash", "pg_failover_power", "resource_add")),
     "fork": Benchmark(2, ("fork_xfs", "fork_disk_xfs", "fork_ext4")),

@@ -61,6 +61,8 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "idle_apps_cpu": RowSpec("CPU usage of hostd with 100 running apps that get no requests", 0.3),
         "stats_500": RowSpec("one `GET /stats` request for 500 jobs", 1.0),
         "hostile_deployer_p99": RowSpec("99th percentile latency of the API while another team attacks it", 3.0),
+        "largest_inputs_p99": RowSpec("the same while another team sends each endpoint its largest input", 3.0),
+        "largest_inputs_memory": RowSpec("the controller's peak memory during those requests", 2.0),
         "noisy_neighbours_p99": RowSpec("p99 latency of a service beside five hostile jobs without ports", 3.0),
         "noisy_neighbours_host_p99": RowSpec("the same, with the client on the host", 3.0),
         "neighbour_build_p99": RowSpec("p99 latency of a service beside a build"),

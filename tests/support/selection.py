@@ -21,6 +21,7 @@ INTEGRATION_FILES = (
     "*/test_unreadable*.py",
     "*/test_task_faults.py",
     "controller/server/api/test_access_matrix.py",
+    "controller/server/api/test_largest_inputs.py",
     "controller/web/test_roles.py",
     "controller/simulation/*",
     "controller/state/admission/test_hostile_deployer.py",

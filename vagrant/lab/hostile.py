@@ -11,7 +11,8 @@ import random
 import re
 import ssl
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Any
 
 import msgspec
@@ -199,11 +200,18 @@ class HostileDeployer:
         return f"responses by status: {dict(sorted(counts.items()))}; {self.accepted_bytes} bytes accepted"
 
 
-async def attack_node(address: str, token: str, app: str, seed: int, is_done: Callable[[], bool]) -> HostileDeployer:
-    """Attack a lab's controller through the router at `address`, and return the results."""
+@asynccontextmanager
+async def controller_client(address: str, token: str) -> AsyncIterator[HttpClient]:
+    """Connect to a lab's controller through the router at `address`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     async with HttpClient(f"https://{address}", key=token, tls=context, timeout_s=REQUEST_TIMEOUT_S) as http:
-        attacker = await HostileDeployer.create(http.with_headers({"Host": "controller.flynn.test"}), app, seed)
+        yield http.with_headers({"Host": "controller.flynn.test"})
+
+
+async def attack_node(address: str, token: str, app: str, seed: int, is_done: Callable[[], bool]) -> HostileDeployer:
+    """Attack a lab's controller, and return the results."""
+    async with controller_client(address, token) as http:
+        attacker = await HostileDeployer.create(http, app, seed)
         await attacker.run(is_done)
     return attacker

@@ -1,0 +1,92 @@
+"""The inputs of the benchmark `largest_inputs` are valid for every endpoint. Here they are sent in a small size."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from controller import tables
+from controller.daemon import ControllerDaemon
+from controller.model.apps import App
+from controller.model.compose import ComposeRequest, ResolvedProject
+from controller.model.endpoints.catalog import SEARCH_CATALOG
+from controller.model.endpoints.compose import PLAN_PROJECT
+from controller.model.resources import ImageStatus
+from controller.server.changes.compose.sandbox import REPLY_ELEMENTS_MAX
+from controller.state.store import ControllerStore
+from discovery.wire.errors import Invalid
+from hostd.tables import NODES
+from hostd.types import Node
+from tests.controller.client import FullControllerClient
+from tests.controller.compose_cluster import _PROGRAMS, ComposeHost, FakeBuilds
+from tests.controller.compose_cluster import host as host
+from tests.controller.conftest import KEY, running_app
+from tests.controller.server.api.access import connect
+from tests.support.catalog import ServedCatalog
+from tests.support.catalog import served_catalog as served_catalog
+from tests.support.memory_store import MemoryDiscovery
+from vagrant.lab.largest import InputSweep, largest_catalog, name_of
+
+REFUSED = {
+    "needs a signed-in person": """change_password offer_second_factor add_second_factor remove_second_factor
+        replace_recovery_codes review_cli_login approve_cli_login get_credentials end_other_sessions sign_out""",
+    "needs the dashboard, and a password or ticket": """open_setup_link set_up_account check_password sign_in_with_code
+        create_passkey_challenge sign_in_with_passkey start_oidc_signin sign_in_with_oidc start_cli_login
+        collect_cli_token create_setup_link""",
+    "is only for git-receive": "deploy_code report_git_access",
+    "needs a running database": """run_resource_job promote_last_member recover_resource add_login revoke_old_login
+        request_backup request_verification list_server_jobs plan_data_rollback roll_back_data""",
+    "needs data or a backup": "move_volume request_volume_verification request_volume_restore list_backup_keys",
+    "needs a signed certificate": """add_certificate add_shared_certificate remove_certificate
+        remove_shared_certificate""",
+    "needs another app or state": """ensure_review_app get_fork update_fork promote_release create_rehearsal
+        stop_project remove_drain delete_team drain_node check_caller_permission""",
+    "needs a server that this test lacks": """create_join_token send_test_alert change_registry upload_build
+        get_install_commands get_client_file stream_access_log""",
+}
+"""By reason, the handlers that accept none of their inputs."""
+
+
+async def test_every_endpoint_accepts_its_generated_input(
+    controller: ControllerDaemon,
+    client: FullControllerClient,
+    host: ComposeHost,
+    discovery: MemoryDiscovery,
+    store: ControllerStore,
+    served_catalog: ServedCatalog,
+) -> None:
+    await NODES.put(store.raw, host.id, Node(id=host.id, address="127.0.0.1"))
+    await store.create_app(App(id="f" * 32, name="gitreceive", meta={"system": "true"}))
+    await tables.APPLIANCE_IMAGES.put(store.raw, "postgres", ImageStatus(artifact_id="dashboard"))
+    (served_catalog.directory / "index.json").write_text(largest_catalog(template_bytes=0))
+    app = await running_app(client, host, 1)
+    async with connect(controller, KEY) as http:
+        await http.request("POST", "/teams", body={"name": "red"})
+        await http.request("PUT", f"/apps/{app.name}/team", body={"team": "red"})
+        sweep = await InputSweep.create(http, app.name, "red", f"{served_catalog.url}/index.json")
+        async with FakeBuilds(client, host).serve(discovery):
+            await sweep.run(sizes_bytes=(500, 60))
+    refusals, listed = sweep.refusals(), set(" ".join(REFUSED.values()).split())
+    assert not {name: error for name, error in refusals.items() if error.http_status == 500}
+    refused = set(map(name_of, sweep.refused_endpoints()))
+    unexpected = {name: error.message for name, error in refusals.items() if name.split()[0] in refused - listed}
+    assert not unexpected, "give these valid values in vagrant/lab/largest.py, or list them in REFUSED"
+    assert refused == listed
+
+
+@pytest.mark.parametrize(
+    ("result", "reason"),
+    [
+        ({"entries": {str(number): {"name": "a"} for number in range(5001)}}, "more than 5000 templates"),
+        ({"entries": {"a": {"name": "a", "tags": ["a"] * REPLY_ELEMENTS_MAX}}}, "elements"),
+        ({"apps": {str(number): {} for number in range(101)}, "steps": [], "remarks": {}}, "more than 100 services"),
+    ],
+)
+async def test_reply_of_a_compromised_sandbox_is_bounded(
+    client: FullControllerClient, monkeypatch: pytest.MonkeyPatch, result: dict[str, object], reason: str
+) -> None:
+    for command in _PROGRAMS:
+        monkeypatch.setitem(_PROGRAMS, command, lambda _: msgspec.json.encode({"result": result}))
+    request = ComposeRequest(project=ResolvedProject(name="a", directory="/a", document="{}"))
+    with pytest.raises(Invalid, match=reason):
+        await (client.send(PLAN_PROJECT(body=request)) if "apps" in result else client.send(SEARCH_CATALOG()))
