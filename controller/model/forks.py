@@ -78,7 +78,7 @@ class ForkSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 AllowanceList = Annotated[tuple[ForkAllowance, ...], max_items(16)]
-ItemList = Annotated[tuple[LineStr, ...], max_items(1024)]
+ItemList = Annotated[tuple[LineStr, ...], max_items(256)]
 
 
 class NewFork(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

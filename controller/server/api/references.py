@@ -15,7 +15,6 @@ from controller.model.permissions import Permission
 from controller.model.releases import OWN_KEYS, SHARED_PREFIX, Release, inherited_values
 from controller.server.api.routing import ApiRequest
 from controller.state import grants, shared_variables
-from controller.state.admission.references import check_expanded_size
 from discovery.wire.errors import Conflict, Forbidden, Invalid
 
 URL_REFERENCES_MAX = 32
@@ -40,9 +39,7 @@ async def with_referenced_values(
     values |= await shared_variables.current_values(backend.store, backend.provisioner, team_id, keys)
     if missing_keys := new_keys - values.keys():
         raise _unknown(min(missing_keys))
-    release = await shared_variables.with_own_values(backend.store, replace(release, referenced_values=values or UNSET))
-    check_expanded_size(release.all_envs, release.referenced_values or {})
-    return release
+    return await shared_variables.with_own_values(backend.store, replace(release, referenced_values=values or UNSET))
 
 
 def check_can_grant_shared(request: ApiRequest[Any], team_id: str, name: str) -> None:

@@ -72,7 +72,7 @@ async def test_search_and_show_trust_nothing_in_a_catalog(
 ) -> None:
     url = served_catalog.publish_coolify("notes", NOTES, "Take\x1b\nnotes")
     assert rows((await flynn("catalog", "search", "TAKE", "--catalog", url)).out)[1:] == ["notes|Take notes"]
-    assert "did you mean notes?" in (await flynn("catalog", "show", "nots", "--catalog", url, code=66)).err
+    assert "flynn catalog search" in (await flynn("catalog", "show", "nots", "--catalog", url, code=66)).err
     assert len(host.starts) == 1
     shown = (await flynn("catalog", "show", "notes", "--catalog", url)).out
     assert all(text in shown for text in ("app=notes:1", "OWNER"))
