@@ -38,7 +38,7 @@ def copy_volume(source: Path, target: Path) -> None:
             old, new = source_dir / name, Path(directory, name)
             if new.stat().st_size:
                 continue  # It is a hard link to a file that was already copied.
-            (_rebuild_database if name in databases else shutil.copyfile)(old, new)
+            (_rebuild_database if name in databases else _copy_file)(old, new)
             shutil.copystat(old, new)
     subprocess.run(["sync", "--file-system", target], check=True)
 
@@ -54,6 +54,14 @@ def _is_regular(path: Path) -> bool:
 def _is_sqlite(path: Path) -> bool:
     with path.open("rb") as file:
         return file.read(len(_SQLITE_HEADER)) == _SQLITE_HEADER
+
+
+def _copy_file(source: Path, target: Path) -> None:
+    status = source.stat()
+    if status.st_blocks * 512 < status.st_size:  # With its holes filled, it might not fit into the volume.
+        subprocess.run(["cp", "--sparse=always", source, target], check=True)
+    else:
+        shutil.copyfile(source, target)
 
 
 def _rebuild_database(source: Path, target: Path) -> None:

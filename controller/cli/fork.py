@@ -65,6 +65,8 @@ def _remaining_time(fork: ForkInfo) -> str:
 
 def _print_fork(session: Session, fork: ForkInfo) -> None:
     data = f"from the backups as of {format_time(fork.target_at)}" if fork.target_at else "copied"
+    if fork.expires_in_s is None:
+        data = "empty unless `flynn review enable` had --copy-data"
     masking = f"the mask could not reach {', '.join(fork.unmasked)}" if fork.unmasked else "not masked"
     fields = {
         "Fork of": fork.original,

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import signal
+from collections.abc import Mapping
 from contextlib import suppress
 
 from msgspec import UNSET
 
 from controller.model.apps import App, is_system
-from controller.model.errors import GrantMissing
+from controller.model.grants import needed_grants
 from controller.model.jobs import DATABASE_OPERATION_LABEL
 from controller.state import grants
 from controller.state.desired import DesiredState
@@ -64,21 +65,13 @@ class GrantEnforcer:
     async def _offending_jobs(self, app: App) -> list[Job]:
         jobs = [job for job in self._hosts.jobs_of(app.id) if job.status not in TERMINAL_JOB_STATUSES]
         jobs = [job for job in jobs if DATABASE_OPERATION_LABEL not in job.spec.labels]
-        release_ids = {job.spec.labels.get("release", "") for job in jobs} - {""}
-        offending_ids = {id for id in sorted(release_ids) if await self._lacks_grant(app, id)}
-        if offending_ids:  # The cache may not have a grant that was just added.
+        needed: dict[str, set[str]] = {"": set()}
+        for release_id in sorted({job.spec.labels.get("release", "") for job in jobs} - {""}):
+            with suppress(NotFound):
+                needed[release_id] = needed_grants(await self._store.release(app.id, release_id))
+        if any(_lacks_grant(app, job, needed) for job in jobs):  # The cache may not have a grant that was just added.
             app, _ = await self._store.app_with_revision(app.id)
-            offending_ids = {id for id in sorted(offending_ids) if await self._lacks_grant(app, id)}
-        return [job for job in jobs if job.spec.labels.get("release") in offending_ids]
-
-    async def _lacks_grant(self, app: App, release_id: str) -> bool:
-        try:
-            await grants.check_release(self._store, app, await self._store.release(app.id, release_id))
-        except GrantMissing:
-            return True
-        except NotFound:
-            return False
-        return False
+        return [job for job in jobs if _lacks_grant(app, job, needed)]
 
     async def _end_jobs(self, jobs: list[Job], app_id: str) -> float | None:
         now_s, earlier_s = clock.monotonic_s(), self._kill_times_s.pop(app_id, {})
@@ -97,3 +90,10 @@ class GrantEnforcer:
                 elif now_s >= times_s[job.spec.id]:
                     await host.client.signal(job.spec.id, signal.SIGKILL)
         return max(1.0, min(times_s.values()) - now_s)
+
+
+def _lacks_grant(app: App, job: Job, needed_by_release: Mapping[str, set[str]]) -> bool:
+    needed = needed_by_release.get(job.spec.labels.get("release", ""))
+    if needed is None:  # The release was collected while the job's node was away, so nothing shows a port's grant.
+        return bool(job.spec.ports)
+    return not needed.issubset(app.grants or ())

@@ -105,6 +105,8 @@ class AccessToken(msgspec.Struct, frozen=True, kw_only=True):
     created_at: float
     expires_at: float
     last_used_at: float = 0
+    is_for_fork: bool | msgspec.UnsetType = msgspec.UNSET
+    """Set if `limit` names a fork. Another person may hold it, so it must not use up its creator's budgets."""
 
     def has_expired(self, now_s: float) -> bool:
         idle_s = now_s - max(self.created_at, self.last_used_at)
@@ -149,7 +151,7 @@ class PrincipalKind(StrEnum):
 
 @dataclass(frozen=True)
 class Principal:
-    """The caller of a request. `name` identifies the caller and is safe to log. See `AccessToken` for `limit`."""
+    """The caller of a request. `name` identifies the caller and is safe to log. See `AccessToken` for the rest."""
 
     kind: PrincipalKind
     name: str
@@ -157,6 +159,12 @@ class Principal:
     token_id: str = ""
     grants: tuple[RoleGrant, ...] = ()
     limit: RoleGrant | None = None
+    is_for_fork: bool | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def account(self) -> str:
+        """The ID for the caller's budgets. A user's tokens share one, and those for forks another."""
+        return f"{self.user_id}-forks" if self.user_id and self.is_for_fork else self.user_id or self.token_id
 
 
 class CallerInfo(msgspec.Struct, frozen=True, kw_only=True):

@@ -77,7 +77,7 @@ async def _outdated_jobs(
 async def _outdated_references(
     store: ControllerStore, provisioner: AppProvisioner, app: App, release: Release, *, can_read_secrets: bool
 ) -> list[PendingSetting]:
-    """A fork gets new values only with its next deploy. A comparison of shared values could confirm a guessed one."""
+    """A fork keeps its values. A comparison of shared values could confirm a guessed one."""
     values = {} if app.fork else release.referenced_values or {}
     keys = [key for key in values if can_read_secrets or not key.startswith(SHARED_PREFIX)]
     current = await shared_variables.current_values(store, provisioner, app.team_id or "", keys)

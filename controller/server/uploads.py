@@ -22,8 +22,8 @@ UPLOADS_PER_OWNER_MAX = 200
 
 
 def owner_of(principal: Principal) -> str:
-    """Return the ID under which a caller's limits are counted. A user's tokens share them."""
-    return principal.user_id or principal.token_id or "cluster"
+    """Return the ID under which a caller's uploads are stored and counted."""
+    return principal.account or "cluster"
 
 
 async def add_upload(

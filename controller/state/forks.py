@@ -204,11 +204,11 @@ class ForkService:
         return copies
 
     async def _selection(self, original: App, source: Release, new: NewFork, kind: ForkKind) -> Selection:
-        """No user can enter a rehearsal, so it has all shared variables of its original, as the real deploy will."""
+        """No user can enter a rehearsal or the copy of a mask, so those have all shared variables of the original."""
         granted = await held_grants(self.store, original)
         names = {name for name in granted if grant_kind(name) is GrantKind.SHARED_VARIABLE}
         kept, omitted = frozenset(new.kept), frozenset(new.omitted)
-        if kind is not ForkKind.REHEARSAL:
+        if kind not in (ForkKind.REHEARSAL, ForkKind.MASK):
             kept_values = (value for name, value in fork_settings.settings_of(source) if name in kept)
             names &= {name for value in kept_values for name in fork_settings.shared_names_in(value)}
         passes_all = not new.mask or kind is ForkKind.MASK

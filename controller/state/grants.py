@@ -62,6 +62,21 @@ async def edit_grants(
             await transact(store.raw, partial(_edit, store, fork.id, set(), {*removed}))
 
 
+async def withdraw_from_team(store: ControllerStore, team_id: str, names: Collection[str]) -> None:
+    """Withdraw grants from all apps of a team. The deleted ones are included, because they can be restored."""
+
+    async def withdraw(app_id: str, transaction: Transaction) -> None:
+        if deleted := await transaction.get(tables.TRASH, app_id):
+            kept = tuple(sorted(await held_grants(store, deleted.app) - {*names}))
+            await transaction.put(tables.TRASH, app_id, replace(deleted, app=replace(deleted.app, grants=kept)))
+        elif await transaction.exists(tables.APPS, app_id):
+            await _edit(store, app_id, set(), {*names}, transaction)
+
+    for app in (*await store.apps(), *(deleted.app for deleted in await store.trashed_apps())):
+        if (app.team_id or "") == team_id and {*names} & await held_grants(store, app):
+            await transact(store.raw, partial(withdraw, app.id))
+
+
 async def _edit(
     store: ControllerStore, app_id: str, added: set[str], removed: set[str], transaction: Transaction
 ) -> None:

@@ -10,7 +10,7 @@ from controller.model.deployments import Deployment, RenamePlan
 from controller.model.errors import AppExists
 from controller.model.names import parse_app_name
 from controller.model.releases import Release
-from controller.state import ownership, shared_variables
+from controller.state import grants, ownership, shared_variables
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore, new_id
 from discovery import clock
@@ -82,12 +82,15 @@ async def begin_rename(store: ControllerStore, app: App, name: str) -> Deploymen
         Invalid: The name is malformed or unchanged.
         AlreadyExists: The name or its domain is in use.
         Conflict: A deployment, a push or a restore of the app is in progress, or an app refers to its URL.
+        GrantMissing: The current release could not start its jobs.
     """
     deployments = DeploymentStore(store)
     await store.raise_guard_failure(app.id, "")
     app, formations, guards = await deployments.read_for_planning(app.id, "")
     if parse_app_name(name) == app.name:
         raise Invalid(f"the app is already named {name}", hint="choose another name")
+    if app.release_id:
+        await grants.check_release(store, app, await store.release(app.id, app.release_id))
     await shared_variables.check_unused(store, app.team_id or "", [shared_variables.url_key(app.name)])
     name_error = AppExists(f"an app named {name} already exists", hint="choose another name")
     busy_error = Conflict(f"a push or a restore of {app.name} is in progress", hint="try again when it has finished")

@@ -13,7 +13,7 @@ from controller.model.errors import AppJobNotFound, NothingToRestart
 from controller.model.formations import Formation
 from controller.model.jobs import AppJob
 from controller.model.releases import Release
-from controller.state import ownership
+from controller.state import grants, ownership
 from controller.state.deployments import DeploymentStore
 from controller.state.fleet.diff import ACTIVE_STATES
 from controller.state.fleet.hosts import HostTracker
@@ -131,7 +131,7 @@ def plan_restart(
 
 
 async def begin_restart(store: ControllerStore, hosts: HostTracker, app: App, target: str = "") -> Deployment:
-    """Record a restart. Raises `DeploymentInProgress`, and the errors of `plan_restart`."""
+    """Record a restart. Raises `DeploymentInProgress`, `GrantMissing`, and the errors of `plan_restart`."""
     deployments, app_id = DeploymentStore(store), app.id
 
     async def record(transaction: Transaction) -> Deployment:
@@ -140,7 +140,9 @@ async def begin_restart(store: ControllerStore, hosts: HostTracker, app: App, ta
         if not formations:
             raise NothingToRestart(f"{app.name} has no release yet", hint="deploy it with `git push flynn main`")
         jobs = [app_job_of(job) for job in hosts.jobs_of(app.id) if is_active(job)]
-        counts, plan = plan_restart(await store.release(app.id, app.release_id), formations[0], jobs, target)
+        release = await store.release(app.id, app.release_id)
+        await grants.check_release(store, app, release)
+        counts, plan = plan_restart(release, formations[0], jobs, target)
         deployment = Deployment(
             id=new_id(),
             app_id=app.id,

@@ -2,7 +2,7 @@
 
 A *key* is the text between the braces. A release stores the values of its keys, so its jobs never see another value.
 A shared variable also needs a grant (`controller.state.grants`). An empty team ID selects the apps without a team.
-A fork gets new values only with its next release, so it does not count as a user.
+A fork keeps the values that it was given, so it does not count as a user.
 """
 
 from __future__ import annotations

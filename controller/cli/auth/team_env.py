@@ -54,7 +54,7 @@ def list_variables(session: Session, team: str, has_no_team: bool, is_json: bool
 def set_variables(session: Session, assignments: tuple[str, ...], team: str, has_no_team: bool) -> None:
     """Set shared variables, and deploy the apps that use them.
 
-    An app needs a grant for each one; see `flynn grant`. A fork with a grant gets the value with its next deploy.
+    An app needs a grant for each one; see `flynn grant`. Review apps and forks keep the values that they have.
     """
     _edit(session, _selected_team(team, has_no_team), parse_assignments(assignments))
 

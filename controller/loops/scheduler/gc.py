@@ -101,9 +101,10 @@ class ReleaseCollector:
     A sweep reads the releases of only those apps that have changed, or whose release counter has.
     """
 
-    def __init__(self, store: ControllerStore, desired: DesiredState) -> None:
+    def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker) -> None:
         self._store = store
         self._desired = desired
+        self._hosts = hosts
         self._counter_revisions: dict[str, int] = {}
         self._artifact_ids_by_app: dict[str, set[str]] = {}
         self._unfinished_apps: dict[str, AgeTracker] = {}
@@ -160,6 +161,8 @@ class ReleaseCollector:
         releases = await self._store.history(app.id)
         formations = self._desired.formations_of(app.id)
         active_ids = {app.release_id, *(formation.release_id for formation in formations if formation.processes)}
+        jobs = (job for job in self._hosts.jobs_of(app.id) if job.status not in TERMINAL_JOB_STATUSES)
+        active_ids.update(job.spec.labels.get("release", "") for job in jobs)  # It says which grants a job needs.
         if deployment := self._desired.active_deployment(app.id):
             active_ids |= {deployment.old_release_id, deployment.new_release_id}
         current = next((release for release in releases if release.id == app.release_id), None)
@@ -189,9 +192,8 @@ class GarbageCollector:
         self._route_loop = supervisor.loop("route cleanup", self._collect_routes)
         self._event_loop = supervisor.every("event cleanup", RELEASE_SWEEP_INTERVAL_S, self._store.prune_events)
         self._port_loop = supervisor.loop("port cleanup", self._collect_ports)
-        supervisor.every(
-            "release cleanup", RELEASE_SWEEP_INTERVAL_S, ReleaseCollector(self._store, self._desired).sweep
-        )
+        releases = ReleaseCollector(self._store, self._desired, self._hosts)
+        supervisor.every("release cleanup", RELEASE_SWEEP_INTERVAL_S, releases.sweep)
         self._deployments = informers.of(tables.DEPLOYMENTS)
         self._finished_deployments = RecordIndex(
             self._deployments, lambda item: [item.app_id] if item.finished_at else []

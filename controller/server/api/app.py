@@ -179,7 +179,7 @@ async def _dispatch(
 def flow_name(principal: Principal) -> str:
     """Cluster admins and git-receive have no share, so that they can always act. Sign-in has its own limits."""
     has_share = principal.token_id and not has_role(principal, ROOT_GRANT)
-    return (principal.user_id or principal.token_id) if has_share else ""
+    return principal.account if has_share else ""
 
 
 async def _serve_in_flow(

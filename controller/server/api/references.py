@@ -25,7 +25,8 @@ async def with_referenced_values(
 ) -> Release:
     """Return a release with the values of the keys that the app has, and of `added_keys`.
 
-    A value that no longer exists is kept, so that the app can still be deployed. Raises `GrantMissing` or `Invalid`.
+    A value that no longer exists is kept, so that the app can still be deployed. A fork keeps all of its values, so
+    that replacing a secret takes it from the fork's users. Raises `GrantMissing`, `Forbidden` or `Invalid`.
     """
     backend, app, team_id = request.backend, request.app, request.app.team_id or ""
     values = inherited_values(release, current) or {}
@@ -36,6 +37,10 @@ async def with_referenced_values(
     await grants.check_held(backend.store, app, shared_names(keys))
     if request.principal.kind is not PrincipalKind.CODE_DEPLOY:  # It only copies variables that were admitted.
         await _check_urls(request, team_id, new_keys)
+    if app.fork:
+        keys = new_keys
+        for name in sorted(shared_names(keys)):
+            check_can_grant_shared(request, team_id, name)
     values |= await shared_variables.current_values(backend.store, backend.provisioner, team_id, keys)
     if missing_keys := new_keys - values.keys():
         raise _unknown(min(missing_keys))

@@ -59,7 +59,8 @@ def token_principal(snapshot: DirectorySnapshot, token_id: str) -> Principal:
     if token.kind != "api":
         return user_principal(snapshot.users[token.user_id], token.id)
     user = snapshot.users[token.user_id] if token.user_id else User(id="", name=ROOT_NAME, grants=(ROOT_GRANT,))
-    return Principal(PrincipalKind.API_TOKEN, f"{user.name}/{token.name}", user.id, token.id, user.grants, token.limit)
+    name = f"{user.name}/{token.name}"
+    return Principal(PrincipalKind.API_TOKEN, name, user.id, token.id, user.grants, token.limit, token.is_for_fork)
 
 
 class Authenticator:

@@ -280,6 +280,7 @@ class UserDirectory:
         assert user_id or limit
         token_id, now_s = secrets.token_hex(8), clock.now_s()
         secret = f"{TOKEN_PREFIX}{token_id}_{secrets.token_hex(32)}"
+        app = await tables.APPS.get(self._store.raw, limit.app_id) if limit and limit.app_id else None
         token = AccessToken(
             id=token_id,
             kind=kind,
@@ -290,6 +291,7 @@ class UserDirectory:
             address=address,
             created_at=now_s,
             expires_at=now_s + (ttl_s or DEFAULT_TOKEN_TTLS_S[kind]),
+            is_for_fork=bool(app and app.fork) or msgspec.UNSET,
         )
         await self.change(lambda snapshot: _add_token(snapshot, token), step, check)
         return token, secret

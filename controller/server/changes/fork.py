@@ -108,7 +108,7 @@ async def _check(api: CallerApi, plan: _ForkPlan, new: NewFork) -> None:
     await forks.check(plan.copies, new, forecast)
     if plan.private:
         await cluster_version.require(forks.store.raw, cluster_version.RELEASE_1_1, "a mask")
-        mask.mask_volumes(first.release)
+        mask.check_volumes_reachable(first)
         await forks.check([plan.private], new, forecast)
 
 

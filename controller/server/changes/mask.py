@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from pathlib import PurePosixPath
 
 from msgspec.structs import replace
 
@@ -18,7 +19,7 @@ from controller.server.changes import operations
 from controller.server.changes.run import ChangeRun
 from controller.state import ownership
 from controller.state.fleet.log_tail import LINE_CHARS_MAX, read_tail
-from controller.state.forks import ForkService
+from controller.state.forks import AppCopy, ForkService
 from controller.state.jobs.service import AppJobs
 from controller.state.resources.images import ApplianceImages
 from discovery.wire.errors import Conflict
@@ -29,7 +30,7 @@ _COPY_ARGS = ("python3", "-m", "controller.appliances.volume_copy", _SOURCE_DIR,
 
 
 def mask_volumes(release: Release) -> tuple[VolumeMount, ...]:
-    """Return the mounts of the mask's job. Raises `Conflict` if one volume would hide another from it."""
+    """Return the mounts of the mask's job. Raises `Conflict` if two volumes have the same path."""
     mounts: dict[str, VolumeMount] = {}
     for mount in (mount for process in release.processes.values() for mount in process.volumes):
         if mount.name in ownership.per_node_volumes(release):
@@ -38,6 +39,18 @@ def mask_volumes(release: Release) -> tuple[VolumeMount, ...]:
             message = f"two volumes are mounted at {mount.path}, so the mask could reach only one"
             raise Conflict(message, hint="mount them at different paths")
     return tuple(mounts.values())
+
+
+def check_volumes_reachable(copy: AppCopy) -> None:
+    """Raise `Conflict` if another volume would hide copied files from the mask."""
+    mounts = mask_volumes(copy.release)
+    for name in copy.copied_volumes:
+        paths = {PurePosixPath(mount.path) for mount in mounts if mount.name == f"{copy.app.id}.{name}"}
+        if inner := next((mount for mount in mounts if paths.intersection(PurePosixPath(mount.path).parents)), None):
+            raise Conflict(
+                f"the volume at {inner.path} hides a directory of the volume {name}, so the mask could not reach it",
+                hint=f"mount them side by side, or start that volume empty with --omit {copy.volume_item(name)}",
+            )
 
 
 async def run_mask(run: ChangeRun, forks: ForkService, private: App, args: Sequence[str]) -> None:

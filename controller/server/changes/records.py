@@ -74,9 +74,9 @@ def digest(text: str, chars: int) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:chars]
 
 
-def change_id(submitter: Submitter, scope: str, request_id: str, *, team_id: str = "") -> str:
-    """Return the ID of a request's change. It is random unless the request has an ID. `team_id` divides an account."""
-    account = digest((submitter.user_id or submitter.token_id or submitter.name) + team_id, _ACCOUNT_CHARS)
+def change_id(submitter: Submitter, scope: str, request_id: str, *, subaccount: str = "") -> str:
+    """Return the ID of a request's change, which is random unless the request has an ID. Budgets are by subaccount."""
+    account = digest((submitter.user_id or submitter.token_id or submitter.name) + subaccount, _ACCOUNT_CHARS)
     return account + digest(f"{submitter.token_id} {scope} {request_id or new_id()}", 12)
 
 

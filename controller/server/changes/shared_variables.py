@@ -104,9 +104,8 @@ async def _save(run: ChangeRun, request: SharedEnvInput) -> None:
     if not await run.api.can(Permission.APP_UPDATE, _scope(request)):
         raise Forbidden("you may no longer change these shared variables", hint="`flynn user me` shows your roles")
     await shared_variables.check_unused(store, team_id, [SHARED_PREFIX + name for name in request.edit.unset])
-    for app in await store.apps() if request.edit.unset else ():  # A later variable of that name is not granted.
-        if (app.team_id or "") == team_id and {*request.edit.unset} & await grants.held_grants(store, app):
-            await grants.edit_grants(store, app, removed=request.edit.unset)
+    if request.edit.unset:  # A later variable of that name is not granted.
+        await grants.withdraw_from_team(store, team_id, request.edit.unset)
 
     async def write(transaction: Transaction) -> None:
         if team_id and not await transaction.exists(tables.TEAMS, team_id):

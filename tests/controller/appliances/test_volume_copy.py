@@ -62,3 +62,15 @@ def test_database_that_cannot_be_rebuilt_is_not_copied(tmp_path: Path) -> None:
     (source / "app.db").write_bytes(b"SQLite format 3\0" + REAL.encode() * 100)
     with pytest.raises(sqlite3.Error, match=r"'app\.db' cannot be rebuilt"):
         copy_volume(source, target)
+
+
+def test_sparse_file_stays_sparse(tmp_path: Path) -> None:
+    source, target = tmp_path / "source", tmp_path / "target"
+    for directory in (source, target):
+        directory.mkdir()
+    with (source / "sparse").open("wb") as file:
+        file.seek(8 << 20)
+        file.write(b"end")
+    copy_volume(source, target)
+    assert (target / "sparse").read_bytes() == (source / "sparse").read_bytes()
+    assert (target / "sparse").stat().st_blocks * 512 < 1 << 20

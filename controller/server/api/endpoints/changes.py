@@ -30,9 +30,11 @@ async def submit(
 ) -> Change:
     """Validate a change with `prepare` and store it. A repeated request only returns the change of the first one."""
     store, submitter, app = request.backend.store.raw, request.submitter, request.target_app
-    # git-receive acts for all teams, and one of them must not use up the budget of the others.
-    team_id = (app.team_id or "") if app and request.principal.kind is PrincipalKind.PUSH_KEY else ""
-    id = records.change_id(submitter, f"{kind} {app.id if app else ''}", request_id, team_id=team_id)
+    subaccount = "forks" if request.principal.is_for_fork else ""
+    if app and request.principal.kind is PrincipalKind.PUSH_KEY:
+        # git-receive acts for all teams and forks, and one of them must not use up the budget of the others.
+        subaccount = (app.team_id or "") + (" forks" if app.fork else "")
+    id = records.change_id(submitter, f"{kind} {app.id if app else ''}", request_id, subaccount=subaccount)
     if existing := await tables.CHANGES.get(store, id):
         request.audit.details["change"] = id
         return await records.with_whole_outcome(store, existing.change)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from contextlib import suppress
 
+from controller.model.apps import App
 from controller.model.endpoints.grants import EDIT_GRANTS, LIST_GRANTS
 from controller.model.grants import AppGrant, GrantEdit, GrantKind, grant_kind, needed_grants
 from controller.model.permissions import ROOT_GRANT, Permission, check_permission, has_role
@@ -13,6 +14,7 @@ from controller.server.api.references import check_can_grant_shared
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.state import grants
 from controller.state.shared_variables import read_variables
+from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound, ServiceError
 from hostd import cluster_version
 from hostd.types import TERMINAL_JOB_STATUSES
@@ -23,7 +25,8 @@ endpoints = EndpointGroup()
 @endpoints.add(LIST_GRANTS)
 async def list_grants(request: ApiRequest[None]) -> list[AppGrant]:
     """List an app's grants, and those that its current release lacks."""
-    held, needed = await grants.held_grants(request.backend.store, request.app), await _needed_now(request)
+    store = request.backend.store
+    held, needed = await grants.held_grants(store, request.app), await _needed_now(store, request.app)
     return [
         AppGrant(name=name, kind=grant_kind(name), is_granted=name in held, is_needed=name in needed)
         for name in sorted(held | needed)
@@ -60,14 +63,15 @@ async def admit_grants(request: ApiRequest[GrantEdit]) -> None:
         request.check_stored_bytes(is_listed=True)
     if not edit.remove:
         return
-    held = set[str]()
-    for holder in (app, *await store.forks_of(app.id)):  # An interrupted withdrawal can be repeated.
+    held, holders = set[str](), (app, *await store.forks_of(app.id))
+    for holder in holders:  # An interrupted withdrawal can be repeated.
         held |= await grants.held_grants(store, holder)
     if absent := {*edit.remove} - held:
         raise NotFound(f"{min(absent)[:80]} is not granted to {app.name}", hint="`flynn grant` lists the grants")
-    if not edit.stops_jobs and (needed := await _needed_now(request) & {*edit.remove}):
-        hint = "remove it from the settings first, or pass --force, which stops all jobs of the app until you do"
-        raise Conflict(f"the current release of {app.name} needs {min(needed)}", hint=hint)
+    for holder in () if edit.stops_jobs else holders:
+        if needed := await _needed_now(store, holder) & await grants.held_grants(store, holder) & {*edit.remove}:
+            hint = "remove it from the settings first, or pass --force, which stops all jobs of that app until you do"
+            raise Conflict(f"the current release of {holder.name} needs {min(needed)}", hint=hint)
 
 
 async def _check_rights(request: ApiRequest[GrantEdit], names: Collection[str]) -> None:
@@ -84,9 +88,8 @@ async def _check_rights(request: ApiRequest[GrantEdit], names: Collection[str]) 
                 raise Forbidden(message, hint="ask such an admin")
 
 
-async def _needed_now(request: ApiRequest[None] | ApiRequest[GrantEdit]) -> set[str]:
-    app = request.app
-    return needed_grants(await request.backend.store.release(app.id, app.release_id)) if app.release_id else set()
+async def _needed_now(store: ControllerStore, app: App) -> set[str]:
+    return needed_grants(await store.release(app.id, app.release_id)) if app.release_id else set()
 
 
 async def _stop_builds(request: ApiRequest[GrantEdit]) -> None:

@@ -142,7 +142,7 @@ def _new_grants(snapshot: AppSnapshot, target: AppConfig) -> list[str]:
 
 
 def _grant_change(name: str, *, is_offered: bool) -> ConfigChange:
-    action = "is granted" if is_offered else f"needs --grant {name}"
+    action = "will be granted" if is_offered else f"needs --grant {name}"
     return ConfigChange(action="+", path=f"{GRANTS_SECTION}.{name}", detail=f"this {grant_kind(name)} {action}")
 
 

@@ -127,8 +127,8 @@ async def test_unreadable_release_keeps_its_slug_while_other_apps_are_pruned(
     other = await store_app(store, "other", 0)
     for number in range(2, gc.RELEASES_KEPT + 4):
         await store.create_release(replace(RELEASE, app_id=other.id, id=f"r{number}"))
-    async with tracking(store, host) as (desired, _):
-        collector = gc.ReleaseCollector(store, desired)
+    async with tracking(store, host) as (desired, hosts):
+        collector = gc.ReleaseCollector(store, desired, hosts)
         await collector.sweep()
         await asyncio.sleep(gc.SLUG_MIN_AGE_S + 1)
         await collector.sweep()

@@ -147,7 +147,7 @@ async def test_old_releases_are_deleted_with_their_slugs(
     await async_wait_until(
         "the controller sees the release", lambda: controller.desired.apps[app.id].release_id == release.id
     )
-    collector = gc.ReleaseCollector(controller.store, controller.desired)
+    collector = gc.ReleaseCollector(controller.store, controller.desired, controller.backend.hosts)
     await collector.sweep()
     await asyncio.sleep(gc.SLUG_MIN_AGE_S + 1)
     await collector.sweep()
@@ -203,18 +203,20 @@ async def test_sweep_keeps_active_and_new_releases_and_the_rollback_target(
         await store.add_events([outcome_put(APP.id, id, error)])
 
     await store.create_app(replace(APP, release_id="current", meta={gc.META_INACTIVE_SLUGS: "0"}))
-    for id in ("old", "scaled", "previous", "rejected", "current"):
+    for id in ("old", "running", "scaled", "previous", "rejected", "current"):
         await push(id, "crashed" if id == "rejected" else "")
     await store.set_formation(APP.id, "scaled", lambda _: {"web": 1})
     await store.set_formation(APP.id, "old", lambda _: {})
-    async with tracking(store, host) as (desired, _):
-        collector = gc.ReleaseCollector(store, desired)
+    await report_jobs(host, web_job("long", {"release": "running"}))
+    async with tracking(store, host) as (desired, hosts):
+        collector = gc.ReleaseCollector(store, desired, hosts)
         await collector.sweep()
         await asyncio.sleep(gc.SLUG_MIN_AGE_S + 1)
         await push("new")
         await store.create_artifact(Artifact(id="uploaded", kind="slug", layers=()))
         await collector.sweep()
     assert {item.id for item in await list_of(store.raw, tables.ARTIFACTS.prefix, Artifact)} == {
+        "running",
         "scaled",
         "previous",
         "current",

@@ -499,3 +499,13 @@ async def test_mask_that_could_not_reach_every_volume_is_refused(client: FullCon
     await deploy(client, await client.create_app(NewApp(name="shop")), {"web": web, "worker": worker})
     with pytest.raises(Conflict, match="the mask could reach only one"):
         await fork(client, mask=("exit",))
+
+
+async def test_mask_is_refused_if_a_volume_hides_copied_files_from_it(client: FullControllerClient) -> None:
+    web = PROCESSES["web"]
+    (outer,) = web.volumes
+    worker = replace(web, ports=(), volumes=(replace(outer, name="inner", path=f"{outer.path}/exports"),))
+    await deploy(client, await client.create_app(NewApp(name="shop")), {"web": web, "worker": worker})
+    with pytest.raises(Conflict, match="the mask could not reach it"):
+        await fork(client, mask=("exit",))
+    await fork(client, mask=("exit",), omitted=(f"shop/{outer.name}",))

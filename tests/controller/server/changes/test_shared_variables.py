@@ -13,19 +13,21 @@ from controller.admin.backup.selection import portable_records
 from controller.daemon import ControllerDaemon
 from controller.loops.grants import KILL_DELAY_S
 from controller.model.app_config import NO_RELEASE
-from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App, AppChange, AppSetup, NewApp
-from controller.model.auth import AppMove, NewTeam, RoleGrant, Team
+from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App, AppChange, AppSetup, NewApp, NewAppRestore
+from controller.model.auth import AppMove, NewTeam, NewToken, RoleGrant, Team
 from controller.model.changes import ChangeOutcome
 from controller.model.config_patch import ConfigPatch, EnvEdit, Rollback
 from controller.model.deployments import AppRename, NewDeployment
 from controller.model.endpoints.app_config import APPLY_CONFIG, PLAN_CONFIG
 from controller.model.endpoints.apps import RENAME_APP, SET_UP_APP
 from controller.model.endpoints.changes import PATCH_CONFIG
+from controller.model.endpoints.deletion import RESTORE_APP
 from controller.model.endpoints.formations import GET_WAITING_REASONS
 from controller.model.endpoints.grants import EDIT_GRANTS
 from controller.model.endpoints.jobs import RUN_JOB
 from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.endpoints.shared_variables import EDIT_CLUSTER_ENV, EDIT_TEAM_ENV, GET_TEAM_ENV
+from controller.model.endpoints.tokens import CREATE_TOKEN, GET_CALLER
 from controller.model.endpoints.users import CREATE_TEAM, DELETE_TEAM, MOVE_APP
 from controller.model.errors import GrantMissing
 from controller.model.grants import GrantEdit
@@ -40,6 +42,9 @@ from controller.model.releases import (
 )
 from controller.model.routes import NewRoute
 from controller.model.shared_variables import SharedEnvEdit
+from controller.server.api.app import flow_name
+from controller.server.changes.records import account_of
+from controller.server.uploads import owner_of
 from controller.state.rollout import rollback_release
 from controller.state.store import ControllerStore
 from discovery.client import Store
@@ -348,7 +353,7 @@ async def test_plan_shows_each_new_grant_and_applies_only_those_that_were_offere
     request = msgspec.structs.replace(apply_request("new", env={"THEME": TOKEN}, processes=processes), team="shop")
     plan = await client.send(PLAN_CONFIG(body=msgspec.structs.replace(request, grants=("TOKEN",))))
     assert [str(change) for change in plan.changes if change.path.startswith("grants")] == [
-        "+ grants.TOKEN: this shared variable is granted",
+        "+ grants.TOKEN: this shared variable will be granted",
         "+ grants.web:8080/tcp: this public port needs --grant web:8080/tcp",
     ]
     assert plan.denial
@@ -379,8 +384,72 @@ async def test_fork_gets_a_shared_value_only_by_a_grant_that_ends_with_that_of_i
     await edit(client, TOKEN="rotated")
     assert job_values(host) == {"idle": None, "one": "rotated", "two": "rotated", "copy": SECRET, "plain": None}
     await set_env(client, "one", "KEY")
-    await withdraw(client, "one", "TOKEN")
+    with pytest.raises(Conflict, match="current release of copy needs TOKEN"):
+        await withdraw(client, "one", "TOKEN")
+    await withdraw(client, "one", "TOKEN", stops_jobs=True)
     await async_wait_until("the fork has stopped", lambda: "copy" not in job_values(host))
+
+
+async def test_users_of_a_fork_cannot_get_a_later_value(
+    controller: ControllerDaemon, client: FullControllerClient, host: FakeHost, team: Team
+) -> None:
+    grants = RoleGrant(
+        role="admin", can_read_secrets=True, app_id=(await fork(client, "copy", "one", kept=("KEY",))).id
+    )
+    await edit(client, TOKEN="rotated")
+    async with client_of(controller, await sign_in(controller, "alice", grants)) as alice:
+        await set_env(alice, "copy", A="1")
+        assert job_values(host)["copy"] == SECRET
+        await set_env(alice, "copy", "KEY")
+        with pytest.raises(Forbidden, match="may not grant"):
+            await set_env(alice, "copy", KEY=TOKEN)
+    await set_env(client, "copy", KEY=TOKEN)
+    assert job_values(host)["copy"] == "rotated"
+
+
+async def test_mask_has_the_shared_values_that_its_fork_does_not_get(
+    client: FullControllerClient, host: FakeHost, team: Team
+) -> None:
+    assert (await fork(client, "copy", "one", mask=("exit",))).grants == ()
+    assert [spec.env["KEY"] for spec in host.starts if spec.args == ("exit",)] == [SECRET]
+    assert job_values(host)["copy"] is None
+
+
+async def test_deleted_app_loses_the_grant_of_a_removed_variable(client: FullControllerClient, team: Team) -> None:
+    app = await client.app("one")
+    await set_env(client, "two", "KEY")
+    await client.delete_app(app.id)
+    assert (await edit(client, "TOKEN")).error is None
+    await edit(client, TOKEN="later")
+    with pytest.raises(GrantMissing):
+        await client.send(RESTORE_APP(app.id, body=NewAppRestore()))
+    assert (await client.send(RESTORE_APP(app.id, body=NewAppRestore(), query={"stopped": "true"}))).app.grants == ()
+    with pytest.raises(GrantMissing):
+        await set_env(client, "one", A="1")
+    with pytest.raises(GrantMissing):
+        await client.send(RENAME_APP("one", body=AppRename(name="other")))
+
+
+async def test_job_with_a_port_is_ended_if_its_release_no_longer_shows_its_grants(host: FakeHost, team: Team) -> None:
+    replace, host.stop_delay_s = msgspec.structs.replace, 86400
+    (job,) = (job for job in host.running_jobs() if job.spec.labels["app_name"] == "idle")
+    spec = replace(job.spec, id="returned", labels=job.spec.labels | {"release": "collected"})
+    host.emit("started", replace(job, spec=spec, status="stopping"))
+    await asyncio.sleep(KILL_DELAY_S + 2)
+    assert host.jobs[spec.id].ended_at
+
+
+async def test_token_for_a_fork_cannot_use_up_the_budget_of_its_creator(
+    controller: ControllerDaemon, client: FullControllerClient, team: Team
+) -> None:
+    await fork(client, "copy", "one")
+    async with client_of(controller, await sign_in(controller, "ann", RoleGrant(role="admin", team_id=team.id))) as ann:
+        token = await ann.send(CREATE_TOKEN(body=NewToken(name="contractor", role="deployer", app="copy")))
+        async with client_of(controller, token.secret) as holder:
+            callers = [(await item.send(GET_CALLER())).principal for item in (ann, holder)]
+            body = ConfigPatch(env=EnvEdit(values={"A": "1"}))
+            ids = [(await item.send(PATCH_CONFIG("copy", body=body))).id for item in (ann, holder)]
+    assert len({*map(flow_name, callers)}) == len({*map(owner_of, callers)}) == len({*map(account_of, ids)}) == 2
 
 
 async def test_values_are_secrets(

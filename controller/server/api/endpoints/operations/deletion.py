@@ -13,7 +13,7 @@ from controller.model.apps import (
     NewAppRestore,
 )
 from controller.model.endpoints.deletion import DELETE_APP, LIST_DELETED_APPS, PURGE_APP, RESTORE_APP
-from controller.model.errors import AppHasVolumes, BudgetExceeded, LimitExceeded
+from controller.model.errors import AppHasVolumes, BudgetExceeded, GrantMissing, LimitExceeded
 from controller.model.permissions import Permission, check_permission
 from controller.model.releases import PLACEHOLDER_PROCESS
 from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
@@ -103,7 +103,7 @@ async def restore_app(request: ApiRequest[NewAppRestore]) -> AppRestored:
     try:
         async with backend.admission.changing(app, lambda footprint: dataclasses.replace(footprint, is_deleted=False)):
             return await backend.trash.restore(app.id, new.name, skips_conflicts=new.skips_conflicts)
-    except (BudgetExceeded, LimitExceeded, InvalidSpec) as error:
+    except (BudgetExceeded, GrantMissing, LimitExceeded, InvalidSpec) as error:
         error.hint = "restore it without its jobs: --stopped"
         raise
 
