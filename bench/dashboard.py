@@ -113,13 +113,13 @@ def keep_pages_open(address: str, tokens: list[str], are_open: Event, has_failed
         are_open.set()
 
 
-def api_p99_ms(address: str, token: str) -> float:
+def api_p99_ms(address: str, token: str, request_count: int = REQUEST_COUNT) -> float:
     """Read one app at a fixed rate. Latency counts from when a request was due, so a stall delays all that follow."""
     headers, latencies_ms = {"Host": "controller.flynn.test", "Authorization": f"Bearer {token}"}, []
     with closing(connect(address)) as connection:
         connection.connect()
         started_s = time.monotonic()
-        for number in range(REQUEST_COUNT):
+        for number in range(request_count):
             due_s = started_s + number * REQUEST_INTERVAL_S
             time.sleep(max(0.0, due_s - time.monotonic()))
             get(connection, "/apps/source", headers).read()

@@ -14,7 +14,7 @@ from concurrent.futures import Executor, ProcessPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
-from bench.dashboard import api_p99_ms, connect, get
+from bench.dashboard import REQUEST_COUNT, api_p99_ms, connect, get
 from bench.hostile_deployer import SETTLE_S, deploy_in_team
 from bench.idle import interruptible_sleep, platform_processes, running_platform
 from bench.measure import Row, row
@@ -22,11 +22,14 @@ from bench.support.interrupts import raise_if_interrupted
 from controller.server.api.app import ENDPOINTS
 from discovery.wire.errors import Forbidden
 from tests.support.catalog import serve_directory
+from tests.support.large_replies import LargeReplyServer, serve_large_replies
 from vagrant.lab.hostile import TEAM_QUOTA, controller_client
 from vagrant.lab.largest import InputSweep, LargeInput, largest_catalog, name_of
 
 PING_INTERVAL_S, PING_ROUND_S = 0.005, 3.0
 WORKER_COUNT = 8
+ATTACKED_REQUEST_COUNT = 3 * REQUEST_COUNT
+"""A round must be long, because a share admits a large input only every 15 to 30 seconds."""
 
 
 def ping_round(address: str) -> list[tuple[float, float]]:
@@ -42,11 +45,11 @@ def ping_round(address: str) -> list[tuple[float, float]]:
     return pings
 
 
-async def measure_holds(sweep: InputSweep, address: str, prober: Executor) -> list[LargeInput]:
+async def measure_holds(sweep: InputSweep, address: str, push_key: str, prober: Executor) -> list[LargeInput]:
     """Run the sweep and print its results. Return the accepted inputs, by descending hold."""
     pings = []
     async with asyncio.TaskGroup() as group:
-        task = group.create_task(sweep.run())
+        task = group.create_task(sweep.run(push_key))
         while not task.done():
             raise_if_interrupted()
             pings += await asyncio.wrap_future(prober.submit(ping_round, address))
@@ -70,20 +73,26 @@ async def repeat(sweep: InputSweep, inputs: list[LargeInput]) -> None:
         inputs = [input for input in inputs if not isinstance((await sweep.send(input)).error, Forbidden)]
 
 
-async def attack(address: str, tokens: dict[str, str], catalog_url: str, rounds: int) -> list[float]:
+async def attack(
+    address: str, tokens: dict[str, str], catalog_url: str, outside: LargeReplyServer, rounds: int
+) -> list[float]:
     """Find the inputs as a cluster admin, and return blue's p99 in each round while red repeats them."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as prober:
         async with controller_client(address, tokens["admin"]) as http:
-            sweep = await InputSweep.create(http, "evil", "red", catalog_url)
-            inputs = await measure_holds(sweep, address, prober)
+            sweep = await InputSweep.create(http, "evil", "red", catalog_url, outside)
+            inputs = await measure_holds(sweep, address, tokens["push"], prober)
+        missed = sweep.missed_inputs()
         async with controller_client(address, tokens["red"]) as sweep.http, asyncio.TaskGroup() as group:
             sweep.sent.clear()
             tasks = [group.create_task(repeat(sweep, inputs[start::WORKER_COUNT])) for start in range(WORKER_COUNT)]
-            futures = [prober.submit(api_p99_ms, address, tokens["blue"]) for _ in range(rounds)]
+            futures = [
+                prober.submit(api_p99_ms, address, tokens["blue"], ATTACKED_REQUEST_COUNT) for _ in range(rounds)
+            ]
             samples_ms = await asyncio.gather(*map(asyncio.wrap_future, futures))
             for task in tasks:
                 task.cancel()
     print("red's requests:", dict(Counter(sent.error.code if sent.error else "accepted" for sent in sweep.sent)))
+    assert not missed, f"these large inputs were never accepted: {missed}"
     return samples_ms
 
 
@@ -95,7 +104,11 @@ def status_mib(pid: int, field: str) -> float:
 
 def measure(rounds: int) -> list[Row]:
     """Return the rows `largest_inputs_p99` and `largest_inputs_memory`."""
-    with running_platform() as lab, tempfile.TemporaryDirectory() as directory:
+    with (
+        running_platform() as lab,
+        tempfile.TemporaryDirectory() as directory,
+        serve_large_replies(lab.gateway) as outside,
+    ):
         lab.run("flynn", "key-add")
         tokens = {"blue": deploy_in_team(lab, "blue", "source")}
         deploy_in_team(lab, "red", "evil")
@@ -104,14 +117,17 @@ def measure(rounds: int) -> list[Row]:
         tokens["red"] = lab.run("flynn", "token", "create", "sweep", *red_admin).out.strip()
         (profile,) = tomllib.loads((lab.home / ".flynnrc").read_text())["cluster"]
         tokens["admin"] = profile["key"]
+        (ca_file := Path(directory, "ca.pem")).write_text(outside.ca_pem)
+        lab.run("hostd", "signin", "oidc", "set", outside.url, "flynn", f"--ca={ca_file}", stdin="secret\n")
         interruptible_sleep(SETTLE_S)
         alone_ms = [api_p99_ms(lab.host_ip, tokens["blue"]) for _ in range(rounds)]
         pids = [process.pid for process in platform_processes(lab) if process.name == "controller"]
         pid = max(pids, key=lambda pid: status_mib(pid, "VmRSS"))
+        (tokens["push"],) = re.findall(r"\bPUSH_KEY=(\w+)", Path(f"/proc/{pid}/environ").read_text())
         idle_mib = status_mib(pid, "VmRSS")
         Path(directory, "index.json").write_text(largest_catalog())
         with serve_directory(Path(directory), lab.gateway) as url:
-            attacked_ms = asyncio.run(attack(lab.host_ip, tokens, f"{url}/index.json", rounds))
+            attacked_ms = asyncio.run(attack(lab.host_ip, tokens, f"{url}/index.json", outside, rounds))
         peak_mib = status_mib(pid, "VmHWM")
     print("p99 in ms by round, alone and attacked:", *(f"{sample:.1f}" for sample in (*alone_ms, *attacked_ms)))
     return [

@@ -169,16 +169,20 @@ class Bucket:
                         raise OSError(f"{directory} has more than {self._listed_max} objects")
         return sorted(objects, key=lambda item: item.path)
 
-    async def get_object(self, path: str) -> bytes | None:
-        """Return the content of an object that fits in memory, or `None` if it does not exist."""
+    async def get_object(self, path: str, expected_max_bytes: float = math.inf) -> bytes | None:
+        """Return the content of an object that fits in memory, or `None` if it is missing or larger than expected."""
         with self._translate_errors(), suppress(FileNotFoundError):
             async with asyncio.timeout(RESPONSE_TIMEOUT_S) as timeout:
                 response, content = await self._s3_store.get_async(path), bytearray()
+                if response.meta["size"] > expected_max_bytes:
+                    return None
                 if response.meta["size"] > _WHOLE_OBJECT_BYTES_MAX:
                     raise OSError(f"the object {path} is too large")
                 async for chunk in response.stream(min_chunk_size=CHUNK_BYTES):
                     timeout.reschedule(asyncio.get_running_loop().time() + RESPONSE_TIMEOUT_S)
                     content += chunk
+                    if len(content) > response.meta["size"]:
+                        raise OSError(f"the object {path} exceeds its declared size")
                 return bytes(content)
         return None
 

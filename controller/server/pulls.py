@@ -7,7 +7,7 @@ job runs nothing but `PULL_COMMAND` from a platform image, and its creator canno
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from msgspec.json import decode, encode
@@ -29,7 +29,7 @@ from controller.state.jobs.service import AppJobs
 from controller.state.store import ControllerStore
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
 from discovery.wire.fields import DECODE_ERRORS
-from hostd.types import BUILD_CACHE_VOLUME, SecretFile, VolumeMount
+from hostd.types import BUILD_CACHE_VOLUME, LogLine, SecretFile, VolumeMount
 from rootfs.errors import NameInvalid
 from rootfs.oci.reference import parse
 
@@ -37,7 +37,7 @@ _PULL_JOB = NewJob(
     args=PULL_COMMAND, inherits_env=False, is_detached=True, inherits_proxy=True, labels={"purpose": "build"}
 )
 SETTINGS_PATH = "/run/registries.json"
-_OUTPUT_LINES_MAX = 500
+_OUTPUT_LINES_MAX, _OUTPUT_CHARS_MAX = 500, 256 * 1024
 
 
 def _settings_file(registries: Iterable[ImageRegistry]) -> SecretFile:
@@ -128,5 +128,16 @@ async def _run_pull_job(
         await jobs.stop(app, job.id)
         raise
     host = hosts.by_id.get(job.host_id)
-    lines = [line async for line in host.client.log(job.id, lines=_OUTPUT_LINES_MAX)] if host else []
-    return job, [line.text.lstrip(" !") for line in lines if line.stream == 1]
+    return job, await _read_output(host.client.log(job.id, lines=_OUTPUT_LINES_MAX)) if host else []
+
+
+async def _read_output(log: AsyncIterator[LogLine]) -> list[str]:
+    """Return the standard output within the first `_OUTPUT_CHARS_MAX` of a log, which can quote a registry."""
+    lines, remaining_chars = [], _OUTPUT_CHARS_MAX
+    async for line in log:
+        if line.stream == 1:
+            lines.append(line.text[:remaining_chars].lstrip(" !"))
+        remaining_chars -= len(line.text)
+        if remaining_chars <= 0:
+            break
+    return lines

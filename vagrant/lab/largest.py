@@ -14,14 +14,16 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
+from urllib.parse import parse_qsl, urlsplit
 
 import asyncssh
 import msgspec
 from msgspec import inspect
 
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, REVIEW_TEMPLATE_META_KEY
 from controller.model.changes import Change
 from controller.model.deployments import Deployment
-from controller.model.errors import BudgetExceeded
+from controller.model.errors import BudgetExceeded, LimitExceeded
 from controller.model.releases import Release
 from controller.server.api.app import BODY_MAX_BYTES, ENDPOINTS
 from controller.server.api.routing import ApiEndpoint
@@ -31,6 +33,11 @@ from controller.state.webhooks.forges import FORM_MAX_BYTES
 from discovery.wire.errors import DeadlineExceeded, ErrorBody, Invalid, NotFound, ServiceError
 from discovery.wire.http.client import HttpClient
 from discovery.wire.limits import NAME_CHARS_MAX
+from discovery.wire.tls import certificates
+from router.validation import CERTIFICATE_PEM_MAX_BYTES
+from tests.support.large_replies import LargeReplyServer
+from tests.support.signin import PASSWORD, SoftwarePasskey
+from tests.support.waiting import async_wait_until
 
 TIMEOUT_S, WATCH_S = 120.0, 0.5
 """A stream is closed after `WATCH_S`, and a change is cancelled."""
@@ -42,12 +49,16 @@ _LARGE_BYTES = 100_000
 _FIRST = ("create_deployment", "restart_jobs", "tunnel_to_job", "scale_app")
 """The handlers that need a running app. The last scales it to 0, so that later deploys end at once."""
 _LAST = (
-    *("set_installed_template", "get_installed_template", "create_setup_link", "remove_user"),
-    *("drain_node", "undrain_node", "delete_app", "restore_app", "delete_app", "purge_app", "sign_out"),
+    *("create_fork", "ensure_review_app", "deploy_code", "stop_project"),
+    *("set_installed_template", "get_installed_template", "create_setup_link", "open_setup_link", "set_up_account"),
+    *("check_password", "sign_in_with_passkey", "add_second_factor", "start_oidc_signin", "sign_in_with_oidc"),
+    *("remove_user", "drain_node", "undrain_node", "delete_app", "restore_app", "delete_app", "purge_app", "sign_out"),
 )
 """The handlers that need the effect of a later one, or whose effect would make others refuse their input."""
 _ON_NEW_APP = re.compile(r"(set_up|rename|move|delete)_app|.*_resource(_job)?")
 """The handlers that act on the app that the sweep has created."""
+PARSED_ONLY = {"sign_in_with_oidc code": "response is too large"}
+"""The inputs that are refused after their large field was used, each with a part of the expected error."""
 _RAW_BODIES = {
     "upload_build": bytes(BODY_MAX_BYTES),
     "store_upload": bytes(BODY_MAX_BYTES),
@@ -69,8 +80,15 @@ def largest_catalog(template_bytes: int = 300_000) -> str:
     return json.dumps(entries | {"large": {"compose": base64.b64encode(_project(template_bytes).encode()).decode()}})
 
 
+def _longest_chain(names: Sequence[str]) -> str:
+    """Return a key and a certificate, followed by as many copies of its root as the router accepts."""
+    ca, alt_names = certificates.create_ca("a"), [certificates.host_alt_name(name) for name in names]
+    pem = certificates.issue(ca, certificates.subject_name("b"), [certificates.SERVER_AUTH], alt_names).pem
+    return (pem + ca.certificate_pem * ((CERTIFICATE_PEM_MAX_BYTES - len(pem)) // len(ca.certificate_pem))).decode()
+
+
 _FIELDS: dict[str, Any] = {
-    **{name: "{" + name + "}" for name in ("app", "team", "public_key")},
+    **{name: "{" + name + "}" for name in ("app", "team", "public_key", "link", "ticket", "origin")},
     **dict.fromkeys(("catalog", "TemplateRequest.catalog"), "{catalog}"),
     **dict.fromkeys(("path", "working_dir", "directory", "directories", "relative_mounts"), "/{text:.200}"),
     **dict.fromkeys(("AppConfig.name", "NetworkPeer.name", "NewPromotion.source", "apps"), "{app}"),
@@ -82,6 +100,16 @@ _FIELDS: dict[str, Any] = {
     **dict.fromkeys(("duration_s", "after_s", "ForkChange.ttl_s"), 3600),
     **dict.fromkeys(("VolumeResize.size_bytes", "ApplianceResize.volume_bytes"), 11 * 2**30),
     **dict.fromkeys(("RegistryChange.username", "RegistryChange.password"), "{text}"),
+    **dict.fromkeys(("add", "ApplyRequest.grants", "ComposeRequest.grants"), "{text}:80/tcp"),
+    **dict.fromkeys(("RegistryChange.ca_pem", "NewAlertChannel.ca_pem"), "{ca_bundle}"),
+    **dict.fromkeys(("AccountSetup.password", "PasswordSignin.password"), PASSWORD),
+    "PasswordSignin.name": "{user}",
+    "OidcCallback.state": "{state}",
+    "kept": "{text}*",
+    "passkey": "{passkey:16384}",
+    "NewCertificate.certificate": "{chain}{text:.116000}",
+    "NewAlertChannel.url": "{outside}/{text}",
+    "NewReviewApp.branch": "{text:.240}",
     "NewResource.name": "{resource}",
     "NewResource.is_dedicated": True,
     "artifact_ids": "{artifact}",
@@ -200,10 +228,17 @@ class InputSweep:
         self._names = names
         self._created: dict[str, dict[str, Any]] = {}
         self._numbers = itertools.count(1)
+        self._choices: dict[str, Iterator[str]] = {}
+        """By field, the existing objects that it can name."""
+        self._tokens: dict[str, str] = {}
+        """By handler, the credential that it needs instead of the client's."""
+        self._passkey = SoftwarePasskey("")
 
     @classmethod
-    async def create(cls, http: HttpClient, app: str, team: str, catalog_url: str) -> InputSweep:
-        """`catalog_url` must serve `largest_catalog`."""
+    async def create(
+        cls, http: HttpClient, app: str, team: str, catalog_url: str, outside: LargeReplyServer
+    ) -> InputSweep:
+        """`catalog_url` must serve `largest_catalog`, and `outside` must be the cluster's OpenID Connect provider."""
         volume = {"volume": {"name": "data", "path": "/data"}}
         change = await http.request("PATCH", f"/apps/{app}/config", body=volume, into=Change)
         await http.exchange("GET", f"/changes/{change.id}/events", timeout_s=TIMEOUT_S)
@@ -211,7 +246,9 @@ class InputSweep:
         (node,) = (await http.request("GET", "/nodes", into=dict[str, Any]))["nodes"]
         names = {"app": app, "app_id": release.app_id, "team": team, "node": node["id"], "catalog": catalog_url}
         names |= dict.fromkeys(("template", "project", "user", "team_name"), "large") | {"resource": "large-db"}
-        names |= {"volume": "data", "type": "web", "provider": "postgres", "host": "example.test", "port": "8080"}
+        names |= {"volume": "data", "type": "web", "provider": "postgres", "port": "8080"}
+        names |= {"outside": outside.url, "host": urlsplit(outside.url).netloc, "ca": outside.ca_pem}
+        names |= dict.fromkeys(("link", "ticket", "origin"), "unknown")
         names |= {"release": release.id, "artifact": release.artifact_ids[0], "number": "1"}
         names["public_key"] = asyncssh.generate_private_key("ssh-ed25519").export_public_key().decode().strip()
         return cls(http, names | {"words": "a " * 100, "search": json.dumps({"text": "a" * 200, "limit": 1000})})
@@ -231,10 +268,13 @@ class InputSweep:
                 items = [self._value(item, key, share) for _ in range(count)]
                 names = ["web", *(f"k{number}" for number in range(1, count))]
                 return dict(zip(names, items, strict=True)) if isinstance(info, inspect.DictType) else items
+            case inspect.StrType() if key in self._choices:
+                return next(self._choices[key])
             case inspect.StrType() | inspect.BytesType():
                 text = f"a{next(self._numbers)}".ljust(min(input.size_bytes, length_max - _ITEM_BYTES), "a")
                 form = _FIELDS.get(key, "{text}")
-                text = form(len(text)) if callable(form) else form.format_map(self._names | {"text": text})
+                ca_bundle = self._names["ca"] * max(1, len(text) // len(self._names["ca"]))
+                text = form(len(text)) if callable(form) else form.format(**self._names, text=text, ca_bundle=ca_bundle)
                 return text if isinstance(info, inspect.StrType) else text.encode()
             case inspect.LiteralType():
                 return _FIELDS.get(key, info.values[0])
@@ -275,6 +315,8 @@ class InputSweep:
             async with self.http.websocket(path, query):
                 return
         headers = {"X-Gitlab-Event": "push", "X-Gitlab-Token": self._created.get("webhook", {}).get("secret", "")}
+        if token := self._tokens.get(name_of(endpoint)):
+            headers["Authorization"] = f"Bearer {token}"
         timeout_s = WATCH_S if endpoint.kind == "sse" else TIMEOUT_S
         try:
             status, reply = await self.http.exchange(
@@ -304,6 +346,58 @@ class InputSweep:
             await self.http.exchange("PUT", f"{path}/cancellation", timeout_s=TIMEOUT_S)
             await self.http.exchange("GET", f"{path}/events", timeout_s=TIMEOUT_S)
 
+    async def _call(self, request: str, **body: Any) -> Any:
+        method, path = request.format_map(self._names).split()
+        return json.loads(await self.http.request(method, path, body=body or None, timeout_s=TIMEOUT_S) or "null")
+
+    async def _prepare(self, handler: str) -> None:
+        """Create what a handler's input must refer to. Raises `ServiceError`."""
+        names = self._names
+        match handler:
+            case "plan_config" | "apply_config":
+                await self._call("POST /apps/{app}", links=[])
+            case "edit_grants":
+                held = [grant["name"] for grant in await self._call("GET /apps/{app}/grants") if grant["is_granted"]]
+                self._choices["remove"] = itertools.cycle(held or ["none"])
+            case "create_fork":
+                variables = (await self._call("GET /apps/{app}/release"))["env"]
+                self._choices["omitted"] = itertools.cycle(variables or ["none"])
+            case "ensure_review_app":
+                await self._call("POST /apps/{app}", meta={REVIEW_TEMPLATE_META_KEY: ""})
+            case "run_resource_job":
+                await async_wait_until("the database is ready", self._is_database_ready, timeout_s=TIMEOUT_S)
+            case "stop_project":
+                meta = {COMPOSE_PROJECT_META_KEY: names["project"]}
+                app = await self._call("POST /apps", name=f"member{next(self._numbers)}", meta=meta)
+                self._choices["app_ids"] = itertools.repeat(app["id"])
+            case "add_certificate" | "add_shared_certificate":
+                routes = await self._call("GET /apps/{app}/routes")
+                domains = [route["domain"] for route in routes if route["kind"] == "http"]
+                wildcards = sorted({f"*.{domain.partition('.')[2]}" for domain in domains})
+                shared = [name for name in wildcards if name != "*.example.test"]
+                self._choices["names"] = itertools.cycle(domains if handler == "add_certificate" else shared)
+                names["chain"] = _longest_chain(wildcards)
+            case "open_setup_link" | "set_up_account":
+                link = await self._call("POST /users/{user}/link")
+                names["origin"], _, names["link"] = link["url"].partition("/setup#")
+                offer = await self._call("POST /signin/link", link=names["link"])
+                self._passkey = SoftwarePasskey(names["origin"])
+                names.update(ticket=offer["ticket"], passkey=self._passkey.register(offer["passkey_options"]))
+            case "sign_in_with_passkey":
+                challenge = await self._call("POST /signin/passkey/challenge")
+                names.update(ticket=challenge["ticket"], passkey=self._passkey.authenticate(challenge["options"]))
+            case "add_second_factor":
+                self._tokens[handler] = self._created["passkey"]["token"]
+                session = self.http.with_headers({"Authorization": f"Bearer {self._tokens[handler]}"})
+                offer = await session.request("POST", "/me/factors/offer", into=dict[str, Any])
+                names.update(ticket=offer["ticket"], passkey=self._passkey.register(offer["passkey_options"]))
+            case "sign_in_with_oidc":
+                redirect = await self._call("POST /signin/oidc", origin=names["origin"])
+                names.update(ticket=redirect["ticket"], state=dict(parse_qsl(redirect["url"]))["state"])
+
+    async def _is_database_ready(self) -> bool:
+        return bool((await self._call("GET /resources/{resource}"))["state"] == "ready")
+
     async def send(self, input: LargeInput, body: bytes = b"") -> SentInput:
         body, error = body or self._body(input), None
         started_s = time.monotonic()
@@ -318,13 +412,17 @@ class InputSweep:
         limit_bytes: float = BODY_MAX_BYTES
         for size_bytes in sizes_bytes:
             input = replace(input, size_bytes=size_bytes)
+            await self._prepare(name_of(input.endpoint))
             if len(body := self._body(input)) <= limit_bytes:
-                if not isinstance((await self.send(input, body)).error, Invalid | NotFound | BudgetExceeded):
+                if not isinstance(
+                    (await self.send(input, body)).error, Invalid | NotFound | BudgetExceeded | LimitExceeded
+                ):
                     return
                 limit_bytes = len(body) * 0.9  # A field at its maximum has the same size in the next step.
 
-    async def run(self, sizes_bytes: Sequence[int] = SIZES_BYTES) -> None:
-        """Write first, so that the reads find large records, and delete last."""
+    async def run(self, push_key: str, sizes_bytes: Sequence[int] = SIZES_BYTES) -> None:
+        """Write first, so that the reads find large records, and delete last. `push_key` is git-receive's."""
+        self._tokens = dict.fromkeys(("deploy_code", "report_git_access"), push_key)
         by_name = {name_of(endpoint): endpoint for endpoint in ENDPOINTS}
         others = [endpoint for endpoint in ENDPOINTS if name_of(endpoint) not in _FIRST + _LAST]
         others.sort(key=lambda endpoint: {"GET": 1, "DELETE": 2}.get(endpoint.method, 0))
@@ -333,12 +431,19 @@ class InputSweep:
             for _, path, has_many_items in [field for field in fields if field[0] > _LARGE_BYTES] or fields[-1:]:
                 await self._send_largest(LargeInput(endpoint, path, has_many_items), sizes_bytes)
             if not fields:
+                await self._prepare(name_of(endpoint))
                 await self.send(LargeInput(endpoint))
+        self._tokens.clear()
 
     def refused_endpoints(self) -> list[ApiEndpoint]:
         """Return the endpoints that accepted no input."""
         accepted = {(sent.input.endpoint.method, sent.input.endpoint.path) for sent in self.sent if not sent.error}
         return [endpoint for endpoint in ENDPOINTS if (endpoint.method, endpoint.path) not in accepted]
+
+    def missed_inputs(self) -> dict[str, str]:
+        """Return the error of each large field that was never accepted, unless `PARSED_ONLY` expects that error."""
+        errors = {name: error.message for name, error in self.refusals().items() if " " in name}
+        return {name: text for name, text in errors.items() if name not in PARSED_ONLY or PARSED_ONLY[name] not in text}
 
     def refusals(self) -> dict[str, ServiceError]:
         """Return the last error of each input that was refused in every size."""

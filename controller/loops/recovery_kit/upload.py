@@ -67,7 +67,7 @@ class KitUploader:
         self._access = access
         self._settings = settings
         self._bucket = Bucket(access, listed_max=100_000)  # Far more than a kit has.
-        self._base_bytes = 0
+        self._base_bytes = self._last_bytes = 0
         self._last: KitVersion | None = None
         self._authentic_paths: set[str] = set()
         changes.restart()
@@ -80,7 +80,9 @@ class KitUploader:
         objects = await self._bucket.list_objects(layout.KIT_DIR)
         versions = layout.versions_of(objects)
         has_base = any(item.path == f"{layout.BASES_DIR}/{changes.base}" for item in objects)
-        if not has_base or (checks_content and last and not await self._is_intact(last, with_base=True)):
+        if not has_base or (
+            checks_content and last and not await self._is_intact(last, self._last_bytes, with_base=True)
+        ):
             changes.restart()
         is_current = last and last.base == changes.base and last.revision >= changes.changed_revision
         if last and is_current and versions and versions[-1].path == last.path:
@@ -105,7 +107,7 @@ class KitUploader:
             is_unchecked = version.key_id == self._settings.key_id and version.path not in self._authentic_paths
             if is_unchecked and sizes_bytes[version.path] <= remaining_bytes:
                 remaining_bytes -= sizes_bytes[version.path]
-                if await self._is_intact(version, with_base=False):
+                if await self._is_intact(version, sizes_bytes[version.path], with_base=False):
                     self._authentic_paths.add(version.path)
                 else:
                     forged.add(version)
@@ -140,9 +142,10 @@ class KitUploader:
         await self._bucket.put_object(version.path, content)
         listed = layout.versions_of(await self._bucket.list_objects(layout.VERSIONS_DIR))
         stored = next((item for item in listed if replace(item, stored_at=0) == version), None)
-        if stored is None or not await self._is_intact(version, with_base=needs_base):
+        if stored is None or not await self._is_intact(version, len(content), with_base=needs_base):
             changes.restart()
             raise Unavailable(f"the S3 bucket {self._access.url} does not return what was just written to it")
+        self._last_bytes = len(content)
         return stored
 
     async def _write_base(self, sequence: int) -> str:
@@ -154,13 +157,15 @@ class KitUploader:
         await self._bucket.put_object(f"{layout.BASES_DIR}/{name}", content)
         return name
 
-    async def _is_intact(self, version: KitVersion, *, with_base: bool) -> bool:
-        content = await self._bucket.get_object(version.path) or b""
+    async def _is_intact(self, version: KitVersion, max_bytes: int, *, with_base: bool) -> bool:
+        """Read no more than was written or listed. The base must be the one that was written last."""
+        content = await self._bucket.get_object(version.path, max_bytes) or b""
         if not layout.is_authentic(version, self._access.prefix, content, self._settings):
             return False
         if not with_base:
             return True
-        return layout.is_intact_base(version.base, await self._bucket.get_object(version.base_path) or b"")
+        base = await self._bucket.get_object(version.base_path, self._base_bytes)
+        return layout.is_intact_base(version.base, base or b"")
 
     async def _thin(self, objects: Sequence[BucketObject], older: Sequence[KitVersion], newest: KitVersion) -> None:
         """Delete versions before their bases, so that an interruption leaves no partial version."""

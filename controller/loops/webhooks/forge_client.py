@@ -10,7 +10,7 @@ import base64
 import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Literal, TypeVar
+from typing import Annotated, Literal, TypeVar
 from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
@@ -22,6 +22,8 @@ from controller.model.ci import ForgeKind
 T = TypeVar("T")
 P = TypeVar("P")
 CommitState = Literal["pending", "success", "failure", "canceled"]
+_ForgeText = Annotated[str, msgspec.Meta(max_length=1024)]
+"""A name or state. Without a limit, every page of a list could stay in memory in its full size."""
 
 CONTEXT_PREFIX = "flynn/"
 """Starts the name of every app's statuses. None counts as a check, or two apps would wait for each other."""
@@ -55,9 +57,9 @@ class CommitCheck:
 
 
 class _ContextStatus(msgspec.Struct, frozen=True):
-    context: str
-    state: str = ""
-    status: str = ""  # Gitea
+    context: _ForgeText
+    state: _ForgeText = ""
+    status: _ForgeText = ""  # Gitea
 
 
 class _CombinedStatus(msgspec.Struct, frozen=True):
@@ -65,8 +67,8 @@ class _CombinedStatus(msgspec.Struct, frozen=True):
 
 
 class _CheckRun(msgspec.Struct, frozen=True):
-    name: str
-    conclusion: str | None
+    name: _ForgeText
+    conclusion: _ForgeText | None
 
 
 class _CheckRunPage(msgspec.Struct, frozen=True):
@@ -74,7 +76,7 @@ class _CheckRunPage(msgspec.Struct, frozen=True):
 
 
 class _CheckSuite(msgspec.Struct, frozen=True):
-    status: str | None
+    status: _ForgeText | None
     latest_check_runs_count: int
 
 
@@ -84,8 +86,8 @@ class _CheckSuitePage(msgspec.Struct, frozen=True):
 
 class _GitLabStatus(msgspec.Struct, frozen=True):
     id: int
-    name: str
-    status: str
+    name: _ForgeText
+    status: _ForgeText
     allow_failure: bool = False
 
 

@@ -114,9 +114,16 @@ class WebhookService:
         raise Conflict(f"webhooks need the name {new.domain}, which an app uses", hint="remove that app's route")
 
     async def receive(
-        self, app_id: str, headers: Mapping[str, str], read_body: Callable[[], Awaitable[bytes]]
+        self,
+        app_id: str,
+        headers: Mapping[str, str],
+        read_body: Callable[[], Awaitable[bytes]],
+        charge: Callable[[int], None],
     ) -> Delivery:
-        """Authenticate a request and queue it. Nothing is written if this raises `Unauthorized` or `Invalid`."""
+        """Authenticate a request and queue it. Nothing is written if this raises `Unauthorized` or `Invalid`.
+
+        `charge` gets the size of an authentic body before it is parsed, and may raise an error.
+        """
         webhook = await self.get(app_id)
         slots = self._request_slots.setdefault(app_id, asyncio.Semaphore(CONCURRENT_REQUESTS_MAX))
         try:
@@ -125,6 +132,7 @@ class WebhookService:
         except TimeoutError as error:
             raise DeadlineExceeded(f"the request body was not received within {BODY_TIMEOUT_S:g} s") from error
         forges.authenticate(headers, body, webhook.secret)
+        charge(len(body))
         delivery, pull = forges.interpret(headers, body, webhook.git, _tag_pattern(webhook))
         delivery = replace(delivery, received_at=clock.now_s())
         if webhook.options and delivery.action in ("deploy", "review"):

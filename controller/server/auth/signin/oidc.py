@@ -50,6 +50,8 @@ def _connect(provider: OidcProvider) -> Iterator[_RelyingParty]:
             yield client
         except AuthlibBaseError as error:
             raise SigninFailed(f"sign-in with {provider.name} failed: {str(error)[:200]}", hint=_HINT) from None
+        except MemoryError:  # See `worker.DATA_MAX_BYTES`.
+            raise Unavailable(f"a request to {provider.issuer} failed: the response is too large", hint=_HINT) from None
         except OSError as error:  # This includes every error of `requests`.
             raise Unavailable(f"a request to {provider.issuer} failed: {str(error)[:400]}", hint=_HINT) from None
 

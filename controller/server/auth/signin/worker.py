@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import pkgutil
+import resource
 import sys
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
@@ -24,6 +25,8 @@ from discovery.wire.errors import ErrorBody, Internal, ServiceError, Unavailable
 T = TypeVar("T")
 TIMEOUT_S = 25.0
 RESULT_MAX_BYTES = 256 * 1024
+DATA_MAX_BYTES = 128 * 1024**2
+"""The limit for a child's heap, because Authlib reads a provider's whole response."""
 CONCURRENCY_MAX = 2
 """The limit for each kind of work, so that a slow identity provider does not delay passwords and passkeys."""
 _PACKAGE = "controller.server.auth.signin"
@@ -86,4 +89,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    resource.setrlimit(resource.RLIMIT_DATA, (DATA_MAX_BYTES, DATA_MAX_BYTES))
     sys.exit(main())

@@ -140,7 +140,7 @@ async def last_delivery(controller: ControllerDaemon, after_s: float) -> Deliver
 async def push(controller: ControllerDaemon, ref: str = "heads/main", kind: str = "github") -> Delivery:
     event, webhooks = push_event(kind, ref=f"refs/{ref}"), controller.backend.webhooks
     await webhooks.receive(
-        APP.id, event.headers((await webhooks.get(APP.id)).secret), lambda: asyncio.sleep(0, event.body)
+        APP.id, event.headers((await webhooks.get(APP.id)).secret), lambda: asyncio.sleep(0, event.body), lambda _: None
     )
     return await last_delivery(controller, 2)
 

@@ -66,6 +66,13 @@ async def post(http: ControllerClient, headers: dict[str, str], body: bytes) -> 
         return (await forge.exchange("POST", "/webhooks/id-shop", data=body, headers=headers, timeout_s=30))[0]
 
 
+async def test_only_signed_deliveries_use_the_share_of_the_webhook(http: ControllerClient, secret: str) -> None:
+    event = push_event(ref="refs/heads/other")
+    large = replace(event, body=event.body.ljust(BODY_MAX_BYTES))
+    statuses = [await post(http, large.headers(key), large.body) for key in ["forged"] * 3 + [secret] * 3]
+    assert statuses == [401, 401, 401, 200, 200, 429]
+
+
 async def test_forged_request_changes_nothing(
     controller: ControllerDaemon, http: ControllerClient, secret: str
 ) -> None:
@@ -202,10 +209,10 @@ async def test_history_survives_a_new_token_and_output_ends_with_its_delivery(st
     with pytest.raises(Invalid):
         await service.put(app, NewWebhook(url="file:///etc"))
     headers = event.headers((await service.put(app, GIT)).secret)
-    delivery = await service.receive(app.id, headers, lambda: asyncio.sleep(0, event.body))
+    delivery = await service.receive(app.id, headers, lambda: asyncio.sleep(0, event.body), lambda _: None)
     assert delivery.received_at
     with pytest.raises(DeadlineExceeded):
-        await service.receive(app.id, headers, lambda: asyncio.sleep(60, event.body))
+        await service.receive(app.id, headers, lambda: asyncio.sleep(60, event.body), lambda _: None)
     await service.save_output(app.id, 1, "output")
     await service.put(app, NewWebhook(url=GIT.url, token="new"))
     assert await service.delivery_log(app.id, "1") == DeliveryLog(delivery=delivery, output="output")

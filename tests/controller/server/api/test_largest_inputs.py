@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from controller import tables
 from controller.daemon import ControllerDaemon
@@ -11,42 +12,46 @@ from controller.model.apps import App
 from controller.model.compose import ComposeRequest, ResolvedProject
 from controller.model.endpoints.catalog import SEARCH_CATALOG
 from controller.model.endpoints.compose import PLAN_PROJECT
+from controller.model.releases import Release
 from controller.model.resources import ImageStatus
+from controller.model.signin import OidcProvider
 from controller.server.changes.compose.sandbox import REPLY_ELEMENTS_MAX
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Invalid
 from hostd.tables import NODES
 from hostd.types import Node
+from router.routes import Routes
+from router.settings import update_settings
+from router.types import Route
 from tests.controller.client import FullControllerClient
 from tests.controller.compose_cluster import _PROGRAMS, ComposeHost, FakeBuilds
 from tests.controller.compose_cluster import host as host
-from tests.controller.conftest import KEY, running_app
+from tests.controller.conftest import KEY, PUSH_KEY, running_app
+from tests.controller.fork_cluster import agents as agents
 from tests.controller.server.api.access import connect
 from tests.support.catalog import ServedCatalog
 from tests.support.catalog import served_catalog as served_catalog
+from tests.support.large_replies import LargeReplyServer
+from tests.support.large_replies import outside as outside
 from tests.support.memory_store import MemoryDiscovery
 from vagrant.lab.largest import InputSweep, largest_catalog, name_of
 
 REFUSED = {
-    "needs a signed-in person": """change_password offer_second_factor add_second_factor remove_second_factor
-        replace_recovery_codes review_cli_login approve_cli_login get_credentials end_other_sessions sign_out""",
-    "needs the dashboard, and a password or ticket": """open_setup_link set_up_account check_password sign_in_with_code
-        create_passkey_challenge sign_in_with_passkey start_oidc_signin sign_in_with_oidc start_cli_login
-        collect_cli_token create_setup_link""",
-    "is only for git-receive": "deploy_code report_git_access",
-    "needs a running database": """run_resource_job promote_last_member recover_resource add_login revoke_old_login
-        request_backup request_verification list_server_jobs plan_data_rollback roll_back_data""",
-    "needs data or a backup": "move_volume request_volume_verification request_volume_restore list_backup_keys",
-    "needs a signed certificate": """add_certificate add_shared_certificate remove_certificate
-        remove_shared_certificate""",
-    "needs another app or state": """ensure_review_app get_fork update_fork promote_release create_rehearsal
-        stop_project remove_drain delete_team drain_node check_caller_permission""",
-    "needs a server that this test lacks": """create_join_token send_test_alert change_registry upload_build
-        get_install_commands get_client_file stream_access_log""",
+    "needs a signed-in person": """change_password offer_second_factor remove_second_factor replace_recovery_codes
+        review_cli_login approve_cli_login get_credentials end_other_sessions sign_out""",
+    "needs a valid code": "sign_in_with_code sign_in_with_oidc collect_cli_token",
+    "needs a running database": """promote_last_member recover_resource add_login revoke_old_login request_backup
+        request_verification plan_data_rollback roll_back_data""",
+    "needs data or a backup": "move_volume request_volume_verification request_volume_restore",
+    "needs another app or state": """get_fork update_fork promote_release create_rehearsal remove_drain delete_team
+        remove_certificate remove_shared_certificate drain_node check_caller_permission""",
+    "needs a server that this test lacks": """create_join_token upload_build get_install_commands get_client_file
+        stream_access_log""",
 }
-"""By reason, the handlers that accept none of their inputs."""
+"""By reason, the handlers that refuse their request. None has a field that can grow, except for `PARSED_ONLY`."""
 
 
+@pytest.mark.usefixtures("agents")
 async def test_every_endpoint_accepts_its_generated_input(
     controller: ControllerDaemon,
     client: FullControllerClient,
@@ -54,20 +59,30 @@ async def test_every_endpoint_accepts_its_generated_input(
     discovery: MemoryDiscovery,
     store: ControllerStore,
     served_catalog: ServedCatalog,
+    outside: LargeReplyServer,
 ) -> None:
     await NODES.put(store.raw, host.id, Node(id=host.id, address="127.0.0.1"))
-    await store.create_app(App(id="f" * 32, name="gitreceive", meta={"system": "true"}))
+    gitreceive = App(id="f" * 32, name="gitreceive", meta={"system": "true"})
+    await store.create_app(gitreceive)
+    env = {"BUILD_ARTIFACT": "dashboard"}
+    await store.create_release(Release(id="git", app_id=gitreceive.id, number=0, artifact_ids=(), env=env))
+    await tables.APPS.put(store.raw, gitreceive.id, replace(gitreceive, release_id="git"))
+    await Routes(store.raw).add(Route(id="d", kind="http", service="dashboard", owner="id-dashboard", domain="d.test"))
+    await update_settings(store.raw, lambda settings: replace(settings, dashboard_domain="d.test"))
+    provider = OidcProvider(name="a", issuer=outside.url, client_id="a", client_secret="a", ca_pem=outside.ca_pem)
+    await tables.OIDC_PROVIDER.put(store.raw, "", provider)
     await tables.APPLIANCE_IMAGES.put(store.raw, "postgres", ImageStatus(artifact_id="dashboard"))
     (served_catalog.directory / "index.json").write_text(largest_catalog(template_bytes=0))
     app = await running_app(client, host, 1)
     async with connect(controller, KEY) as http:
         await http.request("POST", "/teams", body={"name": "red"})
         await http.request("PUT", f"/apps/{app.name}/team", body={"team": "red"})
-        sweep = await InputSweep.create(http, app.name, "red", f"{served_catalog.url}/index.json")
+        sweep = await InputSweep.create(http, app.name, "red", f"{served_catalog.url}/index.json", outside)
         async with FakeBuilds(client, host).serve(discovery):
-            await sweep.run(sizes_bytes=(500, 60))
+            await sweep.run(PUSH_KEY, sizes_bytes=(500, 60))
     refusals, listed = sweep.refusals(), set(" ".join(REFUSED.values()).split())
     assert not {name: error for name, error in refusals.items() if error.http_status == 500}
+    assert not sweep.missed_inputs(), "a field that can grow needs a valid value in vagrant/lab/largest.py"
     refused = set(map(name_of, sweep.refused_endpoints()))
     unexpected = {name: error.message for name, error in refusals.items() if name.split()[0] in refused - listed}
     assert not unexpected, "give these valid values in vagrant/lab/largest.py, or list them in REFUSED"

@@ -21,7 +21,7 @@ from controller.server.pulls import check_login
 from controller.state.fleet.observed import HostInfo
 from controller.state.jobs.service import AppJobs
 from controller.state.store import ControllerStore
-from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
+from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unavailable
 from hostd.types import ImageDefaults, Resources, VolumeMount
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.controller.state.fleet.test_hosts import report_jobs, tracking, web_job
@@ -120,10 +120,16 @@ async def test_jobs_of_a_down_node_are_listed_as_ended_for_their_own_app(
 
 @pytest.mark.parametrize(
     ("exit_status", "lines", "error"),
-    [(0, [], None), (1, [" ! denied", "retry"], Invalid), (1, [], Unavailable), (None, [], DeadlineExceeded)],
+    [
+        (0, [], None),
+        (1, [" ! denied", "retry"], Invalid),
+        (1, ["denied" * 10**5] * 9, Invalid),
+        (1, [], Unavailable),
+        (None, [], DeadlineExceeded),
+    ],
 )
 async def test_registry_login_is_valid_only_if_its_job_succeeds(
-    store: ControllerStore, host: FakeHost, exit_status: int | None, lines: list[str], error: type[Exception] | None
+    store: ControllerStore, host: FakeHost, exit_status: int | None, lines: list[str], error: type[ServiceError] | None
 ) -> None:
     async def end_job() -> None:
         (job,) = await async_wait_until("the job runs", host.up_jobs)
@@ -135,7 +141,8 @@ async def test_registry_login_is_valid_only_if_its_job_succeeds(
     await app_with_code(store, "gitreceive", env={"BUILD_ARTIFACT": "a"})
     registry = StoredRegistry(host="a.test", username="ann", password="secret")
     async with tracking(store, host) as (_, hosts):
-        with pytest.raises(error, match="^denied" if lines else registry.host) if error else nullcontext():
+        with pytest.raises(error, match="^denied" if lines else registry.host) if error else nullcontext() as refusal:
             await asyncio.gather(check_login(store, hosts, AppJobs(store, hosts), registry), end_job())
+    assert not refusal or len(str(refusal.value) + refusal.value.hint) < 300_000
     (spec,) = host.starts
     assert (spec.env["PULL_LOGIN"], "secret" in spec.secrets[0].content, host.up_jobs()) == ("a.test", True, [])

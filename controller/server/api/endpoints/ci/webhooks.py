@@ -10,10 +10,14 @@ from msgspec.structs import replace
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App
 from controller.model.ci import Delivery, DeliveryLog, NewWebhook, Webhook, WebhookInfo
 from controller.model.endpoints.webhooks import GET_DELIVERY, GET_WEBHOOK, PUT_WEBHOOK, RECEIVE_DELIVERY, REMOVE_WEBHOOK
+from controller.model.errors import TooManyRequests
 from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.state import domains
 from discovery.wire.http.server import read_body
 from hostd.client import NodeRecords
+
+_DELIVERY_COST_MIN_BYTES = 8192
+"""Even the smallest delivery rewrites its queue."""
 
 endpoints = EndpointGroup()
 
@@ -50,7 +54,14 @@ async def receive_delivery(request: ApiRequest[None]) -> Delivery:
     backend, http, audit = request.backend, request.http, request.audit
     await backend.webhooks.get(http.path["app_id"])  # The error must not reveal whether the app exists.
     app = audit.app = await backend.store.app(audit.details.pop("app_id"))
-    delivery = await backend.webhooks.receive(app.id, http.raw.headers, partial(read_body, http.raw))
+
+    def charge(size_bytes: int) -> None:
+        with backend.flows.open(f"webhook:{app.id}") as flow:
+            if flow.balance_units() < 0:  # A waiting delivery would keep its body in memory.
+                raise TooManyRequests("the webhook exceeds its share of the controller", hint="redeliver in a minute")
+            flow.charge_body(max(size_bytes, _DELIVERY_COST_MIN_BYTES))
+
+    delivery = await backend.webhooks.receive(app.id, http.raw.headers, partial(read_body, http.raw), charge)
     audit.actor = f"webhook:{app.name}"
     return delivery
 
