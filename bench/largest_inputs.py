@@ -20,7 +20,7 @@ from bench.idle import interruptible_sleep, platform_processes, running_platform
 from bench.measure import Row, row
 from bench.support.interrupts import raise_if_interrupted
 from controller.server.api.app import ENDPOINTS
-from discovery.wire.errors import Forbidden
+from discovery.wire.errors import Forbidden, NotFound
 from tests.support.catalog import serve_directory
 from tests.support.large_replies import LargeReplyServer, serve_large_replies
 from vagrant.lab.hostile import TEAM_QUOTA, controller_client
@@ -68,9 +68,9 @@ async def measure_holds(sweep: InputSweep, address: str, push_key: str, prober: 
 
 
 async def repeat(sweep: InputSweep, inputs: list[LargeInput]) -> None:
-    """Send the inputs that the caller may send, in a cycle."""
+    """Send the inputs whose objects exist and that the caller may send, in a cycle."""
     while inputs:
-        inputs = [input for input in inputs if not isinstance((await sweep.send(input)).error, Forbidden)]
+        inputs = [input for input in inputs if not isinstance((await sweep.send(input)).error, Forbidden | NotFound)]
 
 
 async def attack(
@@ -81,7 +81,7 @@ async def attack(
         async with controller_client(address, tokens["admin"]) as http:
             sweep = await InputSweep.create(http, "evil", "red", catalog_url, outside)
             inputs = await measure_holds(sweep, address, tokens["push"], prober)
-        missed = sweep.missed_inputs()
+            missed, inputs = sweep.missed_inputs(), await sweep.prepare_repetition(inputs)
         async with controller_client(address, tokens["red"]) as sweep.http, asyncio.TaskGroup() as group:
             sweep.sent.clear()
             tasks = [group.create_task(repeat(sweep, inputs[start::WORKER_COUNT])) for start in range(WORKER_COUNT)]

@@ -70,9 +70,9 @@ def test_alert_receiver(server: LargeReplyServer) -> None:
 async def test_identity_provider(outside: LargeReplyServer) -> None:
     issuer = f"{outside.url}/large"
     provider = OidcProvider(name="a", issuer=issuer, client_id="a", client_secret="a", ca_pem=outside.ca_pem)
-    with pytest.raises(Unavailable, match="too large"):
+    with pytest.raises(Unavailable, match="a request to"):
         await worker.SigninWorkers().in_process("oidc:start", dict[str, str], provider=provider, redirect_uri="a")
-    assert outside.sent_bytes < worker.DATA_MAX_BYTES
+    assert MIB < outside.sent_bytes < worker.DATA_MAX_BYTES
 
 
 async def test_bucket(server: LargeReplyServer) -> None:

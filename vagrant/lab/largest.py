@@ -57,7 +57,7 @@ _LAST = (
 """The handlers that need the effect of a later one, or whose effect would make others refuse their input."""
 _ON_NEW_APP = re.compile(r"(set_up|rename|move|delete)_app|.*_resource(_job)?")
 """The handlers that act on the app that the sweep has created."""
-PARSED_ONLY = {"sign_in_with_oidc code": "response is too large"}
+PARSED_ONLY = {"sign_in_with_oidc code": "a request to https://"}
 """The inputs that are refused after their large field was used, each with a part of the expected error."""
 _RAW_BODIES = {
     "upload_build": bytes(BODY_MAX_BYTES),
@@ -92,8 +92,8 @@ _FIELDS: dict[str, Any] = {
     **dict.fromkeys(("catalog", "TemplateRequest.catalog"), "{catalog}"),
     **dict.fromkeys(("path", "working_dir", "directory", "directories", "relative_mounts"), "/{text:.200}"),
     **dict.fromkeys(("AppConfig.name", "NetworkPeer.name", "NewPromotion.source", "apps"), "{app}"),
-    **dict.fromkeys(("NewUser.name", "NewTeam.name", "TemplateRequest.template", "TemplateRequest.project"), "large"),
-    **dict.fromkeys(("ResolvedProject.name", "ComposeDownRequest.name"), "large"),
+    **dict.fromkeys(("NewUser.name", "NewTeam.name", "TemplateRequest.template"), "large"),
+    **dict.fromkeys(("TemplateRequest.project", "ResolvedProject.name", "ComposeDownRequest.name"), "{project}"),
     **dict.fromkeys(("document", "compose", "override", "contents[1]"), _project),
     **dict.fromkeys(("contents[0]", "ComposeInputs.files"), "/compose.yaml"),
     **dict.fromkeys(("Link.service", "NewRoute.service"), "{app}-web"),
@@ -355,7 +355,7 @@ class InputSweep:
         names = self._names
         match handler:
             case "plan_config" | "apply_config":
-                await self._call("POST /apps/{app}", links=[])
+                await self._call("POST /apps/{app}", links=[], meta={})
             case "edit_grants":
                 held = [grant["name"] for grant in await self._call("GET /apps/{app}/grants") if grant["is_granted"]]
                 self._choices["remove"] = itertools.cycle(held or ["none"])
@@ -372,11 +372,8 @@ class InputSweep:
                 self._choices["app_ids"] = itertools.repeat(app["id"])
             case "add_certificate" | "add_shared_certificate":
                 routes = await self._call("GET /apps/{app}/routes")
-                domains = [route["domain"] for route in routes if route["kind"] == "http"]
-                wildcards = sorted({f"*.{domain.partition('.')[2]}" for domain in domains})
-                shared = [name for name in wildcards if name != "*.example.test"]
-                self._choices["names"] = itertools.cycle(domains if handler == "add_certificate" else shared)
-                names["chain"] = _longest_chain(wildcards)
+                parents = {route["domain"].partition(".")[2] for route in routes if route["kind"] == "http"}
+                names["chain"] = _longest_chain([f"*.{domain}" for domain in parents])
             case "open_setup_link" | "set_up_account":
                 link = await self._call("POST /users/{user}/link")
                 names["origin"], _, names["link"] = link["url"].partition("/setup#")
@@ -433,7 +430,13 @@ class InputSweep:
             if not fields:
                 await self._prepare(name_of(endpoint))
                 await self.send(LargeInput(endpoint))
+
+    async def prepare_repetition(self, inputs: Sequence[LargeInput]) -> list[LargeInput]:
+        """Let the team's admin repeat the inputs after `run`. Return those whose app still exists."""
         self._tokens.clear()
+        self._names["project"] = "repeated"  # The first project belongs to no team.
+        self._created["webhook"] = await self._call("PUT /apps/{app}/webhook", url="https://example.test/a/b")
+        return [input for input in inputs if not _ON_NEW_APP.fullmatch(name_of(input.endpoint))]
 
     def refused_endpoints(self) -> list[ApiEndpoint]:
         """Return the endpoints that accepted no input."""

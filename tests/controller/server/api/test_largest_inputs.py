@@ -80,6 +80,7 @@ async def test_every_endpoint_accepts_its_generated_input(
         sweep = await InputSweep.create(http, app.name, "red", f"{served_catalog.url}/index.json", outside)
         async with FakeBuilds(client, host).serve(discovery):
             await sweep.run(PUSH_KEY, sizes_bytes=(500, 60))
+        await sweep.prepare_repetition([])
     refusals, listed = sweep.refusals(), set(" ".join(REFUSED.values()).split())
     assert not {name: error for name, error in refusals.items() if error.http_status == 500}
     assert not sweep.missed_inputs(), "a field that can grow needs a valid value in vagrant/lab/largest.py"
