@@ -31,7 +31,7 @@ class LargeReplyServer(ThreadingHTTPServer):
     sent_bytes = 0
 
 
-class _Handler(BaseHTTPRequestHandler):
+class _LargeReplyHandler(BaseHTTPRequestHandler):
     server: LargeReplyServer
 
     def do_GET(self) -> None:
@@ -58,7 +58,10 @@ class _Handler(BaseHTTPRequestHandler):
 
 @contextmanager
 def serve_large_replies(host: str = "127.0.0.1", *, has_tls: bool = True) -> Iterator[LargeReplyServer]:
-    with LargeReplyServer((host, 0), _Handler) as server, tempfile.NamedTemporaryFile(buffering=0) as pem_file:
+    with (
+        LargeReplyServer((host, 0), _LargeReplyHandler) as server,
+        tempfile.NamedTemporaryFile(buffering=0) as pem_file,
+    ):
         server.url = f"http{'s' if has_tls else ''}://{host}:{server.server_port}"
         if has_tls:
             ca, names = certificates.create_ca("outside"), [certificates.host_alt_name(host)]
