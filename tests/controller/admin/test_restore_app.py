@@ -287,7 +287,7 @@ async def test_overwrite_replaces_history_and_schedules_but_keeps_revocations_an
 
     assert ("git repository" in repository, "volume reset data" in volume, host.stops) == (True, True, [id])
     app = await ControllerStore(stand_ins.store).app("shop")
-    assert replace(app, updated_at=0) == replace(current, release_id=SHOP.release_id)
+    assert replace(app, updated_at=0) == replace(current, release_id=SHOP.release_id, grants=())
     assert [key for key in (*removed, tables.RESTORE_JOURNALS.key(id)) if await stand_ins.store.get(key)] == []
     for key, value in {**kept, APP_LOG_DRAINS.key(id): []}.items():
         assert encode(await stored_values(stand_ins, key)) == encode([value])
