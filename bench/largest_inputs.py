@@ -21,9 +21,9 @@ from bench.measure import Row, row
 from bench.support.interrupts import raise_if_interrupted
 from controller.server.api.app import ENDPOINTS
 from discovery.wire.errors import Forbidden, NotFound
-from tests.support.catalog import serve_directory
-from tests.support.large_replies import LargeReplyServer, serve_large_replies
+from vagrant.lab.file_server import serve_directory
 from vagrant.lab.hostile import TEAM_QUOTA, controller_client
+from vagrant.lab.large_replies import LargeReplyServer, serve_large_replies
 from vagrant.lab.largest import InputSweep, LargeInput, largest_catalog, name_of
 
 PING_INTERVAL_S, PING_ROUND_S = 0.005, 3.0

@@ -40,8 +40,8 @@ from controller.server.changes.compose.sandbox import ComposeSandbox
 from controller.server.changes.compose.types import ComposeReply, ProjectTranslation, TranslateOrder
 from discovery.wire.errors import Invalid, ServiceError
 from tests.controller.catalog_checks import omissions
-from tests.support.catalog import serve_directory
 from tests.support.compose import install_compose
+from vagrant.lab.file_server import serve_directory
 
 DOMAIN = "apps.example.com"
 

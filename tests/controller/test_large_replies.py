@@ -23,8 +23,8 @@ from controller.state.alerts.send import send
 from discovery.client import Store
 from discovery.wire.errors import Unavailable
 from hostd.types import MIB
-from tests.support.large_replies import LargeReplyServer, serve_large_replies
 from tests.support.large_replies import outside as outside
+from vagrant.lab.large_replies import LargeReplyServer, serve_large_replies
 
 pytestmark = pytest.mark.real_time
 

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.catalog import ServedCatalog, serve_directory
+from tests.support.catalog import ServedCatalog
 from tests.support.waiting import wait_until
+from vagrant.lab.file_server import serve_directory
 from vagrant.lab.registry import LabRegistry
 from vagrant.lab.sandbox import Sandbox
 

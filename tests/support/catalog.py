@@ -5,31 +5,13 @@ from __future__ import annotations
 import base64
 import json
 import textwrap
-import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
-from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 
-
-class _QuietFileHandler(SimpleHTTPRequestHandler):
-    def log_message(self, format: str, *args: object) -> None:
-        pass
-
-
-@contextmanager
-def serve_directory(directory: Path, host: str = "127.0.0.1") -> Iterator[str]:
-    """Yield the URL of a directory."""
-    with ThreadingHTTPServer((host, 0), partial(_QuietFileHandler, directory=str(directory))) as server:
-        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
-        try:
-            yield f"http://{host}:{server.server_port}"
-        finally:
-            server.shutdown()
+from vagrant.lab.file_server import serve_directory
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,7 @@ first with many short items and then with a few long ones. Handlers have further
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import itertools
 import json
@@ -35,9 +36,8 @@ from discovery.wire.http.client import HttpClient
 from discovery.wire.limits import NAME_CHARS_MAX
 from discovery.wire.tls import certificates
 from router.validation import CERTIFICATE_PEM_MAX_BYTES
-from tests.support.large_replies import LargeReplyServer
-from tests.support.signin import PASSWORD, SoftwarePasskey
-from tests.support.waiting import async_wait_until
+from vagrant.lab.large_replies import LargeReplyServer
+from vagrant.lab.passkey import SoftwarePasskey
 
 TIMEOUT_S, WATCH_S = 120.0, 0.5
 """A stream is closed after `WATCH_S`, and a change is cancelled."""
@@ -102,7 +102,7 @@ _FIELDS: dict[str, Any] = {
     **dict.fromkeys(("RegistryChange.username", "RegistryChange.password"), "{text}"),
     **dict.fromkeys(("add", "ApplyRequest.grants", "ComposeRequest.grants"), "{text}:80/tcp"),
     **dict.fromkeys(("RegistryChange.ca_pem", "NewAlertChannel.ca_pem"), "{ca_bundle}"),
-    **dict.fromkeys(("AccountSetup.password", "PasswordSignin.password"), PASSWORD),
+    **dict.fromkeys(("AccountSetup.password", "PasswordSignin.password"), "tangerine walrus 9 orbits"),
     "PasswordSignin.name": "{user}",
     "OidcCallback.state": "{state}",
     "kept": "{text}*",
@@ -365,7 +365,9 @@ class InputSweep:
             case "ensure_review_app":
                 await self._call("POST /apps/{app}", meta={REVIEW_TEMPLATE_META_KEY: ""})
             case "run_resource_job":
-                await async_wait_until("the database is ready", self._is_database_ready, timeout_s=TIMEOUT_S)
+                async with asyncio.timeout(TIMEOUT_S):
+                    while (await self._call("GET /resources/{resource}"))["state"] != "ready":
+                        await asyncio.sleep(WATCH_S)
             case "stop_project":
                 meta = {COMPOSE_PROJECT_META_KEY: names["project"]}
                 app = await self._call("POST /apps", name=f"member{next(self._numbers)}", meta=meta)
@@ -391,9 +393,6 @@ class InputSweep:
             case "sign_in_with_oidc":
                 redirect = await self._call("POST /signin/oidc", origin=names["origin"])
                 names.update(ticket=redirect["ticket"], state=dict(parse_qsl(redirect["url"]))["state"])
-
-    async def _is_database_ready(self) -> bool:
-        return bool((await self._call("GET /resources/{resource}"))["state"] == "ready")
 
     async def send(self, input: LargeInput, body: bytes = b"") -> SentInput:
         body, error = body or self._body(input), None

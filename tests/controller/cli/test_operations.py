@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from controller.cli import config, cron
 from controller.model.alerts import AlertChannelInfo, JoinCommand, NodeJob, NodeList, NodeSummary, Problem
-from controller.model.apps import LEGACY_BRANCH_META_KEY, App, AppRestored, DeletedApp
+from controller.model.apps import LEGACY_BRANCH_META_KEY, LEGACY_PARENT_META_KEY, App, AppRestored, DeletedApp
 from controller.model.audit import AuditEntry, AuditPage
 from controller.model.auth import TOKEN_PREFIX, PrincipalKind
 from controller.model.builds import ImageRegistry
@@ -428,9 +428,8 @@ def test_restore_names_the_routes_that_it_skipped(flynn: FlynnRunner, controller
 
 
 def test_review_apps_are_listed_with_their_own_urls(flynn: FlynnRunner, controller: ScriptedController) -> None:
-    controller.script(
-        "GET /apps/shop/review-apps", [App(id="id", name="shop-fix", meta={LEGACY_BRANCH_META_KEY: "fix"})]
-    )
+    meta = {LEGACY_PARENT_META_KEY: "shop", LEGACY_BRANCH_META_KEY: "fix"}  # as a controller of 1.0.0 sends it
+    controller.script("GET /apps/shop/review-apps", [App(id="id", name="shop-fix", meta=meta)])
     controller.script("GET /apps/id/urls", [RouteUrl(route_id="r", url="http://fix.test")])
     assert rows(flynn.ok("review"))[1:] == ["fix|shop-fix|http://fix.test"]
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App
 from controller.model.auth import RoleGrant
+from controller.model.errors import GrantMissing
 from controller.model.releases import Release
 from controller.server.auth.directory import UserDirectory
 from controller.state.validation import parse_ssh_key
@@ -140,10 +141,13 @@ async def test_deployer_cannot_bypass_the_routes_with_a_public_port(
 ) -> None:
     key = await sign_in(controller, "eve", RoleGrant(role="deployer", app_id=own["app"]))
     release = {"artifact_ids": [], "processes": {"web": {"ports": [{"is_public": True}]}}}
-    await assert_refused(controller, key, [(f"POST {APP}/releases", release, Forbidden)])
-    for caller in (KEY, key):  # A deployer keeps what an admin has set.
-        async with connect(controller, caller) as http:
-            await http.request("POST", f"{APP}/releases", body=release)
+    grant = {"add": ["web:0/tcp"]}
+    await assert_refused(
+        controller, key, [(f"POST {APP}/releases", release, GrantMissing), (f"PATCH {APP}/grants", grant, Forbidden)]
+    )
+    async with connect(controller, KEY) as root, connect(controller, key) as http:
+        await root.request("PATCH", f"{APP}/grants", body=grant)
+        await http.request("POST", f"{APP}/releases", body=release)
 
 
 async def test_deployer_cannot_rename_or_purge_through_the_trash(controller: ControllerDaemon) -> None:

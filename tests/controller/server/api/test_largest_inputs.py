@@ -31,9 +31,9 @@ from tests.controller.fork_cluster import agents as agents
 from tests.controller.server.api.access import connect
 from tests.support.catalog import ServedCatalog
 from tests.support.catalog import served_catalog as served_catalog
-from tests.support.large_replies import LargeReplyServer
 from tests.support.large_replies import outside as outside
 from tests.support.memory_store import MemoryDiscovery
+from vagrant.lab.large_replies import LargeReplyServer
 from vagrant.lab.largest import InputSweep, largest_catalog, name_of
 
 REFUSED = {
