@@ -75,13 +75,13 @@ async def repeat(sweep: InputSweep, inputs: list[LargeInput]) -> None:
 
 async def attack(
     address: str, tokens: dict[str, str], catalog_url: str, outside: LargeReplyServer, rounds: int
-) -> list[float]:
-    """Find the inputs as a cluster admin, and return blue's p99 in each round while red repeats them."""
+) -> tuple[list[float], list[str]]:
+    """Find the inputs as a cluster admin, and let red repeat them. Return blue's p99s and the missed inputs."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as prober:
         async with controller_client(address, tokens["admin"]) as http:
             sweep = await InputSweep.create(http, "evil", "red", catalog_url, outside)
             inputs = await measure_holds(sweep, address, tokens["push"], prober)
-            missed, inputs = sweep.missed_inputs(), await sweep.prepare_repetition(inputs)
+            missed, inputs = list(sweep.missed_inputs()), await sweep.prepare_repetition(inputs)
         async with controller_client(address, tokens["red"]) as sweep.http, asyncio.TaskGroup() as group:
             sweep.sent.clear()
             tasks = [group.create_task(repeat(sweep, inputs[start::WORKER_COUNT])) for start in range(WORKER_COUNT)]
@@ -92,8 +92,7 @@ async def attack(
             for task in tasks:
                 task.cancel()
     print("red's requests:", dict(Counter(sent.error.code if sent.error else "accepted" for sent in sweep.sent)))
-    assert not missed, f"these large inputs were never accepted: {missed}"
-    return samples_ms
+    return samples_ms, missed
 
 
 def status_mib(pid: int, field: str) -> float:
@@ -127,9 +126,11 @@ def measure(rounds: int) -> list[Row]:
         idle_mib = status_mib(pid, "VmRSS")
         Path(directory, "index.json").write_text(largest_catalog())
         with serve_directory(Path(directory), lab.gateway) as url:
-            attacked_ms = asyncio.run(attack(lab.host_ip, tokens, f"{url}/index.json", outside, rounds))
+            attacked_ms, missed = asyncio.run(attack(lab.host_ip, tokens, f"{url}/index.json", outside, rounds))
         peak_mib = status_mib(pid, "VmHWM")
     print("p99 in ms by round, alone and attacked:", *(f"{sample:.1f}" for sample in (*alone_ms, *attacked_ms)))
+    print(f"memory in MiB, idle and peak: {idle_mib:.1f} {peak_mib:.1f}")
+    assert not missed, f"these large inputs were never accepted: {missed}"
     return [
         row("largest_inputs_p99", attacked_ms, alone_ms, "alone", "ms"),
         row("largest_inputs_memory", [peak_mib], [idle_mib], "idle", "MiB"),

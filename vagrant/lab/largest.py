@@ -353,6 +353,10 @@ class InputSweep:
     async def _prepare(self, handler: str) -> None:
         """Create what a handler's input must refer to. Raises `ServiceError`."""
         names = self._names
+        if handler == "plan_config":
+            names["release"] = (await self._call("GET /apps/{app}/release"))["id"]
+        elif handler in ("set_autoscale_rule", "run_job", "create_fork"):  # An applied config can exceed the quota.
+            await self._call("PUT /apps/{app}/release", release_id=names["release"])
         match handler:
             case "plan_config" | "apply_config":
                 await self._call("POST /apps/{app}", links=[], meta={})
