@@ -15,6 +15,7 @@ from controller.model.names import is_web, service_name
 from controller.model.releases import (
     LAUNCHER_COMMAND,
     PLACEHOLDER_PROCESS,
+    PROCESS_TYPES_MAX,
     RELEASE_PROCESS,
     STAGED_ON_META_KEY,
     ProcessType,
@@ -22,6 +23,7 @@ from controller.model.releases import (
     common_volumes,
     initial_counts,
 )
+from discovery.wire.errors import Invalid
 from hostd.types import Port
 
 PROMOTED_FROM_META_KEY = "promoted_from"
@@ -36,8 +38,11 @@ def processes_for_code(
     """Return the types that new code defines, and those for which the operator chose a command, with their settings.
 
     `code_args` has the arguments of the code's types, which are empty for an image's default command. That command is
-    assumed to be `web` only if the operator has not given the image other types instead.
+    assumed to be `web` only if the operator has not given the image other types instead. Raises `Invalid`.
     """
+    if len(code_args) > PROCESS_TYPES_MAX:  # Each would get a copy of the common volumes before admission refuses it.
+        message = f"the code defines {len(code_args)} process types, and an app can have {PROCESS_TYPES_MAX}"
+        raise Invalid(message, hint="remove some from the Procfile")
     own_types = [type for type, process in previous.items() if process.has_override]
     args_by_type = {type: (*LAUNCHER_COMMAND, type) if is_slug else () for type in own_types} | dict(code_args)
     if own_types and "web" not in previous and args_by_type.get("web") == ():

@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from controller.model.release_history import creation_reason, rollback_processes, rollback_target
+from controller.model.release_history import creation_reason, processes_for_code, rollback_processes, rollback_target
 from controller.model.releases import STAGED_ON_META_KEY, ProcessType, Release
+from discovery.wire.errors import Invalid
 from hostd.types import VolumeMount
 
 DATA = VolumeMount(name="data", path="/data")
@@ -60,3 +61,8 @@ def test_rollback_restores_the_code_and_keeps_the_current_volumes_and_placement(
 )
 def test_reason_names_what_changed(changes: dict[str, Any], reason: str) -> None:
     assert creation_reason(replace(BASE, **changes), BASE) == reason
+
+
+def test_code_with_too_many_process_types_is_refused_before_they_are_expanded() -> None:
+    with pytest.raises(Invalid, match="defines 65 process types"):
+        processes_for_code("shop", {}, {f"type{number}": () for number in range(65)}, is_slug=True)
