@@ -25,9 +25,11 @@ from controller.model.compose import ComposeRequest
 from controller.model.config_patch import ConfigPatch, EnvEdit
 from controller.model.endpoints.changes import PATCH_CONFIG
 from controller.model.endpoints.compose import DEPLOY_PROJECT, RESOLVE_PROJECT
+from controller.model.endpoints.grants import EDIT_GRANTS
 from controller.model.endpoints.resources import RUN_RESOURCE_COMMAND
 from controller.model.endpoints.shared_variables import EDIT_TEAM_ENV
 from controller.model.endpoints.users import CREATE_TEAM
+from controller.model.grants import GrantEdit
 from controller.model.releases import Artifact, Release
 from controller.model.resource_commands import AddResource, ResourceRequest
 from controller.model.resources import ImageStatus, NewResource
@@ -120,6 +122,7 @@ class PairCluster:
             await push(user)
         if any(operation.covers in ("shared-env", "config", "create_deployment") for operation in operations):
             await user.send(EDIT_TEAM_ENV(name, body=SharedEnvEdit(values={"S": "0"})))
+            await user.send(EDIT_GRANTS(user.app.id, body=GrantEdit(add=("S",))))
             await user.send(PATCH_CONFIG(user.app.id, body=ConfigPatch(env=EnvEdit(values={"S": "${{shared.S}}"}))))
         user.app = await client.app(user.app.id)
         return user

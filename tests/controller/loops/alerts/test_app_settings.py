@@ -156,6 +156,7 @@ async def test_links_and_variables_that_running_jobs_lack_are_pending(
     await apply_pending(operator, "resource", "the current DATABASE_URL")
 
     await operator.flynn("team", "env", "set", "--team", "red", "KEY=old")
+    await operator.flynn("grant", "add", "KEY")
     await operator.flynn("env", "set", "KEY=${{shared.KEY}}")
     await tables.SHARED_VARIABLES.put(store.raw, shared_variables.record_name(app.team_id or ""), {"KEY": "new"})
     await apply_pending(operator, "env", "the current ${{shared.KEY}}")
