@@ -91,9 +91,9 @@ async def test_extending_the_ports_ends_the_warning_about_them(
     run_hostd: Callable[[list[str]], Awaitable[None]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57010))
+    monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57000 + ports.PORTS_PER_BLOCK))
     (problem,) = await operator.wait_for("limit")
-    assert problem.message == "The cluster uses 8 of 10 ports for apps (80 %)."
+    assert problem.message == "The cluster uses 2 of 2 ports for apps (100 %)."
     await run_hostd(hint_command(problem.hint, "extend-ports"))
     await operator.wait_for("limit", is_present=False)
 
