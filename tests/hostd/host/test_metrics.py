@@ -118,9 +118,11 @@ async def test_job_stats_combine_the_record_the_cgroup_and_the_log(stand_in: Sta
         log_dropped_bytes=0,
         temp_disk_bytes=0,
         temp_disk_limit_bytes=0,
+        anon_memory_bytes=0,
     )
     stats = await collect_stats(context, lambda _: LimitEvents(), include_pressure=False)
-    assert stats.jobs[1:] == (JobStats(id="new", usage=Usage(), memory_limit_bytes=1024 * MIB, pids_limit=1024),)
+    new = JobStats(id="new", usage=Usage(), memory_limit_bytes=1024 * MIB, pids_limit=1024, anon_memory_bytes=0)
+    assert stats.jobs[1:] == (new,)
     node = stats.node
     assert (node.cpus, node.netns_pool_size, node.netns_pool_target_size) == (os.cpu_count(), 0, 4)
     assert node.memory_bytes > node.memory_available_bytes > MIB
