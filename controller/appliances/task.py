@@ -13,8 +13,9 @@ import msgspec
 from controller.appliances.providers.base import COPY_FINISHED, COPY_STARTED, Provider
 from controller.appliances.providers.commands import describe_error
 from controller.appliances.providers.registry import find_provider
+from controller.model.errors import DumpNotLoadable
 from controller.model.rehearsals import OBSERVER_FINISHED, OBSERVER_READY, worst_tables
-from controller.model.resources import DATABASES_FAILED_STATUS, TASK_REQUEST_PATH, TaskRequest
+from controller.model.resources import DATABASES_FAILED_STATUS, TASK_REQUEST_PATH, UNLOADABLE_DUMP_STATUS, TaskRequest
 from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.fields import decode_strict
 
@@ -87,7 +88,8 @@ def main() -> int:
         asyncio.run(copy_once(provider, request) if request.is_initial_copy else execute(provider, request))
     except ServiceError as error:
         print(describe_error(error), file=sys.stderr)
-        return error.exit_code
+        is_unloadable = request.is_initial_copy and isinstance(error, DumpNotLoadable)
+        return UNLOADABLE_DUMP_STATUS if is_unloadable else error.exit_code
     except KeyboardInterrupt:
         return 130
     return 0

@@ -234,6 +234,12 @@ class EngineFailed(Internal):
     code = "engine_failed"
 
 
+class DumpNotLoadable(EngineFailed):
+    """The server refused a statement of an intact dump."""
+
+    code = "dump_not_loadable"
+
+
 class SigninFailed(Forbidden):
     """A password, code, passkey or provider's response was not accepted."""
 

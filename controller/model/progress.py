@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from controller.model.errors import ChangeFailed
+from controller.model.resources import UNLOADABLE_DUMP_TAG
 from discovery.wire.errors import DeadlineExceeded
 
 if TYPE_CHECKING:
@@ -36,7 +37,18 @@ def resource_not_ready(resource: ResourceInfo) -> ChangeFailed:
     if resource.state == "failed":
         hint += f"; to start over, run `flynn resource remove {resource.name}`"
     problem = "failed" if resource.state == "failed" else f"is {resource.state}"
-    return ChangeFailed(f"{resource.name} {problem}" + (f": {resource.message}" if resource.message else ""), hint=hint)
+    message = f"{resource.name} {problem}" + (f": {resource.message}" if resource.message else "")
+    return ChangeFailed(message + (f". {resource.copy_notice}" if resource.copy_notice else ""), hint=hint)
+
+
+def describe_dump_error(report: BackupReport) -> str:
+    """Describe what a dump that failed its test restore means for a database that can be restored nevertheless."""
+    if report.dump_error.startswith(UNLOADABLE_DUMP_TAG):
+        return (
+            "Restores and forks use a dedicated server. Masked forks, `pg dump` and `hostd backup` need a dump, "
+            f"which cannot be loaded: {report.dump_error.removeprefix(UNLOADABLE_DUMP_TAG)}"
+        )
+    return report.dump_error and f"A copy from a dump would fail: {report.dump_error}"
 
 
 def format_destination(report: BackupReport) -> str:

@@ -32,6 +32,10 @@ DATABASES_FAILED_STATUS = 10
 """The exit status of a test restore that only some databases failed. It prints each as a JSON object on one line."""
 UNREADABLE_DATA_TAG = "unreadable data: "
 """Starts such a database's error if its backup cannot even be dumped. No error starts with a tenant's text."""
+UNLOADABLE_DUMP_TAG = "unloadable dump: "
+"""Starts the error instead if a statement of its dump fails. A physical restore avoids that."""
+UNLOADABLE_DUMP_STATUS = 11
+"""The exit status of an initial copy that failed for the same reason."""
 
 # Records
 
@@ -109,6 +113,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
         withheld_logins: While it is recovered from its own backups, the apps' logins. The server has a temporary one.
         source: Set until the initial copy has succeeded. `copy_error` is set if the copy failed.
         rollback: Set until a rollback switches to this copy. The copy is deleted if the change ends before that.
+        load_error: Why its dump could not be loaded, if it was therefore restored physically into a server of its own.
         copy_start_error: Why the copy's job could not be started. The controller keeps trying.
         expires_in_s: For a disabled database, the time left until it is deleted. It counts down on the leader's
             monotonic clock, so that a wrong wall clock cannot delete data early.
@@ -129,6 +134,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     source: CopySource | None = None
     copy_error: str = ""
     copy_start_error: str = ""
+    load_error: str | msgspec.UnsetType = msgspec.UNSET
     rollback: RollbackCopy | msgspec.UnsetType = msgspec.UNSET
     expires_in_s: float = 0
     passphrase: str = ""
@@ -699,6 +705,8 @@ class ResourceInfo(msgspec.Struct, frozen=True, kw_only=True):
     is_rotating: bool = False
     write_error: str = ""
     """Why its running server accepts no writes. It is still `ready`, because a dump or a console may work."""
+    copy_notice: str | msgspec.UnsetType = msgspec.UNSET
+    """Why it was filled in another way than requested."""
     expires_in_s: float = 0
     created_at: float = 0
 
@@ -721,7 +729,7 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     verification_error: str = ""
     verification_start_error: str = ""
     dump_error: str = ""
-    """Why the test restore could not load this database's dump. In a shared server, it is the verification error."""
+    """Why the test restore could not load this database's dump."""
     is_backup_pending: bool = False
     is_verification_pending: bool = False
     earlier_windows: tuple[RecoveryWindow, ...] | msgspec.UnsetType = msgspec.UNSET

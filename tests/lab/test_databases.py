@@ -16,7 +16,7 @@ from controller.appliances.providers.base import COPY_STARTED
 from controller.appliances.providers.postgres.provider import SHARED_CONNECTIONS_MAX
 from controller.model.resources import JOB_UID, StoredBackup
 from hostd.types import MIB, Job
-from tests.controller.appliances.providers.test_postgres_schemas import UNLOADABLE_SQL
+from tests.controller.appliances.providers.test_postgres_schemas import BOUND_TO_NAME_SQL
 from tests.e2e.readme import README_PATH, command_blocks
 from tests.lab.app_databases import BUILD_TIMEOUT_S, CONNECT_TIMEOUT_S, DatabaseApp
 from tests.lab.snapshots import is_serving
@@ -449,22 +449,22 @@ def test_backups_recover_from_an_interrupted_restic_init(node: Machine) -> None:
 
 
 @ends_problem("database-unrestorable")
-def test_hint_recovers_a_schema_that_no_dump_can_load(hello: DatabaseApp) -> None:
+def test_hint_recovers_a_schema_whose_copy_hides_rows(hello: DatabaseApp) -> None:
     def hints() -> list[str]:
         return [item["hint"] for item in doctor_findings(app.node) if item["kind"] == "database-unrestorable"]
 
     app = DatabaseApp.create(hello.node, "unloadable")
-    app.query(UNLOADABLE_SQL)
+    app.query(BOUND_TO_NAME_SQL)
     newest_backup(app)
     result = app.try_flynn("pg", "backups", "verify")
     assert (result.status, "--dedicated" in result.err) == (1, True), result.text
     assert (hello.backups().verification_error, hello.backups().verified_at > 0) == ("", True)
     (hint,) = wait_until("doctor reports it", hints, 60)
-    app.query("INSERT INTO t VALUES (1)")
+    app.query("INSERT INTO t TABLE t")
     app.node.run(*hint_command(hint, "--dedicated"), timeout_s=600)
     app.flynn("resource", "attach", "unloadable-postgres-2", "--as", "DATABASE", "--force")
     app.node.run(*hint_command(hint, "remove"), "-y")
-    assert app.query("TABLE t") == [(1,), (1,)]
+    assert app.query("SELECT count(*) FROM t") == [(2,)]
     assert app.query("SELECT count(*) FROM pg_database WHERE datname ~ '^db_'") == [(1,)]
     assert app.query("SELECT state FROM pg_stat_activity WHERE pid = pg_backend_pid()") == [("active",)]
     assert app.query("SELECT current_setting('max_connections'), current_setting('fsync')") == [("220", "on")]

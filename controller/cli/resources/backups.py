@@ -10,8 +10,8 @@ from controller.cli.resources.operations import poll
 from controller.cli.resources.selection import DatabaseEngine, find_resource
 from controller.cli.session import Session
 from controller.model.endpoints.resources import GET_BACKUPS, REQUEST_BACKUP, REQUEST_VERIFICATION
-from controller.model.progress import format_destination
-from controller.model.resources import BackupReport, RecoveryWindow, ResourceInfo, StoredBackup
+from controller.model.progress import describe_dump_error, format_destination
+from controller.model.resources import UNREADABLE_DATA_TAG, BackupReport, RecoveryWindow, ResourceInfo, StoredBackup
 from discovery.kit.cli import CliCommand, CommandFailed
 
 resource_option = click.option(
@@ -93,7 +93,7 @@ def list_backups(session: Session, engine: DatabaseEngine, reference: str | None
             "In progress": ", ".join(name for name, is_pending in pending.items() if is_pending),
             "Backup error": report.error,
             "Test restore error": report.verification_error,
-            "Dump and fork error": "" if report.verification_error else report.dump_error,
+            "Dump error": "" if report.verification_error else describe_dump_error(report),
             "Test restore blocked": report.verification_start_error,
         }
     )
@@ -134,13 +134,13 @@ def verify(session: Session, engine: DatabaseEngine, reference: str | None) -> N
         progress=lambda report: report.verification_start_error and f"cannot start: {report.verification_start_error}",
     )
     if report.verification_error or not report.verified_at or not report.backups:
+        is_schema = report.verification_error == report.dump_error != ""
+        is_schema = is_schema and not report.dump_error.startswith(UNREADABLE_DATA_TAG)
         physical_hint = f"fix the schema, or avoid the dump: flynn pg restore -r {name} --at latest --dedicated"
         raise CommandFailed(
             f"the test restore of {name} failed: {report.verification_error or 'there is no usable backup'}",
-            physical_hint
-            if report.dump_error
-            else f"take a new backup: flynn {engine.command} backups create -r {name}",
+            physical_hint if is_schema else f"take a new backup: flynn {engine.command} backups create -r {name}",
         )
     print(f"The newest backup of {name} was restored and checked")
     if report.dump_error:
-        output.print_notice(f"A dump of {name} cannot be loaded, so a fork would fail: {report.dump_error}")
+        output.print_notice(describe_dump_error(report))

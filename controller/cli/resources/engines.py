@@ -292,6 +292,8 @@ def _copy(session: Session, engine: DatabaseEngine, source: CopySource, copy_opt
     resources = session.send(LIST_APP_RESOURCES(session.app))
     variables = {item.name: item.attachments.get(app.name, "") for item in resources}
     alias = (variables.get(source.resource) or engine.variable).removesuffix("_URL")
+    if notice := next(item.copy_notice for item in resources if item.name == name):
+        output.print_notice(notice)
     print(f"{name} is ready, and its URL is in {variables[name]}. {source.resource} is unchanged.")
     output.print_fields(
         {

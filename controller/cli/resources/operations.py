@@ -145,6 +145,7 @@ def print_resource(session: Session, resource: ResourceInfo, *, is_json: bool) -
             "State": format_state(resource) + (f": {resource.message}" if resource.message else ""),
             "Apps": "\n".join(f"{app} as {variable}" for app, variable in sorted(resource.attachments.items())),
             "Server": f"{resource.appliance} ({'dedicated' if resource.is_dedicated else 'shared'})",
+            "Copy": resource.copy_notice or "",
             "Limits": f"memory {format_size(resource.memory_bytes)}, disk {format_size(resource.volume_bytes)}"
             + (f", {resource.connections_max} connections" if resource.connections_max else ""),
             "Members": "\n".join(members),

@@ -9,11 +9,14 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
+from controller.appliances.providers.commands import describe_error
 from controller.appliances.providers.registry import server_provider
+from controller.loops.databases.dump_fallback import DumpFallback
 from controller.loops.databases.executor import DatabaseTasks, DatabaseWork
 from controller.loops.databases.planning import should_run
 from controller.model.resources import (
     DATABASE_TEST_TIMEOUT_S,
+    UNLOADABLE_DUMP_STATUS,
     Appliance,
     ApplianceStatus,
     BackupHistory,
@@ -42,7 +45,7 @@ from discovery.kit.backoff import Backoff
 from discovery.kit.informer import Informers
 from discovery.kit.stored_task import TaskRunner
 from discovery.kit.supervisor import Supervisor
-from discovery.wire.errors import Unavailable
+from discovery.wire.errors import ServiceError, Unavailable
 from hostd.errors import ImageNotFound
 from hostd.types import MIB
 
@@ -88,6 +91,7 @@ class BackgroundWork:
         self._images = ApplianceImages(store)
         self._verify_tasks = DatabaseTasks(store, hosts, jobs, tasks, kind="verify", due_work=self._due_verification)
         self._copy_tasks = DatabaseTasks(store, hosts, jobs, tasks, kind="copy", due_work=self._due_copy)
+        self._dump_fallback = DumpFallback(store, hosts, jobs)
         self._failed_build_count = 0
         self._next_build_s: dict[str, float] = {}
         self._started_s = clock.monotonic_s()
@@ -253,6 +257,15 @@ class BackgroundWork:
         error = await self._copy_tasks.run(name, work, report) if work else "its source no longer exists"
         if error is None:
             return START_RETRY_DELAY_S
+        if error and work and self._copy_tasks.jobs_that_exited(work, UNLOADABLE_DUMP_STATUS):
+            try:
+                await self._dump_fallback.start(target, error)
+            except ServiceError as refusal:
+                if refusal.retry:
+                    raise
+                error += f". A dedicated server would need no dump, but {describe_error(refusal)}"
+            else:
+                return None
 
         def record(current: Inventory) -> None:
             resource = current.resource(target.name)

@@ -106,17 +106,21 @@ class DatabaseTasks(JobExecutor):
             return AttemptEnded(await self._last_line(job) or f"job {job.spec.id} exited with {job.exit_status}")
         return await super().outcome(job)
 
+    def jobs_that_exited(self, work: DatabaseWork, exit_status: int) -> list[Job]:
+        """Return the known jobs of the work that ended by themselves with this status."""
+        jobs = self._hosts.jobs_of(work.appliance.id)
+        return [job for job in jobs if _is_reusable(job, work.id) and job.exit_status == exit_status]
+
     async def database_errors(self, work: DatabaseWork) -> dict[str, str]:
         """Return the errors of a test restore by database, if it is known to have failed only for those."""
-        for job in list(self._hosts.jobs_of(work.appliance.id)):
-            if _is_reusable(job, work.id) and job.exit_status == DATABASES_FAILED_STATUS:
-                with suppress(KeyError, ServiceError, msgspec.DecodeError):
-                    lines = self._hosts.by_id[job.host_id].client.log(job.spec.id)
-                    errors: dict[str, str] = {}
-                    for text in [line.text async for line in lines if line.stream == 1]:
-                        errors |= msgspec.json.decode(text, type=dict[str, str])
-                    length = min(_ERROR_CHARS_MAX, 1 + _ALL_ERRORS_CHARS_MAX // max(1, len(errors)))
-                    return {name: error[:length] for name, error in errors.items()}
+        for job in self.jobs_that_exited(work, DATABASES_FAILED_STATUS):
+            with suppress(KeyError, ServiceError, msgspec.DecodeError):
+                lines = self._hosts.by_id[job.host_id].client.log(job.spec.id)
+                errors: dict[str, str] = {}
+                for text in [line.text async for line in lines if line.stream == 1]:
+                    errors |= msgspec.json.decode(text, type=dict[str, str])
+                length = min(_ERROR_CHARS_MAX, 1 + _ALL_ERRORS_CHARS_MAX // max(1, len(errors)))
+                return {name: error[:length] for name, error in errors.items()}
         return {}
 
     async def _last_line(self, job: Job) -> str:

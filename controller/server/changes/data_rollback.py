@@ -9,7 +9,7 @@ from controller.model.apps import App
 from controller.model.deployments import Deployment, NewDeployment
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.deployments import CREATE_DEPLOYMENT
-from controller.model.endpoints.resources import ATTACH_RESOURCE
+from controller.model.endpoints.resources import ATTACH_RESOURCE, GET_RESOURCE
 from controller.model.errors import ChangeFailed
 from controller.model.resources import RETENTION_S, NewAttachment, format_time
 from controller.model.restore_points import DataRollbackPlan, NewDataRollback
@@ -71,6 +71,8 @@ async def _restore(rollbacks: DataRollbacks, run: ChangeRun, app: App, plan: Dat
         except ChangeFailed as error:
             error.hint = "the app and its data are unchanged, and the copy is deleted; see `flynn pg backups`"
             raise
+        if notice := (await run.api.send(GET_RESOURCE(name))).copy_notice:
+            run.print(notice, is_notice=True)
 
 
 async def _switch(rollbacks: DataRollbacks, run: ChangeRun, plan: DataRollbackPlan, release_id: str) -> None:

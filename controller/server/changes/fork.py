@@ -302,6 +302,8 @@ async def _wait_for_copy(run: ChangeRun, resources: ResourceService, name: str) 
             last_message = resource.message
             run.print(f"  {name}: {resource.message}", is_notice=True)
         await asyncio.sleep(_POLL_INTERVAL_S)
+    if resource.copy_notice:
+        run.print(resource.copy_notice, is_notice=True)
 
 
 async def _start(run: ChangeRun, forks: ForkService, apps: Sequence[App], new: NewFork) -> None:

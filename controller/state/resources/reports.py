@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from controller.model.resources import (
     BACKUP_PROVIDER,
     HOURLY_BACKUP_KIND,
+    UNLOADABLE_DUMP_TAG,
     UNREADABLE_DATA_TAG,
     Appliance,
     ApplianceSeed,
@@ -44,6 +45,7 @@ _WRITE_FAILURE_REASONS = {
 }
 _NAMES_SHOWN_MAX = 3
 _DISPOSABLE_GUARANTEE = "One instance without backups. It is deleted with its fork."
+_COPY_NOTICE = "{} got a dedicated server and a physical restore, because its dump cannot be loaded: {}"
 _NO_BACKUP_ADVICE = "A fork has no backups. Delete it, and fork the original again."
 
 
@@ -287,6 +289,7 @@ def resource_info(
         connections_max=resource.database.connections_max,
         is_rotating=len(resource.database.logins) > 1,
         write_error=_describe_failure(failure) if failure else "",
+        copy_notice=_COPY_NOTICE.format(resource.name, resource.load_error) if resource.load_error else msgspec.UNSET,
         expires_in_s=resource.expires_in_s,
         created_at=resource.created_at,
     )
@@ -390,10 +393,16 @@ def dump_error(appliance: Appliance, database: str) -> str:
     return (appliance.verification.database_errors or {}).get(database, "")
 
 
+def restore_error(appliance: Appliance, database: str) -> str:
+    """Return the `dump_error`, unless the database is restored physically anyway, or because of that error."""
+    error = dump_error(appliance, database)
+    return error if appliance.is_shared and not error.startswith(UNLOADABLE_DUMP_TAG) else ""
+
+
 def _unrestorable_tenants(appliance: Appliance, resources: Sequence[NamedResource]) -> Iterator[Condition]:
-    """Yield a problem for each database in use that `restore --at` fails for. A dedicated one needs no dump."""
-    for resource in resources if appliance.is_shared else ():
-        if resource.apps and (error := dump_error(appliance, resource.database)):
+    """Yield a problem for each database in use that `restore --at` fails for."""
+    for resource in resources:
+        if resource.apps and (error := restore_error(appliance, resource.database)):
             hint = (
                 f"Fix the schema, and run {resource.command('pg backups verify -r {}')}. Or move it to a server that "
                 f"is restored without a dump: run {resource.command('pg restore -r {} --at latest --dedicated')}, "

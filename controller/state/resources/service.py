@@ -561,7 +561,7 @@ class ResourceService:
             history = BackupHistory(error=f"the backups {location.loss}", request=history.request)
         earlier = (*(appliance.former_windows or ()), *(history.earlier_windows or ()))
         dump_error = reports.dump_error(appliance, inventory.resources[name].database.name)
-        own_error = dump_error if appliance.is_shared else ""
+        own_error = reports.restore_error(appliance, inventory.resources[name].database.name)
         return BackupReport(
             destination=location.destination or "not chosen yet",
             shares_disk=reports.shares_disk(await self._members(appliance, status), location.only_host_id),
@@ -648,6 +648,7 @@ def add_resource(
             hint = "a copy needs an unused variable, so choose another one with --as; if an interrupted command "
             hint += f"created that resource, see `flynn resource info {existing.name}`"
             raise Conflict(f"{new.variable} of {app.name} is set by resource {existing.name}", hint=hint)
+        is_shared = is_shared and not (new.source and existing.load_error)  # The copy has moved to a server of its own.
         if (existing.provider, inventory.appliances[existing.appliance].is_shared) != (provider.name, is_shared):
             hint = "choose another variable with --as, or remove that resource"
             raise Conflict(f"{new.variable} of {app.name} is set by resource {existing.name}", hint=hint)

@@ -26,13 +26,14 @@ from controller.appliances.providers.commands import (
     summarize,
 )
 from controller.appliances.providers.postgres.post_data import adapt_post_data
-from controller.model.errors import EngineFailed
+from controller.model.errors import DumpNotLoadable, EngineFailed
 from discovery.wire.errors import Conflict, Invalid
 
 BIN_DIR = Path("/usr/lib/postgresql/17/bin")
 ADMIN_OPTIONS = "-c log_min_error_statement=panic -c pg_stat_statements.track=none -c client_min_messages=error"
 """The administrator's statements contain passwords, so they are neither logged nor recorded."""
 _PSQL = (BIN_DIR / "psql", "--no-psqlrc", "--no-password", "--quiet", "--set=ON_ERROR_STOP=1")
+_PSQL_SCRIPT_ERROR_STATUS = 3
 _RESTORE = (f"{BIN_DIR}/pg_restore", "--no-owner", "--no-acl", "--no-tablespaces", "--no-security-labels", "--file=-")
 _SCRIPT_END_BYTES = 4096
 """More than pg_restore writes from its COMMIT on."""
@@ -152,7 +153,8 @@ async def load(env: Mapping[str, str], input_fd: int, *, replaces_data: bool) ->
     Raises:
         Invalid: The input is not such a dump, or is damaged.
         Conflict: The database has tables, and `replaces_data` is not set.
-        EngineFailed: A statement failed.
+        DumpNotLoadable: A statement failed.
+        EngineFailed: The server is unreachable.
     """
     if not replaces_data and await has_tables(env):
         raise Conflict("the database is not empty", hint="add --clean to replace all its data")
@@ -258,7 +260,8 @@ async def _run_restore(
         if restore.returncode and restore.returncode > 0:
             raise Invalid(f"the dump is damaged: {summarize(restore_errors.read())}", hint="nothing was changed")
         if psql.returncode or restore.returncode:
-            raise EngineFailed(f"the restore failed: {summarize(psql_errors.read())}", hint="it was rolled back")
+            failure = DumpNotLoadable if psql.returncode == _PSQL_SCRIPT_ERROR_STATUS else EngineFailed
+            raise failure(f"the restore failed: {summarize(psql_errors.read())}", hint="it was rolled back")
 
 
 async def _send_dump(restore: asyncio.subprocess.Process, head: bytes, input_fd: int) -> None:

@@ -34,7 +34,7 @@ from controller.appliances.providers.postgres.recovery import (
 )
 from controller.appliances.providers.postgres.standalone import StandaloneServer
 from controller.appliances.providers.postgres.verification import verify_databases
-from controller.model.errors import EngineFailed
+from controller.model.errors import DumpNotLoadable, EngineFailed
 from controller.model.rehearsals import TableImpact
 from controller.model.resources import (
     ApplianceConfig,
@@ -208,6 +208,8 @@ async def _copy_managed(source_env: Mapping[str, str], url: str, *, replaces_dat
     """Copy a database that has backups, which can still be restored physically if this fails."""
     try:
         await client.copy(source_env, session_env(url), replaces_data=replaces_data)
+    except DumpNotLoadable:
+        raise  # The controller does that by itself.
     except EngineFailed as error:
         raise EngineFailed(error.message, hint=_PHYSICAL_HINT) from error
 

@@ -21,8 +21,14 @@ from controller.appliances.providers.postgres import client, roles, seed, settin
 from controller.appliances.providers.postgres.client import BIN_DIR, query
 from controller.appliances.providers.postgres.recovery import DUMP_PARAMETERS, owner_session, scratch_server
 from controller.appliances.providers.snapshots import scratch_directory
-from controller.model.errors import EngineFailed
-from controller.model.resources import DATABASE_TEST_TIMEOUT_S, UNREADABLE_DATA_TAG, Database, Login
+from controller.model.errors import DumpNotLoadable, EngineFailed
+from controller.model.resources import (
+    DATABASE_TEST_TIMEOUT_S,
+    UNLOADABLE_DUMP_TAG,
+    UNREADABLE_DATA_TAG,
+    Database,
+    Login,
+)
 from discovery.wire.errors import ServiceError
 from hostd.types import MIB
 
@@ -83,7 +89,8 @@ async def verify_databases(data_dir: Path, volume_bytes: int, *, is_dedicated: b
         if error := await _error_of(_read_as_app(data_dir, name, parameters), timeouts_s[name]):
             if is_dedicated:
                 raise EngineFailed(error)
-            errors.setdefault(name, error)
+            if name not in errors or errors[name].startswith(UNLOADABLE_DUMP_TAG):  # It has no fallback after all.
+                errors[name] = error
     return errors
 
 
@@ -105,6 +112,8 @@ async def _error_of(step: Awaitable[None], timeout_s: float) -> str:
             await step
     except TimeoutError:
         return f"it did not finish within {timeout_s:.0f} s"
+    except DumpNotLoadable as error:
+        return UNLOADABLE_DUMP_TAG + error.message
     except ServiceError as error:
         return error.message
     return ""

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from controller.appliances.providers.commands import run_program
 from controller.appliances.providers.postgres import client, verification
-from controller.model.errors import EngineFailed
-from controller.model.resources import Database
+from controller.model.errors import DumpNotLoadable, EngineFailed
+from controller.model.resources import UNLOADABLE_DUMP_TAG, Database
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
@@ -44,11 +44,11 @@ CREATE TABLE guarded (id int CHECK (is_unprivileged())); INSERT INTO guarded VAL
 CREATE PUBLICATION changes FOR TABLE audit;
 """
 UNLOADABLE_SQL = """
-CREATE TABLE allowed AS SELECT 1 AS id;
-CREATE FUNCTION is_allowed(int) RETURNS bool LANGUAGE sql AS 'SELECT $1 IN (TABLE allowed)';
-CREATE TABLE t (id int CHECK (is_allowed(id))); INSERT INTO t VALUES (1);
+CREATE EXTENSION unaccent;
+CREATE FUNCTION plain(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT unaccent($1)';
+CREATE TABLE t (name text, search text GENERATED ALWAYS AS (plain(name)) STORED); INSERT INTO t VALUES ('é');
 """
-"""A load has an empty search path, in which the function does not find its table."""
+"""A load has an empty search path, in which the function does not find `unaccent`."""
 BOUND_TO_NAME_SQL = """
 CREATE TABLE t AS SELECT current_database() AS home;
 ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
@@ -111,12 +111,17 @@ async def test_unloadable_schema_fails_only_its_app_and_is_restored_physically(
     reasons = {unloadable.name: "does not exist", bound.name: "same rows of public.t", stalling.name: "did not finish"}
     assert errors.keys() == reasons.keys()
     assert all(reason in errors[name] for name, reason in reasons.items()), errors
-    with pytest.raises(EngineFailed, match="does not exist") as failure:
+    assert [name for name, error in errors.items() if error.startswith(UNLOADABLE_DUMP_TAG)] == [unloadable.name]
+    with pytest.raises(DumpNotLoadable, match="does not exist"):
         await PROVIDER.copy(url, copy_url, replaces_data=True)
-    assert ("--dedicated" in failure.value.hint, await sql(copy_url, "TABLE t")) == (True, "kept")
+    with pytest.raises(DumpNotLoadable, match="does not exist"):
+        await PROVIDER.restore(origin.member.config, unloadable.name, 0, copy_url)
+    with pytest.raises(EngineFailed, match="do not cover") as failure:
+        await PROVIDER.restore(origin.member.config, unloadable.name, 1, copy_url)
+    assert (type(failure.value), await sql(copy_url, "TABLE t")) == (EngineFailed, "kept")
     await target.seed(origin.repository, database=unloadable.name)
     async with target.running():
-        assert await sql(await target.adopt(unloadable), "INSERT INTO t VALUES (1); TABLE t") == "1\n1"
+        assert await sql(await target.adopt(unloadable), "INSERT INTO t VALUES ('ü'); TABLE t") == "é|e\nü|u"
         await target.back_up()
         assert list(await PROVIDER.verify(replace(target.member.config, databases=(unloadable,)))) == [unloadable.name]
 

@@ -5,10 +5,20 @@ from __future__ import annotations
 import asyncio
 import json
 
+import pytest
+
 from controller import tables
 from controller.model.apps import NewApp
 from controller.model.endpoints.resources import ADD_RESOURCE, GET_BACKUPS, GET_RESOURCE
-from controller.model.resources import DATABASES_FAILED_STATUS, Appliance, CopySource, NewResource, Resource, SeedReport
+from controller.model.resources import (
+    DATABASES_FAILED_STATUS,
+    UNLOADABLE_DUMP_TAG,
+    Appliance,
+    CopySource,
+    NewResource,
+    Resource,
+    SeedReport,
+)
 from hostd.types import LogLine
 from tests.controller.loops.databases.test_lost_node import problems, report_backup
 from tests.controller.loops.databases.test_manager import ManagedServers, finish_task, published_config
@@ -29,15 +39,20 @@ async def add_shared_server(servers: ManagedServers) -> tuple[Appliance, Resourc
     return server, resource
 
 
-async def test_unloadable_dump_is_a_problem_of_only_its_app(servers: ManagedServers) -> None:
+@pytest.mark.parametrize(("error", "is_problem"), [("other rows", True), (UNLOADABLE_DUMP_TAG + "no function", False)])
+async def test_database_that_cannot_be_restored_is_a_problem_of_only_its_app(
+    servers: ManagedServers, error: str, is_problem: bool
+) -> None:
     server, resource = await add_shared_server(servers)
     (spec,) = [spec for spec in servers.host.starts if "task" in spec.labels]
-    text = json.dumps({resource.database.name: "bad schema"})
+    text = json.dumps({resource.database.name: error})
     servers.host.lines[spec.id] = [LogLine(job_id=spec.id, sequence=1, timestamp=1, stream=1, text=text)]
     await finish_task(servers, DATABASES_FAILED_STATUS)
-    assert [(item.kind, item.app) for item in await problems(servers, server)] == [("database-unrestorable", "shop")]
+    found = [(item.kind, item.app) for item in await problems(servers, server)]
+    assert found == [("database-unrestorable", "shop")] * is_problem
     reports = [await servers.client.send(GET_BACKUPS(name)) for name in ("shop-db", "other-db")]
-    assert [(item.verification_error, item.verified_at > 0) for item in reports] == [("bad schema", False), ("", True)]
+    outcomes = [(item.dump_error, item.verification_error, item.verified_at > 0) for item in reports]
+    assert outcomes == [(error, error * is_problem, not is_problem), ("", "", True)]
     await servers.change(server, verification_request="again")
     await finish_task(servers, DATABASES_FAILED_STATUS)  # Without its output, no database counts as verified.
     assert (await servers.client.send(GET_BACKUPS("other-db"))).verification_error

@@ -67,6 +67,7 @@ class Shop:
         self.lsn, self.size_bytes, self.backup_at = 0, MIB, 1000.0
         self.answers, self.restores, self.restore_error = True, True, ""
         self.restored_lsns: dict[str, int] = {}
+        self.copy_status = 0
 
     @property
     def client(self) -> FullControllerClient:
@@ -84,14 +85,15 @@ class Shop:
                     request = msgspec.json.decode(secret.content, type=TaskRequest)
                     if not request.position or self.restores:
                         self.restored_lsns |= {"shared": request.position.lsn} if request.position else {}
-                        self.host.end(job.spec.id, status="done", exit_status=0)
+                        status = self.copy_status if request.is_initial_copy else 0
+                        self.host.end(job.spec.id, status="crashed" if status else "done", exit_status=status)
             await asyncio.sleep(0.5)
 
     async def _report(self, server: Appliance, databases: dict[str, Any]) -> None:
         raw, config = self.store.raw, await tables.APPLIANCE_CONFIGS.get(self.store.raw, f"{server.id}/config")
         if server.seed:
-            if config and config.seed and config.seed.position and self.restores:
-                self.restored_lsns["dedicated"] = config.seed.position.lsn
+            if config and config.seed and self.restores:
+                self.restored_lsns |= {"dedicated": config.seed.position.lsn} if config.seed.position else {}
                 report = SeedReport(is_done=not self.restore_error, error=self.restore_error)
                 await tables.SEED_REPORTS.put(raw, f"{server.id}/seed", report)
             return
