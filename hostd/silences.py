@@ -22,7 +22,7 @@ from discovery.wire.errors import ServiceError
 from hostd.tables import SILENCES
 from hostd.types import Silence, node_cause
 
-DRAIN_DURATION_S = 1800.0
+DRAIN_DURATION_S, JOIN_DURATION_S = 1800.0, 600.0
 COMMAND_DURATIONS_S = {"rotate": 1800.0, "update": 1800.0, "restore": 6 * 3600.0}
 """After this time, a command has overrun."""
 COMMAND_TTL_S = 60
@@ -46,6 +46,12 @@ async def silence_drain(store: Store, node: str, *, is_draining: bool) -> None:
         await put_silence(store, silence, DRAIN_DURATION_S)
     else:
         await _settle(store, id)
+
+
+async def silence_join(store: Store, node: str) -> None:
+    """Start the silence of a node that is a member, but does not run yet. The controller ends it."""
+    silence = Silence(id=f"join-{node}", reason=f"Node {node} is joining", work="join", cause=node_cause(node))
+    await put_silence(store, silence, JOIN_DURATION_S)
 
 
 async def _settle(store: Store, id: str) -> None:

@@ -1179,8 +1179,8 @@ def restart_cause(appliance_id: str) -> str:
 class Silence(msgspec.Struct, frozen=True, kw_only=True):
     """An order to send no new alerts about some problems until `expires_at`.
 
-    `work` is `drain`, `restart`, `restore`, `rotate` or `update`, or empty for a user's silence. `app` (a name), `kind`
-    and `cause` each narrow it, unless they are empty.
+    `work` is `drain`, `join`, `restart`, `restore`, `rotate` or `update`, or empty for a user's silence. `app` (a
+    name), `kind` and `cause` each narrow it, unless they are empty.
     """
 
     id: str

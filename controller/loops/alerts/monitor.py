@@ -166,6 +166,8 @@ class ProblemMonitor:
         names = {*self._conditions.groups, *self._service_names} if has_app_names else {""}
         unknown_names = sorted(name for name in names if name not in self._apps_by_name.groups)
         conditions = [condition for name in unknown_names for condition in self._conditions_of(name)]
+        if not self._apps.unreadable:  # The app was deleted or renamed. Its outage would be a new alert at once.
+            conditions = [item for item in conditions if not (item.app and item.kind in problems.OUTAGE_KINDS)]
         own = job_task_conditions(health, "controller", self._controller_id)  # Their report may be what fails.
         return map(problems.from_condition, [*conditions, *self._nodes.unchecked_losses(), *own])
 

@@ -20,7 +20,8 @@ from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import ServiceError
 from hostd import diagnosis
-from hostd.types import ClusterReport, Condition, NodeReport
+from hostd.tables import SILENCES
+from hostd.types import ClusterReport, Condition, NodeReport, node_cause
 
 CONNECT_WAIT_S = 2.0
 PROBE_INTERVAL_S = 10.0
@@ -75,10 +76,17 @@ class NodeChecker:
             self._checked_down_nodes = down_nodes
             on_report()
             await transact(self._store.raw, partial(_publish, _summarize(report)))
+            await self._end_join_silences()
             is_stable = not self.findings or clock.monotonic_s() > self._recheck_until_s
             self._probed_state = state
             self._due_s = clock.monotonic_s() + (REPORT_INTERVAL_S if is_stable else RECHECK_INTERVAL_S)
         return min(PROBE_INTERVAL_S, self._due_s - clock.monotonic_s())
+
+    async def _end_join_silences(self) -> None:
+        causes = {node_cause(name) for name in self._hosts.by_id if self._hosts.node_state(name) == "up"}
+        for id, silence in (await SILENCES.list(self._store.raw)).readable.items():
+            if silence.work == "join" and silence.cause in causes:
+                await SILENCES.delete(self._store.raw, id)
 
     def _diagnose(self, report: ClusterReport) -> None:
         stored = set(report.store.problems if report.store else ())

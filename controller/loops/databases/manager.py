@@ -22,7 +22,7 @@ from controller.loops.databases.members import MemberDeployer
 from controller.loops.databases.planner import LOST_RECORD_HINT, UNSETTLED_INTERVAL_S, ResourcePlanner
 from controller.loops.databases.planning import should_run
 from controller.loops.databases.problems import ApplianceProblems
-from controller.model.resources import BACKUP_PROVIDER, Appliance, ApplianceStatus, Database, Inventory
+from controller.model.resources import BACKUP_PROVIDER, Appliance, ApplianceStatus, Database, Inventory, Resource
 from controller.state.bucket import claim_prefix
 from controller.state.desired import DesiredState
 from controller.state.drill import is_drill
@@ -297,10 +297,8 @@ class ResourceManager:
     ) -> bool:
         """Publish an appliance's problems. Return whether it has any, including those in their grace period."""
         problems: list[Condition] = []
-        # A shared server keeps running for its removed databases, which need no restore.
-        is_given_up = all(item.database.state != "active" for item in inventory.resources_in(appliance))
-        is_given_up = is_given_up and all(member.is_lost for member in members)
-        if should_run(inventory, appliance) and not is_given_up and not backup_stores.is_lost(appliance, members):
+        is_in_use = any(map(self._is_in_use, inventory.resources_in(appliance)))
+        if should_run(inventory, appliance) and is_in_use and not backup_stores.is_lost(appliance, members):
             if appliance.provider == BACKUP_PROVIDER:
                 can_mirror = len(self._hosts.by_id) + len(self._hosts.down_nodes()) > 1
                 problems += backup_stores.availability_problems(appliance, members, can_mirror=can_mirror)
@@ -315,6 +313,11 @@ class ResourceManager:
         if wait_s < RESYNC_INTERVAL_S:
             self._queue.add_after(appliance.name, wait_s)
         return bool(problems)
+
+    def _is_in_use(self, resource: Resource) -> bool:
+        """A shared server keeps running for removed databases. Those of a deleted app are disabled a moment later."""
+        has_app = any(id in self._desired.apps or self._desired.is_held(id) for id in resource.attachments)
+        return resource.database.state == "active" and (has_app or not resource.attachments)
 
     def _named_resources(self, inventory: Inventory, appliance: Appliance) -> list[NamedResource]:
         """Return an appliance's visible resources, beginning with those that an app uses."""

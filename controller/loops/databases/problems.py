@@ -122,7 +122,9 @@ class ApplianceProblems:
         groups = {group for group, count in self._desired.counts(appliance.id).items() if count}
         move_ids = {volume.move.id for volume in self._desired.volumes_of(appliance.id).values() if volume.move}
         drained = [member for member in members if member.is_draining and len(members) > 1]
-        id, placement = f"restart-{appliance.id}", (groups, move_ids, [member.number for member in drained])
+        id = f"restart-{appliance.id}"
+        # A server starts when its seed has been restored, which can take longer than the first silence.
+        placement = (groups, move_ids, [member.number for member in drained], appliance.seed)
         is_handing_over = any(member.role == "primary" for member in drained)
         is_changing = is_handing_over or bool(move_ids) or len(groups) != len(members) or not members
         if placement != history.placement and (history.placement is not None or (is_changing and (groups or is_new))):

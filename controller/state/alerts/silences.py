@@ -24,17 +24,19 @@ def _covers(silence: Silence, problem: Problem) -> bool:
         return False
     is_consequence = silence.cause in (problem.causes or ())
     is_on_node = silence.cause == node_cause(problem.node)
+    is_platform_process = problem.kind in PROCESS_KINDS and problem.app in PLATFORM_SERVICES
     match silence.work:
         case "":
             return not silence.cause or is_on_node or is_consequence
-        case "drain" if is_on_node:
+        case "drain" | "join" if is_on_node:
             return silence.cause == cause_name(problem) or problem.kind in _CONNECTION_KINDS
         case "drain":  # A database that stayed on the node is an outage, which the drain was meant to prevent.
             return is_consequence and problem.kind not in OUTAGE_KINDS
+        case "join":  # The router has a job on every node.
+            return is_platform_process
         case "restart":
             return is_consequence
         case "rotate" | "update":
-            is_platform_process = problem.kind in PROCESS_KINDS and problem.app in PLATFORM_SERVICES
             return is_platform_process or problem.kind in (*_PLATFORM_RESTART_KINDS, *_OWN_KINDS[silence.work])
         case "restore":
             return not problem.node and problem.kind not in _UNRELATED_TO_RESTORE_KINDS

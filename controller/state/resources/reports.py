@@ -364,7 +364,8 @@ def _availability_problem(
         recovery = f"{_NO_BACKUP_ADVICE} To delete only this database, run {resource.command('resource remove {}')}."
     if members and all(member.is_lost for member in members):
         return "database-lost", f"has no data: {states}", recovery, []
-    if has_primary and resource.recovery_state:
+    is_starting = all(member.node_state == "up" and not member.start_error for member in members)
+    if resource.recovery_state and (has_primary or is_starting):  # The problem of its loss continues.
         hint = f"To wait for it, or to repeat it after a failure, run {_recover_command(resource, appliance.provider)}."
         return "database-lost", f"has no data yet: its recovery {resource.recovery_state}", hint, []
     if not has_primary:

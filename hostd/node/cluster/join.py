@@ -41,6 +41,7 @@ from hostd.node.cluster import mesh
 from hostd.node.cluster import roster as rosters
 from hostd.node.cluster.nodes import ClusterView
 from hostd.node.tls_listener import ensure_certificate, is_rotating, run_ca, server_pem
+from hostd.silences import silence_join
 from hostd.tables import JOIN_TOKENS
 from hostd.types import JoinRequest, JoinResponse, JoinToken, JoinTokenRecord, Node, Roster
 
@@ -230,6 +231,7 @@ class JoinServer:
                 raise Conflict(f"{node.id} was {membership} while it joined", hint="run `hostd token` for a new token")
             return roster if membership == "member" else rosters.with_node(roster, node)
 
+        await silence_join(self._store, node.id)
         roster = await self._cluster.records.update(add_node)
         log.info("%s at %s is joining the cluster", node.id, node.address)
         if not self._config.store:

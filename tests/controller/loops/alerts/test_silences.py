@@ -43,6 +43,7 @@ CONDITIONS = {
     ("fields", "covered"),
     [
         ({"work": "drain", "cause": "node/a"}, "a-down waiting"),
+        ({"work": "join", "cause": "node/a"}, "a-down router"),
         ({"work": "restart", "cause": "restart/1"}, "restarting"),
         ({"work": "rotate"}, "router rotation"),
         ({"work": "update"}, "router version"),

@@ -27,7 +27,7 @@ from hostd.node.cluster import mesh
 from hostd.node.cluster import roster as rosters
 from hostd.node.cluster.join import JoinServer
 from hostd.node.cluster.nodes import ClusterView
-from hostd.tables import JOIN_TOKENS
+from hostd.tables import JOIN_TOKENS, SILENCES
 from hostd.types import JoinRequest, JoinResponse, JoinToken, Node
 from tests.hostd.stand_in import OLD, StandInNode, create_identity
 from tests.support.ports import free_port
@@ -101,6 +101,7 @@ async def test_token_admits_one_machine_which_may_retry_until_it_is_removed(rig:
         await rig.join("guess")
     response = await rig.join()
     node = response.roster.nodes["b"]
+    assert [item.cause for item in (await SILENCES.list(rig.server._store)).readable.values()] == ["node/b"]
     assert (node.uuid, node.address, node.certificate) == (REQUEST.uuid, REQUEST.address, REQUEST.certificate)
     assert rig.node.raft.changes() == [f"POST /members/b/promote?address=192.0.2.2%3A4001&uuid={REQUEST.uuid}"]
     with pytest.raises(Conflict, match="the token was used by b"):
