@@ -1,7 +1,7 @@
-"""Observe which existing tables a migration locks, rewrites or drops. This needs only the app's own login.
+"""Observe which existing tables a migration locks, rewrites, renames or drops. This needs only the app's login.
 
-Locks are sampled, so one that is shorter than the interval can be missed. A rewrite gives the table a new file, and is
-always seen. Source: PostgreSQL 17 manual, "Table-Level Locks" and "pg_locks".
+Locks are sampled, so one that is shorter than the interval can be missed. The other effects are read from the catalog,
+and are always seen. Source: PostgreSQL 17 manual, "Table-Level Locks" and "pg_locks".
 """
 
 from __future__ import annotations
@@ -11,11 +11,13 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
 import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from controller.appliances.providers.commands import running_process
 from controller.appliances.providers.postgres.client import BIN_DIR, query
 from controller.model.errors import EngineFailed
-from controller.model.rehearsals import TableImpact
+from controller.model.rehearsals import REPORTED_COLUMNS_MAX, TableImpact
 from discovery import clock
 
 SAMPLE_INTERVAL_S = 0.01
@@ -28,8 +30,12 @@ SELECT coalesce(json_agg(t), '[]') FROM (
     FROM pg_class c WHERE relkind IN ('r', 'p', 'm') AND relpersistence <> 't'
         AND relnamespace NOT IN ('pg_catalog'::regnamespace, 'information_schema'::regnamespace)) t
 """
-_FILES_SQL = """
-SELECT json_object_agg(oid, pg_relation_filenode(oid)::int8) FROM pg_class WHERE relkind IN ('r', 'p', 'm')
+_DEFINITIONS_SQL = """
+SELECT json_object_agg(oid, json_build_object(
+    'name', oid::regclass::text, 'file_number', pg_relation_filenode(oid)::int8,
+    'columns', (SELECT coalesce(json_object_agg(attnum, quote_ident(attname) ORDER BY attnum), '{}') FROM pg_attribute
+        WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped)))
+FROM pg_class c WHERE relkind IN ('r', 'p', 'm')
 """
 _SAMPLE_SQL = b"""
 SELECT coalesce(jsonb_agg(jsonb_build_array(relation::int8, virtualtransaction, mode = 'AccessExclusiveLock')), '[]')
@@ -49,6 +55,14 @@ class _ObservedTable(msgspec.Struct, frozen=True):
     name: str
     size_bytes: int
     index_oids: tuple[int, ...]
+
+
+class _TableDefinition(msgspec.Struct, frozen=True):
+    """`columns` has the names by number. A column keeps its number, and no later one reuses it."""
+
+    name: str
+    file_number: int | None
+    columns: dict[int, str]
 
 
 @dataclass
@@ -79,27 +93,40 @@ async def observe(env: Mapping[str, str], on_ready: Callable[[], None], stop: as
     """Return the tables that were affected between the call of `on_ready` and `stop`. Raises `EngineFailed`."""
     env = {**env, "PGOPTIONS": _OPTIONS}
     tables = msgspec.json.decode(await query(env, _TABLES_SQL), type=list[_ObservedTable])
-    old_files = await _file_numbers(env)
+    before = await _definitions(env)
     times = LockTimes({oid: table.oid for table in tables for oid in (table.oid, *table.index_oids)})
     await _sample_locks(env, times, on_ready, stop)
-    new_files = await _file_numbers(env)
-    impacts = [
-        TableImpact(
-            name=table.name,
-            size_bytes=table.size_bytes,
-            reads_blocked_s=round(times.longest_s.get((table.oid, True), 0), 3),
-            writes_blocked_s=round(times.longest_s.get((table.oid, False), 0), 3),
-            is_rewritten=table.oid in new_files and new_files[table.oid] != old_files.get(table.oid),
-            is_dropped=table.oid not in new_files,
-        )
-        for table in tables
-    ]
-    return [impact for impact in impacts if impact.writes_blocked_s or impact.is_rewritten or impact.is_dropped]
+    after = await _definitions(env)
+    impacts = [_impact(table, times, before.get(table.oid), after.get(table.oid)) for table in tables]
+    return [impact for impact in impacts if impact.writes_blocked_s or impact.is_rewritten or impact.breaks_old_code]
 
 
-async def _file_numbers(env: Mapping[str, str]) -> dict[int, int | None]:
-    """Return each table's file by OID. This takes no lock, so it also works while a migration is still running."""
-    return msgspec.json.decode(await query(env, _FILES_SQL), type=dict[int, int | None])
+def _impact(
+    table: _ObservedTable, times: LockTimes, old: _TableDefinition | None, new: _TableDefinition | None
+) -> TableImpact:
+    impact = TableImpact(
+        name=table.name,
+        size_bytes=table.size_bytes,
+        reads_blocked_s=round(times.longest_s.get((table.oid, True), 0), 3),
+        writes_blocked_s=round(times.longest_s.get((table.oid, False), 0), 3),
+    )
+    if old is None or new is None:
+        return replace(impact, is_dropped=True)
+    dropped = [name for number, name in old.columns.items() if number not in new.columns]
+    renamed = [(old.columns[n], name) for n, name in new.columns.items() if old.columns.get(n, name) != name]
+    return replace(
+        impact,
+        is_rewritten=new.file_number != old.file_number,
+        new_name=new.name if new.name != old.name else UNSET,
+        dropped_columns=tuple(dropped[:REPORTED_COLUMNS_MAX]) or UNSET,
+        renamed_columns=dict(renamed[:REPORTED_COLUMNS_MAX]) or UNSET,
+        unnamed_column_count=len(dropped[REPORTED_COLUMNS_MAX:]) + len(renamed[REPORTED_COLUMNS_MAX:]) or UNSET,
+    )
+
+
+async def _definitions(env: Mapping[str, str]) -> dict[int, _TableDefinition]:
+    """Return the tables by OID. This takes no lock, so it also works while a migration is still running."""
+    return msgspec.json.decode(await query(env, _DEFINITIONS_SQL), type=dict[int, _TableDefinition])
 
 
 async def _sample_locks(

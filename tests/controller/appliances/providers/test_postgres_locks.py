@@ -8,7 +8,7 @@ import pytest
 
 from controller.appliances.providers.postgres.locks import LockTimes
 from controller.model.errors import EngineFailed
-from controller.model.rehearsals import TableImpact
+from controller.model.rehearsals import REPORTED_TABLES_MAX, TableImpact, worst_tables
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
@@ -42,6 +42,14 @@ def test_lock_time_is_that_of_the_longest_transaction() -> None:
     assert times.longest_s == {(1, False): 2, (1, True): 1}
 
 
+def test_report_keeps_the_longest_lock_and_what_breaks_old_code() -> None:
+    locked = [TableImpact(name=f"t{n}", size_bytes=0, writes_blocked_s=n + 1) for n in range(REPORTED_TABLES_MAX)]
+    changed = [TableImpact(name=f"c{n}", size_bytes=0, dropped_columns=("a",)) for n in range(REPORTED_TABLES_MAX)]
+    assert worst_tables([*locked, changed[0]]) == (*locked[:0:-1], changed[0])
+    assert worst_tables([*locked, *changed])[0] == locked[-1]
+    assert changed[0].describe() == "c0 (0.0 MiB) lost the column a"
+
+
 async def observe(url: str, statements: str) -> dict[str, TableImpact]:
     is_ready, stop = asyncio.Event(), asyncio.Event()
 
@@ -70,6 +78,14 @@ async def test_observer_reports_what_a_migration_did_to_existing_tables(origin: 
     assert {name for name, table in tables.items() if table.is_rewritten} == {"public.altered", "public.vacuumed"}
     assert {name for name, table in tables.items() if table.is_dropped} == {"public.dropped"}
     assert all(table.size_bytes > 50_000 for table in tables.values())
+    assert tables["public.renamed"].new_name == "public.other"
+
+    await sql(url, """ALTER TABLE other ADD a int, ADD "B" int, ADD c int, ADD old int; ALTER TABLE other DROP old""")
+    (table,) = (
+        await observe(url, 'ALTER TABLE other DROP a, ADD a text, ADD d int; ALTER TABLE other RENAME "B" TO b')
+    ).values()
+    assert (table.dropped_columns, table.renamed_columns) == (("a",), {'"B"': "b"})
+    assert """lost the column a, and had the column "B" renamed to b""" in table.describe()
 
     # An observer that missed a part of the migration must not report that it saw nothing.
     end_observer = "SELECT pg_terminate_backend(pid), pg_sleep(1) FROM pg_stat_activity WHERE query ~ 'jsonb_[a]gg'"
