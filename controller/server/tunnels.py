@@ -17,10 +17,12 @@ from starlette.websockets import WebSocket
 
 from controller import tables
 from controller.model.apps import App
+from controller.model.endpoints.tunnels import login_digest
 from controller.model.errors import AppJobNotFound, AppSuspended, ResourceNotFound, ResourceNotReady, TooManyRequests
 from controller.server.execs import own_artifacts
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
+from controller.state.resources.inventory import with_app_logins
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 from discovery.wire.http.relay import relay
@@ -91,15 +93,22 @@ class TunnelService:
             message = f"job {job.spec.id} is on node {job.host_id}, whose version has no tunnels"
             raise Conflict(message, hint="as root on an updated node, run `hostd update`") from None
 
-    async def resource_port(self, app: App, name: str) -> int:
-        """Return the port of a resource's internal route. Raises `ResourceNotFound` unless the app has the resource."""
+    async def resource_port(self, app: App, name: str, login: str) -> int:
+        """Return the port of a resource's internal route.
+
+        Raises `ResourceNotFound` unless the app has the resource, and that has the `login_digest`, if one is given.
+        """
         resource = await tables.RESOURCES.get(self._store.raw, name)
         if resource and app.id in resource.attachments:
+            logins = with_app_logins(resource).database.logins
+            if login and all(login_digest(item.password) != login for item in logins):
+                message = f"resource {name} has been replaced or has a new password, so this tunnel's URL is outdated"
+                raise ResourceNotFound(message, hint="run the command again to get the current URL")
             if appliance := await tables.APPLIANCES.get(self._store.raw, resource.appliance):
                 return appliance.port
         raise ResourceNotFound(f"resource {name[:80]} is not attached to {app.name}", hint="run `flynn resource list`")
 
-    async def serve_resource(self, app: App, name: str, port: int, client: WebSocket) -> None:
+    async def serve_resource(self, app: App, name: str, login: str, port: int, client: WebSocket) -> None:
         """Serve a connection to a `resource_port`, while the app has the resource and is not suspended."""
         with socket.socket() as sock:
             try:
@@ -107,12 +116,12 @@ class TunnelService:
             except OSError:
                 hint = f"see `flynn resource info {name}`"
                 raise ResourceNotReady(f"resource {name} does not accept connections", hint=hint) from None
-            await serve_tunnel(client, sock, name, partial(self._watch_attachment, app, name))
+            await serve_tunnel(client, sock, name, partial(self._watch_attachment, app, name, login))
 
-    async def _watch_attachment(self, app: App, name: str) -> None:
+    async def _watch_attachment(self, app: App, name: str, login: str) -> None:
         while True:
             await asyncio.sleep(ATTACHMENT_CHECK_INTERVAL_S)
             with suppress(Unavailable):
-                await self.resource_port(await self._store.app(app.id), name)  # The trash keeps attachments.
+                await self.resource_port(await self._store.app(app.id), name, login)  # The trash keeps attachments.
                 if await self._store.raw.get(SUSPENSIONS.key(app.id)) is not None:
                     raise AppSuspended(f"app {app.name} is suspended", hint="ask the cluster's operator")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from typing import NoReturn
+from urllib.parse import urlsplit
 
 import click
 
@@ -15,9 +16,10 @@ from controller.cli.resources.selection import app_name, find_resource
 from controller.cli.session import Session
 from controller.cli.tunnel.child import run_child
 from controller.cli.tunnel.variables import LOCAL_HOST, is_withheld, local_url, local_variables, url_for_tools
+from controller.model.endpoints.base import WebSocketCall
 from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.endpoints.resources import GET_RESOURCE_ENV, LIST_APP_RESOURCES
-from controller.model.endpoints.tunnels import TUNNEL_TO_JOB, TUNNEL_TO_RESOURCE
+from controller.model.endpoints.tunnels import TUNNEL_TO_JOB, TUNNEL_TO_RESOURCE, login_digest
 from controller.model.errors import NoRelease, UnknownProcessType
 from controller.model.redaction import has_hidden_values, hidden_values_error
 from controller.model.releases import HIDDEN_VALUE, expand_references
@@ -88,11 +90,16 @@ def _tunnel_to_resource(session: Session, reference: str, local_port: int, *, ha
     resource = find_resource(session, reference)
     session = session.for_app(_app_of(session, resource))
     variable = resource.attachments[session.app]
+    url = _resource_env(session, {variable: resource})[variable]
     with PortForwarder(session.client.http) as forwarder:
-        opened = forwarder.add(listen_locally(local_port), TUNNEL_TO_RESOURCE(session.app, resource.name))
-        url = local_url(_resource_env(session, {variable: resource})[variable], opened.port)
-        _announce(session, resource.name, url_for_tools(url, has_password=has_password))
+        opened = forwarder.add(listen_locally(local_port), _resource_call(session.app, resource, url))
+        _announce(session, resource.name, url_for_tools(local_url(url, opened.port), has_password=has_password))
         forwarder.serve_until_revoked()
+
+
+def _resource_call(app: str, resource: ResourceInfo, url: str) -> WebSocketCall:
+    """Return the call for a tunnel that is refused once `url` no longer works, as after a rollback with data."""
+    return TUNNEL_TO_RESOURCE(app, resource.name, query={"login": login_digest(urlsplit(url).password or "")})
 
 
 def _announce(session: Session, target: str, url: str) -> None:
@@ -162,7 +169,8 @@ def local(
     with PortForwarder(session.client.http) as forwarder:
         ports = {}
         for variable, resource in resources.items():
-            ports[variable] = forwarder.add(listen_locally(0), TUNNEL_TO_RESOURCE(app, resource.name)).port
+            call = _resource_call(app, resource, resource_env[variable])
+            ports[variable] = forwarder.add(listen_locally(0), call).port
             output.print_notice(f"{variable} leads to {resource.name} through {LOCAL_HOST}:{ports[variable]}")
         env = local_variables(env, resource_env, ports)
         withheld_names = sorted(name for name in env.keys() - {*allowed_names, *overrides} if is_withheld(name))

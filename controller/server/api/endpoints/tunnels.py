@@ -37,12 +37,13 @@ async def tunnel_to_job(request: ApiRequest[None]) -> Response:
 async def tunnel_to_resource(request: ApiRequest[None]) -> Response:
     """Connect to the current primary of a resource. `discovery.wire.attach.tunnel` defines the protocol."""
     tunnels, name = request.backend.tunnels, request.http.path["resource"]
-    port = await tunnels.resource_port(request.app, name)
+    login = request.http.query.get("login", "")
+    port = await tunnels.resource_port(request.app, name, login)
     async with _open_tunnel(request) as websocket:
         if request.http.query_flag("check"):
             await announce_target(websocket, name)
         else:
-            await tunnels.serve_resource(request.app, name, port, websocket)
+            await tunnels.serve_resource(request.app, name, login, port, websocket)
     return RESPONSE_SENT
 
 

@@ -14,6 +14,7 @@ from asyncio.subprocess import PIPE
 from urllib.parse import urlsplit
 
 import pytest
+from msgspec.structs import replace
 
 from controller.appliances.providers.base import LocalMember
 from controller.appliances.providers.postgres.client import query, socket_env
@@ -23,7 +24,7 @@ from controller.model.auth import RoleGrant
 from controller.model.endpoints.apps import CREATE_APP
 from controller.model.endpoints.releases import SET_CURRENT_RELEASE
 from controller.model.releases import ProcessType, ReleaseRef
-from controller.model.resources import NewResource
+from controller.model.resources import Inventory, NewResource
 from controller.server import tunnels
 from controller.state.resources import records
 from discovery.wire.tls.certificates import create_self_signed
@@ -78,6 +79,22 @@ async def test_psql_copies_a_large_table_in_and_out_with_the_printed_url(laptop:
     assert hash(await psql(url, "COPY (TABLE t ORDER BY n) TO STDOUT")) == hash(rows)
     parts = urlsplit((await laptop.tunnel("-a", "shop", "postgres", "--no-password")).url)
     assert (parts.username, parts.password) == (urlsplit(url).username, None)
+
+
+async def test_tunnel_ends_with_the_reason_once_its_url_is_outdated(
+    controller: ControllerDaemon, laptop: TunnelLaptop
+) -> None:
+    def replace_database(inventory: Inventory) -> None:
+        """A rollback with data keeps the name and the server too."""
+        resource = inventory.resources["shop-postgres"]
+        inventory.resources[resource.name] = replace(resource, database=records.new_database(10))
+
+    tunnel = await laptop.tunnel("shop-postgres")
+    await controller.backend.resources.inventory.update(replace_database)
+    _, writer = await tunnel.connect()
+    await tunnel.wait_for_notice("shop-postgres has been replaced")
+    assert await tunnel.process.wait() == 77
+    writer.close()
 
 
 async def test_tunnel_outlasts_sessions_with_tls(member: LocalMember, laptop: TunnelLaptop) -> None:
