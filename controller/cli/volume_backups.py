@@ -64,7 +64,7 @@ def print_notes(report: VolumeBackupReport) -> None:
 
 
 def _print_destination_advice(report: VolumeBackupReport) -> None:
-    if report.is_in_bucket:
+    if report.is_in_bucket and not report.is_in_kit:
         print(BACKUP_KEYS_ADVICE)
     if report.shares_disk:
         print(

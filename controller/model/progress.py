@@ -58,7 +58,7 @@ def format_destination(report: BackupReport) -> str:
             f"{report.destination}, on the SAME DISK as the data. If that disk fails, both are lost. "
             "A second healthy node or an S3 bucket prevents that."
         )
-    if report.is_in_bucket:
+    if report.is_in_bucket and not report.is_in_kit:
         return f"{report.destination}\n{BACKUP_KEYS_ADVICE}"
     return report.destination or "no destination yet"
 

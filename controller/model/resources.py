@@ -721,6 +721,8 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     destination: str
     shares_disk: bool = False
     is_in_bucket: bool = False
+    is_in_kit: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether a recovery kit holds the keys of the backups."""
     backups: tuple[StoredBackup, ...] = ()
     oldest_backup_at: float = 0
     restorable_until_at: float = 0

@@ -190,6 +190,8 @@ class VolumeBackupReport(msgspec.Struct, frozen=True, kw_only=True):
     destination: str = ""
     shares_disk: bool = False
     is_in_bucket: bool = False
+    is_in_kit: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether a recovery kit holds the keys of the backups."""
     backups: tuple[StoredBackup, ...] = ()
     verified_at: float = 0
     pending: tuple[VolumeRunKind, ...] = ()

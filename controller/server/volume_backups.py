@@ -27,7 +27,7 @@ from controller.state.fleet.volumes import AppVolumes, new_volume_record, requir
 from controller.state.resources.backup_stores import RepositoryLocation, locate
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore, require_app
-from controller.state.volume_backups import DEFAULT_INTERVAL_S, build_report, unsupported_reason
+from controller.state.volume_backups import DEFAULT_INTERVAL_S, build_report, unsupported_reason, without_lost_copies
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction, transact
@@ -62,6 +62,7 @@ class VolumeBackupService:
         """Report on each volume that has backups enabled, or a replaced copy."""
         inventory = await self._inventory.read()
         state = await tables.VOLUME_BACKUPS.get(self._store.raw, app.id) or VolumeBackupState()
+        state = without_lost_copies(state, self._hosts.node_state)
         policies = {policy.name: policy for policy in inventory.volume_policies.values() if policy.app_id == app.id}
         volumes = {volume.name: volume for volume in (await self._store.volumes(app.id)).values()}
         reports = []
@@ -81,6 +82,7 @@ class VolumeBackupService:
                     destination=location.destination,
                     shares_disk=name in volumes and location.host_ids == (volumes[name].host_id,),
                     is_in_bucket=location.is_in_bucket,
+                    is_in_kit=location.is_in_kit or UNSET,
                     backups=tuple(backup for backup in status.backups if status.repository_of(backup) not in lost),
                     verified_at=0 if location.loss else report.verified_at,
                 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from msgspec import UNSET
 
@@ -15,6 +15,7 @@ from controller.model.volume_backups import (
     VolumeBackupStatus,
     VolumeRunKind,
 )
+from controller.model.volumes import NodeState
 from hostd.types import BUILD_CACHE_VOLUME, Condition, parse_volume_name
 
 CLOCK_SKEW_S = 60.0
@@ -46,6 +47,14 @@ def describe_replaced_copies(status: VolumeBackupStatus) -> list[str]:
         f"To delete it, run `hostd volume remove {name}` on that node."
         for name, host_id in sorted(status.replaced_copies.items())
     ]
+
+
+def without_lost_copies(state: VolumeBackupState, node_state: Callable[[str], NodeState]) -> VolumeBackupState:
+    """Return the state to show. No command can delete a replaced copy on a removed node."""
+    for name, status in state.volumes.items():
+        copies = {copy: host_id for copy, host_id in status.replaced_copies.items() if node_state(host_id) != "removed"}
+        state = state.with_status(name, replaced_copies=copies)
+    return state
 
 
 def build_report(

@@ -172,7 +172,8 @@ class VolumeBackupManager:
                 transaction.delete(PROBLEMS, f"{_PROBLEM_SOURCE}/{app_id}")
             else:
                 await transaction.put(tables.VOLUME_BACKUPS, app_id, after)
-            return [await _swap_volume(transaction, old, new, after.status(new.name)) for old, new in swaps]
+            shown = volume_backups.without_lost_copies(after, self._hosts.node_state)
+            return [await _swap_volume(transaction, old, new, shown.status(new.name)) for old, new in swaps]
 
         for message in await transact(self._store.raw, commit):
             log.warning("app %s: %s", app_id, message)
@@ -298,11 +299,7 @@ class VolumeBackupManager:
         if state.waiting_reason:
             self._waiting_since_s[app_id] = since_s
         is_stuck = bool(state.waiting_reason) and now_s - since_s >= WAITING_GRACE_S
-        for name, status in state.volumes.items():  # No command can delete a copy on a removed node.
-            copies = {
-                copy: id for copy, id in status.replaced_copies.items() if self._hosts.node_state(id) != "removed"
-            }
-            state = state.with_status(name, replaced_copies=copies)
+        state = volume_backups.without_lost_copies(state, self._hosts.node_state)
         problems = volume_backups.find_conditions(app.name, state, is_stuck=is_stuck) if app else []
         await publish_problems(self._store.raw, f"{_PROBLEM_SOURCE}/{app_id}", problems)
 

@@ -358,7 +358,7 @@ class Scheduler:
         process = template.release.processes[group.type]
         names = [mount.name for mount in process.volumes if mount.name not in template.per_node_volumes]
         records = [self._desired.volumes[name] for name in names if name in self._desired.volumes]
-        if problem := self._volumes.problem(records):
+        if problem := self._volumes.problem(records, is_fork=bool(app.fork)):
             return problem
         if process.is_singleton and (delay_s := self._hosts.singleton_delay_s()):
             self._queue.add_after(group.app_id, delay_s)

@@ -78,7 +78,7 @@ class AppProblems:
         else:
             problems = await self._process_problems(app)
             if all(problem.kind != "app-waiting" for problem in problems):
-                problems += self._missing_volumes(app_id)
+                problems += self._missing_volumes(app)
         if problems != self._published.get(app_id, []):
             self._published[app_id] = None
             await publish_problems(self._store.raw, f"{PROBLEMS_SOURCE}/{app_id}", problems, lease=fencing_token())
@@ -156,13 +156,13 @@ class AppProblems:
             hint += f" To replace the jobs now, run `{command} restart {type}`."
         return f"{hint} If the last release is the cause, run `{command} release rollback`."
 
-    def _missing_volumes(self, app_id: str) -> list[Condition]:
+    def _missing_volumes(self, app: App) -> list[Condition]:
         """Report missing volumes that no job waits for, such as one that was deleted while a job was using it."""
         problems = []
-        for volume in self._desired.volumes_of(app_id).values():
+        for volume in self._desired.volumes_of(app.id).values():
             if volume.state != "missing":
                 continue
-            if problem := problem_of(volume, self._hosts.node_state(volume.host_id)):
+            if problem := problem_of(volume, self._hosts.node_state(volume.host_id), is_fork=bool(app.fork)):
                 hint = "A job that is still running may hold the only copy. Save its data before that job ends."
                 hint += f" To start with an empty one, run `flynn -a {volume.app_name} volume reset {volume.name}`."
                 problems.append(

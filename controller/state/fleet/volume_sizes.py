@@ -93,7 +93,7 @@ class VolumeSizes:
         record = (await self._store.volumes(app.id)).get(full_name)
         if record and record.growing_to_bytes == size_bytes:
             return []
-        if record and (problem := self._volumes.problem([record])):
+        if record and (problem := self._volumes.problem([record], is_fork=bool(app.fork))):
             raise VolumeUnavailable(problem)
         per_node_names = ownership.per_node_volumes(await self._release(app)) & {full_name}
         copies = await self._copies(app, [record] if record else [], per_node_names, skips_errors=False)

@@ -62,17 +62,18 @@ def volume_hosts_of(records: Iterable[VolumeRecord]) -> dict[str, str]:
     return {f"{record.app_id}.{record.name}": record.host_id for record in records if record.state != "new"}
 
 
-def problem_of(volume: VolumeRecord, node_state: NodeState) -> str:
+def problem_of(volume: VolumeRecord, node_state: NodeState, *, is_fork: bool = False) -> str:
     """Return why jobs cannot use a volume and how to recover, or an empty string if it is usable."""
     if not volume.has_data:
         return ""
     app, node = volume.app_name, volume.host_id
     subject = f"volume {volume.name} of app {app}"
-    remedies = (
-        f"restore its backup with `flynn -a {app} volume restore {volume.name}`, "
-        f"restore the app from a file with `hostd restore --app {app} --overwrite FILE`, "
-        f"or start with an empty volume using `flynn -a {app} volume reset {volume.name}`"
+    restores = (
+        f"restore its backup, if it has one, with `flynn -a {app} volume restore {volume.name}`, "
+        f"restore the app from a file with `hostd restore --app {app} --overwrite FILE`"
     )
+    remedies = "delete the fork, which has no backups" if is_fork else restores
+    remedies += f", or start with an empty volume using `flynn -a {app} volume reset {volume.name}`"
     if volume.is_database_member:
         is_lost = node_state == "removed" or volume.state == "missing"
         step = "or give it up" if is_lost else f"run `hostd remove --force {node}`"
@@ -114,10 +115,10 @@ class AppVolumes:
         self._store = store
         self._hosts = hosts
 
-    def problem(self, records: Collection[VolumeRecord]) -> str:
+    def problem(self, records: Collection[VolumeRecord], *, is_fork: bool = False) -> str:
         """Return why one job cannot mount all of these volumes now, or an empty string if it can."""
         for volume in records:
-            if problem := problem_of(volume, self._hosts.node_state(volume.host_id)):
+            if problem := problem_of(volume, self._hosts.node_state(volume.host_id), is_fork=is_fork):
                 return problem
         with_data = [record for record in records if record.has_data]
         if len({record.host_id for record in with_data}) > 1:
@@ -201,7 +202,7 @@ class AppVolumes:
             else:
                 observed = replace(volume, state="missing") if volume.host_id == host_id else volume
                 wrong_node_message = f"volume {name} of app {app.name} is on node {volume.host_id}"
-                raise VolumeUnavailable(self.problem([observed]) or wrong_node_message)
+                raise VolumeUnavailable(self.problem([observed], is_fork=bool(app.fork)) or wrong_node_message)
         raise Conflict(f"volume {name} of app {app.name} is being modified concurrently", retry=True)
 
     # Copies for forks
@@ -310,7 +311,7 @@ class AppVolumes:
             for volume in (volumes[mount.name] for mount in process.volumes if mount.name in volumes):
                 is_lost = volume.state == "missing" or self._hosts.node_state(volume.host_id) == "removed"
                 if counts.get(type) and volume.has_data and is_lost:
-                    raise VolumeUnavailable(f"{type} cannot start: {self.problem([volume])}")
+                    raise VolumeUnavailable(f"{type} cannot start: {self.problem([volume], is_fork=bool(app.fork))}")
 
     async def _current_release(self, app: App) -> Release | None:
         return await self._store.release(app.id, app.release_id) if app.release_id else None
@@ -349,18 +350,20 @@ class AppVolumes:
             for full_name in sorted(names):
                 volume = await transaction.get(VOLUMES, full_name)
                 if volume and volume.has_data:
-                    changed.append(self._with_move(volume, host_id, users))
+                    changed.append(self._with_move(volume, host_id, users, is_fork=bool(app.fork)))
                     await _put_volume(transaction, changed[-1])
             return [self._to_app_volume(volume) for volume in changed if volume.move]
 
         return await transact(self._store.raw, request_moves)
 
-    def _with_move(self, volume: VolumeRecord, host_id: str, users: Collection[ProcessType]) -> VolumeRecord:
+    def _with_move(
+        self, volume: VolumeRecord, host_id: str, users: Collection[ProcessType], *, is_fork: bool
+    ) -> VolumeRecord:
         if volume.host_id == host_id:
             return without_move(volume, "it was cancelled")
         if volume.move and volume.move.host_id == host_id:
             return volume
-        if problem := self.problem([volume]):
+        if problem := self.problem([volume], is_fork=is_fork):
             raise VolumeUnavailable(problem)
         if (state := self._hosts.node_state(host_id)) == "removed":
             raise NotFound(f"node {host_id[:80]!r} not found", hint="run `hostd nodes` to list the nodes")

@@ -196,7 +196,8 @@ class AppJobs:
         await self._wait_for_connected_host()
         names = [volume.name for volume in new.volumes if volume.name not in ownership.per_node_volumes(release)]
         records = await self._store.volumes(app.id)
-        if problem := self._volumes.problem([record for name, record in records.items() if name in names]):
+        mounted = [record for name, record in records.items() if name in names]
+        if problem := self._volumes.problem(mounted, is_fork=bool(app.fork)):
             raise VolumeUnavailable(problem)
         constraints = PlacementConstraints(
             (app.id, ""),

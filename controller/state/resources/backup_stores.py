@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from controller import tables
 from controller.model.resources import BACKUP_PROVIDER, Appliance, CopySet, Inventory
 from controller.state.fleet.hosts import HostTracker
 from controller.state.resources.configs import repository_access
@@ -53,6 +54,7 @@ class RepositoryLocation:
     destination: str = ""
     host_ids: tuple[str, ...] = ()
     is_in_bucket: bool = False
+    is_in_kit: bool = False
     is_down: bool = False
     loss: str = ""
 
@@ -79,7 +81,8 @@ async def locate(store: Store, hosts: HostTracker, inventory: Inventory, name: s
         access = repository_access(inventory, name, await InventoryStore(store).bucket())
         if access is None or access.bucket is None:
             return RepositoryLocation(is_in_bucket=True, loss="are in an S3 bucket that the cluster no longer uses")
-        return RepositoryLocation(destination=f"S3 bucket {access.bucket.url}", is_in_bucket=True)
+        has_kit = await store.get(tables.RECOVERY_KIT.key()) is not None
+        return RepositoryLocation(destination=f"S3 bucket {access.bucket.url}", is_in_bucket=True, is_in_kit=has_kit)
     appliance = inventory.appliances[repository.appliance]
     volumes = (await VOLUMES.list(store, f"{appliance.id}.")).complete()
     members = observe_members(appliance, await InventoryStore(store).status(appliance.id), volumes, hosts)

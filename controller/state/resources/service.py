@@ -566,6 +566,7 @@ class ResourceService:
             destination=location.destination or "not chosen yet",
             shares_disk=reports.shares_disk(await self._members(appliance, status), location.only_host_id),
             is_in_bucket=location.is_in_bucket,
+            is_in_kit=location.is_in_kit or UNSET,
             earlier_windows=tuple(window for window in earlier if not locations[window.repository].loss) or UNSET,
             backups=history.backups,
             oldest_backup_at=history.oldest_backup_at,

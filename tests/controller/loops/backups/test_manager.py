@@ -19,6 +19,7 @@ from controller.cli.main import flynn as flynn_command
 from controller.model.apps import App, NewApp
 from controller.model.cluster import BucketAccess
 from controller.model.errors import VolumeNotFound
+from controller.model.recovery_kit import KitSettings
 from controller.model.resources import ImageStatus, StoredBackup, VolumeBackupPolicy
 from controller.model.volume_backups import (
     NewVolumeBackupPolicy,
@@ -218,6 +219,26 @@ async def test_failover_is_cancelled_by_a_returning_node_and_otherwise_keeps_its
     assert (cluster.two.volumes, mounted_volumes(cluster.two)) == ({original}, [])
     cluster.two.volumes.clear()
     await shop.wait_for_doctor("")
+
+
+async def test_hints_omit_a_removed_node_and_the_keys_that_a_kit_holds(
+    shop: BackedUpShop, home: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def flynn(*args: str) -> str:
+        with real_time():
+            assert await asyncio.to_thread(run_cli, flynn_command, ["-a", "shop", *args]) == 0
+        return capsys.readouterr().out
+
+    await shop.cluster.stop_node_two()
+    await shop.cluster.nodes.remove("two")
+    await shop.finish("failover")
+    await flynn("cluster", "add", "default", shop.url, KEY)
+    listing = await flynn("volume", "backups")
+    assert ("to node one" in listing, "Without a recovery kit" in listing) == (True, True)
+    events = await shop.store.raw.range("/controller/events/")
+    assert "hostd volume remove" not in listing + repr(events)
+    await tables.RECOVERY_KIT.put(shop.store.raw, "", KitSettings(recipient="", mac_key=b""))
+    assert "Without a recovery kit" not in await flynn("volume", "backups")
 
 
 async def test_move_interrupts_a_backup_and_deleting_the_app_leaves_nothing(shop: BackedUpShop) -> None:

@@ -10,6 +10,8 @@ import pytest
 from controller import tables
 from controller.model.apps import NewApp
 from controller.model.endpoints.resources import ADD_RESOURCE, GET_BACKUPS, GET_RESOURCE
+from controller.model.progress import format_destination
+from controller.model.recovery_kit import KitSettings
 from controller.model.resources import (
     DATABASES_FAILED_STATUS,
     UNLOADABLE_DUMP_TAG,
@@ -56,6 +58,13 @@ async def test_database_that_cannot_be_restored_is_a_problem_of_only_its_app(
     await servers.change(server, verification_request="again")
     await finish_task(servers, DATABASES_FAILED_STATUS)  # Without its output, no database counts as verified.
     assert (await servers.client.send(GET_BACKUPS("other-db"))).verification_error
+
+
+async def test_backup_keys_are_advised_only_without_a_kit(servers: ManagedServers) -> None:
+    await add_shared_server(servers)
+    assert "backup-keys" in format_destination(await servers.client.send(GET_BACKUPS("shop-db")))
+    await tables.RECOVERY_KIT.put(servers.store.raw, "", KitSettings(recipient="", mac_key=b""))
+    assert "backup-keys" not in format_destination(await servers.client.send(GET_BACKUPS("shop-db")))
 
 
 async def test_dedicated_restore_is_seeded_and_loses_the_credentials_or_stops(servers: ManagedServers) -> None:

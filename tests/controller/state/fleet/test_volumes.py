@@ -15,6 +15,7 @@ from controller.loops.scheduler import gc, volume_manager
 from controller.model.apps import App, NewApp
 from controller.model.deployments import NewDeployment
 from controller.model.errors import VolumeNotFound, VolumeUnavailable
+from controller.model.forks import ForkSettings
 from controller.model.jobs import NewJob
 from controller.model.releases import ProcessType
 from controller.model.volumes import AppVolume
@@ -125,6 +126,19 @@ async def test_app_waits_when_its_node_returns_without_the_volume(
     assert (cluster.one.volumes, cluster.two.volumes, len(cluster.two.starts)) == (set(), set(), 1)
     cluster.two.volumes.add(original)
     await async_wait_until("the app runs on the original", lambda: mounted_volumes(cluster.two) == [original])
+
+
+async def test_fork_is_not_told_to_restore_its_lost_volume(
+    cluster: FakeCluster, client: FullControllerClient, store: ControllerStore, shop: App
+) -> None:
+    await store.change_app(shop.id, lambda app: replace(app, fork=ForkSettings(id=shop.id, is_ready=True)))
+    await cluster.stop_node_two()
+    await cluster.nodes.remove("two")
+    reason = await wait_for_reason(client, "which was removed")
+    with pytest.raises(VolumeUnavailable) as refusal:
+        await client.run_job("shop", NewJob(args=("serve",)))
+    for text in (reason, refusal.value.message):
+        assert ("flynn -a shop volume reset data" in text, "restore" in text) == (True, False)
 
 
 async def test_volume_is_adopted_on_another_node_only_after_its_node_was_removed(
