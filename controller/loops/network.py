@@ -20,7 +20,7 @@ from controller import tables
 from controller.model.apps import APPLIANCE_META_KEY, App, ProcessNetworks, is_allowed_to, is_confined, is_system
 from controller.model.errors import ReleaseNotFound
 from controller.model.forks import ForkAllowance
-from controller.model.resources import BACKUP_PROVIDER, Appliance, Inventory
+from controller.model.resources import BACKUP_PROVIDER, Appliance, CopySource, Inventory
 from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
 from controller.state.network_access import (
@@ -90,6 +90,15 @@ def _identity(app: App) -> AppNetwork:
     return AppNetwork(clients=clients_of(app), admitted_clients=tuple(sorted(admitted_clients(app))))
 
 
+def _running_copies(inventory: Inventory, appliance: Appliance) -> list[CopySource]:
+    """Return what is being copied into an appliance. A live copy reads the backups after its dump has failed."""
+    return [
+        replace(item.source, is_from_backup=True) if item.load_error else item.source
+        for item in inventory.resources_in(appliance)
+        if item.source and not item.copy_error
+    ]
+
+
 def _routes_used_by(inventory: Inventory, appliance: Appliance) -> set[int]:
     """Return the ports of an appliance, of the sources of its running copies, and of the backup stores in use."""
 
@@ -97,7 +106,7 @@ def _routes_used_by(inventory: Inventory, appliance: Appliance) -> set[int]:
         resources = filter(None, map(inventory.resource, resource_names))
         return [inventory.appliances[resource.appliance] for resource in resources if resource.appliance]
 
-    sources = [item.source for item in inventory.resources_in(appliance) if item.source and not item.copy_error]
+    sources = _running_copies(inventory, appliance)
     servers = [appliance, *servers_of([source.resource for source in sources])]
     restored = servers_of([source.resource for source in sources if source.is_from_backup])
     stores = servers_of([name for server in (appliance, *restored) for name in server.repositories])
@@ -106,7 +115,7 @@ def _routes_used_by(inventory: Inventory, appliance: Appliance) -> set[int]:
 
 def _restores_from_bucket(inventory: Inventory, appliance: Appliance) -> bool:
     """Return whether a server is being filled from backups that may be outside the cluster."""
-    copies = [item.source for item in inventory.resources_in(appliance) if item.source and not item.copy_error]
+    copies = _running_copies(inventory, appliance)
     originals = filter(None, (inventory.resource(source.resource) for source in copies if source.is_from_backup))
     names = [name for item in originals for name in inventory.appliances[item.appliance].repositories]
     return any(not repository.appliance for repository in filter(None, map(inventory.resource, names)))

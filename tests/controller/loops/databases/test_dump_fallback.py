@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from controller import tables
+from controller.loops.network import _restores_from_bucket
 from controller.model.endpoints.changes import WATCH_CHANGE
 from controller.model.endpoints.resources import ADD_RESOURCE, GET_RESOURCE
 from controller.model.quotas import Quota
@@ -46,6 +47,7 @@ async def test_copy_moves_to_a_seeded_server_and_leaves_nothing_behind(
     assert seed.repository
     assert (seed.database, seed.target_at) == (original.database.name, target_at)
     assert seed.repository.name == before.appliances[original.appliance].repository
+    assert _restores_from_bucket(await shop.servers.inventory.read(), server), "a fork's server must reach the backups"
     shop.restores = True
     info = await copy(shop, new)  # Repeating the request resumes waiting.
     assert (info.name, info.state, info.is_dedicated) == ("shop-postgres-3", "ready", True)
