@@ -192,8 +192,8 @@ class PrimaryTasks:
                 is_requested = False
                 history = await provider.backup_history(self._member, repository)
             elif (
-                repository.bucket
-                and isinstance(provider, SnapshotProvider)
+                isinstance(provider, SnapshotProvider)
+                and provider.needs_hourly_dumps(repository)
                 and is_hourly_backup_due(history, clock.now_s())
             ):
                 await provider.store_dump(self._member, repository, kind=HOURLY_BACKUP_KIND)

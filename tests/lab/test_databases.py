@@ -14,7 +14,8 @@ import pytest
 
 from controller.appliances.providers.base import COPY_STARTED
 from controller.appliances.providers.postgres.provider import SHARED_CONNECTIONS_MAX
-from controller.model.resources import JOB_UID, StoredBackup
+from controller.model.resources import JOB_UID, StoredBackup, format_time
+from discovery import clock
 from hostd.types import MIB, Job
 from tests.controller.appliances.providers.test_postgres_schemas import BOUND_TO_NAME_SQL
 from tests.e2e.readme import README_PATH, command_blocks
@@ -389,6 +390,25 @@ def test_refused_clean_restore_takes_a_backup_and_says_that_nothing_changed(node
     assert new_id != old_id
     assert ("was not changed" in result.err, "--no-backup" in result.err) == (True, False), result.text
     assert "maxclients" not in result.err
+
+
+def test_mariadb_restores_a_time_without_a_backup_after_it(node: Machine) -> None:
+    app = DatabaseApp.create(node, "rewound", "mysql")
+
+    def run(sql: str, variable: str = "DATABASE_URL") -> str:
+        return app.flynn("mysql", "console", "-r", variable, "--", "-Ne", sql)
+
+    first_at = wait_until("it has a backup", lambda: app.backups("mysql").backups, 120)[0].finished_at
+    run("CREATE TABLE t (f FLOAT); INSERT INTO t VALUES (16777215)")
+    moment_at = int(max(first_at, clock.now_s())) + 2
+    wait_until("the moment has passed", lambda: clock.now_s() > moment_at)
+    run("UPDATE t SET f = 2")
+    for time_text, variable, value in (("latest", "LATEST_URL", "2"), (format_time(moment_at), "OLD_URL", "16777215")):
+        app.flynn("mysql", "restore", "--at", time_text, "--as", variable)
+        assert run("SELECT CAST(f AS DOUBLE) FROM t", variable) == value
+        app.flynn("resource", "remove", variable, "--purge", "-y")
+    app.flynn("mysql", "backups", "verify")
+    app.flynn("resource", "remove", "DATABASE_URL", "--purge", "-y")
 
 
 def test_mariadb_tolerates_an_invalid_view_and_a_dropped_database(node: Machine) -> None:

@@ -71,8 +71,11 @@ class Estate:
         ]
 
     def backup_ids(self) -> set[str]:
-        """Return the usable backups. PostgreSQL lists only those from which its WAL archive has no gap."""
-        ids = {backup.id for engine in ENGINES for backup in self.shop.backups(engine).backups}
+        """Return the usable backups. PostgreSQL lists only those from which its WAL archive has no gap.
+
+        A recovered MariaDB lists its older backups as a window instead.
+        """
+        ids = {backup.id for engine in ("pg", "redis") for backup in self.shop.backups(engine).backups}
         return ids | {backup["id"] for backup in backup_report(self.node)["backups"]}
 
     def doctor(self) -> str:

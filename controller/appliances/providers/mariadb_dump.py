@@ -71,7 +71,7 @@ def backup_marker(dump: Path) -> str:
 def adapt_dump(dump: Path, database: str) -> str:
     """Rewrite a file so that it loads into `database`, and return the name of its source. Line numbers are kept.
 
-    Blocks. Raises `Invalid` if the dump is truncated or has several databases.
+    An empty `database` keeps the name. Blocks. Raises `Invalid` if the dump is truncated or has several databases.
     """
     adapted = dump.with_suffix(".adapted")
     with _map_complete(dump) as text, memoryview(text) as view, adapted.open("wb") as output:
@@ -183,7 +183,7 @@ class _DumpRewriter:
 
         In `shop.id`, `shop` can also be a table or an alias. A name that the platform generated cannot.
         """
-        if self.source in (b"", self._target):
+        if not self._target or self.source in (b"", self._target):
             return statement
         qualifier = rb"""(?<![\w$.@`"])(?P<quote>[`"]?)%b(?P=quote)(?=\s*\.)""" % re.escape(self.source)
         parts, position = [], 0

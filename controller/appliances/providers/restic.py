@@ -105,9 +105,10 @@ class ResticRepository:
 
     Methods raise `EngineFailed`, within about a minute if the repository is or becomes unreachable. Snapshot IDs may
     be abbreviated, as in `StoredBackup.id`. Snapshots are written to the newest generation, and read from all.
+    A writer waits for `lock_wait_s` if another one has a conflicting lock.
     """
 
-    def __init__(self, access: RepositoryAccess, directory: Path) -> None:
+    def __init__(self, access: RepositoryAccess, directory: Path, lock_wait_s: int = 0) -> None:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._access, self._name, self._directory = access, access.name, directory
         if access.sftp:
@@ -115,6 +116,8 @@ class ResticRepository:
         else:
             assert access.bucket
             self._options, env = _configure_s3(access.bucket, access.key_path, directory)
+        if lock_wait_s:
+            self._options.append(f"--retry-lock={lock_wait_s}s")
         # restic shares a memory limit with a database. Its buffers grow with the number of threads.
         self._env = {**env, "RESTIC_PASSWORD": access.passphrase, "GOMAXPROCS": "2", "GOGC": "25"}
         self._env |= {"RESTIC_CACHE_DIR": str(directory / "cache"), "TMPDIR": str(directory)}
@@ -163,6 +166,22 @@ class ResticRepository:
         args = [f"--stdin-filename={filename}", "--stdin-from-command", "--", *map(str, command)]
         return await self._back_up(args, tags, env=env)
 
+    async def add_directory(self, path: Path, tags: Mapping[str, str]) -> None:
+        """A cheaper `back_up_directory` for files that never change, after `prepare`.
+
+        The snapshot has no sequence number, so it is listed before all others of its generation.
+        """
+        await self._store(["--ignore-ctime", "."], tags, cwd=path)
+
+    async def prepare(self) -> list[ResticSnapshot]:
+        """Initialize the newest generation or remove its stale locks, and return its snapshots."""
+        snapshots = await self._list()
+        if snapshots is None:
+            await self._initialize()
+        else:
+            await self._run(["unlock"], timeout_s=COMMAND_TIMEOUT_S)
+        return snapshots or []
+
     async def expire(self, select: Callable[[list[ResticSnapshot]], list[ResticSnapshot]] = expired_snapshots) -> None:
         """Delete the snapshots that `select` returns, and their data. Does nothing while the repository is locked."""
         expired = select(await self.snapshots())
@@ -183,6 +202,10 @@ class ResticRepository:
         """Extract a snapshot into the directory `target`. `options` are passed to `restic restore`."""
         generation = await self._generation_of(snapshot_id)
         await generation._run(["restore", "--no-lock", f"--target={target}", *options, "--", snapshot_id])
+
+    async def extract(self, snapshot: ResticSnapshot, target: Path) -> None:
+        """Like `restore`, without listing the snapshots again."""
+        await self._generation(snapshot.generation)._run(["restore", "--no-lock", f"--target={target}", snapshot.id])
 
     async def check(self, *, reads_data: bool = False) -> None:
         """Check the newest snapshot's generation, and optionally all of its data. Do not run it during `expire`."""
@@ -220,15 +243,19 @@ class ResticRepository:
         cwd: Path | None = None,
         env: Mapping[str, str] | None = None,
     ) -> str:
-        snapshots = await self._list()
-        if snapshots is None:
-            await self._initialize()
-        else:
-            await self._run(["unlock"], timeout_s=COMMAND_TIMEOUT_S)
-        snapshots = await self._with_earlier_generations(snapshots or [])
+        snapshots = await self._with_earlier_generations(await self.prepare())
         if snapshots and snapshots[0].generation:
             tags = {**tags, _OLDEST_GENERATION_TAG: str(snapshots[0].generation)}
         tags = {**tags, "sequence": str(snapshots[-1].sequence + 1 if snapshots else 1)}
+        return await self._store(args, tags, cwd, env)
+
+    async def _store(
+        self,
+        args: Sequence[str],
+        tags: Mapping[str, str],
+        cwd: Path | None = None,
+        env: Mapping[str, str] | None = None,
+    ) -> str:
         options = [f"--host={_HOST}", "--json", *(f"--tag={name}={value}" for name, value in tags.items())]
         try:
             _, output = await self._run(["backup", *options, *args], cwd=cwd, env=env)

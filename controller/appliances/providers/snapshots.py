@@ -46,6 +46,7 @@ class SnapshotProvider(Provider):
     """A provider whose backups are dumps. Its appliance has exactly one database."""
 
     server_pid = 0
+    lock_wait_s = 0
 
     async def serve(self, member: LocalMember) -> None:
         resumed = member.resumed_server
@@ -97,38 +98,72 @@ class SnapshotProvider(Provider):
 
     async def store_dump(self, member: LocalMember, repository: RepositoryAccess, **tags: str) -> None:
         """Take a backup with these additional tags, and delete the expired ones."""
-        restic, marker = _member_repository(member, repository), secrets.token_hex(16)
+        restic, marker = self.member_repository(member, repository), secrets.token_hex(16)
         if member.config.needs_full_backup:
             try:
                 await restic.repair()
             except EngineFailed as error:  # Only a new backup ends this state, and its test restore finds any damage.
                 log.warning("failed to repair the repository, backing up anyway: %s", error)
         await self.write_marker(member, marker)
-        command, env = await self.backup_command(member)
-        tags = {"marker": marker, "memory": str(member.memory_bytes), **tags}
-        await restic.back_up_output(command, _DUMP_NAME, env=env, tags=tags)
+        async with self.dumping(member) as engine_tags:
+            command, env = await self.backup_command(member)
+            tags = {"marker": marker, "memory": str(member.memory_bytes), **engine_tags, **tags}
+            await restic.back_up_output(command, _DUMP_NAME, env=env, tags=tags)
         try:
-            await restic.expire(expired_dumps)
+            await restic.expire(self.expired)
         except EngineFailed as error:  # restic does not prune until all damaged snapshots have expired
             log.warning("the backup succeeded, but old backups were not deleted: %s", error)
 
+    @contextlib.asynccontextmanager
+    async def dumping(self, member: LocalMember) -> AsyncIterator[dict[str, str]]:
+        """Keep the server in the state that `backup_command` needs, and yield further tags for the snapshot."""
+        yield {}
+
+    def expired(self, snapshots: Sequence[ResticSnapshot]) -> list[ResticSnapshot]:
+        """Return the snapshots to delete, given all of them."""
+        return expired_dumps(snapshots)
+
+    def needs_hourly_dumps(self, repository: RepositoryAccess) -> bool:
+        """Return whether the nightly dumps are too few at present."""
+        return repository.bucket is not None
+
+    def member_repository(self, member: LocalMember, repository: RepositoryAccess) -> ResticRepository:
+        """Open a repository in a member's job."""
+        return ResticRepository(repository, member.run_dir / f"restic-{repository.name}", self.lock_wait_s)
+
     async def backup_history(self, member: LocalMember, repository: RepositoryAccess) -> BackupHistory:
-        return BackupHistory(backups=await _member_repository(member, repository).backups())
+        return BackupHistory(backups=await self.member_repository(member, repository).backups())
 
     async def verify(self, config: ApplianceConfig) -> dict[str, str]:
-        async with _downloaded_dump(config, 0) as (snapshot, dump):
-            marker = await self.read_marker(dump)
-            if not marker or marker != snapshot.tag("marker"):
-                raise EngineFailed(f"backup {snapshot.backup.id} lacks the marker that was written just before it")
+        with scratch_directory() as directory:
+            snapshot = await self.fetch(config, 0, directory / _DUMP_NAME, is_test=True)
             async with self.scratch_database(int(snapshot.tag("memory") or 0)) as url:
-                await self.load_backup(dump, "", url)
+                await self.load_backup(directory / _DUMP_NAME, "", url)
                 with Path(os.devnull).open("wb") as null:
                     await self.dump(url, null.fileno())
         return {}
 
     async def restore(self, config: ApplianceConfig, database: str, target_at: float, url: str) -> None:
-        async with _downloaded_dump(config, target_at) as (_, dump):
-            await self.load_backup(dump, database, url)
+        with scratch_directory() as directory:
+            await self.fetch(config, target_at, directory / _DUMP_NAME, is_test=False)
+            await self.load_backup(directory / _DUMP_NAME, database, url)
+
+    async def fetch(self, config: ApplianceConfig, target_at: float, dump: Path, *, is_test: bool) -> ResticSnapshot:
+        """Write the state at `target_at` to the file `dump`, and return the backup that it comes from.
+
+        The directory of `dump` is scratch space.
+        """
+        restic = task_repository(config, dump.parent)
+        snapshot = newest_dump(config, await restic.snapshots(), target_at)
+        await self.download(restic, snapshot, dump, is_test=is_test)
+        return snapshot
+
+    async def download(self, restic: ResticRepository, snapshot: ResticSnapshot, dump: Path, *, is_test: bool) -> None:
+        """Write a backup to the file `dump`. A test also checks its marker."""
+        with dump.open("wb") as file:
+            await restic.dump(snapshot.id, _DUMP_NAME, file.fileno())
+        if is_test and (not (marker := await self.read_marker(dump)) or marker != snapshot.tag("marker")):
+            raise EngineFailed(f"backup {snapshot.backup.id} lacks the marker that was written just before it")
 
 
 def expired_dumps(snapshots: Sequence[ResticSnapshot]) -> list[ResticSnapshot]:
@@ -137,24 +172,22 @@ def expired_dumps(snapshots: Sequence[ResticSnapshot]) -> list[ResticSnapshot]:
     return hourly[:-HOURLY_BACKUPS_KEPT] + expired_snapshots([item for item in snapshots if item not in hourly])
 
 
-def _member_repository(member: LocalMember, repository: RepositoryAccess) -> ResticRepository:
-    return ResticRepository(repository, member.run_dir / f"restic-{repository.name}")
+def task_repository(config: ApplianceConfig, directory: Path) -> ResticRepository:
+    """Open an appliance's repository in a one-off job. Raises `NotFound`."""
+    if not config.repository:
+        raise NotFound(f"{config.name} has no backups yet")
+    return ResticRepository(config.repository, directory / "restic")
 
 
-@contextlib.asynccontextmanager
-async def _downloaded_dump(config: ApplianceConfig, target_at: float) -> AsyncIterator[tuple[ResticSnapshot, Path]]:
-    """Download the newest dump that was started at or before `target_at`, or the newest of all for 0."""
-    with scratch_directory() as directory:
-        restic = ResticRepository(config.repository, directory / "restic") if config.repository else None
-        if not restic or not (snapshots := await restic.snapshots()):
-            raise NotFound(f"{config.name} has no backups yet")
-        candidates = [snapshot for snapshot in snapshots if not target_at or snapshot.time.timestamp() <= target_at]
-        if not candidates:
-            oldest = format_time(snapshots[0].backup.finished_at + 1)
-            raise Invalid(f"{config.name} has no backup that old", hint=f"choose {oldest} or later")
-        with (directory / _DUMP_NAME).open("wb") as file:
-            await restic.dump(candidates[-1].id, _DUMP_NAME, file.fileno())
-        yield candidates[-1], directory / _DUMP_NAME
+def newest_dump(config: ApplianceConfig, dumps: Sequence[ResticSnapshot], target_at: float) -> ResticSnapshot:
+    """Return the newest dump that was started at or before `target_at`, or the newest of all for 0."""
+    if not dumps:
+        raise NotFound(f"{config.name} has no backups yet")
+    candidates = [dump for dump in dumps if not target_at or dump.time.timestamp() <= target_at]
+    if not candidates:
+        oldest = format_time(dumps[0].backup.finished_at + 1)
+        raise Invalid(f"{config.name} has no backup that old", hint=f"choose {oldest} or later")
+    return candidates[-1]
 
 
 @contextlib.contextmanager

@@ -124,7 +124,7 @@ def appliance_config(
 def restore_config(inventory: Inventory, appliance: Appliance, bucket: BucketAccess | None) -> ApplianceConfig:
     """Return the configuration for a job that reads backups, without the tenants' logins and the server's keys."""
     secrets = replace(appliance.secrets, private_key="", ssh_private_key="")
-    if appliance.provider != "postgres":  # Only its restores log in to the source, to have the newest WAL archived.
+    if appliance.provider == "redis":  # The other restores log in to the source, to get its newest commits.
         secrets = replace(secrets, admin_password="")
     repository = repository_access(inventory, appliance.repository, bucket)
     return replace(appliance_config(inventory, appliance, bucket), repository=repository, databases=(), secrets=secrets)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import signal
 import tempfile
 from collections.abc import AsyncIterator, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +17,7 @@ from msgspec.structs import replace
 
 from controller.appliances.providers.base import LocalMember
 from controller.appliances.providers.snapshots import SnapshotProvider
+from controller.model.errors import EngineFailed
 from controller.model.resources import Database, RepositoryAccess
 from controller.state.resources import records
 from hostd.types import INTERNAL_ROUTER_HOST, MIB
@@ -29,6 +32,26 @@ from tests.support.s3 import best_engine, s3_server
 class SnapshotServer:
     provider: SnapshotProvider
     member: LocalMember
+    _task: asyncio.Task[None] = field(init=False)
+
+    async def start(self) -> None:
+        member = self.member
+        member.role = "starting"
+        task = self._task = asyncio.ensure_future(self.provider.serve(member))  # A fixture ends in another task.
+        task.add_done_callback(lambda _: member.notifier.notify())
+        await member.notifier.wait_until(lambda: member.role == "primary" or task.done(), None)
+        await self.configure()
+
+    async def stop(self) -> None:
+        self._task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await self._task
+
+    async def kill(self) -> None:
+        os.kill(self.provider.server_pid, signal.SIGKILL)
+        with pytest.raises(EngineFailed, match="exited"):
+            await self._task
+        self._task = asyncio.ensure_future(asyncio.sleep(0))
 
     @property
     def database(self) -> Database:
@@ -58,21 +81,20 @@ class SnapshotServer:
 
 
 @contextlib.asynccontextmanager
-async def serving(provider: SnapshotProvider, store: RunningBackupStore) -> AsyncIterator[SnapshotServer]:
+async def serving(
+    provider: SnapshotProvider, store: RunningBackupStore, **config_fields: Any
+) -> AsyncIterator[SnapshotServer]:
     with tempfile.TemporaryDirectory() as name:
-        repository = repository_in(store, DATABASE_ONE)
-        member = local_member(Path(name), repository=repository, databases=(records.new_database(0),), is_spare=True)
-        member.ports, member.memory_bytes = (free_port(),), 256 * MIB
-        task = asyncio.ensure_future(provider.serve(member))  # A fixture ends in another task, unlike a TaskGroup.
-        task.add_done_callback(lambda _: member.notifier.notify())
+        port, repository = free_port(), repository_in(store, DATABASE_ONE)
+        defaults = {"repository": repository, "databases": (records.new_database(0),), "is_spare": True, "port": port}
+        member = local_member(Path(name), **(defaults | config_fields))
+        member.ports, member.memory_bytes = (port,), 256 * MIB
+        server = SnapshotServer(provider, member)
         try:
-            await member.notifier.wait_until(lambda: member.role == "primary" or task.done(), None)
-            await (server := SnapshotServer(provider, member)).configure()
+            await server.start()
             yield server
         finally:
-            task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await task
+            await server.stop()
 
 
 def with_new_passphrase(access: RepositoryAccess) -> RepositoryAccess:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import pwd
 import subprocess
+import tempfile
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -75,6 +76,32 @@ SELECT routine_name, routine_type, routine_definition LIKE '%kept%', sql_mode, d
 SELECT event_name, status, time_zone FROM information_schema.events;
 SELECT trigger_name FROM information_schema.triggers
 """
+ALL_TYPES = r"""
+CREATE TABLE floats (n INT, f FLOAT, padding TEXT);
+INSERT INTO floats SELECT seq, (RAND(seq * seq) - 0.5) * POW(10, seq % 80 - 42e0), REPEAT('x', 500) FROM seq_1_to_5000;
+INSERT INTO floats (f) VALUES (16777215), (3.4028234e38), (-1.17549435e-38), (1e-45), (0), (NULL);
+SET sql_mode = 'NO_AUTO_VALUE_ON_ZERO', time_zone = '+05:00';
+CREATE TABLE `ty``pes é` (id INT AUTO_INCREMENT PRIMARY KEY, `f'"` FLOAT(12, 4) UNSIGNED, d DOUBLE, n DECIMAL(40, 20),
+    u BIGINT UNSIGNED, z INT ZEROFILL, b BIT(64), y YEAR, t TIME(6), s TIMESTAMP(6) NULL, day DATETIME,
+    e ENUM('2', '1'), m SET('a', 'b'), l VARCHAR(9) CHARSET latin1, w TEXT CHARSET utf16, c BINARY(3), o BLOB, j JSON,
+    i INET6, q UUID, v VECTOR(1), g GEOMETRY, gc GEOMETRYCOLLECTION);
+INSERT INTO `ty``pes é` VALUES (0, 12345.6789, 1e0 / 3, 1 / 3, ~0, 5, ~0, 0, '-1:2:3.4', '2026-03-29 02:30:00.5', 0,
+    '1', 'a,b', _latin1 x'e981', 'NULL\r\n\0\Z\\', x'00ff', '', '{"a": "\\n"}', '::1', UUID(),
+    VEC_FromText('[0.1234567]'), ST_GeomFromText('POINT(0.1 2)', 4326),
+    ST_GeomFromText('GEOMETRYCOLLECTION(POINT(1 2))'));
+INSERT INTO `ty``pes é` () VALUES ();
+CREATE TABLE periods (x INT, s TIMESTAMP(6) AS ROW START, e TIMESTAMP(6) AS ROW END, PERIOD FOR SYSTEM_TIME (s, e))
+    WITH SYSTEM VERSIONING;
+INSERT INTO periods (x) VALUES (1); UPDATE periods SET x = 2;
+CREATE TABLE parent (id INT PRIMARY KEY); CREATE TABLE child (id INT REFERENCES parent (id));
+INSERT INTO parent VALUES (1); INSERT INTO child VALUES (1);
+SET sql_mode = DEFAULT;
+"""
+ALL_TYPES_QUERIES = """
+SELECT COUNT(*), BIT_XOR(CRC32(CAST(f AS DOUBLE))) FROM floats; SELECT CAST(f AS DOUBLE) FROM floats WHERE n IS NULL;
+SELECT *, `f'"` * 1e0, HEX(w) FROM `ty``pes é`; SELECT * FROM periods FOR SYSTEM_TIME ALL ORDER BY x;
+SELECT * FROM child;
+"""
 
 
 @pytest.fixture(scope="module")
@@ -123,6 +150,29 @@ async def test_awkward_schema_survives_a_new_login_a_restore_and_a_fork(origin: 
     assert await sql(origin.url, "SELECT total(), @@innodb_snapshot_isolation") == "2\t0"
     await origin.configure(is_drill=False)
     await async_wait_until("the event runs", lambda: sql(origin.url, "SELECT 1 FROM DUAL WHERE total() = 0"), 60)
+
+
+@pytest.mark.parametrize("is_replayed", [False, True], ids=["dumped", "replayed"])
+async def test_floats_and_all_other_values_are_copied_exactly(origin: SnapshotServer, is_replayed: bool) -> None:
+    """A FLOAT column changes how the rows of all tables are dumped."""
+    if is_replayed:
+        await origin.back_up()
+    await sql(origin.url, ALL_TYPES + AWKWARD_SCHEMA.format(db=origin.database.name))
+    if not is_replayed:
+        await origin.back_up()
+    await sql(origin.url, "DELETE FROM floats WHERE n = 7")  # Without a key, the replay compares all values.
+    expected = await sql(origin.url, ALL_TYPES_QUERIES + AWKWARD_QUERIES)
+    async with PROVIDER.scratch_database(0) as url:
+        for fill in (lambda url: PROVIDER.copy(origin.url, url, replaces_data=True), origin.restore):
+            await fill(url)
+            assert await sql(url, ALL_TYPES_QUERIES + AWKWARD_QUERIES) == expected
+    with tempfile.TemporaryFile() as file:
+        await PROVIDER.dump(origin.url, file.fileno())
+        file.seek(0)
+        dump = file.read()
+    assert (dump.count(b"-- Dump completed"), 1 < dump.count(b"INSERT INTO `floats`") < 10) == (1, True)
+    await origin.load(dump)
+    assert await sql(origin.url, ALL_TYPES_QUERIES + AWKWARD_QUERIES) == expected
 
 
 async def test_public_schemas_are_restored_unchanged(origin: SnapshotServer, tmp_path: Path) -> None:

@@ -74,20 +74,26 @@ def test_mariadb_url_parameter_that_cannot_be_honoured_is_refused(query: str) ->
 async def test_backup_is_tagged_with_the_marker_that_was_written_before_it(
     programs: ScriptedPrograms, tmp_path: Path, needs_full_backup: bool
 ) -> None:
-    databases = (DATABASE, replace(DATABASE, name="db_gone", state="deleted"))
-    member = local_member(tmp_path, needs_full_backup=needs_full_backup, databases=databases)
+    member = local_member(tmp_path, needs_full_backup=needs_full_backup)
     programs.reply(LIST, snapshot_listing(1, 20, 21, 22))
     programs.reply(" (forget|repair) ", ProgramExit())
-    programs.reply("information_schema.views", f"{b'good'.hex()}\n{b'bad'.hex()}")
-    programs.reply(b"`bad`".hex(), ProgramExit("ERROR 1356 (HY000)"))
     assert member.config.repository
-    await MariadbProvider().back_up(member, member.config.repository, is_full=False)
-    write, backup = programs.find("REPLACE INTO marker| backup ")
-    assert f"--tag=marker={write.text[-34:-2]}" in backup.args
-    assert "--single-transaction" in backup.args
-    assert backup.text.endswith("=1G --ignore-table=db_1.bad --databases db_1 flynn_backup\n")
+    await ValkeyProvider().back_up(member, member.config.repository, is_full=False)
+    write, backup = programs.find(" EVAL | backup ")
+    assert f"--tag=marker={write.args[-1]}" in backup.args
     repair = ["unlock", "repair index"] * needs_full_backup
     assert programs.take(WRITES) == [*repair, "unlock", "backup", "--tag=sequence=5", "forget --prune 00000001full"]
+
+
+async def test_mariadb_backup_omits_deleted_databases_and_invalid_views(
+    programs: ScriptedPrograms, tmp_path: Path
+) -> None:
+    member = local_member(tmp_path, databases=(replace(DATABASE, name="db_gone", state="deleted"), DATABASE))
+    programs.reply("information_schema.views", f"{b'good'.hex()}\n{b'bad'.hex()}")
+    programs.reply(b"`bad`".hex(), ProgramExit("ERROR 1356 (HY000)"))
+    command, _ = await MariadbProvider().backup_command(member)
+    assert "--single-transaction" in command
+    assert " ".join(command).endswith("=1G --ignore-table=db_1.bad --master-data=2 --databases db_1 flynn_backup")
 
 
 @pytest.mark.parametrize("provider", [ValkeyProvider(), MariadbProvider()], ids=["valkey", "mariadb"])
@@ -126,7 +132,7 @@ async def test_restore_loads_the_newest_backup_up_to_the_time_without_privileges
 async def test_mariadb_is_initialized_once_and_is_the_primary_only_once_it_responds(
     programs: ScriptedPrograms, tmp_path: Path
 ) -> None:
-    member = local_member(tmp_path)
+    member = local_member(tmp_path, is_disposable=True, repository=None)
     programs.reply("^mariadb-install-db", ProgramExit("interrupted"), "")
     programs.reply("^mariadbd", ProgramExit(), "")
     programs.reply("^mariadb-tzinfo", ProgramExit("disk full"))

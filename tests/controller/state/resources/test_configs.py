@@ -64,8 +64,8 @@ def test_members_get_their_own_databases_and_the_keys_of_their_repository() -> N
     assert configs.repository_access(inventory, records.add_repository(inventory, ""), None) is None
 
 
-def test_only_a_postgres_restore_gets_the_administrator_password() -> None:
+def test_only_a_restore_that_logs_in_to_its_source_gets_the_administrator_password() -> None:
     inventory = Inventory()
-    servers = [add_appliance(inventory, provider=provider) for provider in ("postgres", "redis")]
+    servers = [add_appliance(inventory, provider=provider) for provider in ("postgres", "mysql", "redis")]
     passwords = [configs.restore_config(inventory, server, None).secrets.admin_password for server in servers]
-    assert passwords == [servers[0].secrets.admin_password, ""]
+    assert passwords == [servers[0].secrets.admin_password, servers[1].secrets.admin_password, ""]
