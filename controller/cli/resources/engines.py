@@ -30,7 +30,7 @@ from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.resources import ADD_RESOURCE, LIST_APP_RESOURCES, PROMOTE_LAST_MEMBER, RECOVER_RESOURCE
 from controller.model.errors import ChangeFailed
 from controller.model.resource_commands import AddResource
-from controller.model.resources import CopySource, NewRecovery, NewResource, NewResourceJob, ResourceInfo
+from controller.model.resources import CopySource, NewRecovery, NewResource, NewResourceJob, ResourceInfo, format_time
 from discovery import clock
 from discovery.kit.cli import CliCommand, CliGroup, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, ServiceError
@@ -231,15 +231,16 @@ def _non_atomic_load(
     """Take a backup before a load that is not atomic, and explain how to recover if the load does not finish."""
     name, advice = resource.name, "To load it again, pass --clean --no-backup."
     if needs_backup:
-        command = f"flynn -a {app_name(session)} {engine.command} restore -r {name} --at latest"
         output.print_notice(f"Backing up {name} before replacing its data")
         try:
             backup, _ = backups.take_backup(session, resource)
         except (CommandFailed, ServiceError) as error:
             hint = f"{name} was not changed; to replace its data without a backup, pass --no-backup"
             raise CommandFailed(error.message, hint) from error
-        # Without --no-backup, a second attempt would make the incomplete data the latest backup.
-        advice += f"\nTo recover the previous data from backup {backup.id}, run this before the next backup: {command}"
+        # `latest` would include the load, which MariaDB logs.
+        time_text = format_time(backup.finished_at + 1)
+        command = f"flynn -a {app_name(session)} {engine.command} restore -r {name} --at {time_text}"
+        advice += f"\nTo recover the previous data from backup {backup.id}, run: {command}"
     try:
         yield
     except BaseException as error:

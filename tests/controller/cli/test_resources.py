@@ -202,5 +202,5 @@ def test_load_that_fails_halfway_names_the_backup_taken_before_it(
     monkeypatch.setattr(backups, "take_backup", lambda *_: (StoredBackup(id="1a2b", kind="", finished_at=0), None))
     controller.resource_job_script = "exit 70"
     result = flynn("redis", "restore", "--clean", "-y", "-f", os.devnull)
-    for text in ("may be incomplete", "backup 1a2b", "--at latest"):
+    for text in ("may be incomplete", "backup 1a2b", "--at 1970-01-01T00:00:01Z"):
         assert text in result.err
