@@ -147,7 +147,7 @@ class LogReplay:
 
 
 async def _decode(logs: Sequence[Path], options: Sequence[str], output_fd: int | None) -> None:
-    args = [*_BINLOG_ARGS, *options, *logs]
+    args = [*_BINLOG_ARGS, *options, *map(str, logs)]
     await run_program(args, stdout=output_fd, timeout_s=TRANSFER_TIMEOUT_S)
 
 
