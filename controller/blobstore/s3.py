@@ -33,7 +33,7 @@ from controller.blobstore.types import Blob, BucketObject
 from controller.model.cluster import BlobKey, BucketAccess
 from discovery import clock
 from discovery.kit.backoff import Backoff
-from discovery.kit.supervisor import Supervisor
+from discovery.kit.supervisor import Supervisor, run_all
 from discovery.wire.errors import Unavailable
 
 RESPONSE_TIMEOUT_S = 15.0
@@ -220,8 +220,12 @@ class Bucket:
                     chunks = (await self._s3_store.get_async(item.path)).stream()
                     await self._s3_store.put_async(path, chunks, max_concurrency=_CONCURRENT_PARTS_MAX)
 
-        for start in range(0, len(objects), _CONCURRENT_COPIES_MAX):
-            await asyncio.gather(*map(copy, objects[start : start + _CONCURRENT_COPIES_MAX]))
+        async def copy_remaining() -> None:
+            for item in remaining:
+                await copy(item)
+
+        remaining = iter(objects)
+        await run_all(*(copy_remaining() for _ in range(_CONCURRENT_COPIES_MAX)))
 
     async def list_blobs(self) -> list[Blob]:
         """Return all blobs in the bucket."""
