@@ -394,6 +394,8 @@ class SeedReport(msgspec.Struct, frozen=True, kw_only=True):
     restored_until_at: float = 0
     error: str = ""
     warning: str = ""
+    progress: str | msgspec.UnsetType = msgspec.UNSET
+    """How far the current attempt is."""
 
 
 class ApplianceConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -172,6 +172,8 @@ def seeding_state(
     if status.seed and status.seed.error:
         return "failed", f"the {'copy' if seed.origin else 'restore'} failed: {status.seed.error}"
     progress = "copying the files of the original" if seed.origin else "restoring the backups"
+    if status.seed and status.seed.progress:
+        progress = status.seed.progress
     return ("copying", progress) if status.members else state
 
 

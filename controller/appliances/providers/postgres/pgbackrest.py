@@ -9,8 +9,11 @@ Source: pgBackRest 2.55 configuration and command references; PostgreSQL 17 manu
 from __future__ import annotations
 
 import base64
+import contextlib
 import hashlib
 import re
+import shutil
+import tempfile
 from collections.abc import Iterable, Sequence
 from pathlib import Path, PurePosixPath
 from urllib.parse import urlsplit
@@ -22,11 +25,19 @@ from controller.model.cluster import BucketAccess
 from controller.model.errors import EngineFailed
 from controller.model.resources import RETENTION_S, RepositoryAccess, SftpAccess, StoredBackup
 from discovery.kit.files import write_private
+from discovery.kit.supervisor import run_all
+from hostd.types import MIB
 
 _SEGMENTS_PER_LOG = 256
 """The number of 16 MiB WAL segments for each value of the middle part of a segment's name."""
 _SEGMENT_FILE = re.compile(r"/([0-9A-F]{24})-[0-9a-f]{40}")
 _STANZA = "main"
+_ARCHIVE_INFO_PATHS = (f"archive/{_STANZA}/archive.info", f"archive/{_STANZA}/archive.info.copy")
+_DOWNLOAD_MAX_BYTES = 256 * MIB
+PROCESS_COUNT = 4
+"""How many objects a restore reads at once."""
+WITHOUT_FSYNC = {"LD_PRELOAD": "libeatmydata.so"} if shutil.which("eatmydata") else {}
+"""pgBackRest syncs each file, and has no option against it. The images of release 1.0.0 lack this library."""
 _FIRST_GENERATION_DIRECTORIES = ("pgbackrest", "backup", "archive")
 """The first is that of a backup store. The others are those of a bucket."""
 
@@ -62,6 +73,8 @@ class BackupSet(msgspec.Struct):
     info: _BackupSize
     lsn: _LsnRange = msgspec.field(default_factory=_LsnRange)
     error: bool = False
+    reference: list[str] | None = None
+    """The earlier backups that hold some of its files."""
     databases: list[_DatabaseReference] = msgspec.field(default=[], name="database-ref")
 
     def ends_before(self, lsn: int) -> bool:
@@ -71,6 +84,8 @@ class BackupSet(msgspec.Struct):
 
 
 class _ListedFile(msgspec.Struct):
+    type: str = ""
+    size: int = 0
     time: int = 0
 
 
@@ -218,9 +233,9 @@ class PgBackRest:
     async def run(self, *args: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
         """Run a command and return its output. Raises `EngineFailed`.
 
-        After `configure`, `info` and `restore` read all generations.
+        After `configure`, `info` reads all generations.
         """
-        command = await self.read_command() if args[0] in ("info", "restore") else self.command
+        command = await self.read_command() if args[0] == "info" else self.command
         return await run_program((*command, *args), timeout_s=timeout_s)
 
     async def read_command(self) -> tuple[str, ...]:
@@ -289,6 +304,22 @@ class PgBackRest:
         """Return the names of the databases in a backup."""
         return [database.name for item in await self.backups(f"--set={backup.label}") for database in item.databases]
 
+    async def restore(self, backup: BackupSet, *options: str) -> None:
+        """Write a backup to `data_dir`, without syncing it. Raises `EngineFailed`.
+
+        pgBackRest sends about one request for each small file, although they are bundled in a few objects. A new server
+        has over a thousand files. A small backup is therefore downloaded first, and restored from that copy.
+        """
+        with tempfile.TemporaryDirectory(dir=self._run_dir) as name:
+            command = await self.read_command()
+            with contextlib.suppress(EngineFailed):  # The restore may not need that object, or else it reports it.
+                for source in await self._generation_commands():
+                    if await _download(source, backup, Path(name)):
+                        command = (*source, "--repo1-type=posix", f"--repo1-path={name}")
+                        break
+            args = (*command, f"--process-max={PROCESS_COUNT}", "restore", f"--set={backup.label}", *options)
+            await run_program(args, env=WITHOUT_FSYNC, timeout_s=TRANSFER_TIMEOUT_S)
+
     async def segments(self) -> list[str]:
         """Return the names of the archived WAL segments."""
         return [name for listing in await self._list_archive() for name in _SEGMENT_FILE.findall(listing)]
@@ -300,6 +331,32 @@ class PgBackRest:
         return max((file.time for listing in listings for file in decoder.decode(listing).values()), default=0)
 
     async def _list_archive(self, *options: str) -> list[str]:
-        commands = [self._command_for([item]) for item in await self._generations(self._repository)] or [self.command]
         args = ("repo-ls", *options, "--recurse", f"archive/{_STANZA}")
-        return [await run_program((*command[:2], *args)) for command in commands]
+        return [await run_program((*command[:2], *args)) for command in await self._generation_commands()]
+
+    async def _generation_commands(self) -> list[tuple[str, ...]]:
+        return [self._command_for([item]) for item in await self._generations(self._repository)] or [self.command]
+
+
+async def _download(command: Sequence[str], backup: BackupSet, directory: Path) -> bool:
+    """Copy a backup's objects, still encrypted. Return false if this generation lacks it, or if it is too large."""
+    listing = await run_program((*command[:2], "repo-ls", "--output=json", "--recurse", f"backup/{_STANZA}"))
+    needed = {"backup.info", "backup.info.copy", backup.label, *(backup.reference or ())}
+    sizes_bytes = {
+        f"backup/{_STANZA}/{path}": item.size
+        for path, item in msgspec.json.decode(listing, type=dict[str, _ListedFile]).items()
+        if item.type == "file" and path.partition("/")[0] in needed and ".." not in path.split("/")
+    }
+    has_backup = f"backup/{_STANZA}/{backup.label}/backup.manifest" in sizes_bytes
+    if not has_backup or sum(sizes_bytes.values()) > _DOWNLOAD_MAX_BYTES:
+        return False
+
+    async def download_remaining() -> None:
+        for path in remaining:
+            (directory / path).parent.mkdir(parents=True, exist_ok=True)
+            with (directory / path).open("wb") as file:
+                await run_program((*command[:2], "--repo1-cipher-type=none", "repo-get", path), stdout=file.fileno())
+
+    remaining = iter([*sizes_bytes, *_ARCHIVE_INFO_PATHS])
+    await run_all(*(download_remaining() for _ in range(PROCESS_COUNT)))
+    return True

@@ -224,7 +224,7 @@ def _scratch_pgbackrest(config: ApplianceConfig) -> Iterator[tuple[PgBackRest, P
     """Yield pgBackRest for a temporary data directory, and the directory that contains it."""
     if config.repository is None:
         raise EngineFailed(f"{config.name} has no backup repository")
-    with tempfile.TemporaryDirectory() as name:
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name:  # pgBackRest may still be fetching WAL.
         pgbackrest = PgBackRest(Path(name), Path(name, "pgdata"))
         pgbackrest.configure(config.repository)
         yield pgbackrest, Path(name)

@@ -16,20 +16,28 @@ import shlex
 import shutil
 import signal
 import tempfile
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
-from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, running_process, summarize
+from controller.appliances.providers.commands import running_process, summarize
 from controller.appliances.providers.postgres.client import ADMIN_OPTIONS, BIN_DIR, query, session_env, socket_env
-from controller.appliances.providers.postgres.pgbackrest import BackupSet, PgBackRest, WalArchive
+from controller.appliances.providers.postgres.pgbackrest import (
+    PROCESS_COUNT,
+    WITHOUT_FSYNC,
+    BackupSet,
+    PgBackRest,
+    WalArchive,
+    segment_number,
+)
 from controller.appliances.providers.postgres.roles import owner_env
 from controller.model.errors import EngineFailed
 from controller.model.resources import PrimaryAccess, WalPosition, format_time
 from discovery import clock
 from discovery.kit.files import write_private
-from hostd.types import INTERNAL_ROUTER_HOST
+from hostd.types import INTERNAL_ROUTER_HOST, MIB
 
 log = logging.getLogger(__name__)
 ARCHIVE_TIMEOUT_S = 60.0
@@ -37,6 +45,8 @@ ARCHIVE_TIMEOUT_S = 60.0
 SCRATCH_HBA_RULES = ("local all postgres trust", "local samerole all trust")
 _POLL_INTERVAL_S = 0.05
 _ARCHIVE_ERROR_CHARS_MAX = 160
+_PREFETCH_SEGMENTS_MIN = 8
+"""Less WAL is fetched on demand. pgBackRest polls for its background process, which delays each missing segment."""
 _SCRATCH_PARAMETERS = {
     "listen_addresses": "",
     "hot_standby": "off",
@@ -98,6 +108,29 @@ class RecoveryPoint:
         )
 
 
+@dataclass
+class RecoveryProgress:
+    """The work of `recover`: a backup, and the numbers of the archived segments from its start."""
+
+    data_dir: Path | None = None
+    size_bytes: int = 0
+    segments: range = range(0)
+
+    def describe(self) -> str:
+        """Return how far the data directory is, or "" if there is none. Blocks, and raises `OSError`."""
+        if self.data_dir is None or not self.data_dir.exists():
+            return ""
+        if not (self.data_dir / "global/pg_control").exists():  # pgBackRest restores this file last.
+            restored_bytes = sum(path.stat().st_size for path in self.data_dir.rglob("*") if path.is_file())
+            percent = min(100, 100 * restored_bytes // max(1, self.size_bytes))
+            return f"restoring the files: {percent}% of {self.size_bytes // MIB} MiB"
+        if not (self.data_dir / "recovery.signal").exists():
+            return "preparing the restored server"
+        numbers = [segment_number(path.name) for path in self.data_dir.glob(f"pg_wal/{'[0-9A-F]' * 24}")]
+        replayed_count = max(numbers, default=self.segments.start) - self.segments.start
+        return f"replaying the WAL: {replayed_count} of at most {len(self.segments)} segments"
+
+
 def primary_env(primary: PrimaryAccess, directory: Path) -> dict[str, str]:
     """Return the variables that connect the administrator to another job's server. Its CA is written to `directory`."""
     write_private(directory / "primary.crt", primary.trusted_pem)
@@ -156,6 +189,7 @@ async def recover(
     archive_error: str = "",
     database: str = "",
     accepts_gap: bool = False,
+    progress: RecoveryProgress | None = None,
 ) -> RecoveryPoint:
     """Fill `pgbackrest.data_dir` with the state at a position or a time, or the newest for 0. Files are not synced.
 
@@ -171,8 +205,9 @@ async def recover(
     backups = [backup for backup in await pgbackrest.backups() if archive.follows(backup)]
     if not backups:
         raise EngineFailed("the repository has no complete backup that its passphrase can read")
+    recovered_server = partial(_recovered_server, pgbackrest, archive, database, progress or RecoveryProgress())
     if isinstance(target, WalPosition):
-        return await _recover_position(pgbackrest, backups, target, database)
+        return await _recover_position(recovered_server, backups, target)
     target_at = target
     earlier = [backup for backup in backups if not target_at or backup.timestamp.stop + 1 <= target_at]
     if not earlier:
@@ -181,7 +216,7 @@ async def recover(
     backup = earlier[-1]
     is_incomplete = bool(archive_error) or not archive.is_contiguous_from(backup)
     if not target_at or (backup is backups[-1] and is_incomplete):
-        async with _recovered_server(pgbackrest, backup, 0, database) as env:
+        async with recovered_server(backup, 0) as env:
             is_at_gap = is_incomplete or await _has_ended_early(env, archive, marker)
             point = RecoveryPoint(await _reached_at(env, backup), is_at_gap, archive_error)
         if point.is_at_gap and not accepts_gap and not 0 < target_at <= point.end_at:
@@ -189,18 +224,20 @@ async def recover(
         if not target_at or target_at >= point.reached_at:
             return point
         await asyncio.to_thread(shutil.rmtree, pgbackrest.data_dir)
-    async with _recovered_server(pgbackrest, backup, target_at, database) as env:
+    async with recovered_server(backup, target_at) as env:
         return RecoveryPoint(await _reached_at(env, backup), is_at_gap=False)
 
 
 async def _recover_position(
-    pgbackrest: PgBackRest, backups: Sequence[BackupSet], position: WalPosition, database: str
+    recovered_server: Callable[[BackupSet, WalPosition], contextlib.AbstractAsyncContextManager[dict[str, str]]],
+    backups: Sequence[BackupSet],
+    position: WalPosition,
 ) -> RecoveryPoint:
     """A gap after the position does not matter. PostgreSQL fails at one before it."""
     earlier = [backup for backup in backups if backup.ends_before(position.lsn)]
     if not earlier:
         raise EngineFailed("the restore point has expired, because no backup precedes it", hint=_TIME_HINT)
-    async with _recovered_server(pgbackrest, earlier[-1], position, database) as env:
+    async with recovered_server(earlier[-1], position) as env:
         if not await _has_marker(env, position.marker):
             raise EngineFailed("the restore point was lost in a failover or a restore of the server", hint=_TIME_HINT)
         return RecoveryPoint(await _reached_at(env, earlier[-1]), is_at_gap=False)
@@ -223,15 +260,26 @@ async def _has_ended_early(env: Mapping[str, str], archive: WalArchive, marker: 
 
 @contextlib.asynccontextmanager
 async def _recovered_server(
-    pgbackrest: PgBackRest, backup: BackupSet, target: float | WalPosition, database: str
+    pgbackrest: PgBackRest,
+    archive: WalArchive,
+    database: str,
+    progress: RecoveryProgress,
+    backup: BackupSet,
+    target: float | WalPosition,
 ) -> AsyncIterator[dict[str, str]]:
+    assert backup.archive.start
+    segments = range(segment_number(backup.archive.start), archive.last_number + 1)
+    progress.data_dir, progress.size_bytes, progress.segments = pgbackrest.data_dir, backup.info.size, segments
     others = [name for name in await pgbackrest.databases(backup) if name != database] if database else []
     # `--db-include` refuses a database that is newer than the backup.
     exclusions = [f"--db-exclude={name}" for name in others if name.startswith("db_")]
-    await pgbackrest.run("restore", f"--set={backup.label}", *exclusions, timeout_s=TRANSFER_TIMEOUT_S)
+    await pgbackrest.restore(backup, *exclusions)
     remove_inherited_settings(pgbackrest.data_dir)
+    command = await pgbackrest.read_command()
+    if len(segments) >= _PREFETCH_SEGMENTS_MIN:
+        command += ("--archive-async", f"--process-max={PROCESS_COUNT}")
     # PostgreSQL takes every status up to 125 for the end of the archive. Only 1 means that the file does not exist.
-    fetch = f'{shlex.join(await pgbackrest.read_command())} archive-get %f "%p" || exit $(($? == 1 ? 1 : 255))'
+    fetch = f'{shlex.join(command)} archive-get %f "%p" || exit $(($? == 1 ? 1 : 255))'
     parameters = HOLD_WAL | {"restore_command": fetch, "recovery_target_action": "promote"}
     if isinstance(target, WalPosition):
         lsn = f"{target.lsn >> 32:X}/{target.lsn & 0xFFFFFFFF:X}"
@@ -260,7 +308,9 @@ async def scratch_server(data_dir: Path, parameters: Mapping[str, object]) -> As
         write_private(hba_file := Path(name, "pg_hba.conf"), "\n".join(SCRATCH_HBA_RULES) + "\n")
         parameters = {**parameters, **_SCRATCH_PARAMETERS, "hba_file": hba_file, "unix_socket_directories": name}
         args = (f"{BIN_DIR}/postgres", f"-D{data_dir}", *(f"--{key}={value}" for key, value in parameters.items()))
-        async with running_process(args, stop_signal=signal.SIGQUIT, stdout=output, stderr=output) as server:
+        async with running_process(
+            args, env=WITHOUT_FSYNC, stop_signal=signal.SIGQUIT, stdout=output, stderr=output
+        ) as server:
             while not _is_ready(data_dir / "postmaster.pid"):
                 if server.returncode is not None:
                     raise _server_error(log_path, "did not start")

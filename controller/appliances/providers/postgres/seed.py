@@ -11,6 +11,7 @@ after an interruption, the member takes a base backup.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import shutil
 from collections.abc import Mapping
@@ -27,6 +28,7 @@ from controller.appliances.providers.postgres.client import BIN_DIR, query
 from controller.appliances.providers.postgres.pgbackrest import PgBackRest
 from controller.appliances.providers.postgres.recovery import (
     HOLD_WAL,
+    RecoveryProgress,
     archive_newest,
     primary_env,
     recover,
@@ -39,8 +41,10 @@ from controller.model.resources import PrimaryAccess, SeedConfig, SeedReport
 from discovery.kit.backoff import Backoff
 from discovery.kit.files import write_private
 from discovery.kit.supervisor import supervise
+from discovery.wire.errors import ServiceError
 
 log = logging.getLogger(__name__)
+PROGRESS_INTERVAL_S = 5.0
 _RETRY_BACKOFF = Backoff(min_s=5.0, max_s=300.0)
 _REPORT_FILE = "seed.json"
 _CLONE_DIR = "pgdata.clone"
@@ -73,17 +77,29 @@ VACUUM FULL pg_statistic
 async def wait_until_seeded(member: LocalMember) -> None:
     """Restore the member's seed, if it has one. Failures are reported and retried."""
     if member.config.seed:
+        progress = RecoveryProgress()
         async with supervise(member.health) as supervisor:
-            member.loop(supervisor, "restore", partial(_seed_and_report, member), _RETRY_BACKOFF)
+            member.loop(supervisor, "restore", partial(_seed_and_report, member, progress), _RETRY_BACKOFF)
+            supervisor.every("restore progress", PROGRESS_INTERVAL_S, partial(_report_progress, member, progress))
             await member.notifier.wait_until(lambda: not member.config.seed, None)
 
 
-async def _seed_and_report(member: LocalMember) -> None:
+async def _report_progress(member: LocalMember, progress: RecoveryProgress) -> None:
+    def add_progress(report: SeedReport | None) -> SeedReport:
+        report = report or SeedReport()
+        return report if report.is_done else msgspec.structs.replace(report, progress=text)
+
+    with contextlib.suppress(OSError, ServiceError):  # Files may vanish meanwhile, and the next report follows soon.
+        if text := await asyncio.to_thread(progress.describe):
+            await tables.SEED_REPORTS.update(member.store, f"{member.config.id}/seed", add_progress)
+
+
+async def _seed_and_report(member: LocalMember, progress: RecoveryProgress) -> None:
     name = f"{member.config.id}/seed"
     if not member.config.seed:
         return
     try:
-        report = await seed_member(member, member.config.seed)
+        report = await seed_member(member, member.config.seed, progress)
     except (EngineFailed, OSError) as error:
         reason = describe_error(error) if isinstance(error, EngineFailed) else str(error)
         await tables.SEED_REPORTS.put(member.store, name, SeedReport(error=reason))
@@ -91,13 +107,16 @@ async def _seed_and_report(member: LocalMember) -> None:
     await tables.SEED_REPORTS.put(member.store, name, report)
 
 
-async def seed_member(member: LocalMember, seed: SeedConfig) -> SeedReport:
+async def seed_member(member: LocalMember, seed: SeedConfig, progress: RecoveryProgress | None = None) -> SeedReport:
     """Create the member's data directory, unless it exists. Raises `EngineFailed` or `OSError`."""
     report_file = member.data_dir / _REPORT_FILE
 
     async def fill(data_dir: Path) -> None:
         try:
-            report = await (_copy_live if seed.is_live else _restore)(member, seed, data_dir)
+            if seed.is_live:
+                report = await _copy_live(member, seed, data_dir)
+            else:
+                report = await _restore(member, seed, data_dir, progress)
         except (EngineFailed, OSError):
             await asyncio.to_thread(shutil.rmtree, data_dir, ignore_errors=True)
             raise
@@ -155,7 +174,9 @@ async def _take_base_backup(primary: PrimaryAccess | None, data_dir: Path) -> No
         await run_program(args, env=env, timeout_s=TRANSFER_TIMEOUT_S)
 
 
-async def _restore(member: LocalMember, seed: SeedConfig, data_dir: Path) -> SeedReport:
+async def _restore(
+    member: LocalMember, seed: SeedConfig, data_dir: Path, progress: RecoveryProgress | None
+) -> SeedReport:
     if seed.repository is None:
         raise EngineFailed("the backups to restore no longer exist")
     log.info("restoring from %s", seed.repository.name)
@@ -170,6 +191,7 @@ async def _restore(member: LocalMember, seed: SeedConfig, data_dir: Path) -> See
             archive_error=archive_error,
             database=seed.database,
             accepts_gap=not seed.database,
+            progress=progress,
         )
     password = member.config.secrets.admin_password
     names = await prepare_server(data_dir, password, is_isolated=seed.is_isolated, database=seed.database)

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 from datetime import datetime
 from pathlib import Path
 
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
 
-from controller.appliances.providers.postgres import recovery
+from controller import tables
+from controller.appliances.providers.postgres import pgbackrest, recovery, seed
 from controller.appliances.providers.postgres.patroni import member_pgbackrest
 from controller.model.errors import EngineFailed
+from controller.model.resources import SeedConfig, SeedReport
+from controller.state.store import ControllerStore
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, repository_in, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
@@ -70,9 +75,17 @@ async def test_copied_stanza_is_continued_and_earlier_times_stay_restorable(
             assert await sql(url, "TABLE t") == rows
 
 
+@pytest.mark.parametrize("is_large", [False, True])
 async def test_drill_only_reads_and_leaves_no_data_directory_after_a_failure(
-    origin: ImageServer, target: ImageServer, server: RunningBackupStore
+    origin: ImageServer,
+    target: ImageServer,
+    server: RunningBackupStore,
+    monkeypatch: pytest.MonkeyPatch,
+    is_large: bool,
 ) -> None:
+    if is_large:
+        monkeypatch.setattr(pgbackrest, "_DOWNLOAD_MAX_BYTES", 0)
+        monkeypatch.setattr(recovery, "_PREFETCH_SEGMENTS_MIN", 0)
     database, url = await origin.add("CREATE TABLE t AS SELECT 1")
     await origin.admin(SUBSCRIBE_SQL)
     await origin.back_up()
@@ -110,6 +123,34 @@ async def test_drill_only_reads_and_leaves_no_data_directory_after_a_failure(
         await target.back_up()
         assert await PROVIDER.verify(target.member.config) == {}
     assert files_in(server.directory / "one") == before
+
+
+async def test_seed_reports_its_progress_in_order(
+    origin: ImageServer, target: ImageServer, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database, _ = await origin.add("CREATE TABLE t (n int)")
+    await origin.back_up()
+    for number in range(12):  # These are enough segments to be fetched ahead.
+        await origin.admin(f"INSERT INTO t VALUES ({number}); SELECT pg_switch_wal()", database.name)
+    await origin.archive()
+    monkeypatch.setattr(seed, "PROGRESS_INTERVAL_S", 0.02)
+    member, name = target.member, f"{target.member.config.id}/seed"
+    member.store, member.config = store.raw, replace(member.config, seed=SeedConfig(repository=origin.repository))
+    reports = [SeedReport()]
+
+    async def is_done() -> bool:
+        reports.append(await tables.SEED_REPORTS.get(store.raw, name) or SeedReport())
+        return reports[-1].is_done
+
+    async with asyncio.TaskGroup() as group:
+        seeding = group.create_task(seed.wait_until_seeded(member))
+        await async_wait_until("the seed is restored", is_done, 300)
+        seeding.cancel()
+    texts = dict.fromkeys(report.progress for report in reports if report.progress)
+    assert re.match(r"(restoring the files: \d+% of \d+ MiB\n)+replaying the WAL: \d+ of", "\n".join(texts)), texts
+    assert (reports[-1].progress, reports[-1].warning) == (UNSET, "")
+    async with target.running():
+        assert await sql(await target.ensure(database), "SELECT count(*) FROM t") == "12"
 
 
 async def test_restored_tenant_has_no_trace_of_the_other_tenants(origin: ImageServer, target: ImageServer) -> None:

@@ -81,6 +81,9 @@ async def test_dedicated_restore_is_seeded_and_loses_the_credentials_or_stops(se
         assert config.databases[0].logins != resource.database.logins
         await servers.report(appliance, 1)
         assert (await servers.client.send(GET_RESOURCE(info.name))).state == "copying"
+        await tables.SEED_REPORTS.put(servers.store.raw, f"{appliance.id}/seed", SeedReport(progress="half done"))
+        await asyncio.sleep(2)
+        assert (await servers.client.send(GET_RESOURCE(info.name))).message == "half done"
         await tables.SEED_REPORTS.put(servers.store.raw, f"{appliance.id}/seed", report)
         await asyncio.sleep(2)
         return appliance, (await servers.client.send(GET_RESOURCE(info.name))).message
