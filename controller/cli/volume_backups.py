@@ -231,7 +231,7 @@ def _wait_for(session: Session, name: str, kind: VolumeRunKind) -> VolumeBackupR
 
     Raises `CommandFailed` if it failed, and `Unavailable` after `RECONNECT_TIMEOUT_S` without a response.
     """
-    last_response_s, waiting_reason, operation = clock.monotonic_s(), "", _OPERATION_NAMES[kind]
+    last_response_s, last_line, operation = clock.monotonic_s(), "", _OPERATION_NAMES[kind]
     with output.Spinner(f"the {operation}") as spinner:
         while True:
             try:
@@ -243,9 +243,10 @@ def _wait_for(session: Session, name: str, kind: VolumeRunKind) -> VolumeBackupR
                 last_response_s, report = clock.monotonic_s(), _find_report(reports, name)
                 if kind not in report.pending:
                     break
-                if report.waiting_reason not in ("", waiting_reason):
-                    waiting_reason = report.waiting_reason
-                    spinner.print_line(f"Waiting: {waiting_reason}")
+                line = f"Waiting: {report.waiting_reason}" if report.waiting_reason else report.progress
+                if line and line != last_line:
+                    last_line = line
+                    spinner.print_line(line)
             time.sleep(0.5)
     if error := report.errors.get(kind) if report.interval_s else "its backups were disabled":
         hint = "the volume is unchanged" if kind == "restore" else f"`flynn volume backups {name}` lists its backups"

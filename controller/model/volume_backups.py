@@ -178,6 +178,7 @@ class VolumeBackupReport(msgspec.Struct, frozen=True, kw_only=True):
         pause_max_s: The longest pause for a snapshot, unless it is the default.
         shares_disk: Whether the backups are on the volume's own node.
         pending: The operations that are requested or running. `waiting_reason` explains why they cannot start yet.
+        progress: How far a running restore or failover is, in restic's words.
         errors: The error of the last attempt of each operation that failed.
         notes: Sentences on the last restore or failover, and on the replaced copies.
     """
@@ -196,6 +197,7 @@ class VolumeBackupReport(msgspec.Struct, frozen=True, kw_only=True):
     verified_at: float = 0
     pending: tuple[VolumeRunKind, ...] = ()
     waiting_reason: str = ""
+    progress: str | msgspec.UnsetType = msgspec.UNSET
     errors: dict[VolumeRunKind, str] = {}
     notes: tuple[str, ...] = ()
 

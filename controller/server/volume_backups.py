@@ -21,6 +21,7 @@ from controller.model.volume_backups import (
     VolumeBackupReport,
     VolumeBackupState,
     VolumeBackupStatus,
+    VolumeRun,
 )
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.volumes import AppVolumes, new_volume_record, require_space
@@ -31,11 +32,12 @@ from controller.state.volume_backups import DEFAULT_INTERVAL_S, build_report, un
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction, transact
-from discovery.wire.errors import Conflict, Invalid, NotFound
+from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from hostd.tables import VOLUMES
 from hostd.types import PAUSE_LIMIT_MAX_S
 
 _RESTORE_POLL_INTERVAL_S = 0.5
+_LOG_TIMEOUT_S = 2.0
 _DURATION_RANGES_S = {
     "interval_s": ("backup interval", 60, 7 * 86400, "1 minute to 7 days"),
     "failover_grace_s": ("grace period", 10, 7 * 86400, "10 seconds to 7 days"),
@@ -73,6 +75,8 @@ class VolumeBackupService:
             repository = state.status(name).repository or (policies[name].repository if name in policies else "")
             if report.pending and name in volumes and (move := volumes[name].move):
                 report = replace(report, waiting_reason=f"volume {name} is being moved to node {move.host_id}")
+            if state.run and state.run.kind in {"restore", "failover"} & set(report.pending):
+                report = replace(report, progress=await self._progress(state.run) or UNSET)
             status = state.status(name)
             locations = await self._locations(inventory, {repository, *status.repositories})
             if location := locations.get(repository):
@@ -88,6 +92,15 @@ class VolumeBackupService:
                 )
             reports.append(report)
         return reports
+
+    async def _progress(self, run: VolumeRun) -> str:
+        """Return the last line that restic has logged, or "" if there is none or the node does not respond."""
+        if host := self._hosts.by_id.get(run.host_id):
+            with suppress(ServiceError, TimeoutError):
+                async with asyncio.timeout(_LOG_TIMEOUT_S):
+                    lines = [line async for line in host.client.log(run.job_id, lines=1)]
+                return "".join(" ".join(line.text.split()) for line in lines if line.stream == 2)
+        return ""
 
     async def _locations(self, inventory: Inventory, repositories: set[str]) -> dict[str, RepositoryLocation]:
         """Return the locations by repository, except those that an unreadable record hides."""

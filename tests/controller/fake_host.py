@@ -179,11 +179,11 @@ class FakeHost:
         for queue in self._queues:
             queue.put_nowait(msgspec.structs.replace(event, job=job))
 
-    def write_log(self, job_id: str, text: str) -> None:
+    def write_log(self, job_id: str, text: str, stream: int = 1) -> None:
         lines = self.lines.setdefault(job_id, [])
-        labels = self.jobs[job_id].spec.labels
+        labels, sequence = self.jobs[job_id].spec.labels, len(lines) + 1
         lines.append(
-            LogLine(job_id=job_id, sequence=len(lines) + 1, timestamp=clock.now_s(), stream=1, text=text, labels=labels)
+            LogLine(job_id=job_id, sequence=sequence, timestamp=clock.now_s(), stream=stream, text=text, labels=labels)
         )
 
     def up_jobs(self) -> list[Job]:

@@ -44,6 +44,7 @@ _CONTENT_DIRECTORIES = ("snapshots", "index")
 _OLDEST_GENERATION_TAG = "oldest-generation"
 """The generations before this one were empty when a snapshot was taken, so they need not be opened again."""
 _STOP_TIMEOUT_S = 5.0
+_STDERR_FD = 2
 _HOST = "flynn"
 """The host name in snapshots. restic finds the parent snapshot by it, and the host names of jobs change."""
 # Exit statuses, from "Scripting" in restic's manual.
@@ -199,9 +200,13 @@ class ResticRepository:
         await generation._run(["dump", "--no-lock", "--", snapshot_id, filename], stdout=output_fd)
 
     async def restore(self, snapshot_id: str, target: Path, *, options: Sequence[str] = ()) -> None:
-        """Extract a snapshot into the directory `target`. `options` are passed to `restic restore`."""
+        """Extract a snapshot into the directory `target`. `options` are passed to `restic restore`.
+
+        A line of progress is written to this process's standard error every five seconds.
+        """
         generation = await self._generation_of(snapshot_id)
-        await generation._run(["restore", "--no-lock", f"--target={target}", *options, "--", snapshot_id])
+        args = ["restore", "--no-lock", "--quiet=false", f"--target={target}", *options, "--", snapshot_id]
+        await generation._run(args, env={"RESTIC_PROGRESS_FPS": "0.2"}, stdout=_STDERR_FD)
 
     async def extract(self, snapshot: ResticSnapshot, target: Path) -> None:
         """Like `restore`, without listing the snapshots again."""

@@ -18,6 +18,7 @@ from controller import tables
 from controller.cli.main import flynn as flynn_command
 from controller.model.apps import App, NewApp
 from controller.model.cluster import BucketAccess
+from controller.model.endpoints.volumes import LIST_VOLUME_BACKUPS
 from controller.model.errors import VolumeNotFound
 from controller.model.recovery_kit import KitSettings
 from controller.model.resources import ImageStatus, StoredBackup, VolumeBackupPolicy
@@ -159,6 +160,17 @@ async def test_restore_switches_only_after_success_and_keeps_the_old_copy(
     assert "hidden" not in repr(msgspec.structs.replace(spec, secrets=()))
     assert spec.id not in [job.id for job in await shop.client.jobs("shop")]
     assert await flynn("log", "-j", spec.id) == 66
+
+
+async def test_running_restore_reports_its_progress(shop: BackedUpShop) -> None:
+    await shop.service.restore(shop.app, "data", NewVolumeRestore())
+    host, spec = await shop.job("restore")
+    for text in ("[0:05] 10.00%", "[0:10] 20.00%"):
+        host.write_log(spec.id, text, stream=2)
+        assert (await shop.client.send(LIST_VOLUME_BACKUPS("shop")))[0].progress == text
+    await shop.finish("restore")
+    (report,) = await shop.client.send(LIST_VOLUME_BACKUPS("shop"))
+    assert (report.progress, report.errors) == (msgspec.UNSET, {})
 
 
 async def test_volume_that_was_never_mounted_does_not_block_the_backups_of_others(shop: BackedUpShop) -> None:
