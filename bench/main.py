@@ -81,6 +81,8 @@ BENCHMARKS = {
     "cold_start": Benchmark(5, ("pg_cold_start",)),
     "databases": Benchmark(5, ("pg_failover_crash", "pg_failover_power", "resource_add")),
     "fork": Benchmark(4, ("fork_xfs", "fork_disk_xfs", "fork_ext4")),
+    "restore": Benchmark(3, ("restore_first_write",)),
+    "restore_drill": Benchmark(1, ("drill_database", "drill_memory", "drill_disk")),
     "pgbench": Benchmark(40, ("pgbench_url", "pgbench_select")),
     # Run last, because hypervisors throttle a virtual machine for a while after heavy CPU use.
     "noisy_neighbours": Benchmark(3, ("noisy_neighbours_p99", "noisy_neighbours_host_p99", *_NEIGHBOUR_ROWS)),

@@ -131,6 +131,12 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "fork_ext4": RowSpec("the same on ext4", 1),
         "fork_disk_xfs": RowSpec("the disk space that the new fork adds, on XFS"),
     },
+    "Restores": {
+        "restore_first_write": RowSpec("from `hostd restore --from` until the example shop accepts an order", 0.5),
+        "drill_database": RowSpec("restore and replay of 5 GiB in PostgreSQL, beside a volume of 100,000 files", 1.3),
+        "drill_memory": RowSpec("peak memory of the node in that drill"),
+        "drill_disk": RowSpec("peak disk space that the drill adds"),
+    },
     "Client": {
         "client_env_set": RowSpec("time from `flynn env set` to its deployment, with 50 ms of round-trip time", 0.35),
         "client_ps": RowSpec("`flynn ps` on the same link", 0.7),
