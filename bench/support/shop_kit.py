@@ -81,7 +81,9 @@ class ShopCustomer:
         return self.post(node, "/orders/", product="1", text=text) == "/"
 
     def export(self, node: Machine) -> object:
-        return json.loads(self._request(node, "/export/"))
+        text = self._request(node, "/export/")
+        assert text.startswith("{"), f"the shop answered {text[:200]!r}"
+        return json.loads(text)
 
 
 @dataclass
