@@ -48,7 +48,7 @@ export PGBACKREST_PG1_PATH=$PGDATA PGBACKREST_STANZA=main PGBACKREST_LOG_LEVEL_F
 install -d -o postgres -m 700 $PGDATA
 as_postgres='setpriv --reuid postgres --regid postgres --clear-groups'
 date +%s.%N
-$as_postgres pgbackrest restore >&2
+$as_postgres pgbackrest restore --process-max=4 >&2
 $as_postgres pg_ctl start -W -s -l /tmp/log -o '-p 5432 -k /tmp -c ssl=off -c archive_mode=off'
 until [ "$(psql -U postgres -Atc 'SELECT pg_is_in_recovery()' 2>/dev/null)" = f ]; do
     sleep 0.25
@@ -105,7 +105,7 @@ def find_server(kit: ShopKit) -> tuple[Appliance, RepositoryAccess]:
 
 
 def pgbackrest_alone_s(node: Machine, server: Appliance, repository: RepositoryAccess) -> float:
-    """Return the time that a restore with the default options and the replay take, in a job like a member's."""
+    """Return the time that a restore with as many processes and the replay take, in a job like a member's."""
     bucket = repository.bucket
     assert bucket is not None
     settings = {

@@ -20,6 +20,7 @@ from controller.model.deployments import Deployment, DeploymentEvent
 from controller.model.events import Event
 from controller.model.forks import StoredFork
 from controller.model.formations import AutoscaleRule, Formation
+from controller.model.history import StoredHistory
 from controller.model.quotas import JobMaximum, Quota
 from controller.model.recovery_kit import KitSettings, KitStatus
 from controller.model.rehearsals import RehearsalReport, RehearsalRule
@@ -104,7 +105,9 @@ REHEARSALS = CATALOG.add(Table("/controller/rehearsals/", RehearsalReport, owner
 """By `APP_ID/RELEASE_ID`."""
 REHEARSAL_RULES = CATALOG.add(Table("/controller/rehearsal_rules/", RehearsalRule, owner=Owner.APP, backup=INCLUDE))
 RESTORE_POINTS = CATALOG.add(Table("/controller/restore_points/", RestorePoint, owner=Owner.APP, backup=OMIT))
-"""By `APP_ID/RELEASE_ID`. A point is removed with its release. It is useless for the servers of a restored cluster."""
+"""By `APP_ID/RELEASE_ID`. A point is removed with its release. It needs the WAL, which only a recovery kit has."""
+HISTORIES = CATALOG.add(Table("/controller/histories/", StoredHistory, owner=Owner.APP, backup=OMIT, is_derived=True))
+"""Which release, databases and volumes served at each time."""
 DEPLOYMENT_LOCKS = CATALOG.add(
     Table("/controller/deploying/", str, owner=Owner.APP, backup=INCLUDE, is_json=False, check=check_name)
 )
@@ -387,7 +390,7 @@ CLUSTER_RESTORE = CATALOG.add(
         "/bootstrap/restoring", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True
     )
 )
-"""The ID of the backup or the prefix of the kit that is being restored, and `PREFIX@VERSION` once apps may start."""
+"""The ID of the backup or the prefix of the kit being restored, and `PREFIX@VERSION@TIME` once apps may start."""
 RESTORE_PREFIXES = CATALOG.add(Table("/controller/restore_prefixes", list[str], owner=Owner.CLUSTER, backup=OMIT))
 """The prefixes in the bucket that the attempts of an unfinished restore have created."""
 PREVIOUS_SECRETS = CATALOG.add(
@@ -411,6 +414,10 @@ FEED_STATUS = CATALOG.add(
 RECOVERY_KIT = CATALOG.add(Table("/controller/kit/settings", KitSettings, owner=Owner.CLUSTER, backup=OMIT))
 """While it exists, the leader writes a recovery kit to the bucket."""
 KIT_STATUS = CATALOG.add(Table("/controller/kit/status", KitStatus, owner=Owner.CLUSTER, backup=OMIT, is_derived=True))
+KIT_MILESTONES = CATALOG.add(
+    Table("/controller/kit/milestones", list[int], owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
+"""The numbers of the versions that follow a deploy, a database switch or a rotation."""
 KIT_REQUEST = CATALOG.add(Table("/controller/kit/request", bytes, owner=Owner.CLUSTER, backup=OMIT, is_json=False))
 """Writing it makes the leader write the whole kit at once."""
 KIT_BARRIER = CATALOG.add(Table("/controller/kit/barrier", bytes, owner=Owner.CLUSTER, backup=OMIT, is_json=False))

@@ -49,6 +49,7 @@ from controller.client.blocking import SyncControllerClient
 from controller.model.endpoints.cluster import GET_CLUSTER
 from controller.model.resources import Appliance, Inventory
 from controller.state.dashboard import dashboard_app
+from controller.state.recovery_kit.records import ROTATION_KEY
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery import clock
@@ -64,7 +65,6 @@ from hostd.types import DATABASE_RESTART_NOTICE, Condition, JobSpec, NewCa, Node
 
 T = TypeVar("T")
 
-ROTATION_UNFINISHED_KEY = PROBLEMS.key("rotation")
 RELOAD_DELAY_S = 3.0
 """The time within which every daemon reloads a changed `ca.pem`. The slowest, the router, reloads HAProxy."""
 PROPAGATION_TIMEOUT_S = 120.0
@@ -135,19 +135,19 @@ class KeyRotation:
         print_line(DATABASE_RESTART_NOTICE)
         message = "A key rotation is running or was interrupted, so old keys may still be valid."
         condition = Condition("rotation", message, "If `hostd rotate` is not running, run it again.")
-        await self._lock.write(Put(ROTATION_UNFINISHED_KEY, PROBLEMS.encode([condition])))
+        await self._lock.write(Put(ROTATION_KEY, PROBLEMS.encode([condition])))
         old_key = self._outputs["controller-key"]["value"]
         await self.replace_ca()
         await self.replace_keys()
         await configure_clis(self._clients)  # Root needs `flynn` to repair a database that fails the next step.
         print_line("      Updated root's flynn configuration")
-        await replace_database_credentials(InventoryStore(self._store))
+        await replace_database_credentials(self._store)
         await self._on_nodes(lambda host: host.rotate_encryption_key())
         print_line("      Encrypted each node's store and job database with a new key")
         await self._begin_phase("[7/7] Verifying the keys through every router")
         for node in self._nodes:
             await self._verify_router(node, old_key)
-        await self._store.delete(ROTATION_UNFINISHED_KEY)
+        await self._store.delete(ROTATION_KEY)
         await self._print_summary()
 
     async def replace_ca(self) -> None:

@@ -21,6 +21,7 @@ from controller import tables
 from controller.admin.rootcommand import print_line
 from controller.model.resources import BACKUP_PROVIDER, Appliance, ApplianceSecrets, ApplianceStatus, Inventory
 from controller.state.bucket import read_bucket
+from controller.state.recovery_kit.status import wait_until_written
 from controller.state.resources import records
 from controller.state.resources.inventory import InventoryStore, is_applied
 from discovery import clock
@@ -45,11 +46,15 @@ def _drop(current: ApplianceSecrets, _: ApplianceSecrets) -> ApplianceSecrets:
     return replace(current, other_certificates=UNSET)
 
 
-async def replace_database_credentials(store: InventoryStore) -> None:
+async def replace_database_credentials(raw: Store) -> None:
     """Replace the secrets of all appliances and repositories. Raises `Unavailable` or `RecordUnreadable`."""
+    store = InventoryStore(raw)
     inventory = (await store.read()).complete()
     serving = [name for name, item in inventory.appliances.items() if (await store.status(item.id)).has_primary]
     repositories = [name for name, item in inventory.resources.items() if item.provider == BACKUP_PROVIDER]
+    await _update_each(store, repositories, records.announce_passphrase)
+    if await tables.RECOVERY_KIT.get(raw):  # Nothing may be backed up under a key that a restore would lack.
+        await wait_until_written(raw)
     await _update_each(store, repositories, records.replace_repository_keys)
     new_secrets = {name: records.new_secrets(name) for name in inventory.appliances}
 

@@ -94,6 +94,7 @@ class PrimaryTasks:
         member.loop(supervisor, "databases", self._apply_databases)
         if isinstance(self._provider, Provider):
             self._backups = supervisor.loop("backups", partial(self._back_up, self._provider), backoff=_BACKUP_BACKOFF)
+            self._member.wake_backups = self._backups.wake
             member.notifier.subscribers.add(supervisor, self._wake_backups_on_request)
             if self._provider.has_wal_positions:
                 prefix = tables.POSITION_REQUESTS.key(f"{member.config.id}/positions/")
@@ -112,6 +113,8 @@ class PrimaryTasks:
         if any(database.name == request.database for database in member.config.databases):
             try:
                 position, size_bytes = await provider.mark_position(member, request.database)
+                if request.archives:
+                    await self._confirm_archive(provider)
                 answer = replace(request, position=position, size_bytes=size_bytes)
             except ServiceError as error:
                 answer = replace(request, error=error.message)
@@ -122,6 +125,15 @@ class PrimaryTasks:
                 transaction.require(*member.primary_guards)
 
         await transact(member.store, write)
+
+    async def _confirm_archive(self, provider: Provider) -> None:
+        """Extend the reported window to now. Raises `EngineFailed`."""
+        confirmed_at = clock.now_s()
+        await provider.confirm_archive(self._member)
+        if self._history and self._history.restorable_until_at:
+            self._history = replace(self._history, restorable_until_at=confirmed_at)
+            stored = replace(self._history, earlier_windows=msgspec.UNSET)
+            await self._publish(tables.BACKUP_HISTORIES, f"{self._member.config.id}/backups", stored)
 
     async def _apply_databases(self) -> float:
         databases = self._member.config.databases

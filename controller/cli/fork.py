@@ -3,21 +3,32 @@
 from __future__ import annotations
 
 import click
+from msgspec import UNSET
 
 from controller.cli import completion, output
 from controller.cli.change import new_request_id, run_change
 from controller.cli.edge.urls import get_urls, print_urls
 from controller.cli.env import parse_assignments
-from controller.cli.options import json_option, parse_duration_s, parse_restore_time, with_app, with_cluster, yes_option
+from controller.cli.options import (
+    dry_run_option,
+    json_option,
+    parse_duration_s,
+    parse_restore_time,
+    with_app,
+    with_cluster,
+    yes_option,
+)
 from controller.cli.session import Session
 from controller.model.endpoints.deletion import DELETE_APP
-from controller.model.endpoints.forks import CREATE_FORK, GET_FORK, LIST_FORKS, UPDATE_FORK
+from controller.model.endpoints.forks import CREATE_FORK, GET_FORK, LIST_FORKS, PLAN_FORK, UPDATE_FORK
 from controller.model.forks import DEFAULT_FORK_TTL_S, FORK_USERNAME, ForkAllowance, ForkChange, ForkInfo, NewFork
+from controller.model.history import DRY_RUN_NOTICE
 from controller.model.names import parse_app_name
 from controller.model.releases import SHELL_COMMAND
 from controller.model.resources import format_time
 from discovery import clock
 from discovery.kit.cli import HELP_OPTIONS, CliGroup, CommandFailed
+from discovery.wire.errors import Invalid
 
 _ALLOWANCE = click.Choice([item.value for item in ForkAllowance])
 _WITHOUT_PASSWORD = {"redact": ""}
@@ -92,6 +103,8 @@ def _print_fork(session: Session, fork: ForkInfo) -> None:
     help="Delete it after this time, at most 30d.",
 )
 @click.option("--at", "time_text", metavar="TIME", help="Use the backups: `latest`, '10m ago' or an ISO 8601 time.")
+@click.option("--allow-partial", is_flag=True, help="With --at: fork although a part of that time is missing.")
+@dry_run_option
 @click.option("--mask", metavar="COMMAND", help="Run this shell command first. If it fails, the fork is discarded.")
 @click.option("--set", "assignments", metavar="NAME=VALUE", multiple=True, help="Give a variable this value instead.")
 @click.option("--keep", "kept", metavar="ITEM", multiple=True, help="Pass on an item that would be left out.")
@@ -104,6 +117,8 @@ def create(
     name: str,
     ttl: str,
     time_text: str | None,
+    allow_partial: bool,
+    is_dry_run: bool,
     mask: str | None,
     assignments: tuple[str, ...],
     kept: tuple[str, ...],
@@ -122,6 +137,8 @@ def create(
     target_at, is_zone_assumed = (0.0, False) if time_text is None else parse_restore_time(time_text, clock.now_s())
     if is_zone_assumed:
         output.print_notice(f"The time has no zone, so it means {format_time(target_at)}")
+    if (allow_partial or is_dry_run) and time_text is None:
+        raise Invalid("--allow-partial and --dry-run need --at", hint="without --at, the fork copies the live data")
     if mask is not None and not mask.strip():
         raise CommandFailed("the mask is empty, so nothing was forked", "pass a command, or omit --mask")
     new = NewFork(
@@ -134,8 +151,13 @@ def create(
         values=parse_assignments(assignments),
         kept=kept,
         omitted=omitted,
+        allows_partial=allow_partial or UNSET,
         request_id=new_request_id(),
     )
+    if is_dry_run:
+        plans = session.send(PLAN_FORK(session.app, body=new))
+        print(*(line for plan in plans for line in plan.lines()), DRY_RUN_NOTICE, sep="\n")
+        return
     run_change(session, CREATE_FORK(session.app, body=new))
     _print_fork(session, session.send(GET_FORK(name)))
 

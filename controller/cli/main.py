@@ -65,6 +65,7 @@ COMMANDS = {
     "link": "controller.cli.link:group",
     "network": "controller.cli.network:group",
     "release": "controller.cli.release:group",
+    "history": "controller.cli.history:history",
     "rehearsal": "controller.cli.rehearsal:group",
     "promote": "controller.cli.promote:promote",
     "registry": "controller.cli.registry:group",
@@ -88,6 +89,7 @@ HELP_SECTIONS = {
     "Apps": ("apps", "info", "dashboard", "catalog", "compose", "apply", "export", "rename", "delete", "trash"),
     "Releases and sources": (
         "release",
+        "history",
         "rehearsal",
         "promote",
         "deployment",

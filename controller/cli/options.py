@@ -106,6 +106,7 @@ json_option = click.option("--json", "is_json", is_flag=True, help="Print JSON."
 user_option = click.option(
     "-u", "--user", metavar="USER[:GROUP]", default="", help="Run as this user of the image, given by name or ID."
 )
+dry_run_option = click.option("--dry-run", "is_dry_run", is_flag=True, help="Only show the plan.")
 yes_option = click.option("-y", "--yes", "is_confirmed", is_flag=True, help="Do not ask for confirmation.")
 
 

@@ -6,16 +6,19 @@ import re
 import sys
 
 import click
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from controller.cli import output
 from controller.cli.app import current_release, get_release
 from controller.cli.change import new_request_id, patch_config, run_change
-from controller.cli.options import json_option, with_app, yes_option
+from controller.cli.options import dry_run_option, json_option, with_app, yes_option
 from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.model import release_history
 from controller.model.config_patch import ConfigPatch, Rollback
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.releases import LIST_RELEASES, PLAN_DATA_ROLLBACK, ROLL_BACK_DATA
+from controller.model.history import DRY_RUN_NOTICE
 from controller.model.redaction import has_hidden_values
 from controller.model.releases import IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY, Release
 from controller.model.restore_points import NewDataRollback
@@ -102,9 +105,20 @@ def show(session: Session, reference: str | None, is_json: bool) -> None:
 )
 @click.option("--with-data", is_flag=True, help="Also return PostgreSQL data to its state before a release command.")
 @click.option("--before", metavar="RELEASE", help="With --with-data, whose release command to undo. Default: the last.")
+@click.option("--undo", "is_undo", is_flag=True, help="Return to what the last rollback with data has replaced.")
+@dry_run_option
 @yes_option
 @with_app
-def rollback(session: Session, reference: str | None, with_data: bool, before: str | None, is_confirmed: bool) -> None:
+def rollback(
+    session: Session,
+    *,
+    reference: str | None,
+    with_data: bool,
+    before: str | None,
+    is_undo: bool,
+    is_dry_run: bool,
+    is_confirmed: bool,
+) -> None:
     """Deploy an earlier release.
 
     This creates a new release with the earlier one's code and variables. The app keeps its volumes and limits. New
@@ -113,19 +127,24 @@ def rollback(session: Session, reference: str | None, with_data: bool, before: s
     With --with-data, it returns to the code and the PostgreSQL data from before the last release command, even if
     that deploy failed. It shows which writes would be lost, and always needs confirmation. The data is restored beside
     the current data. All jobs are then replaced at once, so the app is briefly unavailable. The replaced data is kept
-    for seven days.
+    for seven days, in which --undo switches back to it.
     """
-    if with_data:
-        _roll_back_with_data(session, reference or "", before or "", is_confirmed=is_confirmed)
-    elif before:
-        raise Invalid("--before needs --with-data", hint="to roll back only the code, name the release to return to")
+    if is_undo and (reference or before):
+        raise Invalid("--undo cannot be combined with a release", hint="it undoes the last rollback with data")
+    if with_data or is_undo:
+        new = NewDataRollback(release_id=reference or "", before=before or "", is_undo=is_undo or UNSET)
+        _roll_back_with_data(session, new, is_dry_run=is_dry_run, is_confirmed=is_confirmed)
+    elif before or is_dry_run:
+        hint = "to roll back only the code, name the release to return to"
+        raise Invalid("--before and --dry-run need --with-data", hint=hint)
     else:
         roll_back(session, reference, is_confirmed=is_confirmed)
 
 
-def _roll_back_with_data(session: Session, reference: str, before: str, *, is_confirmed: bool) -> None:
-    plan = session.send(PLAN_DATA_ROLLBACK(session.app, body=NewDataRollback(release_id=reference, before=before)))
-    print(f"Rolling back to v{plan.number}, with the data from before the release command of v{plan.before_number}")
+def _roll_back_with_data(session: Session, new: NewDataRollback, *, is_dry_run: bool, is_confirmed: bool) -> None:
+    plan = session.send(PLAN_DATA_ROLLBACK(session.app, body=new))
+    event = "rollback" if plan.is_undo else "release command of"
+    print(f"Rolling back to v{plan.number}, with the data from before the {event} v{plan.before_number}")
     _print_differences(get_release(session, plan.base_id), get_release(session, plan.release_id))
     print("These writes will be lost:")
     for item in plan.databases:
@@ -137,10 +156,13 @@ def _roll_back_with_data(session: Session, reference: str, before: str, *, is_co
     for number in plan.earlier_numbers:
         print(f"The release command of v{number} ran earlier. To undo it too, add --before v{number}")
     print("The app will be unavailable while its jobs are replaced.", flush=True)
+    if is_dry_run:
+        print(DRY_RUN_NOTICE)
+        return
     if not is_confirmed and not output.confirm(f"Roll back to v{plan.number} and lose these writes?"):
         raise CommandFailed("cancelled; the app was not rolled back")
-    confirmed = NewDataRollback(
-        request_id=new_request_id(), release_id=plan.release_id, before=plan.before_id, base_id=plan.base_id
+    confirmed = replace(
+        new, request_id=new_request_id(), release_id=plan.release_id, before=plan.before_id, base_id=plan.base_id
     )
     run_change(session, ROLL_BACK_DATA(session.app, body=confirmed))
 

@@ -95,6 +95,8 @@ class NewFork(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             the path of a mounted file, a schedule, a resource, or a volume as `APP/NAME`. `PREFIX*` selects
             variables without shared values, files and schedules.
         omitted: The items to leave out. A resource or a volume then starts empty.
+        allows_partial: Whether data that has no backup of that time starts empty, and a removed release is replaced
+            with the current one.
     """
 
     name: NameStr
@@ -106,6 +108,7 @@ class NewFork(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     values: Variables = {}
     kept: ItemList = ()
     omitted: ItemList = ()
+    allows_partial: bool | msgspec.UnsetType = msgspec.UNSET
     request_id: NameStr = ""
 
 

@@ -112,6 +112,9 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
         next_login: The user name of a new login that apps are not given yet.
         withheld_logins: While it is recovered from its own backups, the apps' logins. The server has a temporary one.
         source: Set until the initial copy has succeeded. `copy_error` is set if the copy failed.
+        source_repository: The repository that a copy from the backups reads.
+        ready_at: When it first had its data, or 0 until then. Release 1.0.0 does not set it.
+        is_copy: Whether it was created with a `source`.
         rollback: Set until a rollback switches to this copy. The copy is deleted if the change ends before that.
         load_error: Why its dump could not be loaded, if it was therefore restored physically into a server of its own.
         copy_start_error: Why the copy's job could not be started. The controller keeps trying.
@@ -119,6 +122,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
             monotonic clock, so that a wrong wall clock cannot delete data early.
         foreign_bucket: Where a drill reads a repository of another cluster. It never receives backups.
         passphrase, former_passphrases: The encryption keys of a repository. See `RepositoryAccess`.
+        next_passphrase: The key that a rotation uses once the recovery kit has it.
     """
 
     name: str
@@ -132,6 +136,9 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     next_login: str = ""
     withheld_logins: tuple[Login, ...] | msgspec.UnsetType = msgspec.UNSET
     source: CopySource | None = None
+    source_repository: str | msgspec.UnsetType = msgspec.UNSET
+    ready_at: float | msgspec.UnsetType = msgspec.UNSET
+    is_copy: bool | msgspec.UnsetType = msgspec.UNSET
     copy_error: str = ""
     copy_start_error: str = ""
     load_error: str | msgspec.UnsetType = msgspec.UNSET
@@ -140,6 +147,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     passphrase: str = ""
     foreign_bucket: BucketAccess | msgspec.UnsetType = msgspec.UNSET
     former_passphrases: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    next_passphrase: str | msgspec.UnsetType = msgspec.UNSET
     created_at: float = 0
 
 
@@ -394,6 +402,8 @@ class SeedReport(msgspec.Struct, frozen=True, kw_only=True):
     restored_until_at: float = 0
     error: str = ""
     warning: str = ""
+    incomplete_databases: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The configured databases that did not exist in the restored state, or were still being filled."""
     progress: str | msgspec.UnsetType = msgspec.UNSET
     """How far the current attempt is."""
 

@@ -11,10 +11,14 @@ DATA_ROLLBACK_KIND = "data-rollback"
 
 
 class PositionRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A request to a primary for its WAL position. It answers by adding `position` and `size_bytes`, or `error`."""
+    """A request to a primary for its WAL position. It answers by adding `position` and `size_bytes`, or `error`.
+
+    With `archives`, it answers only once its backups can restore that position.
+    """
 
     token: str
     database: str
+    archives: bool | msgspec.UnsetType = msgspec.UNSET
     position: WalPosition | None = None
     size_bytes: int = 0
     error: str = ""
@@ -63,27 +67,30 @@ class NewDataRollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         before: The release whose release command is undone. By default, it is the last one that is not undone yet.
         release_id: The release to return to. By default, it is the one that was current before that command.
         base_id: If set, the request is refused unless this is the ID of the current release.
+        is_undo: Whether to return to the code and the data that the last rollback with data has replaced instead.
     """
 
     request_id: NameStr = ""
     before: NameStr = ""
     release_id: NameStr = ""
     base_id: NameStr = ""
+    is_undo: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class DatabaseRewind(msgspec.Struct, frozen=True, kw_only=True):
-    """A resource that a rollback replaces. It loses all writes since `since_at`."""
+    """A resource that a rollback replaces. It loses all writes since `since_at`. An undo returns to `kept_resource`."""
 
     resource: str
     variable: str
     since_at: float
+    kept_resource: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class DataRollbackPlan(msgspec.Struct, frozen=True, kw_only=True):
     """What a rollback with data does. It returns from the release `base_id` to `release_id`.
 
     Attributes:
-        before_id, before_number: The release whose release command is undone.
+        before_id, before_number: The release whose release command is undone. An undo has the rollback's number.
         earlier_numbers: The releases whose commands ran before that one on the same code's data, and are not undone.
         not_rewound: Descriptions of the app's volumes and resources that keep their current data.
     """
@@ -97,3 +104,7 @@ class DataRollbackPlan(msgspec.Struct, frozen=True, kw_only=True):
     databases: tuple[DatabaseRewind, ...]
     earlier_numbers: tuple[int, ...] = ()
     not_rewound: tuple[str, ...] = ()
+
+    @property
+    def is_undo(self) -> bool:
+        return any(item.kept_resource for item in self.databases)

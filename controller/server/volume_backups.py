@@ -13,7 +13,7 @@ from msgspec.structs import asdict, replace
 from controller import tables
 from controller.model.apps import App
 from controller.model.errors import AppNotFound, EngineFailed, VolumeNotFound
-from controller.model.resources import Inventory, StoredBackup, VolumeBackupPolicy, format_time
+from controller.model.resources import Inventory, StoredBackup, VolumeBackupPolicy
 from controller.model.volume_backups import (
     NewVolumeBackupPolicy,
     NewVolumeRestore,
@@ -183,27 +183,16 @@ class VolumeBackupService:
 
     # Restores into forks
 
-    async def check_restorable(self, original: App, name: str, target_at: float) -> StoredBackup:
-        """Return the newest backup of a volume at or before a time, if it can be restored into a fork.
+    async def check_restorable(
+        self, original: App, name: str, backup_id: str
+    ) -> tuple[StoredBackup, VolumeBackupStatus]:
+        """Return a volume's backup and status, if that backup can be restored into a fork.
 
-        Raises `NotFound` if there is none, `Conflict` if it is lost or unreachable, and `HostFull`.
+        Raises `NotFound` if it has expired, `Conflict` if it is lost or unreachable, and `HostFull`.
         """
-        return (await self._backup_at(original, name, target_at))[0]
-
-    async def _backup_at(self, original: App, name: str, target_at: float) -> tuple[StoredBackup, VolumeBackupStatus]:
         status = (await tables.VOLUME_BACKUPS.get(self._store.raw, original.id) or VolumeBackupState()).status(name)
         subject, command = f"volume {name} of app {original.name}", f"flynn -a {original.name} volume backups"
-        if not status.backups:
-            hint = f"fork without --at, or run `{command} enable {name}` to have backups from now on"
-            raise NotFound(f"{subject} has no backups", hint=hint)
-        earlier = [backup for backup in status.backups if backup.finished_at <= target_at]
-        if not earlier:
-            oldest_at = min(backup.finished_at for backup in status.backups)
-            raise NotFound(
-                f"{subject} has no backup from {format_time(target_at)} or earlier",
-                hint=f"its oldest backup is from {format_time(oldest_at)}",
-            )
-        backup = max(earlier, key=lambda backup: backup.finished_at)
+        backup = select_backup(status.backups if backup_id else (), name, backup_id)
         location = await locate(
             self._store.raw, self._hosts, await self._inventory.read(), status.repository_of(backup)
         )
@@ -218,7 +207,7 @@ class VolumeBackupService:
         volume = (await self._store.volumes(app.id)).get(f"{app.id}.{name}")
         return volume.host_id if volume and self._hosts.node_state(volume.host_id) == "up" else ""
 
-    async def restore_into(self, original: App, fork: App, name: str, target_at: float) -> StoredBackup:
+    async def restore_into(self, original: App, fork: App, name: str, backup_id: str) -> StoredBackup:
         """Fill a fork's volume from the original's backup, and return that backup. The call is idempotent.
 
         It waits for a restore run, which has its own deadline. Raises the errors of `check_restorable`, `EngineFailed`
@@ -235,11 +224,11 @@ class VolumeBackupService:
                     f"the restore of volume {name} of app {original.name} failed: {status.restore_error}"
                 )
             if name not in state.volumes:
-                await self._request_restore_into(original, fork, name, target_at)
+                await self._request_restore_into(original, fork, name, backup_id)
             await asyncio.sleep(_RESTORE_POLL_INTERVAL_S)
 
-    async def _request_restore_into(self, original: App, fork: App, name: str, target_at: float) -> None:
-        backup, source = await self._backup_at(original, name, target_at)
+    async def _request_restore_into(self, original: App, fork: App, name: str, backup_id: str) -> None:
+        backup, source = await self.check_restorable(original, name, backup_id)
         new = new_volume_record(fork, name, await self._host_if_up(original, name))
 
         async def request(transaction: Transaction) -> None:

@@ -7,10 +7,12 @@ current release, the formations and the variables at once. The scheduler follows
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import takewhile
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -20,6 +22,7 @@ from controller.model.apps import App
 from controller.model.deployments import NewDeployment
 from controller.model.errors import NoHosts, ReleaseNotFound, ReleaseOutdated
 from controller.model.formations import Formation
+from controller.model.history import EntryKind
 from controller.model.quotas import format_amount
 from controller.model.releases import Release, inherited_values
 from controller.model.resources import (
@@ -38,23 +41,25 @@ from controller.model.restore_points import (
     NewDataRollback,
     RestorePoint,
 )
-from controller.state import rollout, validation
+from controller.state import history_records, rollout, validation
 from controller.state.admission.usage import check_database_ports
 from controller.state.deployments import DeploymentStore
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.volumes import AppVolumes
 from controller.state.jobs.service import AppJobs
 from controller.state.rehearsals import code_ids
-from controller.state.resources import records
+from controller.state.resources import archiving, records
 from controller.state.resources.backup_stores import locate
+from controller.state.resources.history_service import HistoryService
 from controller.state.resources.inventory import InventoryStore
-from controller.state.resources.reports import current_history
+from controller.state.resources.records import derived_name
+from controller.state.resources.restore_plan import plan_database, serving
 from controller.state.resources.service import add_resource
-from controller.state.resources.windows import recovery_windows
 from controller.state.store import ControllerStore, event_put, outcome_put, require_lock
 from discovery import clock
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
+from hostd import cluster_version
 from hostd.types import BUILD_CACHE_VOLUME, MIB
 from router.tables import SLEEP_STATES
 
@@ -62,11 +67,6 @@ SPARE_DISK_BYTES = 512 * MIB
 """The space that a restore needs for its WAL and the server's own files."""
 _REPORT_TIMEOUT_S = 3.0
 _BY_HAND_HINT = "restore a time with `flynn pg restore --at TIME`, or only the code with `flynn release rollback`"
-
-
-def derived_name(resource_name: str, role: str, change_id: str) -> str:
-    """Return the name of the `restored` copy before the switch, or that of the `replaced` data after it."""
-    return f"{resource_name[:46].rstrip('-')}-{role}-{change_id[-6:]}"
 
 
 @dataclass(frozen=True)
@@ -86,12 +86,15 @@ class DataRollbacks:
         self._hosts = hosts
         self._jobs = jobs
         self._inventory = InventoryStore(store.raw)
+        self._history = HistoryService(store, hosts)
 
     # Planning
 
     async def plan(self, app: App, new: NewDataRollback) -> DataRollbackPlan:
         """Return what a rollback would do, or raise the reason why it cannot be done. Nothing is changed."""
         _check_base(app, new.base_id or app.release_id)
+        if new.is_undo:
+            return await self._plan_undo(app, new)
         points = list((await tables.RESTORE_POINTS.list(self._store.raw, f"{app.id}/")).complete().values())
         point, target = await self._choose(app, points, new)
         current, inventory = await self._store.release(app.id, app.release_id), await self._inventory.read()
@@ -101,9 +104,6 @@ class DataRollbacks:
         async with self._jobs.admission.changing_databases([app.id]) as check:
             add_copies(planned := await self._inventory.read())
             check(planned)
-        replaced = [item.replaced for item in restores]
-        others = [item for item in records.used_by(inventory, app.id) if item not in replaced]
-        volumes = [item.name for item in (await self._store.volumes(app.id)).values()]
         earlier = [item for item in _not_undone(points) if item.base_id == point.base_id and item.number < point.number]
         return DataRollbackPlan(
             base_id=current.id,
@@ -121,10 +121,52 @@ class DataRollbacks:
                 for item in restores
             ),
             earlier_numbers=tuple(item.number for item in earlier),
-            not_rewound=(
-                *(f"the {item.provider} resource {item.name}" for item in others),
-                *(f"the volume {name}" for name in sorted(volumes) if name != BUILD_CACHE_VOLUME),
+            not_rewound=await self._not_rewound(app, inventory, [item.replaced for item in restores]),
+        )
+
+    async def _not_rewound(self, app: App, inventory: Inventory, replaced: Sequence[Resource]) -> tuple[str, ...]:
+        others = [item for item in records.used_by(inventory, app.id) if item not in replaced]
+        volumes = [item.name for item in (await self._store.volumes(app.id)).values()]
+        return (
+            *(f"the {item.provider} resource {item.name}" for item in others),
+            *(f"the volume {name}" for name in sorted(volumes) if name != BUILD_CACHE_VOLUME),
+        )
+
+    async def _plan_undo(self, app: App, new: NewDataRollback) -> DataRollbackPlan:
+        """Plan the return to what served just before the last switch of code and data, which may itself be an undo."""
+        await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_1, "--undo")
+        await self._jobs.wait_for_hosts()
+        backups, inventory = await self._history.read(app), await self._inventory.read()
+        entries = backups.history.entries
+        index = max((index for index, item in enumerate(entries) if item.kind == EntryKind.ROLLBACK), default=None)
+        if index is None:
+            raise NotFound(f"{app.name} has no rollback with data to undo", hint="see `flynn history`")
+        rollback, (release_id, database_ids) = entries[index], serving(entries[:index])
+        switched = list(takewhile(lambda item: item.kind == EntryKind.DATABASE, entries[index + 1 :]))
+        pairs = [
+            _kept_and_current(inventory, app, item.subject, database_ids.get(item.subject, "")) for item in switched
+        ]
+        if release_id not in backups.releases or not pairs:
+            raise ReleaseNotFound("the release from before the rollback has been removed", hint=_BY_HAND_HINT)
+        target, current = backups.releases[release_id], backups.releases[app.release_id]
+        if new.release_id not in ("", target.id) or new.before not in ("", rollback.value):
+            raise Invalid("an undo cannot return to another release", hint="name no release")
+        await self._admitted_release(app, target, current, "plan")
+        rolled_back = backups.releases.get(serving(entries[: index + len(switched) + 2])[0], current)
+        return DataRollbackPlan(
+            base_id=current.id,
+            base_number=current.number,
+            release_id=target.id,
+            number=target.number,
+            before_id=rollback.value,
+            before_number=rolled_back.number,
+            databases=tuple(
+                DatabaseRewind(
+                    resource=used.name, variable=used.attachments[app.id], since_at=rollback.at, kept_resource=kept.name
+                )
+                for kept, used in pairs
             ),
+            not_rewound=await self._not_rewound(app, inventory, [used for _, used in pairs]),
         )
 
     async def _choose(
@@ -170,18 +212,16 @@ class DataRollbacks:
 
     async def _check_backups(self, inventory: Inventory, restore: _Restore) -> None:
         """Refuse a point that the reported backups do not cover. The restore checks the archive itself."""
-        point, appliance = restore.point, inventory.appliances[restore.source.appliance]
+        point = restore.point
         assert point.position is not None
-        status = await self._inventory.status(appliance.id)
-        windows = recovery_windows(appliance, current_history(appliance, status), has_primary=status.has_primary)
-        # Both times are the end of a backup as its repository lists it, so no clocks are compared.
-        windows = [item for item in windows if item.repository == point.repository and item.first_at <= point.backup_at]
-        subject = f"the restore point of {point.resource} from {format_time(point.position.created_at)}"
+        backups = await self._history.database_backups(inventory, restore.source, clock.now_s())
+        # The primary has dated the position and its backups, so no clocks are compared.
+        backups = dataclasses.replace(backups, ready_at=0, unconfirmed_until_at=math.inf)
+        part = plan_database(backups, max(point.position.created_at, point.backup_at + 1))
         hint = f"`flynn pg backups` shows the times that remain; {_BY_HAND_HINT}"
-        if not windows:
-            raise Conflict(f"{subject} has expired", hint=hint)
-        if 0 < windows[-1].until_at < point.position.created_at:
-            raise Conflict(f"{subject} is in a gap of the WAL archive", hint=hint)
+        if part.problem:
+            subject = f"the restore point of {point.resource} from {format_time(point.position.created_at)}"
+            raise Conflict(f"{subject} has expired: {part.problem}", hint=hint)
         location = await locate(self._store.raw, self._hosts, inventory, point.repository)
         location.check_readable(f"the backups of {point.resource}", hint)
 
@@ -248,6 +288,8 @@ class DataRollbacks:
 
     async def restore(self, app: App, plan: DataRollbackPlan, change_id: str) -> list[str]:
         """Create the copies, unless they exist, and return their names. They are deleted if the change ends first."""
+        if plan.is_undo:
+            return await self._start_kept(app, plan)
         inventory, point = await self._inventory.read(), await self._point(app, plan)
         restores = _planned_restores(inventory, app, point, plan)
         names = [derived_name(item.replaced.name, "restored", change_id) for item in restores]
@@ -263,7 +305,35 @@ class DataRollbacks:
                 await self._inventory.update(add_within_quota)
         return names
 
+    async def _start_kept(self, app: App, plan: DataRollbackPlan) -> list[str]:
+        """Attach the replaced databases as spare copies, so that their servers accept logins before the switch."""
+        _check_base(app, plan.base_id)
+        async with self._jobs.admission.changing_databases([app.id]) as check:
+
+            def attach(inventory: Inventory) -> None:
+                for kept, _ in _planned_pairs(inventory, app, plan):
+                    inventory.resources[kept.name] = replace(
+                        kept,
+                        attachments=kept.attachments or {app.id: records.own_variable(kept.name)},
+                        database=replace(kept.database, state="active"),
+                        expires_in_s=0,
+                    )
+                    records.mark_spare(inventory, kept.name, app.id, is_spare=True)
+                check(inventory)
+
+            await self._inventory.update(attach)
+        return [item.kept_resource or "" for item in plan.databases]
+
     # Switching
+
+    async def secure(self, plan: DataRollbackPlan, names: Sequence[str]) -> None:
+        """Raise `ResourceNotReady` unless the copies can be restored. Then try to archive the replaced data."""
+        inventory = await self._inventory.read()
+        for name in () if plan.is_undo else names:
+            await archiving.require_restorable(self._store.raw, inventory, records.find_resource(inventory, name))
+        for item in plan.databases:
+            replaced = records.find_resource(inventory, item.resource)
+            await archiving.archive_now(self._store.raw, inventory, replaced, archiving.ANSWER_TIMEOUT_S)
 
     async def has_switched(self, app_id: str, release_id: str) -> bool:
         """Return whether `switch` has been committed with this release."""
@@ -276,13 +346,16 @@ class DataRollbacks:
             DeploymentInProgress: A deployment is in progress.
             ReleaseOutdated: The current release is no longer that of the plan.
         """
-        store, deployments, point = self._store, DeploymentStore(self._store), await self._point(app, plan)
+        store, deployments = self._store, DeploymentStore(self._store)
+        point = None if plan.is_undo else await self._point(app, plan)
         target, base = await store.release(app.id, plan.release_id), await store.release(app.id, plan.base_id)
         release = await store.create_release(await self._admitted_release(app, target, base, release_id))
 
         async def exchange(inventory: Inventory) -> None:
-            for item in _planned_restores(inventory, app, point, plan):
-                _exchange(inventory, app.id, item.replaced, change_id)
+            restores = _planned_restores(inventory, app, point, plan) if point else []
+            pairs = [(_finished_copy(inventory, app.id, item.replaced, change_id), item.replaced) for item in restores]
+            for incoming, replaced in pairs if point else _planned_pairs(inventory, app, plan):
+                _exchange(inventory, app.id, incoming, replaced, change_id)
 
         async def write(transaction: Transaction) -> None:
             await require_lock(transaction, app.id, "")
@@ -290,6 +363,9 @@ class DataRollbacks:
             _check_base(current, plan.base_id)
             if not await transaction.exists(tables.RELEASES, f"{app.id}/{release.id}"):
                 raise ReleaseNotFound(f"v{release.number} was removed before the switch", hint="repeat the command")
+            await history_records.record(
+                transaction, app.id, history_records.entry(EntryKind.ROLLBACK, value=plan.before_id)
+            )
             await self._inventory.update_in(transaction, exchange)
             now_s, new = clock.now_s(), NewDeployment(release_id=release.id)
             deployment = rollout.plan(current, release, formations, new, id=release.id, now_s=now_s)
@@ -299,8 +375,9 @@ class DataRollbacks:
             formation = Formation(app_id=app.id, release_id=release.id, processes=finished.processes, updated_at=now_s)
             await transaction.put(tables.FORMATIONS, f"{app.id}/{release.id}", formation)
             transaction.delete(SLEEP_STATES, app.id)
-            if await transaction.exists(tables.RESTORE_POINTS, name := f"{app.id}/{point.release_id}"):
-                await transaction.put(tables.RESTORE_POINTS, name, replace(point, undone_by=release.number))
+            if stored := await transaction.get(tables.RESTORE_POINTS, name := f"{app.id}/{plan.before_id}"):
+                undone_by = 0 if plan.is_undo and stored.undone_by else release.number
+                await transaction.put(tables.RESTORE_POINTS, name, replace(stored, undone_by=undone_by))
             transaction.add(event_put("resource", app.id, plan.databases[0].resource))
 
         await transact(store.raw, write)
@@ -336,17 +413,44 @@ def _restores(inventory: Inventory, app: App, point: RestorePoint) -> list[_Rest
         if source is None or not records.is_visible(source) or source.provider != replaced.provider:
             message = f"the restore point of {item.resource} has expired, because that database was deleted or replaced"
             raise Conflict(message, hint=_BY_HAND_HINT)
-        for resource in (replaced, source):
-            if list(resource.attachments or [resource.last_app_id]) != [app.id]:
-                raise Conflict(
-                    f"other apps use {resource.name}, and they would lose its newer data too",
-                    hint=f"remove it from those that `flynn resource info {resource.name}` lists; or {_BY_HAND_HINT}",
-                )
+        _check_unshared(app, replaced, source)
         restores.append(_Restore(item, source, replaced))
     if not restores:
         message = f"{app.name} no longer uses a database that it had before v{point.number}"
         raise Invalid(message, hint="roll back only the code with `flynn release rollback`")
     return restores
+
+
+def _check_unshared(app: App, *resources: Resource) -> None:
+    for resource in resources:
+        if list(resource.attachments or [resource.last_app_id]) != [app.id]:
+            raise Conflict(
+                f"other apps use {resource.name}, and they would lose its newer data too",
+                hint=f"remove it from those that `flynn resource info {resource.name}` lists; or {_BY_HAND_HINT}",
+            )
+
+
+def _kept_and_current(inventory: Inventory, app: App, variable: str, kept_id: str) -> tuple[Resource, Resource]:
+    """Return the database that a rollback has replaced in a variable, and the one that is there now."""
+    visible = filter(records.is_visible, inventory.resources.values())
+    kept = next((item for item in visible if records.database_id(item) == kept_id), None)
+    current = records.attached_as(inventory, app.id, variable)
+    if kept is None:
+        inventory.complete()
+        raise Conflict(f"the data that the rollback replaced in {variable} has been deleted", hint=_BY_HAND_HINT)
+    if current is None or current.provider != kept.provider or kept in records.used_by(inventory, app.id):
+        hint = "roll back the code with `flynn release rollback`, and switch with `flynn resource attach --force`"
+        raise Conflict(f"{variable} or {kept.name} has been attached differently since the rollback", hint=hint)
+    _check_unshared(app, kept, current)
+    return kept, current
+
+
+def _planned_pairs(inventory: Inventory, app: App, plan: DataRollbackPlan) -> list[tuple[Resource, Resource]]:
+    kept = (records.find_resource(inventory, item.kept_resource or "") for item in plan.databases)
+    return [
+        _kept_and_current(inventory, app, item.variable, records.database_id(resource))
+        for item, resource in zip(plan.databases, kept, strict=True)
+    ]
 
 
 def _planned_restores(inventory: Inventory, app: App, point: RestorePoint, plan: DataRollbackPlan) -> list[_Restore]:
@@ -389,11 +493,16 @@ def _add_copy(inventory: Inventory, app: App, restore: _Restore, change_id: str,
         records.seed_resource(inventory, name, seed, host_id)
 
 
-def _exchange(inventory: Inventory, app_id: str, replaced: Resource, change_id: str) -> None:
-    """Give the copy the name and the variable of `replaced`, because configuration files refer to both."""
-    copy = inventory.resources.pop(derived_name(replaced.name, "restored", change_id), None)
+def _finished_copy(inventory: Inventory, app_id: str, replaced: Resource, change_id: str) -> Resource:
+    copy = inventory.resources.get(derived_name(replaced.name, "restored", change_id))
     if copy is None or not _is_copy_of(copy, change_id) or copy.source or app_id not in copy.attachments:
         raise Conflict(f"the restored copy of {replaced.name} has been removed", hint="repeat the command")
+    return copy
+
+
+def _exchange(inventory: Inventory, app_id: str, copy: Resource, replaced: Resource, change_id: str) -> None:
+    """Give the copy the name and the variable of `replaced`, because configuration files refer to both."""
+    del inventory.resources[copy.name]
     old_name = derived_name(replaced.name, "replaced", change_id)
     if inventory.resource(old_name):
         raise Conflict(f"resource {old_name} exists", hint="repeat the command")
@@ -406,3 +515,8 @@ def _exchange(inventory: Inventory, app_id: str, replaced: Resource, change_id: 
         review_app_id=replaced.review_app_id,
         rollback=UNSET,
     )
+    new_names = {replaced.name: old_name, copy.name: replaced.name}
+    for name, other in inventory.resources.items():  # An unfinished copy keeps its source.
+        if other.source and other.source.resource in new_names:
+            source = replace(other.source, resource=new_names[other.source.resource])
+            inventory.resources[name] = replace(other, source=source)

@@ -16,6 +16,8 @@ from controller.model.apps import App
 from controller.model.deployments import Deployment, DeploymentEvent, DeploymentStatus
 from controller.model.errors import DeploymentNotFound
 from controller.model.formations import Formation
+from controller.model.names import is_web
+from controller.state import history_records
 from controller.state.store import ControllerStore, event_put, outcome_put, require_app, require_lock, reserved_names
 from discovery import clock
 from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
@@ -80,7 +82,7 @@ class DeploymentStore:
         transaction.require(*guards)
         if deployment.finished_at:
             after = msgspec.structs.replace(app, release_id=deployment.new_release_id, updated_at=clock.now_s())
-            await transaction.put(tables.APPS, app.id, after)
+            await history_records.put_app(transaction, app, after)
             transaction.add(outcome_put(app.id, deployment.new_release_id))
             if deployment.old_release_id:
                 transaction.delete(tables.FORMATIONS, f"{app.id}/{deployment.old_release_id}")
@@ -114,6 +116,7 @@ class DeploymentStore:
         """Record the result, unlock the app and remove empty formations. Make `release_id` current if it is set."""
         status: DeploymentStatus = "failed" if error else "complete"
         finished = msgspec.structs.replace(deployment, status=status, error=error, finished_at=clock.now_s())
+        serving_since_at = await self._first_served_at(deployment) if release_id else 0
 
         async def record(transaction: Transaction) -> None:
             app = await require_app(transaction, deployment.app_id)
@@ -121,7 +124,7 @@ class DeploymentStore:
             if release_id:  # A sleeping app keeps its new jobs, until it has been idle again.
                 transaction.delete(SLEEP_STATES, app.id)
             after = msgspec.structs.replace(app, release_id=release_id or app.release_id, updated_at=clock.now_s())
-            await transaction.put(tables.APPS, app.id, after)
+            await history_records.put_app(transaction, app, after, since_at=serving_since_at)
             await transaction.put(tables.DEPLOYMENTS, finished.id, finished)
             transaction.delete(tables.DEPLOYMENT_LOCKS, app.id)
             if deployment.new_release_id != deployment.old_release_id:
@@ -136,6 +139,11 @@ class DeploymentStore:
             )
 
         await transact(self._store.raw, record)
+
+    async def _first_served_at(self, deployment: Deployment) -> float:
+        """Return when visitors first reached the new release, or 0. The old jobs may drain for long after that."""
+        events = (await tables.DEPLOYMENT_EVENTS.list(self._store.raw, f"{deployment.id}/")).readable.values()
+        return min((item.timestamp for item in events if item.job_state == "up" and is_web(item.job_type)), default=0)
 
     async def reject(self, deployment: Deployment, error: str) -> None:
         """Record that the release of a complete deployment did not serve, so that no rollback returns to it."""

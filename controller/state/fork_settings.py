@@ -29,7 +29,6 @@ from controller.model.releases import (
     RESOURCE_REFERENCE,
     TEAM_REFERENCE,
     NewRelease,
-    Release,
 )
 from controller.state import ownership
 from router.settings import basic_auth_digest
@@ -205,16 +204,6 @@ def types_with_commands(release: NewRelease) -> list[str]:
         or any(port.check.command for port in process.ports)
         or process.args not in ((), (*LAUNCHER_COMMAND, type))
     )
-
-
-def release_at(history: Iterable[Release], target_at: float) -> Release | None:
-    """Return the release that served at a time, or `None` if there was none or it may have been removed."""
-    releases = {release.number: release for release in history}
-    number = min((item.number for item in releases.values() if item.created_at > target_at), default=max(releases) + 1)
-    while release := releases.get(number := number - 1):
-        if release.outcome == "served" and release.artifact_ids:
-            return release
-    return None
 
 
 def copied_routes(app: App, sources: Iterable[Route], default_domain: str, domain: str, password: str) -> list[Route]:

@@ -33,6 +33,7 @@ from controller.model.forks import FORKS_MAX, ForkAllowance, ForkKind, ForkOrigi
 from controller.model.formations import DEFAULT_SLEEP_AFTER_S
 from controller.model.generated_secrets import generated_variables
 from controller.model.grants import GrantKind, grant_kind
+from controller.model.history import RestorePart, RestorePlan
 from controller.model.names import is_web
 from controller.model.releases import OWN_KEYS, RELEASE_PROCESS, NewRelease, Release, inherited_values, team_references
 from controller.model.resources import CopySource, Inventory, NewAttachment, NewResource, Resource
@@ -69,6 +70,7 @@ class AppCopy:
         resources: By variable, the original's resources.
         volumes: The names of the original's volumes that have data to copy.
         schedules: All schedules of the original.
+        restore: For a fork from the backups, the plan that has chosen the release and the data.
     """
 
     original: App
@@ -79,6 +81,7 @@ class AppCopy:
     resources: Mapping[str, Resource] = dataclasses.field(default_factory=dict)
     volumes: Sequence[str] = ()
     schedules: Sequence[Schedule] = ()
+    restore: RestorePlan | None = None
 
     def volume_item(self, name: str) -> str:
         """Return how `NewFork.kept` and `NewFork.omitted` name one of the original's volumes."""
@@ -93,6 +96,11 @@ class AppCopy:
     def copied_volumes(self) -> list[str]:
         """The volumes that do not start empty."""
         return [name for name in self.volumes if self.volume_item(name) not in self.selection.omitted]
+
+    def backup_id(self, volume: str) -> str:
+        """Return the ID of the backup that `restore` has chosen for a volume, or an empty string."""
+        parts = self.restore.parts if self.restore else ()
+        return next((part.source_id for part in parts if (part.kind, part.name) == ("volume", volume)), "")
 
     def new_resource(self, variable: str, new: NewFork, masked_names: Mapping[str, str]) -> NewResource:
         """Return the request that copies one of the `resources`, or its masked copy if `masked_names` has one."""
@@ -175,12 +183,17 @@ class ForkService:
         inventory, ids, copies = await self.resources.inventory.read(), [new_id(app.id) for app in originals], []
         origin = ForkOrigin(parent_id=originals[0].id, kind=kind)
         apps = fork_settings.copied_apps(originals, ids, new.name, origin, clock.now_s())
-        sources = [await self._source_release(original, new) for original in originals]
+        restores = [await self._restore_plan(original, new) for original in originals]
+        sources = [await self._source_release(*pair) for pair in zip(originals, restores, strict=True)]
         names = {name for source in sources for name, _ in fork_settings.settings_of(source)}
-        for original, app, source in zip(originals, apps, sources, strict=True):
+        for original, app, source, restore in zip(originals, apps, sources, restores, strict=True):
             if inventory.unreadable_resources:
                 await self.resources.list_resources(original)  # It raises if the app has one of them.
             selection = await self._selection(original, source, new, kind)
+            resources = {item.attachments[original.id]: item for item in records.used_by(inventory, original.id)}
+            if restore:
+                resources, empty_items = _planned_data(restore, inventory, resources)
+                selection = dataclasses.replace(selection, omitted={*selection.omitted, *empty_items})
             settings = _copied_settings(inventory, app, source, selection)
             if app.id == ids[0]:
                 added = {name: value for name, value in new.values.items() if name not in names}
@@ -195,7 +208,8 @@ class ForkService:
                     source=source,
                     release=replace(release, id=app.id, reason=f"fork of {original.name} v{source.number}"),
                     selection=selection,
-                    resources={item.attachments[original.id]: item for item in records.used_by(inventory, original.id)},
+                    resources=resources,
+                    restore=restore,
                     volumes=[item.name for name, item in volumes.items() if item.has_data and name in mounted],
                     schedules=await ScheduleStore(self.store).list_schedules(original),
                 )
@@ -225,12 +239,23 @@ class ForkService:
             return release
         return await with_own_values(self.store, release, await self._new_routes(original, app, ""), is_copy=True)
 
-    async def _source_release(self, original: App, new: NewFork) -> Release:
-        if new.target_at and (
-            release := fork_settings.release_at(await self.store.history(original.id), new.target_at)
-        ):
-            return release
-        return await self.store.release(original.id, original.release_id)
+    async def _restore_plan(self, original: App, new: NewFork) -> RestorePlan | None:
+        """Return the plan of a fork from the backups. Raises unless the request accepts each of its problems."""
+        if not new.is_from_backup:
+            return None
+        plan = await self.resources.plan_restore(original, new.target_at)
+        parts = [
+            replace(part, problem="it starts empty, as requested") if _item(plan, part) in new.omitted else part
+            for part in plan.parts
+        ]
+        needed = tuple(part for part in parts if _item(plan, part) not in new.omitted)
+        if not new.allows_partial:
+            replace(plan, parts=needed).check("pass --allow-partial to fork with the current code or with empty data")
+        return replace(plan, parts=tuple(parts))
+
+    async def _source_release(self, original: App, restore: RestorePlan | None) -> Release:
+        planned_id = restore.parts[0].source_id if restore else ""
+        return await self.store.release(original.id, planned_id or original.release_id)
 
     async def check(self, copies: Sequence[AppCopy], new: NewFork, forecast: PlanForecast) -> None:
         """Raise the error of a name, a limit, the quota, a database or the disk space. Changes nothing."""
@@ -487,6 +512,29 @@ class ForkService:
             await self._routes.remove_owned(app_id)
             with suppress(AppNotFound):
                 await self.store.delete_app((await self.store.app_with_revision(app_id))[0])
+
+
+def _item(plan: RestorePlan, part: RestorePart) -> str:
+    """Return how `NewFork.omitted` names a part."""
+    return {"release": "", "database": part.name, "volume": f"{plan.app}/{part.name}"}[part.kind]
+
+
+def _planned_data(
+    plan: RestorePlan, inventory: Inventory, current: Mapping[str, Resource]
+) -> tuple[dict[str, Resource], list[str]]:
+    """Return the resources to restore by variable, and the items that start empty."""
+    resources, empty_items = {}, []
+    if plan.parts[0].problem and not plan.parts[1:]:  # Nothing is known of that time.
+        return dict(current), [item.name for item in current.values()]
+    for part in plan.parts:
+        if part.kind == "volume" and (part.problem or not part.source_id):
+            empty_items.append(_item(plan, part))
+        elif part.kind == "database" and not part.problem:
+            resources[part.variable] = inventory.resources[part.name]
+        elif part.kind == "database" and (stand_in := inventory.resources.get(part.name) or current.get(part.variable)):
+            resources[part.variable] = stand_in
+            empty_items.append(stand_in.name)
+    return resources, empty_items
 
 
 def _copied_settings(inventory: Inventory, app: App, source: Release, selection: Selection) -> NewRelease:

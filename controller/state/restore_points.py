@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets
+from functools import partial
 
 from msgspec.structs import replace
 
 from controller import tables
 from controller.appliances.providers.registry import find_provider
 from controller.model.apps import App
+from controller.model.history import EntryKind
 from controller.model.resources import Inventory, Resource
-from controller.model.restore_points import DatabasePoint, PositionRequest, RestorePoint
+from controller.model.restore_points import DatabasePoint, RestorePoint
+from controller.state import history_records
 from controller.state.resources import records
+from controller.state.resources.archiving import ANSWER_TIMEOUT_S, archive_now, ask_primary
 from controller.state.resources.inventory import InventoryStore
 from controller.state.resources.reports import current_history
 from controller.state.store import ControllerStore, require_app
@@ -21,7 +24,6 @@ from discovery.client import Store
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import ServiceError
 
-ANSWER_TIMEOUT_S = 5.0
 _ERROR_CHARS_MAX = 200
 
 
@@ -34,6 +36,7 @@ async def record_restore_point(store: ControllerStore, app: App, release_id: str
     if app.fork or release_id in ("", app.release_id):
         return []
     try:
+        await transact(store.raw, partial(_record_migration, app.id, EntryKind.MIGRATION_START, release_id))
         point = await _record(store, app, release_id)
     except ServiceError as error:
         return [_warning("", error.message)]
@@ -42,6 +45,26 @@ async def record_restore_point(store: ControllerStore, app: App, release_id: str
         return warnings
     names = ", ".join(item.resource for item in databases)
     return [f"Recorded a restore point of {names} for `flynn release rollback --with-data`"] if names else []
+
+
+async def record_migration_end(store: ControllerStore, app: App, release_id: str) -> None:
+    """Record that a release command has succeeded. With a recovery kit, also try to archive its changes.
+
+    The kit gets the new code within a second of the rollout. Its data should not be from before the command.
+    """
+    if app.fork or not app.release_id:
+        return
+    await transact(store.raw, partial(_record_migration, app.id, EntryKind.MIGRATION_END, release_id))
+    with contextlib.suppress(ServiceError):  # A restore runs the command again if this has failed.
+        if await tables.RECOVERY_KIT.get(store.raw):
+            inventory = await InventoryStore(store.raw).read()
+            resources = records.used_by(inventory, app.id)
+            await asyncio.gather(*(archive_now(store.raw, inventory, item, ANSWER_TIMEOUT_S) for item in resources))
+
+
+async def _record_migration(app_id: str, kind: EntryKind, release_id: str, transaction: Transaction) -> None:
+    await require_app(transaction, app_id)
+    await history_records.record(transaction, app_id, history_records.entry(kind, value=release_id))
 
 
 def _warning(subject: str, reason: str) -> str:
@@ -84,7 +107,7 @@ async def _database_point(store: Store, inventory: Inventory, resource: Resource
             return replace(point, error="it has no usable backup yet")
         if not status.has_primary:
             return replace(point, error="its server has no primary")
-        answer = await _ask_primary(store, f"{appliance.id}/positions/{database}-{app_id}", database)
+        answer = await ask_primary(store, appliance.id, database, app_id)
     except TimeoutError:
         return replace(point, error=f"its server did not answer within {ANSWER_TIMEOUT_S:g} s")
     except ServiceError as error:
@@ -97,18 +120,3 @@ async def _database_point(store: Store, inventory: Inventory, resource: Resource
         backup_at=backups[-1].finished_at,
         size_bytes=answer.size_bytes,
     )
-
-
-async def _ask_primary(store: Store, name: str, database: str) -> PositionRequest:
-    """Return the answer to a new request. Raises `TimeoutError`. The next request replaces one that is left behind."""
-    table, request = tables.POSITION_REQUESTS, PositionRequest(token=secrets.token_hex(8), database=database)
-    await table.put(store, name, request)
-    try:
-        async with asyncio.timeout(ANSWER_TIMEOUT_S), contextlib.aclosing(store.watch(table.key(name))) as events:
-            while True:
-                event = await anext(events)
-                answer = table.decode(name, event.value) if event.value else request
-                if answer.token == request.token and answer.is_answered:
-                    return answer
-    finally:
-        await table.delete(store, name)

@@ -34,7 +34,7 @@ from controller.model.formations import Formation
 from controller.model.names import service_name
 from controller.model.releases import Artifact, Release
 from controller.model.ssh_keys import SshKey
-from controller.state import ownership
+from controller.state import history_records, ownership
 from controller.state.owned_records import owned_deletes
 from discovery import clock
 from discovery.client import Store, compare_exists, compare_missing
@@ -286,10 +286,11 @@ class ControllerStore:
         """
 
         async def update(transaction: Transaction) -> App:
-            after = msgspec.structs.replace(change(await require_app(transaction, app_id)), updated_at=clock.now_s())
+            before = await require_app(transaction, app_id)
+            after = msgspec.structs.replace(change(before), updated_at=clock.now_s())
             if is_between_deployments:
                 await require_lock(transaction, app_id, "")
-            await transaction.put(tables.APPS, app_id, after)
+            await history_records.put_app(transaction, before, after)
             transaction.add(event_put("app", app_id, app_id, after))
             return after
 

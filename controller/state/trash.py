@@ -22,7 +22,7 @@ from controller.model.errors import AppExists, AppNotFound
 from controller.model.formations import Formation
 from controller.model.names import parse_app_name
 from controller.model.schedules import Schedule
-from controller.state import ownership
+from controller.state import history_records, ownership
 from controller.state.rename import renamed_route
 from controller.state.schedules import next_due_at
 from controller.state.store import (
@@ -147,6 +147,7 @@ class AppTrash:
             stored = msgspec.json.decode(await transaction.value(tables.TRASH, app_id), type=dict[str, msgspec.Raw])
             transaction.delete(tables.TRASH, app_id)
             await transaction.put(tables.APP_NAMES, new_name, app_id)
+            await history_records.record(transaction, app_id, *history_records.app_entries(deleted.app, app))
             transaction.add(
                 Put(tables.APPS.key(app_id), tables.APPS.encode(app, replacing=bytes(stored["app"]))),
                 _new_marker(app_id),

@@ -234,6 +234,12 @@ class Transaction:
         stored = await self._read(table.key(name))
         return None if stored is None else table.decode(name, stored.value)
 
+    async def get_latest(self, table: Table[T], name: str = "") -> T | None:
+        """Like `get`, but return the record that this transaction has put, if it has."""
+        write = self._writes.get(table.key(name))
+        stored = write if isinstance(write, Put) else await self._read(table.key(name))
+        return None if stored is None else table.decode(name, stored.value)
+
     async def value(self, table: Table[Any], name: str = "") -> bytes:
         """Return the stored bytes of a record that exists, to move it to another key with its unknown fields."""
         stored = await self._read(table.key(name))

@@ -119,13 +119,12 @@ def test_dropped_column_returns_although_the_controller_is_killed(sandbox: Sandb
     output = shop.roll_back("Restoring ", "Switched to ")
     assert output.count("Resuming after an interruption") == 2
     assert shop.page() == old_page(5001)
+    for page in ("new [[[5002]], [[5002]]]", old_page(5001)):
+        shop.flynn("release", "rollback", "--undo", "-y")
+        assert shop.page() == page
 
     shop.wait_for_backups()
     assert "Recorded a restore point" in shop.push("broken", NEW_QUERY, "DELETE FROM t WHERE id > 10", status=1)
     assert shop.page() != old_page(5001)
     shop.roll_back()
     assert shop.page() == old_page(5001)
-
-    for command in re.findall(r"^  flynn (.*)", output.rpartition("To switch back")[2], re.MULTILINE):
-        shop.flynn(*command.split())
-    assert shop.page() == "new [[[5002]], [[5002]]]"

@@ -42,4 +42,4 @@ def test_restores_forks_and_rollbacks_fall_back_and_say_so(sandbox: Sandbox, tmp
     assert NOTICE in shop.roll_back()
     assert query("TABLE t") == "é|e\nü|u"
     count_sql = "SELECT count(*) FROM pg_database WHERE datname ~ '^db_'"
-    wait_until("only OWN_URL and the replaced data remain", lambda: query(count_sql, "OWN_URL") == "3", 60)
+    wait_until("only OWN_URL and the two replaced databases remain", lambda: query(count_sql, "OWN_URL") == "3", 60)

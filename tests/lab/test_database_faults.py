@@ -142,7 +142,7 @@ def test_interrupted_add_is_completed_by_running_it_again(app: DatabaseApp) -> N
 def test_archive_outage_leaves_a_reported_gap_and_is_followed_by_a_new_backup(app: DatabaseApp) -> None:
     old_backup = newest_backup(app)
     wait_until("the first backup is verified", lambda: app.backups().verified_at, 180)
-    assert "Gap:" not in app.flynn("pg", "backups")
+    assert app.flynn("pg", "backups").count("any time from") == 1
     with stopped_backup_store(app.node):
         write_more_wal_than_fits(app)
         ((time_in_gap,),) = app.query("SELECT clock_timestamp()")
@@ -152,11 +152,11 @@ def test_archive_outage_leaves_a_reported_gap_and_is_followed_by_a_new_backup(ap
         assert "Backup error:" in app.flynn("pg", "backups")
     wait_until("a new backup replaces the old one", lambda: newest_backup(app).id != old_backup.id, 180)
     assert [backup.kind for backup in app.backups().backups] == ["full"]
-    assert "Gap:" in app.flynn("pg", "backups")
+    wait_until("there are two windows", lambda: app.flynn("pg", "backups").count("any time from") == 2)
     wait_until("doctor no longer reports the outage", lambda: not findings(app.node, "backup-failed"), 30)
 
     result = app.try_flynn("pg", "restore", "--at", time_in_gap.isoformat(), "--as", "GAP")
-    assert (result.status != 0, "cannot be restored to that time" in result.err) == (True, True), result.text
+    assert (result.status != 0, "it has no backup of that time" in result.err) == (True, True), result.text
     assert (", or from " in result.err, len(app.resources())) == (True, 1), result.text
     # No commit follows this time, and it is on a later timeline than the first backup.
     app.flynn("pg", "restore", "--at", app.query("SELECT clock_timestamp()")[0][0].isoformat(), "--as", "COPY")

@@ -125,7 +125,7 @@ def test_valkey_is_restored_from_both_destinations(
     shop: DatabaseApp, state_before_s3: tuple[datetime, list[Any]]
 ) -> None:
     for time_text, note in (("latest", "in S3"), (state_before_s3[0].isoformat(), "before S3")):
-        name = shop.flynn("redis", "restore", "--at", time_text).split()[0]
+        name = shop.flynn("redis", "restore", "--at", time_text).split("--purge")[0].split()[-1]
         assert shop.flynn("redis", "console", "-r", name, "--", "GET", "note") == note
         shop.flynn("resource", "remove", name, "--purge", "-y")
 

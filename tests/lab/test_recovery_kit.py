@@ -54,9 +54,9 @@ git push -q flynn main
 """
 KILL_SCRIPT = """
 "$@" >log 2>&1 &
-until grep -q 'deploy-dashboard' log && flynn -a hello resource list | grep -q 'postgres.*ready'; do
+until grep -q 'log-complete' log && flynn -a hello resource list | grep -q 'postgres.*ready'; do
     kill -0 $! || { cat log; exit 1; }
-    if grep -q 'deploy-dashboard' log; then kill -STOP $!; sleep 3; else sleep 0.1; fi
+    if grep -q 'log-complete' log; then kill -STOP $!; sleep 3; else sleep 0.01; fi
 done
 kill -9 $!
 """

@@ -25,16 +25,18 @@ def _parser() -> argparse.ArgumentParser:
         default=[runner.CHECKOUT],
         help=f"releases, commits or `{runner.CHECKOUT}`: the first is installed, and each update installs the next",
     )
+    parser.add_argument("--history", action="store_true", help="draw only changes of the shop, then restore 25 times")
+    parser.add_argument("--one-node", action="store_true", help="omit two nodes, for steps that need only one")
     parser.add_argument("--strict", action="store_true", help="do not excuse the known faults")
     parser.add_argument("--list", action="store_true", help="only print the steps")
     return parser
 
 
-def _repeat_command(steps: list[str], releases: list[str], *, is_strict: bool) -> str:
+def _repeat_command(steps: list[str], releases: list[str], options: list[str]) -> str:
     words = ["make test-production", f"REPLAY='{' '.join(steps)}'" if steps else "STEPS=0"]
     if releases != [runner.CHECKOUT]:
         words.append(f"RELEASES='{' '.join(runner.installed_releases(releases, steps))}'")
-    return " ".join([*words, "ARGS=--strict"] if is_strict else words)
+    return " ".join([*words, f"ARGS='{' '.join(options)}'"] if options else words)
 
 
 def main() -> int:
@@ -42,7 +44,8 @@ def main() -> int:
     arguments = parser.parse_args()
     if arguments.steps < 0:
         parser.error("--steps must not be negative")
-    steps = arguments.replay or runner.random_steps(arguments.seed, arguments.steps)
+    draw = runner.history_steps if arguments.history else runner.random_steps
+    steps = arguments.replay or draw(arguments.seed, arguments.steps)
     try:
         if runner.installed_releases(arguments.releases, steps) != arguments.releases:
             parser.error(f"no step installs {arguments.releases[-1]}: add the step `update`")
@@ -57,10 +60,13 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     log_dir = ROOT / f"build/production/{os.getpid()}"
     try:
-        runner.run(steps, log_dir, releases=arguments.releases, known_faults=() if arguments.strict else KNOWN_FAULTS)
+        servers = runner.ONE_SERVER if arguments.one_node else runner.THREE_SERVERS
+        known_faults = () if arguments.strict else KNOWN_FAULTS
+        runner.run(steps, log_dir, releases=arguments.releases, known_faults=known_faults, servers=servers)
     except runner.ProductionFailure as failure:
         print(failure)
-        print("To repeat it:", _repeat_command(failure.steps, arguments.releases, is_strict=arguments.strict))
+        options = ["--strict"] * arguments.strict + ["--one-node"] * arguments.one_node
+        print("To repeat it:", _repeat_command(failure.steps, arguments.releases, options))
         return 1
     except ReleaseNotInHistory as error:
         parser.error(f"{error} The releases are: {', '.join([*RELEASE_COMMITS, runner.CHECKOUT])}")

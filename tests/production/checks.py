@@ -2,9 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator
 
-from tests.production.history import APPS, STORES, BrokenPromise, ProductionHistory, Rewind, ShopPage, ShopState, Visit
+from tests.production.history import (
+    APPS,
+    STORES,
+    BrokenPromise,
+    ProductionHistory,
+    RestoredMoment,
+    Rewind,
+    ShopPage,
+    ShopState,
+    Visit,
+)
 
 ANNOUNCED_OUTAGE_MAX_S = 60
 """The commands announce a brief interruption, and the shop has little data to move."""
@@ -18,6 +29,8 @@ TASK_LIFETIME_S = 15
 """How long after its order a task can still be queued or running."""
 REPORT_AGE_MAX_S = 150
 """The schedule is due every minute."""
+PAGE_AGE_MAX_S = 3
+"""During a rollout, two releases answer in turn."""
 BACKUPS_KEPT_MIN = 24
 """Beyond this number, a volume's backups may expire."""
 
@@ -64,6 +77,32 @@ def check_restored_page(history: ProductionHistory, page: ShopPage, rewind: Rewi
     pages += [seen for at, seen in history.pages if rewind.earliest_at < at <= rewind.latest_at]
     if page not in pages:
         yield BrokenPromise("restore", f"the shop shows {page}, but showed {pages[-1]} at the restored time")
+
+
+def check_moment(history: ProductionHistory, moment: RestoredMoment) -> Iterator[BrokenPromise]:
+    """Code, schema and rows are those that the visitor saw around the restored time."""
+    at, label = moment.at, f"the restore to {moment.at:.3f}"
+    pages = [page for seen_at, page in history.pages if seen_at < at - PAGE_AGE_MAX_S][-1:]
+    pages += [page for seen_at, page in history.pages if abs(seen_at - at) <= PAGE_AGE_MAX_S]
+    pages += [page for seen_at, page in history.pages if seen_at > at + PAGE_AGE_MAX_S][:1]
+    if (restored := {**moment.code, "products": moment.products}) not in (
+        {key: page[key] for key in restored} for page in pages
+    ):
+        yield BrokenPromise("restore", f"{label} has {restored}, but the shop showed {pages}")
+    if moment.columns != set(re.findall(r"Edition (\d+)", moment.products)):
+        yield BrokenPromise("restore", f"{label} has the columns {set(moment.columns)} with {moment.products}")
+    index = sum(state.at <= at for state in history.states)
+    since_at = history.states[index - 1].at if index else 0
+    writes = history.writes("orders")
+    uncertain = {
+        w.item for w in writes if since_at < w.ended_at and w.started_at <= at and (w.error or w.ended_at > at)
+    }
+    rewind = history.steps[index].rewinds.get("orders", Rewind(0, 0))
+    candidates = [history.items_at("orders", at)] if at <= rewind.ended_at else []
+    if at >= rewind.started_at:
+        candidates.append(history.states[index].items["orders"] - {w.item for w in writes if w.started_at > at})
+    if difference := min(((moment.orders ^ items) - uncertain for items in candidates), key=len):
+        yield BrokenPromise("restore", f"{label} differs from that time in these orders: {_sample(difference)}")
 
 
 def check_deploys(history: ProductionHistory, page: ShopPage) -> Iterator[BrokenPromise]:

@@ -95,6 +95,20 @@ class Rewind:
 
 
 @dataclass(frozen=True)
+class RestoredMoment:
+    """What a restore to `at` returned. A restore of only the database has no `code`.
+
+    `code` has the page's fields except `products`. `columns` are the numbers of the migrations that the schema has.
+    """
+
+    at: float
+    code: ShopPage
+    products: str
+    columns: frozenset[str]
+    orders: frozenset[str]
+
+
+@dataclass(frozen=True)
 class BrokenPromise:
     check: str
     message: str

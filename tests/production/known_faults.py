@@ -10,7 +10,6 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from tests.production import operations
 from tests.production.history import BrokenPromise, StepRecord
 from tests.production.operator import ClusterOperator
 
@@ -54,23 +53,6 @@ def _restart_hostd(operator: ClusterOperator) -> None:
 
 
 KNOWN_FAULTS = (
-    KnownFault(
-        name="kit-lacks-earlier-state",
-        issue=69,
-        reproduction="set_variable " * 12 + "restore_earlier_cluster:5",
-        during="restore_earlier_cluster",
-        symptom="restore: the shop shows|backups: |command: `hostd restore .*no version that old",
-        consequences="data: .*uploads|inventory",
-        workaround=operations.restore_latest,
-    ),
-    KnownFault(
-        name="data-rollback-cuts-history",
-        issue=69,
-        reproduction="undo_migration restore_database:1",
-        during="restore_database fork_earlier",
-        after="undo_migration",
-        symptom="command: .* --at .*choose a time from",
-    ),
     KnownFault(
         name="saved-firewall-is-not-repaired",
         issue=70,

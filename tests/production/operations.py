@@ -21,7 +21,7 @@ from tests.production.history import STORES, OperatorCommand, Rewind
 from tests.production.infrastructure import OPEN_FIREWALL
 from tests.production.operator import ClusterOperator
 from tests.production.shop_repository import ShopCommit
-from tests.production.visitor import DOMAIN, read_state, write_item
+from tests.production.visitor import DOMAIN, WebClient, read_state, write_item
 from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine, cut_power
 
@@ -58,20 +58,20 @@ def operation(weight: int, overlap: Overlap = "never") -> Callable[[OperationFun
 # Deploys
 
 
-def _push_line(commit: ShopCommit, remote: str = "flynn") -> str:
+def push_line(commit: ShopCommit, remote: str = "flynn") -> str:
     return f"git push {remote} {commit.id[:12]}:refs/heads/main"
 
 
 def _push_mistake(operator: ClusterOperator, file: str, line: str) -> None:
     commit = operator.repository.commit(mistake=(file, line))
-    command = operator.try_deploy(_push_line(commit), commit.page)
+    command = operator.try_deploy(push_line(commit), commit.page)
     operator.require(command.status, "deploy", "the push of broken code succeeded")
 
 
 @operation(3, "any")
 def push(operator: ClusterOperator, _: int) -> None:
     commit = operator.repository.commit()
-    operator.deploy(_push_line(commit), commit.page)
+    operator.deploy(push_line(commit), commit.page)
 
 
 @operation(4, "any")
@@ -83,13 +83,13 @@ def deploy_archive(operator: ClusterOperator, _: int) -> None:
 @operation(2, "any")
 def migrate(operator: ClusterOperator, _: int) -> None:
     commit = operator.repository.commit(has_migration=True)
-    operator.deploy(_push_line(commit), commit.page)
+    operator.deploy(push_line(commit), commit.page)
 
 
 @operation(3, "any")
 def promote(operator: ClusterOperator, _: int) -> None:
     commit = operator.repository.commit(has_migration=True)
-    operator.run(_push_line(commit, "staging"))
+    operator.run(push_line(commit, "staging"))
     operator.deploy("flynn promote staging shop -y", commit.page)
 
 
@@ -151,25 +151,29 @@ def _earlier_time(operator: ClusterOperator, steps_back: int, *, after_at: float
     return at, datetime.fromtimestamp(at, UTC).isoformat()
 
 
-def _from_backups(operator: ClusterOperator, at: float, postgres_loss_s: float = 0) -> dict[str, Rewind]:
+def from_backups(operator: ClusterOperator, at: float, postgres_loss_s: float = 0) -> dict[str, Rewind]:
     snapshot, archive = Rewind(operator.history.last_backup_before(at), at), Rewind(at - postgres_loss_s, at)
     return {"drafts": snapshot, "uploads": snapshot, "orders": archive, "page": archive}
 
 
-def _expect_rewind(operator: ClusterOperator, store: str, rewind: Rewind, started_at: float) -> None:
+def expect_rewind(operator: ClusterOperator, store: str, rewind: Rewind, started_at: float) -> None:
     operator.step.rewinds[store] = replace(rewind, started_at=started_at, ended_at=clock.now_s())
 
 
-def _fork(operator: ClusterOperator, options: str = "") -> OperatorCommand:
+def create_fork(operator: ClusterOperator, options: str = "") -> OperatorCommand:
     keep = "--keep BANNER" if installation.has_grants(operator) else ""  # It has a shared value.
     return operator.run(f"flynn fork copy-{len(operator.history.steps)} {keep} {options}")
 
 
-def _visit_fork(operator: ClusterOperator, created: OperatorCommand, rewinds: dict[str, Rewind]) -> None:
+def fork_client(operator: ClusterOperator, created: OperatorCommand) -> WebClient:
     login = ":".join(re.findall(r"^(?:User|Password): +(\S+)", created.output, re.MULTILINE))
     shop, history = operator.visitor.shop, operator.history
     client = replace(shop, host=f"copy-{len(history.steps)}.{DOMAIN}", cookies=dict(shop.cookies))
-    client = replace(client, headers={"Authorization": f"Basic {base64.b64encode(login.encode()).decode()}"})
+    return replace(client, headers={"Authorization": f"Basic {base64.b64encode(login.encode()).decode()}"})
+
+
+def _visit_fork(operator: ClusterOperator, created: OperatorCommand, rewinds: dict[str, Rewind]) -> None:
+    client, history = fork_client(operator, created), operator.history
     state = wait_until("the fork serves", lambda: read_state(client))
     operator.step.violations += checks.check_restored_page(history, state.page, rewinds["page"])
     for store in STORES:
@@ -186,22 +190,22 @@ def back_up(operator: ClusterOperator, _: int) -> None:
 
 @operation(2)
 def fork(operator: ClusterOperator, _: int) -> None:
-    command = _fork(operator)
+    command = create_fork(operator)
     _visit_fork(operator, command, dict.fromkeys((*STORES, "page"), Rewind(command.started_at, command.ended_at)))
 
 
 @operation(1)
 def fork_masked(operator: ClusterOperator, _: int) -> None:
     """The mask changes nothing, so the fork that is built from its result must have all data."""
-    command = _fork(operator, "--mask true --keep '*'" if installation.has_grants(operator) else "--mask true")
+    command = create_fork(operator, "--mask true --keep '*'" if installation.has_grants(operator) else "--mask true")
     _visit_fork(operator, command, dict.fromkeys((*STORES, "page"), Rewind(command.started_at, command.ended_at)))
 
 
 @operation(2)
 def fork_earlier(operator: ClusterOperator, choice: int) -> None:
     at, argument = _earlier_time(operator, choice)
-    command = _fork(operator, f"--at {argument}")
-    _visit_fork(operator, command, _from_backups(operator, at))
+    command = create_fork(operator, f"--at {argument}")
+    _visit_fork(operator, command, from_backups(operator, at))
 
 
 @operation(3)
@@ -226,19 +230,39 @@ def restore_volume(operator: ClusterOperator, choice: int) -> None:
     ]
     backup_id, rewind = backups[-1 - choice :][0]
     command = operator.run(f"flynn volume restore uploads --backup {backup_id} -y")
-    _expect_rewind(operator, "uploads", rewind, command.started_at)
+    expect_rewind(operator, "uploads", rewind, command.started_at)
 
 
 @operation(2)
 def undo_migration(operator: ClusterOperator, choice: int) -> None:
     """Migrate, sometimes do something else, and return to the code, the variables and the orders from before."""
     commit = operator.repository.commit(has_migration=True)
-    pushed = operator.deploy(_push_line(commit), commit.page)
+    pushed = operator.deploy(push_line(commit), commit.page)
     if meanwhile := (None, set_variable, set_shared_variable, rotate_password, scale, None)[choice]:
         meanwhile(operator, 0)
     page = {name: value for name, value in operator.history.states[-1].page.items() if name != "season"}
     undone = operator.deploy("flynn release rollback --with-data -y", page)
-    _expect_rewind(operator, "orders", Rewind(pushed.started_at, pushed.ended_at), undone.started_at)
+    expect_rewind(operator, "orders", Rewind(pushed.started_at, pushed.ended_at), undone.started_at)
+
+
+@operation(0)
+def undo_rollback(operator: ClusterOperator, _: int) -> None:
+    """Follows `undo_migration`. Return to the code and the orders from before its rollback."""
+    rolled_back = operator.history.steps[-2].deploys[-1][0]
+    page = next(page for at, page in reversed(operator.history.pages) if at < rolled_back.started_at)
+    undone = operator.deploy("flynn release rollback --undo -y", page)
+    expect_rewind(operator, "orders", Rewind(rolled_back.started_at, rolled_back.ended_at), undone.started_at)
+
+
+@operation(1)
+def switch_database(operator: ClusterOperator, _: int) -> None:
+    """Restore the newest orders into a copy, and switch to it with the command that is printed."""
+    restored = operator.run("flynn pg restore --at latest")
+    (line,) = re.findall(r"^To switch to it: +(.*)", restored.output, re.MULTILINE)
+    replaced = next(item for item in operator.query("flynn resource") if "DATABASE_URL" in item["attachments"].values())
+    switched = operator.run(line)
+    expect_rewind(operator, "orders", Rewind(restored.started_at, restored.ended_at), switched.started_at)
+    operator.run(f"flynn resource remove {replaced['name']} -y")
 
 
 # Administration
@@ -414,40 +438,38 @@ def lose_node(operator: ClusterOperator, choice: int) -> None:
     installation.join_node(operator)
     operator.follow_remedies(operator.read_status(), "recover|volume restore", "-y")
     for store in (store for store, store_node in store_nodes.items() if store_node == node):
-        _expect_rewind(operator, store, _from_backups(operator, lost_at)[store], lost_at)
+        expect_rewind(operator, store, from_backups(operator, lost_at)[store], lost_at)
 
 
-def _replace_all_nodes(operator: ClusterOperator) -> None:
-    operator.begin_fault(DISASTER)
+def replace_all_nodes(operator: ClusterOperator) -> float:
+    """Destroy all disks, install new nodes, and return the time of the disaster."""
+    lost_at = operator.begin_fault(DISASTER)
     operator.lab.remove(*operator.lab.machines())
     installation.install_nodes(operator)
+    return lost_at
 
 
-def restore_cluster(operator: ClusterOperator, options: str, rewinds: dict[str, Rewind]) -> None:
+def restore_cluster(operator: ClusterOperator, options: str, rewinds: dict[str, Rewind]) -> OperatorCommand:
     line = f"hostd restore --from {operator.site.s3.access().url} --ca s3-ca.pem {options}"
     command = operator.run(line, operator.node, **operator.secrets)
     operator.history.restored_at = command.ended_at
     for store, rewind in rewinds.items():
-        _expect_rewind(operator, store, rewind, command.started_at)
+        expect_rewind(operator, store, rewind, command.started_at)
     for node in operator.lab.machines():
         operator.run("hostd bootstrap --no-steps --configure-cli", node)
     installation.connect_teams(operator, command.output)
-
-
-def restore_latest(operator: ClusterOperator) -> None:
-    lost_at = max(item.started_at for item in operator.history.interruptions if item.cause == DISASTER)
-    restore_cluster(operator, "", _from_backups(operator, lost_at + 1, WAL_LOSS_MAX_S))
+    return command
 
 
 @operation(1)
 def lose_cluster(operator: ClusterOperator, _: int) -> None:
-    _replace_all_nodes(operator)
-    restore_latest(operator)
+    lost_at = replace_all_nodes(operator)
+    restore_cluster(operator, "", from_backups(operator, lost_at + 1, WAL_LOSS_MAX_S))
 
 
 @operation(1)
 def restore_earlier_cluster(operator: ClusterOperator, choice: int) -> None:
     at, argument = _earlier_time(operator, 2 * choice, after_at=operator.history.restored_at)
     time.sleep(max(0, at + WAL_LOSS_MAX_S - clock.now_s()))
-    _replace_all_nodes(operator)
-    restore_cluster(operator, f"--at {argument}", _from_backups(operator, at))
+    replace_all_nodes(operator)
+    restore_cluster(operator, f"--at {argument}", from_backups(operator, at))

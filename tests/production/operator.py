@@ -175,7 +175,9 @@ class ClusterOperator:
         inventory += [
             f"{name}: {json.dumps(value, sort_keys=True)}" for name, value in settings.items() if name != "env"
         ]
-        inventory += [f"database {resource['name']}" for resource in self.query("flynn resource list --all")]
+        # An undo exchanges a database with the one that it had replaced, and gives that another suffix.
+        names = [re.sub(r"(?<=-replaced)-\w+$", "", item["name"]) for item in self.query("flynn resource list --all")]
+        inventory += [f"database {name} ({names[:index].count(name) + 1})" for index, name in enumerate(names)]
         backup_ids = frozenset(item["id"] for item in self.query("flynn volume backups list uploads")[0]["backups"])
         return replace(self.read_shop(), inventory=frozenset(inventory), backup_ids=backup_ids)
 

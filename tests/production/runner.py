@@ -24,6 +24,7 @@ from tests.production.infrastructure import RentedServers, open_infrastructure
 from tests.production.known_faults import KNOWN_FAULTS, KnownFault
 from tests.production.operations import CHOICE_COUNT, OPERATIONS, back_up, update
 from tests.production.operator import ClusterOperator, StepAborted
+from tests.production.restores import HISTORY_OPERATIONS
 from tests.support.checkout import PACKAGES
 from tests.support.waiting import wait_until
 from vagrant.lab.releases import export_release
@@ -33,7 +34,7 @@ CHECKOUT = "checkout"
 SOURCE_PATHS = (*PACKAGES, "vagrant", "Makefile", "README.md", "pyproject.toml", "requirements.lock")
 OVERLAP_PROBABILITY = 0.5
 OVERLAP_DELAY_S = 3
-THREE_SERVERS = RentedServers()
+THREE_SERVERS, ONE_SERVER = RentedServers(), RentedServers(count=1, memory_bytes=4 * 2**30)
 
 
 class ProductionFailure(AssertionError):
@@ -55,6 +56,17 @@ def random_steps(seed: int, count: int) -> list[str]:
                 names.append(rng.choice([other for other in deck if OPERATIONS[other].overlap != "never"]))
             steps.append("+".join(f"{name}:{rng.randrange(CHOICE_COUNT)}" for name in names))
     return steps[:count]
+
+
+def history_steps(seed: int, count: int) -> list[str]:
+    """Draw operations that change the shop's history, and then restore it to many times."""
+    rng, steps = random.Random(seed), list[str]()
+    deck = [name for name, weight in HISTORY_OPERATIONS.items() for _ in range(weight)]
+    while len(steps) < count:
+        for name in rng.sample(deck, len(deck)):
+            steps.append(f"{name}:{rng.randrange(CHOICE_COUNT)}")
+            steps += ["undo_rollback"] if name == "undo_migration" and rng.random() < 0.5 else []
+    return [*steps[:count], "restore_times"]
 
 
 def parse_step(text: str) -> list[tuple[str, int]]:
@@ -202,14 +214,15 @@ def run(
     *,
     releases: Sequence[str] = (CHECKOUT,),
     known_faults: Sequence[KnownFault] = KNOWN_FAULTS,
+    servers: RentedServers = THREE_SERVERS,
 ) -> None:
     """Install the first release, and run the steps. Each `update` installs the next release.
 
     Raises:
         ProductionFailure: A promise was broken, or the steps contain a reproduction that no longer shows its fault.
     """
-    print("Setting up three nodes and the apps", flush=True)
-    with production_cluster(releases, log_dir) as operator:
+    print("Setting up the nodes and the apps", flush=True)
+    with production_cluster(releases, log_dir, servers) as operator:
         print(timeline.describe_step(operator.history, ()), flush=True)
         for number, text in enumerate(steps, 1):
             faults = run_step(operator, text, known_faults)

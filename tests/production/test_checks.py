@@ -175,7 +175,9 @@ def test_known_faults_name_existing_operations() -> None:
 def test_seed_determines_the_steps() -> None:
     steps = random_steps(1, 200)
     assert random_steps(1, 30) == steps[:30] != random_steps(2, 30)
-    assert {name for step in steps for name, _ in parse_step(step)} == OPERATIONS.keys()
+    assert {name for step in steps for name, _ in parse_step(step)} == {
+        name for name, operation in OPERATIONS.items() if operation.weight
+    }
 
 
 @pytest.mark.parametrize(

@@ -15,12 +15,33 @@ REGRESSIONS = {
     "broken-views-and-hung-jobs": "push_broken_views hang_process",
     "interruptions-are-announced": "restore_volume drain_node:1 drain_node:2 rotate_keys update",
     "nodes-fail": "migrate+cut_all_power isolate_node:2 fill_disk:2 lose_node:1 lose_node:0 lose_cluster",
+    "kit-has-the-state-after-each-deploy": "set_variable " * 12 + "restore_earlier_cluster:5",
+    "history-continues-across-a-rollback": "undo_migration restore_database:1 fork_earlier:2",
+}
+DISASTERS = {
+    "deploy": [f"lose_cluster_in_deploy:{choice}" for choice in range(6)],
+    "rollback": [f"lose_cluster_in_rollback:{choice}" for choice in range(5)],
+    "rotation": [f"lose_cluster_in_rotation:{choice}" for choice in range(6)],
+    "others": [
+        "lose_cluster_in_password_rotation:0",
+        "lose_cluster_in_password_rotation:1",
+        "lose_cluster_without_bucket",
+    ],
 }
 
 
 @pytest.mark.parametrize("name", REGRESSIONS)
 def test_steps_break_no_promise(tmp_path: Path, name: str) -> None:
     runner.run(REGRESSIONS[name].split(), tmp_path)
+
+
+@pytest.mark.parametrize("name", DISASTERS)
+def test_disaster_after_any_step_gives_the_old_state_or_the_new_one(tmp_path: Path, name: str) -> None:
+    runner.run(DISASTERS[name], tmp_path, servers=runner.ONE_SERVER)
+
+
+def test_each_restore_returns_its_time_of_a_random_history(tmp_path: Path) -> None:
+    runner.run(runner.history_steps(1, 30), tmp_path, servers=runner.ONE_SERVER)
 
 
 @pytest.mark.parametrize("past", ["1.0.0", "0.3.0 1.0.0"])

@@ -84,9 +84,14 @@ def _artwork(item: str) -> bytes:
 def _parse_page(html: str) -> ShopPage:
     assert "Export your data" in html, "signed out"
     products = ", ".join(re.findall(r"<option [^>]*>([^<]*)", html))
+    return {**parse_code(html), "products": products}
+
+
+def parse_code(html: str) -> ShopPage:
+    """Return the parts of the home page that come from the release."""
     texts = dict(re.findall(r'id="(version|banner)">([^<]*)', html))
     banner, _, season = texts["banner"].partition("/")
-    return {"version": texts["version"], "banner": banner, "season": season, "products": products}
+    return {"version": texts["version"], "banner": banner, "season": season}
 
 
 def write_item(client: WebClient, store: str, item: str) -> None:

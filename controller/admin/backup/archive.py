@@ -26,6 +26,7 @@ import msgspec
 import zstandard
 
 from controller.admin.backup.encryption import decrypting
+from controller.model.resources import format_time
 from discovery import clock
 from discovery.wire.errors import Invalid
 from discovery.wire.version import VERSION
@@ -68,6 +69,14 @@ class BackupIndex(msgspec.Struct, frozen=True, kw_only=True):
     def entry_names(self) -> set[str]:
         """The names of all complete entries."""
         return {chunk.name.rpartition("/")[0] for chunk in self.chunks}.difference(self.partial_names)
+
+    def plan_lines(self) -> list[str]:
+        """Describe the time of the contents, and what a restore leaves out."""
+        return [
+            f"apps, settings, databases and volumes: the backup of {format_time(self.created_at)}",
+            *(f"missing: {description}" for description in self.missing),
+            "earlier backups, restore points, forks and the trash: LEFT OUT",
+        ]
 
     def __str__(self) -> str:
         names = self.entry_names

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.appliances.providers.registry import find_provider
-from controller.model.resources import BACKUP_PROVIDER, Inventory, Resource, Verification
+from controller.model.resources import BACKUP_PROVIDER, Appliance, Inventory, Resource, Verification
 from controller.state.resources.records import attached_as, own_variable
 from discovery.kit.table import StoredItem, Table
 
@@ -46,25 +46,30 @@ def portable_inventory(inventory: Inventory, app_ids: Collection[str]) -> Invent
         portable.resources[name] = replace(resource, attachments=attachments, last_app_id="")
         if resource.appliance not in inventory.appliances:  # Its record is unreadable.
             continue
-        portable.appliances[resource.appliance] = replace(
-            inventory.appliances[resource.appliance],
-            members={},
-            last_member=0,
-            preferred_host_id="",
-            repository="",
-            former_repository="",
-            former_windows=msgspec.UNSET,
-            backup_request="",
-            verification_request="",
-            restart_request="",
-            waiting_reason="",
-            verification=Verification(),
-            seed=msgspec.UNSET,
-        )
+        portable.appliances[resource.appliance] = portable_appliance(inventory.appliances[resource.appliance])
     for key, policy in inventory.volume_policies.items():
         if policy.app_id in app_ids:
             portable.volume_policies[key] = replace(policy, repository="")
     return portable
+
+
+def portable_appliance(appliance: Appliance) -> Appliance:
+    """Return an appliance without its members, repositories and requests."""
+    return replace(
+        appliance,
+        members={},
+        last_member=0,
+        preferred_host_id="",
+        repository="",
+        former_repository="",
+        former_windows=msgspec.UNSET,
+        backup_request="",
+        verification_request="",
+        restart_request="",
+        waiting_reason="",
+        verification=Verification(),
+        seed=msgspec.UNSET,
+    )
 
 
 def readable_inventory(items: Sequence[StoredItem]) -> Inventory:

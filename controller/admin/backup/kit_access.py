@@ -2,26 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 import getpass
 import os
 import sys
 from contextlib import suppress
 from pathlib import Path
 
-from controller import tables
 from controller.model.cluster import BucketAccess
 from controller.model.errors import WrongRecoveryKey
-from controller.model.recovery_kit import KitStatus
 from controller.state.bucket import read_bucket
 from controller.state.recovery_kit.keys import RecoveryKey
 from controller.state.recovery_kit.reader import RecoveryKit, open_kit
-from discovery import clock
+from controller.state.recovery_kit.status import wait_until_written
 from discovery.client import Store
-from discovery.wire.errors import Invalid, Unavailable
+from discovery.wire.errors import Invalid
 
-VERSION_TIMEOUT_S = 120.0
-_VERSION_POLL_S = 0.2
 KEY_VARIABLE = "HOSTD_RECOVERY_KEY"
 _KEY_FILE_BYTES_MAX = 65536
 
@@ -54,15 +49,8 @@ async def require_bucket(store: Store) -> BucketAccess:
 
 async def wait_for_version(store: Store, key: RecoveryKey) -> RecoveryKit:
     """Have the leader write the current state, and read it as a restore would. Raises `Unavailable` on timeout."""
-    revision = await store.put(tables.KIT_REQUEST.key(), b"")
-    deadline_s = clock.monotonic_s() + VERSION_TIMEOUT_S
-    while True:
-        status = await tables.KIT_STATUS.get(store) or KitStatus()
-        if status.revision >= revision:
-            with suppress(WrongRecoveryKey):  # The leader began this version before the key was replaced.
-                return await open_kit(await require_bucket(store), key)
-        if clock.monotonic_s() >= deadline_s:
-            reason = status.error or f"the controller wrote no version for this key within {VERSION_TIMEOUT_S:g} s"
-            hint = "run `hostd doctor`, and then `hostd kit check`"
-            raise Unavailable(f"the recovery kit is not current: {reason}", hint=hint)
-        await asyncio.sleep(_VERSION_POLL_S)
+    await wait_until_written(store)
+    with suppress(WrongRecoveryKey):  # The leader began this version before the key was replaced.
+        return await open_kit(await require_bucket(store), key)
+    await wait_until_written(store)
+    return await open_kit(await require_bucket(store), key)

@@ -2,28 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
-from controller.admin.backup.inventory import portable_inventory, readable_inventory
+from controller.admin.backup.inventory import portable_appliance, portable_inventory, readable_inventory
+from controller.admin.backup.kit_code import CodePlan
+from controller.admin.backup.kit_state import KitState
 from controller.admin.backup.repositories import (
-    has_wal_gap,
     last_archived_at,
     listed_backups,
+    missing_segment,
     newest_data_at,
     split_by_passphrase,
+    wal_windows,
 )
 from controller.admin.backup.selection import portable_records, volumes_by_entry
 from controller.blobstore.types import BucketObject
+from controller.model.history import EntryKind, RestorePart
 from controller.model.resources import (
-    HOURLY_BACKUP_KIND,
     Appliance,
     ApplianceSeed,
     BackupHistory,
+    RecoveryWindow,
     Resource,
     StoredBackup,
     format_time,
@@ -32,18 +37,30 @@ from controller.model.volume_backups import PendingRestore, VolumeBackupState, V
 from controller.state.recovery_kit.coverage import excluded_volumes
 from controller.state.resources import records
 from controller.state.resources.inventory import with_app_logins
+from controller.state.resources.restore_plan import (
+    DatabaseBackups,
+    entries_until,
+    plan_database,
+    plan_volume,
+)
 from controller.state.store import new_id
 from discovery.types import KeyValue
 from hostd.types import VolumeRecord
 
 _NO_BACKUP = "the bucket has no backup of it"
+_SHIPPING_DELAY_MAX_S = 90.0
+"""How much older than an object of a log the commits in it normally are."""
 
 
 @dataclass
 class DataItem:
-    """A database or a volume, and the time of its restored data, or the reason why it is not restored."""
+    """A database or a volume, and the time of its restored data, or the reason why it is not restored.
+
+    `app_ids` are the apps that need it to start.
+    """
 
     label: str
+    app_ids: Sequence[str] = ()
     restored_to_at: float = 0
     error: str = ""
     warning: str = ""
@@ -60,13 +77,17 @@ class KitPlan:
     `objects` has the contents of each repository in the bucket, by name. `target_at` is 0 for the newest data.
 
     Attributes:
+        state: The version, in which each app has the release that belongs to its data.
         records: What a backup file of the same cluster would hold.
         inventory: The databases, the volumes' policies and the repositories that they use.
         histories: By new appliance ID.
         volume_states: By app ID. They request the restores.
         databases, volumes: By resource name and by `APP_ID.NAME`.
+        deploys: By app ID, the release to deploy once the app has started.
         defects: What the kit should hold, and does not.
-        exclusions: A line for each volume that the kit is not meant to hold. These are not in `volumes`.
+        exclusions: A line for each thing that is left out on purpose. These are not in `databases` or `volumes`.
+        notes: A line on each app's code.
+        edges_at: Times at which the backups begin and end.
     """
 
     def __init__(
@@ -77,35 +98,34 @@ class KitPlan:
         target_at: float,
         is_drill: bool,
     ) -> None:
-        self._target_at, self._is_drill = target_at, is_drill
-        self._saved = readable_inventory(items)
-        self._objects: dict[str, list[BucketObject]] = {}
-        self._undecryptable: dict[str, list[BucketObject]] = {}
-        for name, listing in objects.items():
-            self._objects[name], self._undecryptable[name] = split_by_passphrase(self._saved.resources[name], listing)
-        self._listed = {name: listed_backups(listing) for name, listing in self._objects.items()}
+        self.target_at, self._is_drill = target_at, is_drill
+        self.state, self._saved = KitState(items), readable_inventory(items)
+        self._entries = {id: entries_until(item, target_at) for id, item in self.state.histories().items()}
         for name, resource in self._saved.resources.items():
             if resource.withheld_logins and resource.provider != "postgres":  # It was being recovered.
                 self._saved.resources[name] = replace(with_app_logins(resource), source=None, copy_error="")
-        self.records = portable_records(items)
-        self.inventory = portable_inventory(self._saved, tables.APPS.decode_all(self.records).names())
+            elif resource.next_passphrase:  # A rotation may have begun to use it.
+                self._saved.resources[name] = records.with_next_passphrase(resource)
+        self._objects: dict[str, list[BucketObject]] = {}
+        self._undecryptable: dict[str, list[BucketObject]] = {}
+        for name in objects.keys() & self._saved.resources.keys():
+            split = split_by_passphrase(self._saved.resources[name], objects[name])
+            self._objects[name], self._undecryptable[name] = split
+        self._listed = {name: listed_backups(listing) for name, listing in self._objects.items()}
+        self._saved_until_at: dict[str, float] = {}
         self.histories: dict[str, BackupHistory] = {}
         self.volume_states: dict[str, VolumeBackupState] = {}
         self.databases: dict[str, DataItem] = {}
         self.volumes: dict[str, DataItem] = {}
-        self.defects = [error.message for error in map(tables.CATALOG.error_of, self.records) if error]
-        self.app_ids_by_database = {name: [*item.attachments] for name, item in self.inventory.resources.items()}
-        for name, resource in list(self.inventory.resources.items()):
-            self.databases[name] = DataItem(f"database {name}")
-            if resource.appliance not in self.inventory.appliances:
-                self.databases[name].error = "the record of its server is unreadable"
-                del self.inventory.resources[name]
-        histories = tables.BACKUP_HISTORIES.decode_all(items).readable
-        for appliance in list(self.inventory.appliances.values()):
-            self._plan_appliance(appliance, histories.get(f"{appliance.id}/backups", BackupHistory()))
-        states = tables.VOLUME_BACKUPS.decode_all(items).readable
-        self.exclusions: list[str] = []
-        self._exclusion_reasons = excluded_volumes(items)
+        self.defects: list[str] = []
+        self.edges_at: set[float] = set()
+        self.exclusions = list(self._omitted_apps())
+        self._plan_databases(items)
+        code = CodePlan(self.state, self._entries, self._saved_until_at, is_resumed=not (target_at or is_drill))
+        self.deploys, self.notes = code.deploys, code.lines
+        self.records = portable_records(self.state.items)
+        self.defects += [error.message for error in map(tables.CATALOG.error_of, self.records) if error]
+        states, self._exclusion_reasons = self.state.read(tables.VOLUME_BACKUPS), excluded_volumes(items)
         for volume in volumes_by_entry(self.records).values():
             self._plan_volume(volume, states.get(volume.app_id, VolumeBackupState()).status(volume.name))
 
@@ -113,6 +133,13 @@ class KitPlan:
     def repositories(self) -> list[Resource]:
         """The repositories that the restored cluster takes over."""
         return [resource for name, resource in self.inventory.resources.items() if name in self._objects]
+
+    def _omitted_apps(self) -> Iterator[str]:
+        forks = [app.name for app in self.state.read(tables.APPS).values() if app.fork]
+        trashed = [item.app.name for item in self.state.read(tables.TRASH).values()]
+        for kind, names in (("forks and review apps", forks), ("apps in the trash", trashed)):
+            if names:
+                yield f"{kind}: LEFT OUT: {', '.join(sorted(names))}"
 
     def _adopt(self, repository: str) -> str:
         """Add a repository to the inventory and return its name, or return "" if it has no backup in the bucket."""
@@ -122,71 +149,141 @@ class KitPlan:
         return repository
 
     def _usable(self, label: str, repository: str, recorded: Sequence[StoredBackup]) -> list[StoredBackup]:
-        """Return those of the kit's backups that are in the bucket. It is a defect if the newest one is not."""
+        """Return those of the kit's backups that are in the bucket. It is a defect if the needed one is not."""
         listed = self._listed.get(repository, {})
         usable = [backup for backup in recorded if backup.id in listed and not listed[backup.id].missing_path]
-        if recorded and repository in self._listed and recorded[-1] not in usable:
-            newest = recorded[-1]
-            if self._target_at and newest.kind == HOURLY_BACKUP_KIND and newest.id not in listed:
-                return usable  # Hourly backups expire long before the versions that list them.
-            reason = f"lacks {listed[newest.id].missing_path}" if newest.id in listed else "is missing or has expired"
-            self.defects.append(f"{label}: the backup of {format_time(newest.finished_at)} in {repository} {reason}")
+        earlier = [backup for backup in recorded if backup.finished_at <= (self.target_at or math.inf)]
+        if earlier and label and repository in self._listed and (needed := earlier[-1]) not in usable:
+            reason = f"lacks {listed[needed.id].missing_path}" if needed.id in listed else "is missing or has expired"
+            self.defects.append(f"{label}: the backup of {format_time(needed.finished_at)} in {repository} {reason}")
         return usable
+
+    # Databases
+
+    def _plan_databases(self, items: Sequence[KeyValue]) -> None:
+        app_ids = tables.APPS.decode_all(portable_records(items)).names()
+        self.inventory = portable_inventory(self._saved, app_ids)
+        for name, resource in list(self.inventory.resources.items()):
+            users = [
+                id for id in resource.attachments if self._saved.resources[name] in records.used_by(self._saved, id)
+            ]
+            self.databases[name] = DataItem(f"database {name}", users)
+            if resource.appliance not in self.inventory.appliances:
+                self.databases[name].error = "the record of its server is unreadable"
+                del self.inventory.resources[name]
+        for resource in self._saved.resources.values():
+            is_removed = resource.database.state == "disabled" and not (resource.source or resource.attachments)
+            server = self._saved.appliances.get(resource.appliance)
+            if is_removed and resource.last_app_id in app_ids and server and not server.is_disposable:
+                self._keep_removed_server(resource, server)
+        histories, windows = self.state.read(tables.BACKUP_HISTORIES), self.state.read(tables.BACKUP_WINDOWS)
+        for appliance in list(self.inventory.appliances.values()):
+            history = histories.get(f"{appliance.id}/backups", BackupHistory())
+            earlier_windows = tuple(windows.get(f"{appliance.id}/windows", ())) or UNSET
+            self._plan_appliance(appliance, replace(history, earlier_windows=earlier_windows))
+
+    def _keep_removed_server(self, resource: Resource, server: Appliance) -> None:
+        """Keep a removed database, such as one that a rollback has replaced. It is restored if it is attached again."""
+        if server.name in self.inventory.appliances and server.is_shared:
+            return
+        if self._is_drill or not any(map(self._listed.get, server.repositories)):
+            self.exclusions.append(f"removed database {resource.name}: LEFT OUT")
+        else:
+            self.inventory.resources[resource.name] = resource
+            self.inventory.appliances[server.name] = portable_appliance(server)
+
+    def _backups(self, label: str, saved: Appliance, history: BackupHistory) -> DatabaseBackups:
+        """Return what the bucket can restore of a server. Its listing is newer than the kit's records."""
+        windows: list[RecoveryWindow] = []
+        snapshots: list[StoredBackup] = []
+        for name in dict.fromkeys(reversed(saved.repositories)):
+            if name not in self._listed:
+                continue
+            is_reported = name == history.repository
+            usable = self._usable(label, name, history.backups) if is_reported else []
+            unknown = [
+                StoredBackup(id=id, kind="snapshot", finished_at=backup.stored_at + 1)
+                for id, backup in self._listed[name].items()
+                if not backup.missing_path and all(id != known.id for known in usable)
+            ]
+            backups = sorted([*usable, *unknown], key=lambda backup: backup.finished_at)
+            recorded = [item for item in saved.former_windows or () if item.repository == name]
+            if backups and saved.provider == "postgres":
+                first_at = min(backups[0].finished_at, history.oldest_backup_at or math.inf)
+                windows += recorded or wal_windows(name, self._objects[name], first_at)
+            elif usable and history.restorable_until_at:  # MariaDB's batches of logs are among the unknown snapshots.
+                until_at = max(history.restorable_until_at, backups[-1].finished_at)
+                windows += [*(history.earlier_windows or ()), RecoveryWindow(name, usable[0].finished_at, until_at)]
+                snapshots += usable
+            elif backups:
+                windows += recorded or [RecoveryWindow(name, backups[0].finished_at)]
+                snapshots += backups
+        windows.sort(key=lambda window: (window.repository == saved.repository, window.first_at))
+        return DatabaseBackups(name=saved.name, provider=saved.provider, windows=windows, snapshots=snapshots)
 
     def _plan_appliance(self, appliance: Appliance, history: BackupHistory) -> None:
         saved, resources = self._saved.appliances[appliance.name], self.inventory.resources_in(appliance)
-        label = ", ".join(self.databases[resource.name].label for resource in resources)
-        usable = self._usable(label, history.repository, history.backups)
-        current, former = self._adopt(saved.repository), self._adopt(saved.former_repository)
-        source = current or former
-        if source:
-            self._check_is_current(label, source, saved)
-        # The kit lags behind the bucket, which may have a newer backup.
-        newer_times_at = [
-            backup.stored_at
-            for id, backup in self._listed.get(source, {}).items()
-            if not backup.missing_path and all(id != known.id for known in usable)
-            if not self._target_at or backup.stored_at <= self._target_at
-        ]
-        backup_at = max([*newer_times_at, *(backup.finished_at for backup in usable[-1:])], default=0)
+        label = ", ".join(self.databases[item.name].label for item in resources if item.name in self.databases)
+        backups, target_at = self._backups(label, saved, history), self.target_at
+        part = plan_database(backups, target_at)
+        if part.problem and backups.windows and not label:  # A removed server's archive ends when it stopped.
+            part, target_at = plan_database(backups, 0), 0
+        if label:
+            self._check_backups(label, saved, backups, part)
+        if part.problem and backups.windows and 0 < backups.windows[-1].until_at < target_at:
+            part, target_at = plan_database(backups, 0), 0  # An idle MariaDB ships nothing, so that can be complete.
+            self._check_migrations(label, resources, part.at)
         # A server continues a repository only from its end. Later backups would belong to another line of history.
-        can_continue = bool(backup_at) and not (self._is_drill or self._target_at)
-        appliance = replace(appliance, id=new_id())
-        if backup_at and appliance.provider == "postgres":
-            can_continue &= self._check_archive(label, source)
-            seed = ApplianceSeed(repository=source, target_at=self._target_at, is_isolated=self._is_drill)
+        has_gap = bool(missing_segment(self._objects.get(saved.repository, ())))
+        can_continue = part.repository == saved.repository and not (self._is_drill or self.target_at or has_gap)
+        appliance = self._with_repositories(appliance, backups, part.repository, can_continue=can_continue)
+        if can_continue:
+            history = replace(history, earlier_windows=UNSET)
+            self.histories[appliance.id] = replace(history, error="", request="", is_request_failed=False)
+        if not part.problem and appliance.provider == "postgres":
+            seed = ApplianceSeed(repository=part.repository, target_at=target_at, is_isolated=self._is_drill)
             appliance = replace(appliance, seed=seed)
             self._keep_removed_databases(saved)
-        if can_continue:
-            windows = tuple(window for window in saved.former_windows or () if self._adopt(window.repository))
-            appliance = replace(
-                appliance, repository=current, former_repository=former, former_windows=windows or UNSET
-            )
-            self.histories[appliance.id] = replace(history, error="", request="", is_request_failed=False)
-        else:
-            appliance = replace(appliance, former_repository=source)
         self.inventory.appliances[appliance.name] = appliance
+        self._saved_until_at[appliance.name] = max(history.restorable_until_at, part.at - _SHIPPING_DELAY_MAX_S)
         for resource in resources:
-            self._plan_database(resource, backup_at, is_seeded=bool(appliance.seed))
+            self._plan_database(resource, part, target_at, is_seeded=bool(appliance.seed))
 
-    def _check_is_current(self, label: str, source: str, saved: Appliance) -> None:
-        """It is a defect if the server's data went on in a place that cannot be restored."""
-        if source != saved.repository:
+    def _with_repositories(
+        self, appliance: Appliance, backups: DatabaseBackups, source: str, *, can_continue: bool
+    ) -> Appliance:
+        current = self._adopt(source) if can_continue else ""
+        if self._is_drill:
+            return replace(appliance, id=new_id(), former_repository=self._adopt(source))
+        former = tuple(item for item in backups.windows if item.repository != current and self._adopt(item.repository))
+        return replace(
+            appliance,
+            id=new_id(),
+            repository=current,
+            former_repository=former[-1].repository if former else "",
+            former_windows=former or UNSET,
+        )
+
+    def _check_backups(self, label: str, saved: Appliance, backups: DatabaseBackups, part: RestorePart) -> None:
+        """It is a defect if the time is not covered, or if the server's data went on where it cannot be restored."""
+        for window in backups.windows:
+            self.edges_at |= {window.first_at + 1, window.until_at} - {0}
+        source = part.repository or saved.repository
+        objects, end_at = self._objects.get(source, []), last_archived_at(self._objects.get(source, []))
+        if not self.target_at and backups.windows and source != saved.repository:
             self.defects.append(f"{label}: its only backups are those from before its last restore or move")
-        rotated_at = newest_data_at(self._undecryptable[source], self._target_at)
-        if rotated_at and rotated_at >= newest_data_at(self._objects[source], self._target_at):
+        rotated_at = newest_data_at(self._undecryptable.get(source, []), self.target_at)
+        if rotated_at and rotated_at >= newest_data_at(objects, self.target_at):
             self.defects.append(f"{label}: its newest data needs a key from a `hostd rotate` after this version")
-
-    def _check_archive(self, label: str, repository: str) -> bool:
-        """Return whether the WAL archive reaches the target. It is a defect if it does not."""
-        objects = self._objects[repository]
-        if self._target_at > (end_at := last_archived_at(objects)):
+        if (segment := missing_segment(objects)) and (part.problem or not self.target_at):
+            self.defects.append(f"{label}: the WAL archive has a gap, because {source} lacks segment {segment}")
+        elif part.problem and 0 < end_at < self.target_at:
             self.defects.append(f"{label}: the WAL archive ends at {format_time(end_at)}, before the requested time")
-        elif not self._target_at and has_wal_gap(objects):
-            self.defects.append(f"{label}: the WAL archive has a gap, so the commits after it are lost")
-        else:
-            return True
-        return False
+
+    def _check_migrations(self, label: str, resources: Sequence[Resource], end_at: float) -> None:
+        entries = (item for resource in resources for id in resource.attachments for item in self._entries.get(id, ()))
+        if any(item.kind == EntryKind.MIGRATION_START and item.at > end_at for item in entries):
+            self.defects.append(f"{label}: its backups end at {format_time(end_at)}, before the last release command")
 
     def _keep_removed_databases(self, appliance: Appliance) -> None:
         """Keep the records of a server's other databases. They are restored with it, and would never be deleted."""
@@ -196,40 +293,58 @@ class KitPlan:
                 removed = records.disabled(resource) if is_recoverable else records.deleted(resource)
                 self.inventory.resources[resource.name] = replace(removed, attachments={})
 
-    def _plan_database(self, resource: Resource, backup_at: float, *, is_seeded: bool) -> None:
-        item = self.databases[resource.name]
-        item.restored_to_at = backup_at
-        if resource.source or not backup_at:
-            item.error = "it was an unfinished copy" if resource.source else _NO_BACKUP
+    def _plan_database(self, resource: Resource, part: RestorePart, target_at: float, *, is_seeded: bool) -> None:
+        item = self.databases.get(resource.name) or DataItem(resource.name)
+        item.restored_to_at, filled_at = part.at, self._filled_at(resource)
+        if resource.source or part.problem:
+            item.error = (
+                "it was an unfinished copy" if resource.source else _NO_BACKUP + " at that time" * bool(target_at)
+            )
+        elif part.at + 1 < filled_at:
+            item.error = f"it was filled at {format_time(filled_at)}, after the end of its backups"
+            self.edges_at.add(filled_at - 1)
+        if item.error and item.app_ids:
             self.defects.append(f"{item.label}: {item.error}")
         if item.error or not is_seeded:
-            recovering = records.begin_recovery(resource, backup_at if self._target_at else 0)
+            recovering = records.begin_recovery(resource, part.repository, part.job_target_at(target_at))
             self.inventory.resources[resource.name] = replace(recovering, copy_error=item.error)
+
+    def _filled_at(self, resource: Resource) -> float:
+        """Return when a copy got its data, or 0 for any other database. Release 1.0.0 knows only of rollbacks."""
+        if resource.ready_at is not UNSET:
+            return resource.ready_at if resource.is_copy else 0
+        entries = [item for id in resource.attachments for item in self._entries.get(id, ())]
+        rollback_times_at = {item.at for item in entries if item.kind == EntryKind.ROLLBACK}
+        switches = (item for item in entries if item.value == records.database_id(resource))
+        return min((item.at for item in switches if item.at in rollback_times_at), default=0)
+
+    # Volumes
 
     def _plan_volume(self, volume: VolumeRecord, saved: VolumeBackupStatus) -> None:
         key = f"{volume.app_id}.{volume.name}"
         label, policy = f"volume {volume.name} of app {volume.app_name}", self.inventory.volume_policies.get(key)
+        reset = f"A process that mounts it waits until you run `flynn -a {volume.app_name} volume reset {volume.name}`"
         if key in self._exclusion_reasons and not (policy and saved.backups):
-            self.exclusions.append(
-                f"{label}: EXCLUDED. {self._exclusion_reasons[key]} A process that mounts it waits until you run "
-                f"`flynn -a {volume.app_name} volume reset {volume.name}` for an empty one."
-            )
+            self.exclusions.append(f"{label}: EXCLUDED. {self._exclusion_reasons[key]} {reset} for an empty one.")
             return
-        item = self.volumes[key] = DataItem(label)
-        if policy is None:
-            item.error = "it had no backup policy yet"
+        usable = self._usable(label, saved.repository, saved.backups) if policy else []
+        part = plan_volume(volume.name, usable, self._entries.get(volume.app_id, ()), self.target_at)
+        if policy and not (part.problem or part.source_id):
+            self.exclusions.append(f"{label}: EXCLUDED. It was reset after its last backup. {reset}.")
             return
-        if not (usable := self._usable(item.label, saved.repository, saved.backups)):
-            item.error = _NO_BACKUP
-            self.defects.append(f"{item.label}: {item.error}")
+        item = self.volumes[key] = DataItem(label, [volume.app_id], part.at)
+        self.edges_at.update(backup.finished_at for backup in usable[:1])
+        if policy is None or part.problem:
+            item.error = (part.problem if usable else _NO_BACKUP) if policy else "it had no backup policy yet"
+            self.defects += [f"{item.label}: {item.error}"] if policy else []
             return
-        item.restored_to_at = usable[-1].finished_at
+        planned = next(backup for backup in usable if backup.id == part.source_id)
         status = VolumeBackupStatus(
             repository=self._adopt(saved.repository),
-            backups=tuple(usable),
+            backups=tuple(backup for backup in usable if backup.finished_at <= (self.target_at or math.inf)),
             size_bytes=saved.size_bytes,
             verification_attempted_at=saved.verification_attempted_at,
-            pending_restore=PendingRestore(backup=usable[-1], volume_id=volume.id),
+            pending_restore=PendingRestore(backup=planned, volume_id=volume.id),
         )
         state = self.volume_states.get(volume.app_id, VolumeBackupState())
         self.volume_states[volume.app_id] = replace(state, volumes=state.volumes | {volume.name: status})

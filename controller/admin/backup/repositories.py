@@ -8,6 +8,7 @@ Sources: "Repository Layout" in restic's references; pgBackRest 2.55's `repo-ls`
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -19,9 +20,10 @@ from controller.appliances.providers.postgres.pgbackrest import segment_number
 from controller.blobstore.s3 import Bucket
 from controller.blobstore.types import BucketObject
 from controller.model.cluster import BucketAccess
-from controller.model.resources import BACKUP_PROVIDER, RepositoryAccess, Resource
+from controller.model.resources import BACKUP_PROVIDER, RecoveryWindow, RepositoryAccess, Resource
 from controller.state.recovery_kit.reader import RecoveryKit
 from controller.state.resources.configs import repository_bucket
+from discovery.types import KeyValue
 
 _KEY_DIRECTORY = r"(?P<directory>(?:gen-\w+/)?)"
 _SNAPSHOT = re.compile(_KEY_DIRECTORY + r"snapshots/(?P<id>[0-9a-f]{8})[0-9a-f]+")
@@ -40,13 +42,11 @@ class ListedBackup:
     missing_path: str
 
 
-async def list_repositories(kit: RecoveryKit) -> dict[str, list[BucketObject]]:
-    """Return the objects of each of a kit's repositories in the bucket, by name. Raises `Unavailable`."""
-    return {
-        name: await Bucket(repository_bucket(resource, kit.access)).list_objects()
-        for name, resource in readable_inventory(kit.items).resources.items()
-        if resource.provider == BACKUP_PROVIDER and not resource.appliance
-    }
+async def list_repositories(kit: RecoveryKit, items: Sequence[KeyValue] = ()) -> dict[str, list[BucketObject]]:
+    """Return the objects of each repository of a kit or in `items`, by name. Raises `Unavailable`."""
+    resources = readable_inventory([*kit.items, *items]).resources
+    names = [name for name, item in resources.items() if item.provider == BACKUP_PROVIDER and not item.appliance]
+    return {name: await Bucket(repository_bucket(resources[name], kit.access)).list_objects() for name in names}
 
 
 def split_by_passphrase(
@@ -90,12 +90,33 @@ def listed_backups(objects: Sequence[BucketObject]) -> dict[str, ListedBackup]:
     return backups
 
 
-def has_wal_gap(objects: Sequence[BucketObject]) -> bool:
-    """Return whether a segment is missing between the start of the newest backup and the end of the archive."""
-    numbers = {segment_number(name) for item in objects for name in _SEGMENT.findall(item.path)}
-    starts = [segment_number(name) for item in objects for name in _BACKUP_START.findall(item.path)]
-    first = max(starts or numbers, default=0)
-    return sum(number >= first for number in numbers) != max([first, *numbers]) - first + 1
+def _segment_times_at(objects: Sequence[BucketObject], pattern: re.Pattern[str]) -> dict[int, float]:
+    """Return, by the number of a WAL segment, when its object was stored."""
+    by_age = sorted(objects, key=lambda item: item.stored_at)
+    return {segment_number(name): item.stored_at for item in by_age for name in pattern.findall(item.path)}
+
+
+def missing_segment(objects: Sequence[BucketObject]) -> str:
+    """Return the first segment that is missing between the newest backup and the end of the archive, or "".
+
+    The name lacks the eight digits of the timeline.
+    """
+    numbers = _segment_times_at(objects, _SEGMENT).keys()
+    first = max(_segment_times_at(objects, _BACKUP_START) or [min(numbers, default=0)])
+    number = next(number for number in itertools.count(first) if number not in numbers)
+    return f"{number >> 8:08X}{number & 0xFF:08X}" if numbers and number <= max(first, *numbers) else ""
+
+
+def wal_windows(repository: str, objects: Sequence[BucketObject], first_backup_at: float) -> list[RecoveryWindow]:
+    """Return a window for each unbroken run of segments in which a backup starts."""
+    times_at, windows, last = _segment_times_at(objects, _SEGMENT), list[RecoveryWindow](), -1
+    starts_at = _segment_times_at(objects, _BACKUP_START) or {min(times_at, default=0): first_backup_at}
+    for index, (first, stored_at) in enumerate(sorted(starts_at.items())):
+        if first > last and first in times_at:
+            last = next(number for number in itertools.count(first) if number + 1 not in times_at)
+            until_at = max(times_at[number] for number in range(first, last + 1))
+            windows.append(RecoveryWindow(repository, stored_at if index else first_backup_at, until_at))
+    return windows
 
 
 def last_archived_at(objects: Sequence[BucketObject]) -> float:

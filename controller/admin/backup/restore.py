@@ -7,7 +7,8 @@
 4. Write the formations, deployments and schedules.
 
 Because step 4 comes last, no app starts without its data, and an interrupted restore can be run again. It omits
-the apps whose databases could not be restored. For a kit, `restore_kit` performs steps 1 and 3.
+the apps whose databases could not be restored. For a kit, `kit_source` performs step 1 and `restore_kit` step 3, and
+each app gets step 4 as soon as its own data is there.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ import re
 import sys
 from collections.abc import Awaitable, Collection, Iterator, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
+from itertools import takewhile
 from pathlib import Path
 
 import click
@@ -26,6 +29,9 @@ from controller import tables
 from controller.admin import rootcommand
 from controller.admin.backup import archive, drill
 from controller.admin.backup.kit_access import read_recovery_key, wait_for_version
+from controller.admin.backup.kit_source import KitMoment, KitSource
+from controller.admin.backup.kit_state import secret_keys
+from controller.admin.backup.prefetch import prefetch_images, prefetch_releases
 from controller.admin.backup.records import (
     IMAGE_PREFIX,
     ArchiveEntries,
@@ -39,27 +45,29 @@ from controller.admin.backup.records import (
     without_blocking,
 )
 from controller.admin.backup.restore_app import restore_app
-from controller.admin.backup.restore_kit import KitRestore, KitSource
+from controller.admin.backup.restore_kit import KitRestore, committed_source
 from controller.admin.backup.restore_resources import ClusterResourceRestore, check_no_databases, remove_appliances
-from controller.admin.backup.selection import BackupRecord, portable_records, volumes_by_entry
+from controller.admin.backup.selection import BackupRecord, volumes_by_entry
 from controller.admin.blobstore import read_bucket_access
 from controller.admin.bootstrap.actions import Bootstrapper
 from controller.admin.bootstrap.command import MANIFEST_PATH, StepPrinter, bootstrap, load_manifest
 from controller.admin.bootstrap.dashboard import release_names
-from controller.admin.bootstrap.steps import BootstrapManifest, DeployDashboard, GenRandom, SecretStep
+from controller.admin.bootstrap.steps import BootstrapManifest, CreateArtifact, DeployDashboard, GenRandom
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.admin.rotate import configure_clis
-from controller.cli.options import parse_restore_time
+from controller.cli.options import dry_run_option, parse_restore_time
 from controller.model.apps import App, is_system
+from controller.model.history import DRY_RUN_NOTICE
 from controller.state.dashboard import DASHBOARD
 from controller.state.drill import is_drill as is_cluster_a_drill
 from controller.state.fleet.volumes import new_volume_id
-from controller.state.recovery_kit.reader import RecoveryKit
 from controller.state.store import ControllerStore
 from discovery import clock
+from discovery.client import compare_missing
 from discovery.kit.cli import CliCommand
+from discovery.kit.supervisor import run_all, supervise
 from discovery.kit.table import INCLUDE
-from discovery.types import Delete
+from discovery.types import Delete, Put
 from discovery.wire.errors import Conflict, ServiceError, Unavailable
 from hostd import cluster_version
 from hostd.client import NodeRecords
@@ -71,8 +79,8 @@ from router.routes import Routes
 from router.settings import update_settings
 from router.tables import SETTINGS, SLEEP_STATES
 
-_JOB_TABLES = (tables.FORMATIONS, tables.DEPLOYMENTS, tables.SCHEDULES, tables.WEBHOOK_QUEUES)
-"""These records start jobs, so they are written after the data."""
+_JOB_TABLES = (tables.SCHEDULES, tables.WEBHOOK_QUEUES, tables.DEPLOYMENTS, tables.FORMATIONS)
+"""These records start jobs, so they are written after the data. A formation shows that the others were written."""
 _NODE_STATE_PREFIX = "/discoverd/"
 _POLL_INTERVAL_S = 0.5
 _PROBLEM_SOURCE = "restore"
@@ -91,6 +99,10 @@ def _is_copied_before_data(record: BackupRecord) -> bool:
     if table is VOLUMES:
         return tables.CATALOG.error_of(record) is not None
     return table.backup is INCLUDE and table not in (SETTINGS, tables.BOOTSTRAP_OUTPUTS, *_JOB_TABLES)
+
+
+def _names(record: BackupRecord, app_id: str) -> bool:
+    return app_id in record.key or app_id.encode() in record.value
 
 
 class ClusterRestore:
@@ -151,14 +163,14 @@ class ClusterRestore:
             if current_volume and current_volume.id == saved_volume.id:
                 await self._store.delete(VOLUMES.key(f"{saved_volume.app_id}.{saved_volume.name}"))
 
-    async def restart_platform(self, records: Sequence[BackupRecord], *, with_new_keys: bool = False) -> None:
-        """Restart the platform with the old cluster's domain and, unless `with_new_keys`, its keys and certificate."""
-        steps = load_manifest(MANIFEST_PATH).steps if with_new_keys else ()
-        replaced_keys = {tables.BOOTSTRAP_OUTPUTS.key(step.id) for step in steps if isinstance(step, SecretStep)}
-        replaced_keys |= {tables.CLUSTER_CA.key()} if with_new_keys else set()
+    async def restart_controller(self, records: Sequence[BackupRecord], *, with_new_keys: bool = False) -> None:
+        """Restart the controller with the old cluster's domain and, unless `with_new_keys`, its keys."""
+        replaced_keys = secret_keys() if with_new_keys else set()
         bootstrapper = await Bootstrapper.open(self._clients)
         controller = await bootstrapper.app("controller")
-        await bootstrapper.stop_all(controller.id)  # a controller accepts only the keys it started with
+        # Each accepts only the keys that it started with, so a rolling deploy would only take longer.
+        keyed_apps = [controller, await bootstrapper.app("blobstore"), await bootstrapper.app("gitreceive")]
+        await run_all(*(bootstrapper.stop_all(app.id) for app in keyed_apps))
         await NodeRecords(self._store).new_generation()
         await self._routes.remove_owned(controller.id)  # its route holds the current certificate
         await update_settings(self._store, lambda current: saved_settings(records, current))
@@ -168,17 +180,19 @@ class ClusterRestore:
         # This cluster may have the same keys as the backup. Delete them so that bootstrap generates new ones.
         for key in replaced_keys:
             await self._store.delete(key)
-        await bootstrap(
-            self._clients.run_dir,
-            "",
-            StepPrinter(is_json=False),
-            manifest=load_manifest(MANIFEST_PATH).without_dashboard(),
-            should_configure_cli=True,
-            within="restore",
-        )
+        steps = takewhile(lambda step: not isinstance(step, CreateArtifact), load_manifest(MANIFEST_PATH).steps)
+        printer, manifest = StepPrinter(is_json=False, hides_key=True), BootstrapManifest(steps=tuple(steps))
+        await bootstrap(self._clients.run_dir, "", printer, manifest=manifest, within="restore")
         # A controller must be running first. A repeated restore waits for it to finish this deletion.
         await release_names(self._records)
         await tables.BOOTSTRAP_OUTPUTS.delete(self._store, f"app-{DASHBOARD}")  # a deleted app's ID cannot be reused
+
+    async def restart_platform(self) -> None:
+        """Deploy the other system apps with the keys that the controller has now, except the dashboard."""
+        printer, manifest = StepPrinter(is_json=False), load_manifest(MANIFEST_PATH).without_dashboard()
+        await bootstrap(
+            self._clients.run_dir, "", printer, manifest=manifest, should_configure_cli=True, within="restore"
+        )
 
     async def write_records(self, records: Sequence[BackupRecord]) -> None:
         """Write the apps' records. Artifacts of the old platform's images get the layers of the local images."""
@@ -214,14 +228,27 @@ class ClusterRestore:
             elif kind == "blobs":
                 await blobs.store(f"sha256:{rest}", as_request_body(chunks), timeout_s=BLOB_UPLOAD_TIMEOUT_S)
 
+    async def start_app(self, records: Sequence[BackupRecord], app_id: str) -> None:
+        """Write an app's formations, deployments and schedules, unless it has been started before."""
+        if (await tables.FORMATIONS.list(self._store, f"{app_id}/")).names():
+            return
+        # The suspension comes this late because the controller does not restore the volumes of a suspended app.
+        for record in (item for item in records if item.key == SUSPENSIONS.key(app_id)):
+            await self._store.txn([compare_missing(record.key)], [Put(record.key, record.value)])
+        for table in _JOB_TABLES:
+            for record in records:
+                if record.key.startswith(table.prefix) and _names(record, app_id):
+                    await self._store.put(record.key, record.value)
+
     async def start_apps(self, records: Sequence[BackupRecord], stopped_ids: Collection[str]) -> None:
-        """Write the formations, deployments and schedules of all apps but `stopped_ids`. The controller starts them."""
+        """Start all remaining apps but `stopped_ids`, and end the restore."""
         for app_id in stopped_ids:
             await self._store.delete(tables.DEPLOYMENT_LOCKS.key(app_id))
-        for record in records:
-            if tables.CATALOG.table_of(record.key) in _JOB_TABLES and not any(
-                id in record.key or id.encode() in record.value for id in stopped_ids
-            ):
+        app_ids = tables.APPS.decode_all(records).names().union(stopped_ids)
+        for app_id in sorted(app_ids.difference(stopped_ids)):
+            await self.start_app(records, app_id)
+        for record in records:  # An unreadable record names no app.
+            if tables.CATALOG.table_of(record.key) in _JOB_TABLES and not any(_names(record, id) for id in app_ids):
                 await self._store.put(record.key, record.value)
         await self._store.txn([], [Delete(tables.CLUSTER_RESTORE.key()), Delete(PROBLEMS.key(_PROBLEM_SOURCE))])
 
@@ -261,6 +288,13 @@ def _select(records: Sequence[BackupRecord], *, with_new_keys: bool, is_drill: b
     return drill.drill_records(selected) if is_drill else selected
 
 
+def file_plan(index: archive.BackupIndex, *, with_new_keys: bool) -> list[str]:
+    """Describe what the restore of a file returns. Unlike a kit, a file does not know what was revoked later."""
+    credentials = "tokens, SSH keys and users" if with_new_keys else "platform keys, tokens, SSH keys and users"
+    advice = "" if with_new_keys else " Pass --new-keys if `hostd rotate` has run since."
+    return [*index.plan_lines(), f"Warning: {credentials} that were revoked after that time are valid again.{advice}"]
+
+
 async def restore(
     run_dir: Path,
     path: Path,
@@ -269,6 +303,7 @@ async def restore(
     identity: Path | None = None,
     with_new_keys: bool = False,
     is_drill: bool = False,
+    is_dry_run: bool = False,
 ) -> None:
     """Restore a backup.
 
@@ -276,7 +311,8 @@ async def restore(
     restore if some apps were not started because their databases could not be restored.
     """
     index = await asyncio.to_thread(archive.verify, path, identity)
-    print_line(f"Verified {path}; {index}" + "".join(f"\nmissing: {description}" for description in index.missing))
+    print_line(f"Verified {path}; {index}")
+    print_line("\n  ".join(["Plan:", *file_plan(index, with_new_keys=with_new_keys)]))
     async with rootcommand.connect(run_dir) as clients, clients.cluster_lock("restore"), AsyncExitStack() as stack:
         cluster_restore = ClusterRestore(clients)
         with archive.read_entries(path, identity, index.partial_names) as entries:
@@ -284,10 +320,14 @@ async def restore(
             if is_drill:
                 await drill.check_no_bucket(clients.store)
             await cluster_restore.removable_apps(index.id, may_remove_apps=may_remove_apps)  # A refusal writes nothing.
+            if is_dry_run:
+                print_line(DRY_RUN_NOTICE)
+                return
             await stack.enter_async_context(planned_work(clients.store, "restore"))
             await cluster_restore.remove_apps(index.id, records, may_remove_apps=may_remove_apps)
             await (drill.mark_as_drill(clients.store, index.id) if is_drill else DRILL.delete(clients.store))
-            await cluster_restore.restart_platform(records, with_new_keys=with_new_keys)
+            await cluster_restore.restart_controller(records, with_new_keys=with_new_keys)
+            await cluster_restore.restart_platform()
             await cluster_restore.write_records(records)
             resources = ClusterResourceRestore(clients, records, index.entry_names)
             await resources.create()
@@ -312,8 +352,9 @@ async def restore_from_kit(
     may_remove_apps: bool = False,
     with_new_keys: bool = False,
     is_drill: bool = False,
+    is_dry_run: bool = False,
 ) -> None:
-    """Restore a recovery kit, and print the time to which each part was restored.
+    """Print the plan for a recovery kit, restore it, and print the time to which each part was restored.
 
     Raises `ServiceError` for a kit that cannot be used before changing anything. Raises `Unavailable` after the restore
     if some data was not restored.
@@ -321,37 +362,38 @@ async def restore_from_kit(
     async with rootcommand.connect(run_dir) as clients, clients.cluster_lock("restore"):
         store, cluster = clients.store, ClusterRestore(clients)
         can_resume = not may_remove_apps and is_drill == await is_cluster_a_drill(store)
-        if can_resume and (committed := await source.open_committed(store)):
-            await _finish_interrupted(clients, committed, is_drill=is_drill)
+        committed = await committed_source(store, source) if can_resume else None
+        moment = await (committed or source).plan(is_drill=is_drill)
+        kit, data = moment.kit, KitRestore(clients, moment, is_drill=is_drill)
+        title = f"Plan for version {kit.version.sequence} of the recovery kit {kit.access.url}/{kit.access.prefix}:"
+        print_line("\n  ".join([title, *moment.lines(), *moment.notes]))
+        if not committed:
+            await cluster_version.require(store, kit.cluster_version, "this recovery kit")
+            await cluster.removable_apps(kit.access.prefix, may_remove_apps=may_remove_apps)
+            if is_drill:
+                await drill.check_no_bucket(store)
+            await source.require_complete(moment, is_drill=is_drill)
+        if is_dry_run:
+            print_line(DRY_RUN_NOTICE)
             return
-        kit = await source.open()
-        print_line(f"Checking version {kit.version.sequence} of the recovery kit {kit.access.url}/{kit.access.prefix}")
-        await cluster_version.require(store, kit.cluster_version, "this recovery kit")
-        await cluster.removable_apps(kit.access.prefix, may_remove_apps=may_remove_apps)
-        if is_drill:
-            await drill.check_no_bucket(store)
-        data = KitRestore(clients, kit, is_drill=is_drill)
-        await data.check(source)
-        records = _select(data.plan.records, with_new_keys=with_new_keys, is_drill=is_drill)
-        await data.copy_history()
-        async with planned_work(store, "restore"):
-            await data.leave_current_bucket()
-            await cluster.remove_apps(kit.access.prefix, records, may_remove_apps=may_remove_apps)
-            await (drill.mark_as_drill(store, kit.access.prefix) if is_drill else DRILL.delete(store))
-            await cluster.restart_platform(records, with_new_keys=with_new_keys)
-            # The controller does not restore the volumes of a suspended app.
-            await cluster.write_records([record for record in records if not SUSPENSIONS.name_of(record.key)])
-            await data.restore_blobs()
-            await data.request_data()
-            failures = await _attempt(cluster.install_dashboard(), "the dashboard was not deployed")
-            if with_new_keys:
-                await configure_clis(clients)
-            await data.wait_for_data()
-            await cluster.write_records([record for record in records if SUSPENSIONS.name_of(record.key)])
-            failures += await data.finish_data()
-            print_line(data.report())
-            await data.commit()
-            await cluster.start_apps(records, ())
+        records = _select(moment.plan.records, with_new_keys=with_new_keys, is_drill=is_drill)
+        if not committed:
+            await data.claim_prefix()
+        async with planned_work(store, "restore"), supervise() as supervisor:
+            supervisor.once("prefetch-images", partial(prefetch_images, clients, moment.plan.inventory))
+            if committed:
+                print_line("Continuing the interrupted restore. Apps that have started keep their data.")
+                await data.retry_failed_data()
+            else:
+                options = {"may_remove_apps": may_remove_apps, "with_new_keys": with_new_keys, "is_drill": is_drill}
+                await _replace_state(clients, data, moment, records, **options)
+            app_ids = sorted(tables.APPS.decode_all(records).names())
+            supervisor.once("prefetch-releases", partial(prefetch_releases, clients, app_ids))
+            failures = await _start_restored_apps(cluster, data, records)
+            print_line(
+                "\n  ".join(["Restored to these times. All later changes are lost:", *moment.lines(), *moment.notes])
+            )
+            failures += await _attempt(cluster.install_dashboard(), "the dashboard was not deployed")
             if not is_drill:
                 failures += await _attempt(wait_for_version(store, source.key), "the new recovery kit was not written")
     if is_drill:
@@ -361,17 +403,50 @@ async def restore_from_kit(
             "\n  ".join(["the cluster was restored and its other apps are starting, but:", *failures]),
             hint='see "If a part is not restored" in docs/recovery-kit.md',
         )
-    print_line(
-        f"Restored {len(tables.APPS.decode_all(records).names())} apps. They are starting; check with `flynn apps`."
-    )
+    print_line(f"Restored {len(app_ids)} apps. They are starting; check with `flynn apps`.")
     if not is_drill:
         print_line("This cluster now writes its own recovery kit, which the same recovery key opens.")
 
 
-async def _finish_interrupted(clients: RootClients, kit: RecoveryKit, *, is_drill: bool) -> None:
-    records = _select(portable_records(kit.items), with_new_keys=False, is_drill=is_drill)
-    await ClusterRestore(clients).start_apps(records, ())
-    print_line("The interrupted run had finished restoring data. The apps are starting; check with `hostd doctor`.")
+async def _replace_state(
+    clients: RootClients,
+    data: KitRestore,
+    moment: KitMoment,
+    records: Sequence[BackupRecord],
+    *,
+    may_remove_apps: bool,
+    with_new_keys: bool,
+    is_drill: bool,
+) -> None:
+    """Write a kit's records and request its data, which the controller restores while the platform restarts."""
+    store, cluster, prefix = clients.store, ClusterRestore(clients), moment.kit.access.prefix
+    await data.copy_history()
+    await data.leave_current_bucket()
+    await cluster.remove_apps(prefix, records, may_remove_apps=may_remove_apps)
+    await (drill.mark_as_drill(store, prefix) if is_drill else DRILL.delete(store))
+    await cluster.restart_controller(records, with_new_keys=with_new_keys)
+    await cluster.write_records([record for record in records if not SUSPENSIONS.name_of(record.key)])
+    await data.request_data()
+    await cluster.restart_platform()
+    await data.restore_blobs()
+    if with_new_keys:
+        await configure_clis(clients)
+    await data.commit()
+
+
+async def _start_restored_apps(cluster: ClusterRestore, data: KitRestore, records: Sequence[BackupRecord]) -> list[str]:
+    """Start each app once its own data is there, finish the interrupted deploys, and return all failures."""
+    suspensions = []
+    async for app_id in data.apps_with_data():
+        await data.record_outage(app_id)
+        suspensions += await data.suspend_without_data(app_id)
+        await cluster.start_app(records, app_id)
+    failures = await data.finish_data() + suspensions
+    for app_id in data.plan.deploys:
+        name = data.plan.state.apps()[app_id].name
+        failures += await _attempt(data.finish_deploy(app_id), f"the deploy of {name} was not finished")
+    await cluster.start_apps(records, ())
+    return failures
 
 
 async def _attempt(step: Awaitable[object], failure: str) -> list[str]:
@@ -411,7 +486,9 @@ async def _attempt(step: Awaitable[object], failure: str) -> list[str]:
     metavar="N",
     help="With --from: use this version of the state.",
 )
-@click.option("--allow-partial", is_flag=True, help="With --from: restore an incomplete kit as far as possible.")
+@click.option(
+    "--allow-partial", is_flag=True, help="With --from: accept missing parts, and parts from different times."
+)
 @click.option("--app", metavar="NAME", help="Restore only this app.")
 @click.option("--overwrite", is_flag=True, help="With --app: replace the app and its data if it exists.")
 @click.option("--remove-apps", is_flag=True, help="First delete the existing apps, databases and their data.")
@@ -423,6 +500,7 @@ async def _attempt(step: Awaitable[object], failure: str) -> list[str]:
 )
 @click.option("--new-keys", is_flag=True, help="Generate new platform keys instead of using the backup's.")
 @click.option("--drill", "is_drill", is_flag=True, help="Restore a copy without workers, schedules or alerts.")
+@dry_run_option
 def restore_command(
     run_dir: Path,
     file: Path | None,
@@ -440,6 +518,7 @@ def restore_command(
     identity: Path | None,
     new_keys: bool,
     is_drill: bool,
+    is_dry_run: bool,
 ) -> None:
     """Restore a cluster, or one app, from a backup.
 
@@ -449,6 +528,12 @@ def restore_command(
     With --from, the bucket's keys are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and the recovery key from
     HOSTD_RECOVERY_KEY, or else from prompts.
     """
+    options = {
+        "may_remove_apps": remove_apps,
+        "with_new_keys": new_keys,
+        "is_drill": is_drill,
+        "is_dry_run": is_dry_run,
+    }
     if url is not None:
         if file or app or overwrite or identity:
             raise click.UsageError("--from cannot be combined with FILE, --app, --overwrite or --identity")
@@ -466,9 +551,7 @@ def restore_command(
             target_at=target_at,
             allows_partial=allow_partial,
         )
-        asyncio.run(
-            restore_from_kit(run_dir, source, may_remove_apps=remove_apps, with_new_keys=new_keys, is_drill=is_drill)
-        )
+        asyncio.run(restore_from_kit(run_dir, source, **options))
     elif file is None:
         raise click.UsageError("pass FILE or --from URL")
     elif any((key_file, region, ca_file, prefix, time_text, version, allow_partial)):
@@ -478,15 +561,11 @@ def restore_command(
     elif app is None:
         if overwrite:
             raise click.UsageError("--overwrite needs --app")
-        asyncio.run(
-            restore(
-                run_dir, file, may_remove_apps=remove_apps, identity=identity, with_new_keys=new_keys, is_drill=is_drill
-            )
-        )
+        asyncio.run(restore(run_dir, file, identity=identity, **options))
     elif remove_apps or new_keys or is_drill:
         raise click.UsageError("--app cannot be combined with --remove-apps, --new-keys or --drill")
     else:
-        asyncio.run(restore_app(run_dir, file, app, may_overwrite=overwrite, identity=identity))
+        asyncio.run(restore_app(run_dir, file, app, may_overwrite=overwrite, identity=identity, is_dry_run=is_dry_run))
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -46,7 +46,8 @@ from controller.blobstore.client import BlobClient
 from controller.model.apps import RestoreJournal
 from controller.model.changes import AppHold
 from controller.model.formations import Formation
-from controller.state import ownership
+from controller.model.history import DRY_RUN_NOTICE, EntryKind
+from controller.state import history_records, ownership
 from controller.state.admission.usage import mount_sizes
 from controller.state.app_lock import hold_app_lock
 from controller.state.drill import refuse_in_drill
@@ -514,6 +515,9 @@ class AppRestore:
             )
             app = replace(app, grants=tuple(sorted(await held_grants(self._records, current))))
         journal = RestoreJournal(backup_id=saved_app.backup_id, is_committed=True)
+        if current:
+            entries = history_records.app_entries(current, app)
+            await history_records.record(transaction, app.id, history_records.entry(EntryKind.RESTORE), *entries)
         transaction.add(
             saved_app.put(tables.APPS, app.id, replace(app, updated_at=clock.now_s())),
             saved_app.put(tables.APP_NAMES, app.name, app.id),
@@ -668,7 +672,13 @@ class AppRestore:
 
 
 async def restore_app(
-    run_dir: Path, path: Path, name: str, *, may_overwrite: bool = False, identity: Path | None = None
+    run_dir: Path,
+    path: Path,
+    name: str,
+    *,
+    may_overwrite: bool = False,
+    identity: Path | None = None,
+    is_dry_run: bool = False,
 ) -> None:
     """Restore the app `name` from the backup at `path`.
 
@@ -681,6 +691,10 @@ async def restore_app(
         edge = await current_settings(clients.store)
         with archive.read_entries(path, identity, index.partial_names) as entries:
             saved_app = SavedApp(name, read_records(entries), index)
+            print_line("\n  ".join([f"Plan for {name}:", *index.plan_lines()]))
+            if is_dry_run:
+                print_line(DRY_RUN_NOTICE)
+                return
             app_restore = AppRestore(clients, saved_app, edge, may_overwrite=may_overwrite)
             try:
                 missing_data = await app_restore.run(

@@ -111,7 +111,7 @@ class ClusterResourceRestore:
     """Restore all resources under their old names and URLs. `entry_names` lists the entries of the archive."""
 
     def __init__(self, clients: RootClients, records: Sequence[BackupRecord], entry_names: Collection[str]) -> None:
-        self._inventory = InventoryStore(clients.store)
+        self._inventory = InventoryStore(clients.store, records_history=False)
         self._client = RootControllerClient(clients)
         self._saved = saved_inventory(records)
         self._names = [name for name in self._saved.resources if completion_entry(name) in entry_names]

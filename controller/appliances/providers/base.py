@@ -93,6 +93,8 @@ class LocalMember:
     """For an engine whose administrator needs one. Only the agent uses it, so it is never stored."""
     resumed_server: IdleServer | None = None
     """The server that `serve` must take over, if the agent has been idle."""
+    wake_backups: Callable[[], None] = lambda: None
+    """Makes the primary check at once whether a backup is due."""
 
     def loop(
         self,
@@ -192,6 +194,10 @@ class Provider(ServerProvider):
 
     async def mark_position(self, member: LocalMember, database: str) -> tuple[WalPosition, int]:
         """Return a place that the backups can restore, after all commits so far, and a database's size in bytes."""
+        raise Invalid(f"provider {self.name} has no restore points")
+
+    async def confirm_archive(self, member: LocalMember) -> None:
+        """Return once the backups can restore all commits so far, if the provider `has_wal_positions`."""
         raise Invalid(f"provider {self.name} has no restore points")
 
     # In a one-off job, with a writable /tmp as large as the volume

@@ -569,8 +569,8 @@ async def _apply_logs(replay: LogReplay, dump: Path) -> None:
     async with _scratch_server(database) as (url, admin):
         await MariadbCli.for_url(url).run_file(dump)
         dump.unlink()
-        definers = [Login(name, secrets.token_hex(16)) for name in await asyncio.to_thread(replay.definers)]
-        await admin.query(_PROBE_TABLE_SQL + _grant_sql(database, definers))
+        logins = [Login(name, secrets.token_hex(16)) for name in await asyncio.to_thread(replay.logins)]
+        await admin.query(_PROBE_TABLE_SQL + _grant_sql(database, logins))
         await replay.run(admin.run_stream)
         replay.check_marker(await admin.query(READ_MARKER_SQL))
         shutil.rmtree(replay.directory)

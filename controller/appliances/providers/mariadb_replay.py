@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import mmap
 import re
-import struct
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,6 +14,7 @@ from pathlib import Path
 from controller.appliances.providers.base import pipe_between
 from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, run_program
 from controller.appliances.providers.mariadb_chain import LogBatch, LogName, LogSpan, batches_in, dumps_in, spans_in
+from controller.appliances.providers.mariadb_events import find_all, opened_at, position_at
 from controller.appliances.providers.mariadb_shipper import LOG_STATUS_SQL
 from controller.appliances.providers.restic import ResticRepository, ResticSnapshot
 from controller.appliances.providers.snapshots import newest_dump
@@ -30,8 +29,6 @@ _POLL_INTERVAL_S = 3.0
 _NO_CONNECTION_ERROR = re.compile(r"ERROR 20\d\d ")
 """The client's own errors. A server that refuses a login replies with another number."""
 _BINLOG_ARGS = ("mariadb-binlog", "--no-defaults", "--verify-binlog-checksum")
-_MAGIC_BYTES, _HEADER_BYTES = 4, 19
-_QUERY_EVENT, _XID_EVENT, _GTID_EVENT = 2, 16, 162
 
 
 async def wait_for_shipment(
@@ -96,22 +93,22 @@ class LogReplay:
         """Select the logs from the dump's position to the target, and check that none is missing. Blocks."""
         last = self.batches[-1].last
         pattern = rf"\n-- CHANGE MASTER TO MASTER_LOG_FILE='{last.chain}\.(\d+)', MASTER_LOG_POS=(\d+);"
-        if not (positions := _find_all(pattern.encode(), dump)):
+        if not (positions := find_all(pattern.encode(), dump)):
             raise EngineFailed(f"backup {self.snapshot.backup.id} lacks its position in the binary log")
         first_number, self._position = map(int, positions[0])
         for number in range(first_number, last.number + 1):
             path = self.directory / str(LogName(last.chain, number))
             if not path.exists():
-                works_at = _opened_at(self._logs[-1]) if self._logs else 0
+                works_at = opened_at(self._logs[-1]) if self._logs else 0
                 raise self.span.failure(f"the backups have a gap: binary log {path.name} is missing", works_at)
-            if _opened_at(path) + 1 > self.target_at:
+            if opened_at(path) + 1 > self.target_at:
                 break
             self._logs.append(path)
 
-    def definers(self) -> set[str]:
-        """Return the logins that the logs name as definers. Views work only if theirs exist. Blocks."""
-        pattern = rb"DEFINER=`(db_[a-z0-9_]+)`@`%`"
-        return {name.decode() for path in self._logs for (name,) in _find_all(pattern, path)}
+    def logins(self) -> set[str]:
+        """Return the logins that the logs name. A view's definer and that of `SET PASSWORD` must exist. Blocks."""
+        pattern = rb"(?:DEFINER=`|SET PASSWORD FOR ')(db_[a-z0-9_]{1,60})[`']@[`']%"
+        return {name.decode() for path in self._logs for (name,) in find_all(pattern, path)}
 
     async def run(self, run_sql: Callable[[int], Awaitable[None]]) -> None:
         """Pass the logs' statements to `run_sql`, which reads them from a file descriptor."""
@@ -120,7 +117,7 @@ class LogReplay:
             options = [f"--start-position={self._position}"] if logs[:1] == self._logs[:1] else []
             if is_last and logs and self.target_at < math.inf:
                 await self._raise_if_damaged(logs)
-                stop_position = await asyncio.to_thread(_position_at, logs[0], int(self.target_at))
+                stop_position = await asyncio.to_thread(position_at, logs[0], int(self.target_at))
                 options.append(f"--stop-position={stop_position}")
             try:
                 if logs:
@@ -128,7 +125,9 @@ class LogReplay:
             except EngineFailed as error:
                 await self._raise_if_damaged(logs)
                 reason = f"failed to replay binary logs {logs[0].name} to {logs[-1].name}: {error.message}"
-                raise EngineFailed(reason, hint="choose an earlier time") from error
+                raise self.span.failure(
+                    reason, max(opened_at(logs[0]), self.snapshot.backup.finished_at + 1)
+                ) from error
 
     def check_marker(self, marker: str) -> None:
         """Raise unless a replay to the end has reached the marker that was written for the last shipment."""
@@ -143,46 +142,9 @@ class LogReplay:
                 await _decode([path], ["--result-file=/dev/null"], None)
             except EngineFailed as error:
                 reason = f"binary log {path.name} is damaged: {error.message}"
-                raise self.span.failure(reason, _opened_at(path)) from error
+                raise self.span.failure(reason, opened_at(path)) from error
 
 
 async def _decode(logs: Sequence[Path], options: Sequence[str], output_fd: int | None) -> None:
     args = [*_BINLOG_ARGS, *options, *map(str, logs)]
     await run_program(args, stdout=output_fd, timeout_s=TRANSFER_TIMEOUT_S)
-
-
-def _position_at(path: Path, time_at: int) -> int:
-    """Return the position of the first transaction that ended at or after a time, or else the size of the log.
-
-    `--stop-datetime` uses the start time of DDL, and can stop between the two halves of `CREATE TABLE ... SELECT`.
-    The format is in "Binlog Event Header" and "QUERY_EVENT" in MariaDB's replication protocol.
-    """
-    with _map(path) as events:
-        position = transaction_start = _MAGIC_BYTES
-        while position + _HEADER_BYTES + 8 <= len(events):
-            event_at, kind, size_bytes, duration_s = struct.unpack_from("<IB4xI10xi", events, position)
-            if size_bytes < _HEADER_BYTES:  # A crash can leave zeros.
-                break
-            if kind == _GTID_EVENT:
-                transaction_start = position
-            ended_at = event_at + duration_s if kind == _QUERY_EVENT else event_at
-            if kind in (_QUERY_EVENT, _XID_EVENT) and ended_at >= time_at:
-                return transaction_start
-            position += size_bytes
-        return len(events)
-
-
-def _opened_at(path: Path) -> int:
-    """Return the time of a log's first event."""
-    with path.open("rb") as file:
-        return int.from_bytes(file.read(_MAGIC_BYTES + 4)[_MAGIC_BYTES:], "little")
-
-
-def _find_all(pattern: bytes, path: Path) -> list[tuple[bytes, ...]]:
-    with _map(path) as text:
-        return [match.groups() for match in re.finditer(pattern, text)]
-
-
-def _map(path: Path) -> mmap.mmap:
-    with path.open("rb") as file:
-        return mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)

@@ -3,6 +3,8 @@
 A shipment closes the open log, and stores all local logs as one batch. restic uploads only the new ones, and the batch
 replaces the previous one. The local logs are deleted once they are many or large, which starts the next batch. A week
 of constant writes therefore leaves one snapshot per hour, and a lost or repeated shipment needs no bookkeeping.
+
+A statement that would give other values in a replay is never shipped. The chain gets a gap there, and a dump follows.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import os
 import secrets
 import shutil
 from collections.abc import Awaitable, Callable, Sequence
@@ -20,6 +23,7 @@ import msgspec
 
 from controller.appliances.providers.base import LocalMember
 from controller.appliances.providers.mariadb_chain import LOG_KIND, LogName
+from controller.appliances.providers.mariadb_events import LogEvent, first_unreplayable
 from controller.appliances.providers.restic import ResticRepository
 from controller.model.errors import EngineFailed
 from controller.model.resources import RepositoryAccess
@@ -93,6 +97,7 @@ class LogShipper:
         self._lock = asyncio.Lock()
         self._repository = member.config.repository
         self._attempted_s = -math.inf
+        self._last_replayable_log = LogName("", 0)
         self.shipment: LogShipment | None = None
         if member.resumed_server:
             with contextlib.suppress(FileNotFoundError):
@@ -148,7 +153,9 @@ class LogShipper:
         if repository := self._member.config.repository:
             try:
                 async with asyncio.timeout(_LAST_SHIPMENT_TIMEOUT_S), self._lock:
-                    await self._store(repository, logs_in(self._directory), {"until": str(clock.now_s())})
+                    logs = logs_in(self._directory)
+                    if not await self._store_until_unreplayable(repository, logs):
+                        await self._store(repository, logs, {"until": str(clock.now_s())})
             except (ServiceError, OSError) as error:
                 log.warning("failed to ship the last binary log: %s", str(error) or "timed out")
 
@@ -162,12 +169,40 @@ class LogShipper:
         _, gtid = output.split()
         open_log, _ = await self.status()
         logs = [name for name in logs_in(self._directory) if name < open_log]
+        if await self._store_until_unreplayable(repository, logs):
+            log.warning("an ALTER TABLE has a default with random values, so a new backup is needed")
+            open_log, _ = await self.status()
+            await self._query(f"RESET MASTER TO {open_log.next.number}")  # The skipped number is the gap.
+            self._member.wake_backups()
+            await self._ship(repository)
+            return
         size_bytes = await self._store(repository, logs, {"until": str(until_at), "gtid": gtid, "marker": marker})
         self.shipment = LogShipment(_destination(repository), gtid, open_log)
         if len(logs) >= BATCH_LOGS_MAX or size_bytes >= log_limit_bytes(self._member) // 8:
             await self._query(f"PURGE BINARY LOGS TO '{open_log}'")
 
-    async def _store(self, repository: RepositoryAccess, logs: Sequence[LogName], tags: dict[str, str]) -> int:
+    async def _store_until_unreplayable(self, repository: RepositoryAccess, logs: Sequence[LogName]) -> bool:
+        """If a statement cannot be replayed, store the commits before it and return true."""
+        for index, name in enumerate(logs):
+            if name > self._last_replayable_log:
+                try:
+                    event = await asyncio.to_thread(first_unreplayable, self._directory / str(name))
+                except (OSError, ValueError) as error:
+                    raise EngineFailed(f"failed to read the binary log: {error}") from error
+                if event:
+                    tags = {"until": str(min(event.ended_at, clock.now_s()))}
+                    await self._store(repository, logs[: index + 1], tags, before=event)
+                    return True
+                self._last_replayable_log = name
+        return False
+
+    async def _store(
+        self,
+        repository: RepositoryAccess,
+        logs: Sequence[LogName],
+        tags: dict[str, str],
+        before: LogEvent | None = None,
+    ) -> int:
         """Store closed logs as a batch, and return their size. Links keep those that the server deletes meanwhile."""
         batch = self._member.data_dir / "binlog-batch"
         shutil.rmtree(batch, ignore_errors=True)
@@ -175,8 +210,11 @@ class LogShipper:
             if not logs:  # One transaction exceeded the limit.
                 raise EngineFailed("the binary log was deleted before it was shipped")
             batch.mkdir()
-            for name in map(str, logs):
+            for name in map(str, logs[:-1] if before else logs):
                 (batch / name).hardlink_to(self._directory / name)
+            if before:
+                copy = await asyncio.to_thread(shutil.copy, self._directory / str(logs[-1]), batch)
+                os.truncate(copy, before.transaction_position)
             tags = {**tags, "kind": LOG_KIND, "first": str(logs[0]), "last": str(logs[-1])}
             await self._open_repository(repository).add_directory(batch, tags)
             return sum(path.stat().st_size for path in batch.iterdir())

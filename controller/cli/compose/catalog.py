@@ -14,7 +14,15 @@ from msgspec.structs import replace
 from controller.cli import output
 from controller.cli.change import new_request_id, report_denial, run_change
 from controller.cli.edge.urls import urls_query
-from controller.cli.options import CommandCallback, grant_option, json_option, rehearse_option, with_cluster, yes_option
+from controller.cli.options import (
+    CommandCallback,
+    dry_run_option,
+    grant_option,
+    json_option,
+    rehearse_option,
+    with_cluster,
+    yes_option,
+)
 from controller.cli.session import Session
 from controller.model.catalog import (
     REFUSAL_HINT,
@@ -61,7 +69,7 @@ def _deploy_options(callback: CommandCallback) -> CommandCallback:
             for flag, name, metavar, text in _REPEATABLE_OPTIONS
         ),
         click.option("--override", type=click.File(encoding="utf-8"), metavar="FILE", help="A compose file to merge."),
-        click.option("--dry-run", "is_dry_run", is_flag=True, help="Only show the plan."),
+        dry_run_option,
         grant_option,
         yes_option,
     ]

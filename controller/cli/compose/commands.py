@@ -17,7 +17,14 @@ from controller.cli import output
 from controller.cli.change import new_request_id, report_denial, run_change
 from controller.cli.compose.paths import to_local
 from controller.cli.deploy import source_digest, upload_directory
-from controller.cli.options import CommandCallback, grant_option, rehearse_option, with_cluster, yes_option
+from controller.cli.options import (
+    CommandCallback,
+    dry_run_option,
+    grant_option,
+    rehearse_option,
+    with_cluster,
+    yes_option,
+)
 from controller.cli.session import Session
 from controller.model.compose import (
     COMPOSE_EDIT_DETAIL,
@@ -101,7 +108,7 @@ def _checked_name(name: str | None) -> str:
 @click.option("--pull", "pulls", is_flag=True, help="Copy and deploy the images again, in case their tags have moved.")
 @grant_option
 @rehearse_option
-@click.option("--dry-run", "is_dry_run", is_flag=True, help="Only show the plan.")
+@dry_run_option
 @click.option("-d", "--detach", is_flag=True, expose_value=False, help="No effect: services always run detached.")
 @yes_option
 @with_cluster

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import click
+import msgspec
 
 from controller.cli import completion, output
 from controller.cli.options import json_option, with_app
 from controller.cli.resources.operations import poll
 from controller.cli.resources.selection import DatabaseEngine, find_resource
 from controller.cli.session import Session
+from controller.model.endpoints.history import PLAN_RESOURCE_RESTORE
 from controller.model.endpoints.resources import GET_BACKUPS, REQUEST_BACKUP, REQUEST_VERIFICATION
+from controller.model.history import RestorePlan
 from controller.model.progress import describe_dump_error, format_destination
-from controller.model.resources import UNREADABLE_DATA_TAG, BackupReport, RecoveryWindow, ResourceInfo, StoredBackup
+from controller.model.resources import UNREADABLE_DATA_TAG, BackupReport, ResourceInfo, StoredBackup
 from discovery.kit.cli import CliCommand, CommandFailed
+from discovery.wire.errors import Conflict
 
 resource_option = click.option(
     "-r",
@@ -24,29 +30,10 @@ resource_option = click.option(
 )
 
 
-def format_restorable(report: BackupReport) -> str:
-    """Describe the times that the backups can restore."""
-    if not report.backups:
-        return "nothing yet"
-    if not report.restorable_until_at:
-        return f"the newest backup, taken {output.format_age(report.backups[-1].finished_at)}"
-    first_at, last_at = report.backups[0].finished_at, report.restorable_until_at
-    return f"any time from {output.format_utc(first_at)} to {output.format_utc(last_at)}"
-
-
-def _format_window(window: RecoveryWindow) -> str:
-    if window.until_at:
-        return f"any time from {output.format_utc(window.first_at)} to {output.format_utc(window.until_at)}"
-    since = f" since {output.format_utc(window.first_at)}" if window.first_at else ""
-    return f"the backups{since} in a former destination"
-
-
-def format_gap(report: BackupReport) -> str:
-    """Describe a gap in the WAL archive, or return "" if there is none."""
-    if not report.backups or not 0 < report.oldest_backup_at < report.backups[0].finished_at:
-        return ""
-    first, last = output.format_utc(report.oldest_backup_at), output.format_utc(report.backups[0].finished_at)
-    return f"WAL is missing between {first} and {last}. Only the times before the missing part can be restored."
+def _format_restorable(plan: RestorePlan) -> str:
+    """Describe the times that a restore accepts, which include those of the databases that this one has replaced."""
+    kind = "the newest snapshot before any time" if plan.parts[0].source_id else "any time"
+    return "\n".join(f"{kind} {span}" for span in plan.spans) or "nothing yet"
 
 
 def take_backup(session: Session, resource: ResourceInfo) -> tuple[StoredBackup, BackupReport]:
@@ -77,8 +64,11 @@ def list_backups(session: Session, engine: DatabaseEngine, reference: str | None
     """Show the backups, the times they can restore, and when a backup was last verified."""
     resource = find_resource(session, reference, engine.provider)
     report = session.send(GET_BACKUPS(resource.name))
+    plan = None
+    with suppress(Conflict):  # A fork has no backups.
+        plan = session.send(PLAN_RESOURCE_RESTORE(session.app, resource.name))
     if is_json:
-        output.print_json(report)
+        output.print_json(msgspec.to_builtins(report) | {"spans": plan.spans if plan else ()})
         return
     verified = f"{output.format_age(report.verified_at)}, by a test restore" if report.verified_at else "never"
     pending = {"a backup": report.is_backup_pending, "a test restore": report.is_verification_pending}
@@ -86,9 +76,7 @@ def list_backups(session: Session, engine: DatabaseEngine, reference: str | None
     output.print_fields(
         {
             "Destination": format_destination(report),
-            "Restorable": format_restorable(report),
-            "Also restorable": "\n".join(map(_format_window, report.earlier_windows or ())),
-            "Gap": format_gap(report),
+            "Restorable": _format_restorable(plan) if plan else "nothing",
             "Last verified": verified,
             "In progress": ", ".join(name for name, is_pending in pending.items() if is_pending),
             "Backup error": report.error,

@@ -21,14 +21,16 @@ import click
 
 from controller.cli import output
 from controller.cli.job import attach_to_job
-from controller.cli.options import json_option, parse_restore_time, with_app, yes_option
+from controller.cli.options import dry_run_option, json_option, parse_restore_time, with_app, yes_option
 from controller.cli.resources import backups, operations, transfer
 from controller.cli.resources.backups import resource_option
 from controller.cli.resources.selection import ENGINES, DatabaseEngine, app_name, find_resource
 from controller.cli.session import Session
 from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.history import PLAN_RESOURCE_RESTORE
 from controller.model.endpoints.resources import ADD_RESOURCE, LIST_APP_RESOURCES, PROMOTE_LAST_MEMBER, RECOVER_RESOURCE
 from controller.model.errors import ChangeFailed
+from controller.model.history import DRY_RUN_NOTICE
 from controller.model.resource_commands import AddResource
 from controller.model.resources import CopySource, NewRecovery, NewResource, NewResourceJob, ResourceInfo, format_time
 from discovery import clock
@@ -113,16 +115,16 @@ def promote(session: Session, engine: DatabaseEngine, reference: str | None, is_
 
 
 @click.command("recover", cls=CliCommand, example="flynn {engine.command} recover")
-@click.option("--at", "time_text", metavar="TIME", default="latest", help="Use the newest backup at or before TIME.")
+@click.option("--at", "time_text", metavar="TIME", default="latest", help="Use the newest data at or before TIME.")
 @resource_option
 @yes_option
 @with_app
 def recover(
     session: Session, engine: DatabaseEngine, reference: str | None, time_text: str, is_confirmed: bool
 ) -> None:
-    """Start a lost database again from its newest backup.
+    """Start a lost database again from its backups.
 
-    It keeps its name, URL and backups. Writes after that backup are lost. Remove a lost node first, with
+    It keeps its name, URL and backups. Writes that they lack are lost. Remove a lost node first, with
     `hostd remove --force`. A corrupt volume is deleted.
     """
     target_at, _ = parse_restore_time(time_text, clock.now_s())
@@ -166,6 +168,7 @@ def dump(session: Session, engine: DatabaseEngine, reference: str | None, path: 
 @click.option("--no-backup", "skips_backup", is_flag=True, help="Take no backup before --clean (Valkey and MariaDB).")
 @yes_option
 @click.option("--at", "time_text", metavar="TIME", help="Restore the backups into a new resource.")
+@dry_run_option
 @operations.variable_option
 @operations.dedicated_option
 @operations.memory_option
@@ -183,6 +186,7 @@ def restore(
     skips_backup: bool,
     is_confirmed: bool,
     time_text: str | None,
+    is_dry_run: bool,
     **copy_options: Any,
 ) -> None:
     """Load a dump or another server's data, or restore from the backups.
@@ -191,21 +195,23 @@ def restore(
     from FLYNN_SOURCE_URL, a prompt or stdin, because it contains a password.
 
     An interrupted load leaves Valkey and MariaDB empty or incomplete. For them, --clean therefore takes a backup first,
-    and stops if that fails. `restore --at latest` recovers that backup.
+    and stops if that fails. If the load fails, the command that restores that backup is printed.
 
-    --at leaves the database as it is, and restores it into a new resource beside it. TIME is `latest`, an age such as
-    '10m ago', or an ISO 8601 time, which is in UTC unless it has a zone. Valkey and MariaDB use the newest backup taken
-    at or before TIME. --as, --dedicated, --memory and --disk apply to the new resource.
+    --at restores the database that the app used at TIME into a new resource. TIME is `latest`, an age such as
+    '10m ago', or an ISO 8601 time, which is in UTC unless it has a zone. Valkey uses its newest backup from before
+    TIME. --as, --dedicated, --memory and --disk apply to the new resource.
     """
     if (path is not None) + is_from_url + (time_text is not None) > 1:
         raise Invalid("-f, --from-url and --at cannot be combined", hint="pass one of them")
     if time_text is not None:
         if replaces_data:
             raise Invalid("--clean cannot be used with --at", hint="--at restores into a new resource; omit --clean")
-        _restore_backup(session, engine, reference, time_text, copy_options)
+        _restore_backup(session, engine, reference, time_text, copy_options, is_dry_run=is_dry_run)
         return
-    if any(copy_options.values()):
-        raise Invalid("--as, --dedicated, --memory and --disk require --at", hint="select the target with -r")
+    if is_dry_run or any(copy_options.values()):
+        raise Invalid(
+            "--dry-run, --as, --dedicated, --memory and --disk require --at", hint="select the target with -r"
+        )
     source_path = os.devnull if is_from_url else "-" if path is None else path
     if source_path == "-" and (sys.stdin is None or sys.stdin.isatty()):
         raise Invalid("refusing to read a dump from a terminal", hint="pass -f FILE, --from-url or --at TIME")
@@ -252,14 +258,26 @@ def _non_atomic_load(
 
 
 def _restore_backup(
-    session: Session, engine: DatabaseEngine, reference: str | None, time_text: str, copy_options: dict[str, Any]
+    session: Session,
+    engine: DatabaseEngine,
+    reference: str | None,
+    time_text: str,
+    copy_options: dict[str, Any],
+    *,
+    is_dry_run: bool,
 ) -> None:
     target_at, is_zone_assumed = parse_restore_time(time_text, clock.now_s())
     name = find_resource(session, reference, engine.provider).name
-    target = output.format_utc(target_at) if target_at else "the newest state in its backups"
-    note = " (no time zone was given, so UTC is assumed)" if is_zone_assumed else ""
-    output.print_notice(f"Restoring {name} as of {target}{note}")
-    _copy(session, engine, CopySource(resource=name, is_from_backup=True, target_at=target_at), copy_options)
+    if is_zone_assumed:
+        output.print_notice(f"The time has no zone, so it means {format_time(target_at)}")
+    plan = session.send(PLAN_RESOURCE_RESTORE(session.app, name, query={"at": repr(target_at)}))
+    plan.check()
+    print(*plan.lines(), "  It becomes a new resource. The app's code and its other data stay as they are.", sep="\n")
+    if is_dry_run:
+        print(DRY_RUN_NOTICE)
+    else:
+        sys.stdout.flush()
+        _copy(session, engine, CopySource(resource=name, is_from_backup=True, target_at=target_at), copy_options)
 
 
 @click.command("fork", cls=CliCommand, example="flynn {engine.command} fork")

@@ -27,8 +27,9 @@ from controller.loops.backups import planning
 from controller.loops.backups.executor import HOST_TIMEOUT_S, IMAGE, VolumeRuns
 from controller.loops.backups.planning import VolumePlanningInput
 from controller.model.errors import ResourceNotReady
+from controller.model.history import EntryKind
 from controller.model.volume_backups import VolumeBackupState, VolumeBackupStatus, VolumeJobResult, VolumeRun
-from controller.state import volume_backups
+from controller.state import history_records, volume_backups
 from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
@@ -172,6 +173,11 @@ class VolumeBackupManager:
                 transaction.delete(PROBLEMS, f"{_PROBLEM_SOURCE}/{app_id}")
             else:
                 await transaction.put(tables.VOLUME_BACKUPS, app_id, after)
+            restores = {new.name: after.status(new.name).last_restore for _, new in swaps}
+            entries = (
+                history_records.entry(EntryKind.VOLUME, name, item.backup.id) for name, item in restores.items() if item
+            )
+            await history_records.record(transaction, app_id, *entries)
             shown = volume_backups.without_lost_copies(after, self._hosts.node_state)
             return [await _swap_volume(transaction, old, new, shown.status(new.name)) for old, new in swaps]
 

@@ -19,7 +19,6 @@ from controller.model.resources import (
     UNLOADABLE_DUMP_STATUS,
     Appliance,
     ApplianceStatus,
-    BackupHistory,
     Inventory,
     Resource,
     TaskRequest,
@@ -38,7 +37,9 @@ from controller.state.resources.inventory import (
     resource_url,
     with_app_logins,
 )
-from controller.state.resources.reports import current_history, is_verification_due, repository_for
+from controller.state.resources.reports import current_history, is_verification_due
+from controller.state.resources.restore_plan import plan_database
+from controller.state.resources.windows import database_backups
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.kit.backoff import Backoff
@@ -160,7 +161,11 @@ class BackgroundWork:
         if not _needs_verification(inventory, appliance, status):
             return None
         backup, bucket = status.history.backups[-1], await self._inventory.bucket()
-        config = restore_config(inventory, appliance, bucket)
+        tenants = [
+            database_backups(item, appliance, status, clock.now_s()) for item in inventory.resources_in(appliance)
+        ]
+        repository = next(filter(None, (plan_database(item, 0).repository for item in tenants)), appliance.repository)
+        config = restore_config(inventory, replace(appliance, repository=repository), bucket)
         if not appliance.is_shared:
             databases = (replace(item.database, logins=()) for item in inventory.resources_in(appliance))
             config = replace(config, databases=tuple(databases))
@@ -236,10 +241,8 @@ class BackgroundWork:
         )
         if target.source.is_from_backup:
             appliance = inventory.appliances[source.appliance]
-            reported = await tables.BACKUP_HISTORIES.get(self._store.raw, f"{appliance.id}/backups")
-            history = current_history(appliance, ApplianceStatus(history=reported or BackupHistory()))
             bucket = await self._inventory.bucket()
-            repository = repository_for(appliance, history, target.source.target_at)
+            repository = target.source_repository or appliance.repository
             if target.rollback:
                 repository, request = target.rollback.repository, replace(request, position=target.rollback.position)
             config = restore_config(inventory, replace(appliance, repository=repository), bucket)
@@ -273,6 +276,8 @@ class BackgroundWork:
                 current.resources[target.name] = replace(
                     resource if error else with_app_logins(resource),
                     source=target.source if error else None,
+                    source_repository=resource.source_repository if error else UNSET,
+                    ready_at=clock.now_s() if resource.ready_at == 0 and not error else resource.ready_at,
                     copy_error=error,
                     copy_start_error="",
                 )

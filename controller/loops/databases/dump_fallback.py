@@ -59,7 +59,7 @@ class DumpFallback:
             return ApplianceSeed(repository=rollback.repository, position=rollback.position, database=database)
         history = reports.current_history(origin, await self._inventory.status(origin.id))
         if target.source.is_from_backup:
-            repository = reports.repository_for(origin, history, target.source.target_at)
+            repository = target.source_repository or origin.repository
             return ApplianceSeed(repository=repository, target_at=target.source.target_at, database=database)
         if not history.backups:  # This includes a fork, whose files still hold what its mask has replaced.
             raise Conflict(f"{target.source.resource} has no backup")

@@ -24,7 +24,7 @@ from controller.state.resources.backup_stores import current_copies, salvaged
 from controller.state.resources.inventory import is_applied
 from controller.state.resources.observed import ObservedMember
 from controller.state.resources.reports import VOLUME_WARNING_PERCENT, current_history
-from controller.state.resources.windows import UNCONFIRMED_WAL_S, recovery_windows, windows_in
+from controller.state.resources.windows import UNCONFIRMED_WAL_S, former_windows, windows_in
 
 T = TypeVar("T")
 _FORMER_WINDOWS_MAX = 32
@@ -75,6 +75,7 @@ def plan(inventory: Inventory, observed: PlanningInput) -> None:
         if name in inventory.appliances and should_run(inventory, inventory.appliances[name]):
             inventory.appliances[name] = plan_members(inventory.appliances[name], members, observed)
     _finish_seeds(inventory, observed)
+    _mark_ready(inventory, observed)
     _assign_repositories(inventory, observed)
     _expire(inventory, observed)
 
@@ -206,6 +207,14 @@ def _finish_seeds(inventory: Inventory, observed: PlanningInput) -> None:
             inventory.appliances[name] = replace(appliance, seed=UNSET)
 
 
+def _mark_ready(inventory: Inventory, observed: PlanningInput) -> None:
+    """Record when a new database first has its data. No earlier time of it can be restored."""
+    for name, resource in observed.in_scope(inventory.resources):
+        status = observed.statuses.get(resource.appliance, ApplianceStatus())
+        if resource.ready_at == 0 and not resource.source and is_applied(resource, status):
+            inventory.resources[name] = replace(resource, ready_at=observed.now_s)
+
+
 def _assign_repositories(inventory: Inventory, observed: PlanningInput) -> None:
     """Choose the destination of backups. It does not change while the data is unavailable and may need a restore."""
     for name, members in observed.in_scope(observed.members):
@@ -237,9 +246,9 @@ def _with_repository(
         return replace(appliance, former_repository="", former_windows=UNSET) if is_replaced else appliance
     # A healthy primary archives its WAL up to now before it switches.
     until_at = min(observed.now_s, history.restorable_until_at + UNCONFIRMED_WAL_S) if history.error else observed.now_s
-    ended = windows_in(history, until_at)
+    ended = windows_in(history, until_at if history.restorable_until_at else 0)
     if ended:
-        windows = recovery_windows(appliance, BackupHistory()) + ended
+        windows = former_windows(appliance) + ended
         appliance = replace(appliance, former_windows=tuple(windows[-_FORMER_WINDOWS_MAX:]))
     former = appliance.repository if ended or not appliance.former_repository else appliance.former_repository
     return replace(appliance, repository=repository, former_repository=former, verification=Verification())

@@ -5,12 +5,18 @@ from __future__ import annotations
 import asyncio
 
 from controller import tables
-from controller.state.recovery_kit.records import is_in_kit
+from controller.state.recovery_kit.records import ROTATION_KEY, is_in_kit
 from discovery.types import WatchEvent
-from router.tables import SLEEP_STATES
+from router.tables import ROUTES, SLEEP_STATES
 
 _VOLATILE_PREFIXES = (tables.PATRONI.prefix, SLEEP_STATES.prefix)
 """These keys change with the traffic, and a restore does not need their latest values."""
+_MILESTONE_TABLES = (tables.HISTORIES, tables.BOOTSTRAP_OUTPUTS, tables.USERS, tables.SHARED_VARIABLES, ROUTES)
+_MILESTONE_PREFIXES = tuple(table.prefix for table in _MILESTONE_TABLES)
+"""The first version after a change of these keys is kept as long as the WAL."""
+_URGENT_TABLES = (tables.HISTORIES, tables.BOOTSTRAP_OUTPUTS, tables.RESOURCES)
+URGENT_PREFIXES = (ROTATION_KEY, *(table.prefix for table in _URGENT_TABLES))
+"""Without the latest values of these keys, a restore would pair the data with the wrong code, database or key."""
 _CATCH_UP_TIMEOUT_S = 30.0
 
 
@@ -26,6 +32,7 @@ class KitChanges:
         self.values: dict[str, bytes | None] = {}
         self.revision = 0
         self.changed_revision = 0
+        self.milestone_revision = 0
         self.base = ""
         """The name of the base that was read after `restart`, once it is in the bucket."""
         self._advanced = asyncio.Event()
@@ -48,6 +55,8 @@ class KitChanges:
         if event.key in self.values and self.values[event.key] == value:
             return False
         self.values[event.key], self.changed_revision = value, event.revision
+        if event.key.startswith(_MILESTONE_PREFIXES):
+            self.milestone_revision = event.revision
         return not event.key.startswith(_VOLATILE_PREFIXES)
 
     async def wait_for(self, revision: int) -> None:

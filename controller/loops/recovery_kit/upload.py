@@ -13,7 +13,7 @@ the newest version for some passes, so the number is also higher than the last o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -24,6 +24,7 @@ from controller.blobstore.types import BucketObject
 from controller.loops.recovery_kit.changes import KitChanges
 from controller.model.cluster import BucketAccess
 from controller.model.recovery_kit import KitSettings, KitStatus
+from controller.state.history_records import HISTORY_S
 from controller.state.recovery_kit import layout
 from controller.state.recovery_kit.layout import KitVersion, RecordPacker
 from controller.state.recovery_kit.records import is_in_kit
@@ -37,6 +38,7 @@ CHANGES_BYTES_MIN = 1024 * 1024
 LATEST_KEPT = 10
 PERIODS_KEPT = {600: 6, 3600: 24, 86400: 8}
 """By length in seconds, the number of periods whose last version is kept."""
+MILESTONES_MAX = 2000
 CHECKED_BYTES_MAX, CHECK_COST_MIN_BYTES = 64 * 1024**2, 1024**2
 """What one pass reads to check listed versions, and the least that each of them counts as."""
 DELETIONS_MAX = 256
@@ -44,8 +46,10 @@ _ADOPTED_SEQUENCE_MAX = 10**9
 """The highest number that is taken from an unchecked name. It leaves room in the ten digits of a name."""
 
 
-def kept_versions(versions: Sequence[KitVersion], settings: KitSettings) -> set[KitVersion]:
-    """Return the versions to keep, given all of them, oldest first.
+def kept_versions(
+    versions: Sequence[KitVersion], settings: KitSettings, milestones: Collection[int] = ()
+) -> set[KitVersion]:
+    """Return the versions to keep, given all of them, oldest first. `milestones` are sequence numbers.
 
     Only periods that have a version count, so neither a wrong clock nor an idle month expires the history. The
     versions of a replaced key are kept until the new key has been verified.
@@ -55,6 +59,10 @@ def kept_versions(versions: Sequence[KitVersion], settings: KitSettings) -> set[
     for period_s, count in PERIODS_KEPT.items():
         last_by_period = {version.stored_at // period_s: version for version in current}
         kept.update(sorted(last_by_period.values())[-count:])
+    marked = [version for version in current if version.sequence in milestones]
+    expired_at = min((version.stored_at for version in current[-LATEST_KEPT:]), default=0) - HISTORY_S
+    expired_count = sum(version.stored_at < expired_at for version in marked)
+    kept.update(marked[max(0, expired_count - 1) :][-MILESTONES_MAX:])  # The last expired one was still in effect.
     return kept if settings.is_verified else kept | set(versions).difference(current)
 
 
@@ -68,6 +76,7 @@ class KitUploader:
         self._settings = settings
         self._bucket = Bucket(access, listed_max=100_000)  # Far more than a kit has.
         self._base_bytes = self._last_bytes = 0
+        self._written_revision = -1
         self._last: KitVersion | None = None
         self._authentic_paths: set[str] = set()
         changes.restart()
@@ -91,10 +100,21 @@ class KitUploader:
         older = await self._without_forged(objects, versions)
         version = await self._write_version(await self._last_sequence(older) + 1)
         self._authentic_paths.add(version.path)
-        await self._thin(objects, older, version)
+        await self._thin(objects, older, version, await self._update_milestones(older, version))
         status = KitStatus(sequence=version.sequence, revision=version.revision, written_at=clock.now_s())
         await tables.KIT_STATUS.put(self._store, "", status)
         self._last = version
+
+    async def _update_milestones(self, older: Sequence[KitVersion], newest: KitVersion) -> set[int]:
+        """Return the numbers of the milestones. A leader's first version is one, because it may follow any change."""
+        numbers = listed = {version.sequence for version in older}
+        with suppress(RecordUnreadable):
+            numbers = listed.intersection(await tables.KIT_MILESTONES.get(self._store) or ())
+        if self._changes.milestone_revision > self._written_revision:
+            numbers.add(newest.sequence)
+            await tables.KIT_MILESTONES.put(self._store, "", sorted(numbers))
+        self._written_revision = newest.revision
+        return numbers
 
     async def _without_forged(
         self, objects: Sequence[BucketObject], versions: Sequence[KitVersion]
@@ -167,12 +187,18 @@ class KitUploader:
         base = await self._bucket.get_object(version.base_path, self._base_bytes)
         return layout.is_intact_base(version.base, base or b"")
 
-    async def _thin(self, objects: Sequence[BucketObject], older: Sequence[KitVersion], newest: KitVersion) -> None:
+    async def _thin(
+        self,
+        objects: Sequence[BucketObject],
+        older: Sequence[KitVersion],
+        newest: KitVersion,
+        milestones: Collection[int],
+    ) -> None:
         """Delete versions before their bases, so that an interruption leaves no partial version."""
         key_id = self._settings.key_id
         unchecked = {item for item in older if item.key_id == key_id and item.path not in self._authentic_paths}
         earlier = [item for item in older if item < newest and item not in unchecked]
-        kept = kept_versions([*earlier, newest], self._settings) | unchecked
+        kept = kept_versions([*earlier, newest], self._settings, milestones) | unchecked
         bases = {item.path for item in objects if item.path.startswith(f"{layout.BASES_DIR}/")}
         unused_bases = sorted(bases - {version.base_path for version in kept})
         unused_versions = [version.path for version in reversed(layout.versions_of(objects)) if version not in kept]

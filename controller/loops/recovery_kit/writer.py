@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from controller import tables
-from controller.loops.recovery_kit.changes import KitChanges
+from controller.loops.recovery_kit.changes import URGENT_PREFIXES, KitChanges
 from controller.model.recovery_kit import KitSettings, KitStatus
 from controller.state.bucket import PREFIX_MOVE_MESSAGE, claim_prefix, read_bucket
 from discovery import clock
@@ -29,6 +29,7 @@ log = logging.getLogger(__name__)
 
 WRITE_DELAY_S = 10.0
 """The time for which changes are collected, and after which a failed write is retried."""
+URGENT_DELAY_S = 0.5
 CHECK_INTERVAL_S = 3600.0
 _INPUTS: tuple[Table[Any], ...] = (tables.RECOVERY_KIT, tables.BUCKET, tables.CLUSTER_RESTORE, DRILL)
 
@@ -70,7 +71,7 @@ class KitWriter:
                 if not self._enabled.is_set():
                     return
                 if changes.apply(event):
-                    self._loop.add_after("", WRITE_DELAY_S)
+                    self._loop.add_after("", URGENT_DELAY_S if event.key.startswith(URGENT_PREFIXES) else WRITE_DELAY_S)
                 elif event.key == tables.KIT_REQUEST.key():
                     self._request_revision = event.revision
                     self._loop.wake()

@@ -19,13 +19,12 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from controller import tables
 from controller.loops.rollouts.rollout import DRAIN_TIMEOUT_S, POLL_INTERVAL_S, Rollout, RolloutFailed, cannot_overlap
 from controller.model.apps import App
 from controller.model.deployments import RenamePlan
 from controller.model.errors import AppNotFound, DeploymentInProgress, DeploymentNotFound, NothingToRestart
 from controller.model.releases import Release
-from controller.state import ownership
+from controller.state import history_records, ownership
 from controller.state.rename import move_default_routes, renamed_route
 from controller.state.rollout import begin_restart
 from controller.state.store import event_put, require_app, require_lock
@@ -97,10 +96,14 @@ class RenameRollout(Rollout):
             await move_default_routes(self._store, transaction, app.id, self._rename)
         except (RouteExists, InvalidRoute) as error:
             raise RolloutFailed(error.message) from error
-        app = ownership.with_renamed_links(app, self._rename)
-        app = replace(app, name=self._rename.new_name, release_id=deployment.new_release_id, updated_at=clock.now_s())
-        await transaction.put(tables.APPS, app.id, app)
-        transaction.add(event_put("app", app.id, app.id, app))
+        after = replace(
+            ownership.with_renamed_links(app, self._rename),
+            name=self._rename.new_name,
+            release_id=deployment.new_release_id,
+            updated_at=clock.now_s(),
+        )
+        await history_records.put_app(transaction, app, after)
+        transaction.add(event_put("app", app.id, app.id, after))
 
     async def _update_routes(self) -> None:
         routes, settings = Routes(self._store.raw), await read_settings(self._store.raw)

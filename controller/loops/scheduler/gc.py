@@ -21,13 +21,16 @@ import msgspec
 from controller import tables
 from controller.model import release_history
 from controller.model.apps import App
+from controller.model.history import EntryKind, StoredHistory
 from controller.model.names import is_web
 from controller.model.releases import Release
 from controller.state import ownership
 from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.ports import PortReservations
+from controller.state.history_records import HISTORY_S
 from controller.state.store import ControllerStore, deployment_deletes
+from discovery import clock
 from discovery.clock import AgeTracker
 from discovery.errors import RecordUnreadable
 from discovery.kit.index import RecordIndex
@@ -170,8 +173,18 @@ class ReleaseCollector:
         if current and (rollback_target := release_history.rollback_target(releases, current)):
             active_ids.add(rollback_target.id)
         stale = stale_releases(releases, slugs, active_ids, _max_inactive_slugs(app))
-        stale += overflowing_releases(releases, active_ids)
-        return {release.id for release in stale + surplus_releases(releases, slugs, active_ids)}
+        stale_ids = {release.id for release in stale + surplus_releases(releases, slugs, active_ids)}
+        if retained_ids := stale_ids & await self._restorable_release_ids(app):
+            self._changed_app_ids.add(app.id)  # They expire without any change.
+        return stale_ids - retained_ids | {release.id for release in overflowing_releases(releases, active_ids)}
+
+    async def _restorable_release_ids(self, app: App) -> set[str]:
+        """Return the releases that served while there is WAL, if a kit's bucket holds their slugs."""
+        if not await tables.RECOVERY_KIT.get(self._store.raw):
+            return set()
+        history = await tables.HISTORIES.get(self._store.raw, app.id) or StoredHistory()
+        recent = (item for item in history.entries if item.at > clock.now_s() - HISTORY_S)
+        return {id for item in recent if item.kind == EntryKind.RELEASE for id in (item.previous, item.value)}
 
 
 class GarbageCollector:

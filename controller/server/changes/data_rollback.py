@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from controller import tables
 from controller.model.apps import App
-from controller.model.deployments import Deployment, NewDeployment
+from controller.model.deployments import NewDeployment
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.deployments import CREATE_DEPLOYMENT
 from controller.model.endpoints.resources import ATTACH_RESOURCE, GET_RESOURCE
@@ -17,7 +16,7 @@ from controller.server.changes import operations
 from controller.server.changes.caller import CallerApi
 from controller.server.changes.records import NewChange
 from controller.server.changes.run import ChangeRun, ChangeStep
-from controller.state.data_rollbacks import DataRollbacks, derived_name
+from controller.state.data_rollbacks import DataRollbacks
 from discovery.wire.errors import ServiceError
 
 
@@ -46,33 +45,50 @@ async def run_rollback(rollbacks: DataRollbacks, run: ChangeRun) -> None:
         await run.perform(app.name, [ChangeStep(description, partial(_switch, rollbacks, run, plan, release_id))])
     release = await run.api.store.release(app.id, release_id)
     run.print(f"Switched to v{release.number}: the code of v{plan.number} with the restored data")
-    deployment = await tables.DEPLOYMENTS.get(run.api.store.raw, release_id)
-    advice = _switch_back_lines(app, plan, run.change.id, deployment)
-    for line in advice:
-        run.print(line)
+    advice = (
+        f"The replaced data is kept for {RETENTION_S / 86400:g} days. To switch back to it and to v{plan.base_number}, "
+        f"run: flynn -a {app.name} release rollback --undo"
+    )
+    run.print(advice)
     try:
         await _wait_until_serving(run, release_id)
     except ServiceError as error:
         if not error.retry:
             state = f"The code of v{plan.number} and the restored data remain current."
-            error.hint = "\n".join(filter(None, [error.hint, state, *advice]))
+            error.hint = "\n".join(filter(None, [error.hint, state, advice]))
         raise
+    await _check_result(run, plan, release_id)
     run.print(f"Rolled back to v{plan.number} with data")
+
+
+async def _check_result(run: ChangeRun, plan: DataRollbackPlan, release_id: str) -> None:
+    """Check that the planned code runs on the restored databases. Their restores have checked the WAL position."""
+    store, app = run.api.store, await run.api.send(GET_APP(run.change.app_id))
+    release, planned = await store.release(app.id, release_id), await store.release(app.id, plan.release_id)
+    is_as_planned = app.release_id == release_id and release.all_artifact_ids == planned.all_artifact_ids
+    for item in plan.databases:
+        resource = await run.api.send(GET_RESOURCE(item.resource))
+        is_as_planned &= resource.attachments.get(app.name) == item.variable and resource.state != "removed"
+    if not is_as_planned:
+        raise ChangeFailed(f"{app.name} was changed during the rollback", hint="see `flynn history`")
 
 
 async def _restore(rollbacks: DataRollbacks, run: ChangeRun, app: App, plan: DataRollbackPlan) -> None:
     await _authorize(run.api, app, plan)
     names = await rollbacks.restore(app, plan, run.change.id)
     for item in plan.databases:
-        run.print(f"Restoring {item.resource} as of {format_time(item.since_at)}, beside its current data")
-    for name in names:
-        try:
+        action = f"Starting {item.kept_resource}, which is" if plan.is_undo else "Restoring"
+        run.print(f"{action} {item.resource} as of {format_time(item.since_at)}, beside its current data")
+    try:
+        for name in names:
             await operations.wait_until_ready(run, app.id, name)
-        except ChangeFailed as error:
-            error.hint = "the app and its data are unchanged, and the copy is deleted; see `flynn pg backups`"
-            raise
-        if notice := (await run.api.send(GET_RESOURCE(name))).copy_notice:
-            run.print(notice, is_notice=True)
+            if notice := not plan.is_undo and (await run.api.send(GET_RESOURCE(name))).copy_notice:
+                run.print(notice, is_notice=True)
+        await operations.once_restorable(run, partial(rollbacks.secure, plan, names))
+    except ChangeFailed as error:
+        copy = "the replaced data stays attached as a spare copy" if plan.is_undo else "the copy is deleted"
+        error.hint = f"the app and its data are unchanged, and {copy}; see `flynn pg backups`"
+        raise
 
 
 async def _switch(rollbacks: DataRollbacks, run: ChangeRun, plan: DataRollbackPlan, release_id: str) -> None:
@@ -100,20 +116,3 @@ async def _wait_until_serving(run: ChangeRun, release_id: str) -> None:
     probe = await operations.probe_app(run, app.id)
     if probe.problem:
         raise await operations.not_serving(run.api, app.name, probe.problem, probe.status)
-
-
-def _switch_back_lines(app: App, plan: DataRollbackPlan, change_id: str, deployment: Deployment | None) -> list[str]:
-    """These commands are separate steps, so the processes must be stopped while code and data do not match."""
-    commands = [
-        f"resource attach {derived_name(item.resource, 'replaced', change_id)} "
-        f"--as {item.variable.removesuffix('_URL')} --force"
-        for item in plan.databases
-    ]
-    if plan.base_id != plan.release_id:
-        commands.append(f"release rollback v{plan.base_number}")
-    if deployment and deployment.processes:
-        commands.insert(0, "scale " + " ".join(f"{type}=0" for type in deployment.processes))
-    if deployment and deployment.old_processes:
-        commands.append("scale " + " ".join(f"{type}={count}" for type, count in deployment.old_processes.items()))
-    title = f"The replaced data is kept for {RETENTION_S / 86400:g} days. To switch back to it, run:"
-    return [title, *(f"  flynn -a {app.name} {command}" for command in commands)]

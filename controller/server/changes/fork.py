@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from controller import tables
 from controller.model import progress
 from controller.model.apps import App
 from controller.model.auth import Team
@@ -23,9 +23,11 @@ from controller.model.envfile import check_value
 from controller.model.errors import ChangeFailed
 from controller.model.forks import ForkKind, ForkRequest, NewFork, StoredFork
 from controller.model.generated_secrets import SECRET_KEY_VARIABLE, may_hold_secret_key
+from controller.model.history import RestorePlan
 from controller.model.permissions import Permission
 from controller.model.releases import HIDDEN_VALUE, OWN_KEYS, TEAM_REFERENCE
 from controller.model.resources import format_time
+from controller.model.volume_backups import VolumeBackupState
 from controller.server.changes import mask, operations
 from controller.server.changes.caller import CallerApi
 from controller.server.changes.run import ChangeRun
@@ -82,9 +84,18 @@ def _data_changed(original: App) -> ChangeFailed:
     return ChangeFailed(f"the resources or volumes of {original.name} have just changed", hint="repeat the command")
 
 
-async def check_fork(api: CallerApi, originals: Sequence[App], new: NewFork) -> None:
-    """Raise the error with which a user's fork would be refused now. Changes nothing."""
-    await _check(api, await _plan(api.forks, originals, new, ForkKind.STANDALONE, lambda _: new_id()), new)
+async def check_fork(api: CallerApi, originals: Sequence[App], new: NewFork) -> list[RestorePlan]:
+    """Return the plans of a user's fork from the backups, or raise why it would be refused now. Changes nothing."""
+    plan = await _plan(api.forks, originals, new, ForkKind.STANDALONE, lambda _: new_id())
+    await _check(api, plan, new)
+    return [_with_fork_notes(copy.restore) for copy in plan.copies if copy.restore]
+
+
+def _with_fork_notes(plan: RestorePlan) -> RestorePlan:
+    code = ["The fork gets the current code and variables instead."] if plan.parts[0].problem else []
+    return replace(
+        plan, notes=(*code, *plan.notes, "Routes, schedules and the choice of workers are the current ones.")
+    )
 
 
 async def _check(api: CallerApi, plan: _ForkPlan, new: NewFork) -> None:
@@ -104,7 +115,7 @@ async def _check(api: CallerApi, plan: _ForkPlan, new: NewFork) -> None:
     await forks.jobs.wait_for_hosts()
     for copy in plan.copies if new.is_from_backup else ():
         for name in copy.copied_volumes:
-            await _backups(forks).check_restorable(copy.original, name, new.target_at or math.inf)
+            await _backups(forks).check_restorable(copy.original, name, copy.backup_id(name))
     await forks.check(plan.copies, new, forecast)
     if plan.private:
         await cluster_version.require(forks.store.raw, cluster_version.RELEASE_1_1, "a mask")
@@ -188,6 +199,8 @@ async def _prepare(
     plan = await _plan(forks, originals, new, kind, run.derived_id)
     if record is None:
         await _check(run.api, plan, new)
+        for line in (line for copy in plan.copies if copy.restore for line in _with_fork_notes(copy.restore).lines()):
+            run.print(line)
         record = _new_record(run, plan.copies, new)
         if new.mask:
             record = replace(record, is_masked=not plan.unmasked_items, unmasked=tuple(plan.unmasked_items))
@@ -198,8 +211,26 @@ async def _prepare(
     await _describe(run, forks, plan.copies, new)
     masked = await _mask_privately(run, forks, plan.private, new) if plan.private else None
     await _copy_data(run, forks, plan.copies, new, masked)
+    for copy in (plan.private, *plan.copies):
+        if copy and copy.restore:
+            await _check_result(forks, copy)
     await forks.update_record(plan.copies[0].app.id, is_prepared=True)
     return record
+
+
+async def _check_result(forks: ForkService, copy: AppCopy) -> None:
+    """Check that a copy has the planned code and volumes. The restore of a database checks its own time."""
+    app, _ = await forks.store.app_with_revision(copy.app.id)
+    state = await tables.VOLUME_BACKUPS.get(forks.store.raw, app.id) or VolumeBackupState()
+    restored_ids = {
+        name: status.last_restore.backup.id for name, status in state.volumes.items() if status.last_restore
+    }
+    release = await forks.store.release(app.id, app.release_id)
+    has_planned_files = all(copy.backup_id(name) == id for name, id in restored_ids.items())
+    if release.all_artifact_ids != copy.source.all_artifact_ids or not has_planned_files:
+        raise ChangeFailed(
+            f"the backups of {copy.original.name} have changed during the fork", hint="repeat the command"
+        )
 
 
 def _new_record(run: ChangeRun, copies: Sequence[AppCopy], new: NewFork) -> StoredFork:
@@ -216,8 +247,6 @@ async def _describe(run: ChangeRun, forks: ForkService, copies: Sequence[AppCopy
     leftovers = await forks.leftovers(copies)
     for copy in copies:
         run.print(f"Created {copy.app.name} from {copy.original.name} v{copy.source.number}")
-        if new.target_at and copy.source.created_at > new.target_at:
-            run.print(f"  The release that served at {format_time(new.target_at)} no longer exists", is_notice=True)
         if copy.app.fork_kind is ForkKind.STANDALONE:
             for line in _selection_lines(copy):
                 run.print(f"  {line}")
@@ -275,7 +304,7 @@ async def _copy_data(
                 await mask.rebuild_volume(run, forks, masked.app, copy.app, name)
                 run.print(f"Copied the masked files of volume {name} to {copy.app.name}")
             elif new.is_from_backup:
-                backup = await _backups(forks).restore_into(copy.original, copy.app, name, new.target_at or math.inf)
+                backup = await _backups(forks).restore_into(copy.original, copy.app, name, copy.backup_id(name))
                 run.print(f"Restored volume {name} of {copy.original.name} as of {format_time(backup.finished_at)}")
             else:
                 await forks.volumes.copy(copy.original, copy.app, name)
@@ -285,7 +314,8 @@ async def _copy_data(
         if masked and source_name in masked.resource_names:
             run.print(f"Loaded a dump of the masked {source_name} into {name}")
         else:
-            run.print(f"Created the empty {name}" if source_name in new.omitted else f"Copied {source_name} to {name}")
+            is_empty = any(source_name in copy.selection.omitted for copy in copies)
+            run.print(f"Created the empty {name}" if is_empty else f"Copied {source_name} to {name}")
     await forks.share_resources(copies, names)
     return names
 

@@ -7,7 +7,7 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -23,7 +23,7 @@ from controller.model.endpoints.logs import STREAM_LOG
 from controller.model.endpoints.releases import CREATE_RELEASE
 from controller.model.endpoints.resources import GET_RESOURCE, LIST_SERVER_JOBS, RESIZE_RESOURCE
 from controller.model.endpoints.routes import PROBE_APP
-from controller.model.errors import ChangeFailed
+from controller.model.errors import ChangeFailed, ResourceNotReady
 from controller.model.formations import Scale
 from controller.model.jobs import AppJob, NewJob, release_command_job
 from controller.model.masking import shorten_output
@@ -46,6 +46,8 @@ _REPORT_INTERVAL_S = 8.0
 _STARTING, _SUCCEEDED = "(starting)", "(succeeded)"
 _NOT_DEPLOYED = "the new release was not deployed"
 _QUOTED_LINES_MAX, _QUOTED_CHARS_MAX = 10, 500
+T = TypeVar("T")
+_BACKUP_POLL_INTERVAL_S = 0.5
 RESOURCE_UNAVAILABLE_TIMEOUT_S = 120.0
 RESOURCE_RESTART_TIMEOUT_S = 900.0
 
@@ -220,6 +222,23 @@ async def wait_until_ready(run: ChangeRun, app_id: str, name: str) -> None:
         return resource.state == "ready"
 
     await run.api.wait_until(app_id, is_ready, None)
+
+
+async def once_restorable(run: ChangeRun, switch: Callable[[], Awaitable[T]]) -> T:
+    """Call `switch` until the copy that it checks has been backed up. Raises `ChangeFailed` if that keeps failing."""
+    deadline_s, last_message = math.inf, ""
+    while True:
+        try:
+            return await switch()
+        except ResourceNotReady as error:
+            now_s, is_failing = clock.monotonic_s(), error.detail.get("is_failing", True)
+            deadline_s = min(deadline_s, now_s + RESOURCE_UNAVAILABLE_TIMEOUT_S) if is_failing else math.inf
+            if now_s > deadline_s:
+                raise ChangeFailed(error.message, hint=error.hint) from error
+            if error.message != last_message:
+                last_message = error.message
+                run.print(f"  Waiting, because {error.message}", is_notice=True)
+        await asyncio.sleep(_BACKUP_POLL_INTERVAL_S)
 
 
 async def resize_resource(run: ChangeRun, app_id: str, old: ResourceInfo, limits: ApplianceResize) -> None:

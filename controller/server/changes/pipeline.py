@@ -25,7 +25,7 @@ from controller.model.endpoints.releases import SET_CURRENT_RELEASE
 from controller.model.endpoints.routes import PROBE_APP
 from controller.model.errors import ChangeFailed, DeploymentRolledBack
 from controller.model.names import is_web
-from controller.model.releases import NewRelease, Release, ReleaseRef, initial_counts
+from controller.model.releases import RELEASE_PROCESS, NewRelease, Release, ReleaseRef, initial_counts
 from controller.model.routes import AppProbe
 from controller.server.changes import operations
 from controller.server.changes.records import HAS_EFFECTS_KEY
@@ -52,6 +52,7 @@ class _DeployRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     release_id: str
     base_id: str
     was_serving: bool = False
+    is_migrated: bool = False
     earlier_ids: tuple[str, ...] = ()
     failure: str = ""
     advice: str = ""
@@ -150,6 +151,11 @@ class DeployPipeline:
         await run.remember(HAS_EFFECTS_KEY, "yes")
         if is_new_code:
             await operations.run_release_command(run, release)
+        if is_new_code and RELEASE_PROCESS in release.processes and not self._record.is_migrated:
+            from controller.state.restore_points import record_migration_end  # Many clusters have no release command.
+
+            await record_migration_end(run.api.store, self.app, release.id)
+            await self._save(is_migrated=True)
 
     async def roll_out(self) -> Deployment:
         """Replace the jobs, and return the finished deployment. If it has failed, the base release is still current."""

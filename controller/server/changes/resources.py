@@ -136,7 +136,8 @@ async def _add(run: ChangeRun, command: AddResource) -> None:
 
 async def _attach(run: ChangeRun, command: AttachResource) -> None:
     app = await run.api.send(GET_APP(run.change.app_id))
-    resource = await run.api.send(ATTACH_RESOURCE(app.id, command.resource, body=command.new))
+    attach = ATTACH_RESOURCE(app.id, command.resource, body=command.new)
+    resource = await operations.once_restorable(run, partial(run.api.send, attach))
     await operations.wait_until_ready(run, app.id, resource.name)
     run.print(f"Attached {resource.name} to {app.name} as {resource.attachments[app.name]}")
 

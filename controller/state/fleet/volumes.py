@@ -19,10 +19,11 @@ from msgspec.structs import replace
 from controller import tables
 from controller.model.apps import App
 from controller.model.errors import VolumeNotFound, VolumeUnavailable
+from controller.model.history import EntryKind
 from controller.model.releases import ProcessType, Release
 from controller.model.volume_backups import DEFAULT_PAUSE_MAX_S
 from controller.model.volumes import AppVolume, NodeState
-from controller.state import ownership
+from controller.state import history_records, ownership
 from controller.state.fleet.hosts import HostTracker
 from controller.state.store import ControllerStore, event_put, require_app
 from discovery.kit.table import Transaction, transact
@@ -332,6 +333,7 @@ class AppVolumes:
             is_reachable = volume.state != "missing" and self._hosts.node_state(volume.host_id) == "up"
             replacement = _empty_replacement(volume, "", deletes_old=is_reachable or not volume.has_data)
             await _put_volume(transaction, replacement)
+            await history_records.record(transaction, app.id, history_records.entry(EntryKind.VOLUME, name))
 
         await transact(self._store.raw, reset)
 

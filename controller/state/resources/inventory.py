@@ -10,6 +10,7 @@ from there only to keep what it has published.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from msgspec import UNSET
@@ -19,6 +20,7 @@ from controller import tables
 from controller.appliances.providers.registry import PROVIDER_NAMES, find_provider
 from controller.appliances.store_keys import INVENTORY_PREFIX, appliance_prefix
 from controller.model.cluster import BucketAccess
+from controller.model.history import EntryKind
 from controller.model.resources import (
     BACKUP_PROVIDER,
     Appliance,
@@ -31,7 +33,9 @@ from controller.model.resources import (
     VolumeBackupPolicy,
     database_digest,
 )
+from controller.state import history_records
 from controller.state.bucket import read_bucket
+from controller.state.resources import records
 from discovery.client import Store, compare_revision
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
@@ -140,6 +144,23 @@ async def _write_variables(transaction: Transaction, before: Inventory, after: I
     await _write_changes(transaction, tables.RESOURCE_ENV, old, new)
 
 
+async def _record_switches(transaction: Transaction, before: Inventory, after: Inventory) -> None:
+    """Add each variable that refers to another database to its app's history."""
+    names = changed_names(before.resources, after.resources)
+    changed = [
+        inventory.resources[name] for inventory in (before, after) for name in names if name in inventory.resources
+    ]
+    for app_id in sorted({id for resource in changed for id in resource.attachments}):
+        old, new = records.databases_of(before, app_id), records.databases_of(after, app_id)
+        entries = [
+            history_records.entry(EntryKind.DATABASE, variable, new.get(variable, ""), old.get(variable, ""))
+            for variable in changed_names(old, new)
+        ]
+        with suppress(RecordUnreadable):
+            if entries and (app := await transaction.get(tables.APPS, app_id)) and not app.fork:
+                await history_records.record(transaction, app_id, *entries)
+
+
 def is_applied(resource: Resource, status: ApplianceStatus) -> bool:
     """Return whether the server has applied the current state of a resource's database."""
     return status.databases.get(resource.database.name, DatabaseStatus()).digest == database_digest(resource.database)
@@ -150,10 +171,14 @@ def _decode(items: Sequence[KeyValue]) -> Inventory:
 
 
 class InventoryStore:
-    """The resource records of one cluster. Methods raise `Unavailable` if the store is unreachable."""
+    """The resource records of one cluster. Methods raise `Unavailable` if the store is unreachable.
 
-    def __init__(self, store: Store) -> None:
+    The restore of a cluster does not set `records_history`, because it adds an app's databases in several steps.
+    """
+
+    def __init__(self, store: Store, *, records_history: bool = True) -> None:
         self._store = store
+        self._records_history = records_history
 
     async def read(self) -> Inventory:
         """Return all records, as of one revision."""
@@ -203,6 +228,8 @@ class InventoryStore:
             await _write_changes(transaction, tables.APPLIANCES, before.appliances, after.appliances)
             await _write_changes(transaction, tables.VOLUME_POLICIES, before.volume_policies, after.volume_policies)
             await _write_variables(transaction, before, after)
+            if self._records_history:
+                await _record_switches(transaction, before, after)
         return result
 
     async def status(self, appliance_id: str) -> ApplianceStatus:

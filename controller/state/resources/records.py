@@ -115,6 +115,21 @@ def used_by(inventory: Inventory, app_id: str) -> list[Resource]:
     return [item for item in attached if item in chosen or item.provider not in providers]
 
 
+def database_id(resource: Resource) -> str:
+    """Return what identifies a resource's data. Its name does not, because a rollback gives that to a copy."""
+    return f"{resource.appliance}/{resource.database.name}"
+
+
+def databases_of(inventory: Inventory, app_id: str) -> dict[str, str]:
+    """Return, by variable, the IDs of the databases that an app uses."""
+    return {item.attachments[app_id]: database_id(item) for item in used_by(inventory, app_id)}
+
+
+def derived_name(resource_name: str, role: str, change_id: str) -> str:
+    """Return the name of a rollback's `restored` copy before the switch, or that of the `replaced` data after it."""
+    return f"{resource_name[:46].rstrip('-')}-{role}-{change_id[-6:]}"
+
+
 def is_spare(inventory: Inventory, appliance: Appliance) -> bool:
     """Return whether a dedicated appliance is disposable, is being filled, or is only a spare copy for its apps."""
     if appliance.is_disposable:
@@ -240,21 +255,33 @@ def add_repository(inventory: Inventory, backup_store: str) -> str:
     return name
 
 
+def announce_passphrase(inventory: Inventory, name: str) -> None:
+    """Store the next passphrase of a repository that receives backups, without using it yet."""
+    written_names = {appliance.repository for appliance in inventory.appliances.values()}
+    written_names |= {policy.repository for policy in inventory.volume_policies.values()}
+    if name in written_names and (repository := inventory.resources.get(name)):
+        inventory.resources[name] = replace(repository, next_passphrase=secrets.token_hex(32))
+
+
+def with_next_passphrase(repository: Resource) -> Resource:
+    """Return a repository that uses its announced passphrase, if it has one. No passphrase is ever dropped."""
+    if not repository.next_passphrase:
+        return repository
+    former = (*(repository.former_passphrases or ()), repository.passphrase)
+    return replace(repository, passphrase=repository.next_passphrase, former_passphrases=former, next_passphrase=UNSET)
+
+
 def replace_repository_keys(inventory: Inventory, name: str) -> None:
-    """Give a repository a new login, and a new passphrase if it receives backups. No passphrase is ever dropped."""
+    """Give a repository a new login, and its announced passphrase."""
     from discovery.wire.tls import certificates
 
     repository = inventory.resources.get(name)
     if repository is None or repository.database.state == "deleted":
         return
     logins = tuple(Login(login.username, certificates.create_ssh_key()[0]) for login in repository.database.logins)
-    repository = replace(repository, database=replace(repository.database, logins=logins))
-    written_names = {appliance.repository for appliance in inventory.appliances.values()}
-    written_names |= {policy.repository for policy in inventory.volume_policies.values()}
-    if name in written_names:
-        former = (*(repository.former_passphrases or ()), repository.passphrase)
-        repository = replace(repository, passphrase=secrets.token_hex(32), former_passphrases=former)
-    inventory.resources[name] = repository
+    inventory.resources[name] = with_next_passphrase(
+        replace(repository, database=replace(repository.database, logins=logins))
+    )
 
 
 def may_hold_unreadable(inventory: Inventory, appliance: Appliance) -> bool:
@@ -297,7 +324,7 @@ def detached(resource: Resource, app_id: str) -> Resource:
     return resource if attachments else disabled(resource)
 
 
-def begin_recovery(resource: Resource, target_at: float = 0) -> Resource:
+def begin_recovery(resource: Resource, repository: str, target_at: float = 0) -> Resource:
     """Return a resource that is to be filled from its own backups. Its server must start with an empty volume.
 
     Until then, the server takes no backups and accepts only a temporary login, so no app sees or changes partial data.
@@ -307,6 +334,7 @@ def begin_recovery(resource: Resource, target_at: float = 0) -> Resource:
         database=replace(resource.database, logins=(new_login(resource.database.name),)),
         withheld_logins=resource.withheld_logins or resource.database.logins,
         source=CopySource(resource=resource.name, is_from_backup=True, target_at=target_at),
+        source_repository=repository,
         copy_error="",
     )
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 import msgspec
-from msgspec.structs import replace
 
 from controller.model.resources import (
     BACKUP_PROVIDER,
@@ -28,7 +27,6 @@ from controller.model.resources import (
 )
 from controller.state.resources.inventory import is_applied
 from controller.state.resources.observed import ObservedMember, member_name
-from controller.state.resources.windows import recovery_windows, window_at
 from hostd.types import Condition, node_cause, restart_cause, server_cause
 
 VOLUME_WARNING_PERCENT = 80
@@ -81,7 +79,7 @@ def guarantee_of(members: Sequence[ObservedMember], members_max: int) -> str:
     """Describe the failures that an appliance tolerates with its currently healthy members."""
     healthy_count = sum(member.is_healthy for member in members)
     if members_max == 1:
-        return "One instance. It is unavailable while its node is down. If its disk is lost, restore the last backup."
+        return "One instance. It is unavailable while its node is down. If its disk is lost, restore its backups."
     if healthy_count >= 3:
         return "Three members. Every commit is on two nodes, and failover is automatic if any one node fails."
     if healthy_count == 2 and len(members) >= 3:
@@ -104,12 +102,6 @@ def guarantee_of(members: Sequence[ObservedMember], members_max: int) -> str:
 def current_history(appliance: Appliance, status: ApplianceStatus) -> BackupHistory:
     """Return the reported backups, unless the report is about a former repository."""
     return status.history if status.history.repository == appliance.repository else BackupHistory()
-
-
-def repository_for(appliance: Appliance, history: BackupHistory, target_at: float) -> str:
-    """Return the repository to restore `target_at` from, given the current history."""
-    window = window_at(recovery_windows(appliance, replace(history, repository=appliance.repository)), target_at)
-    return window.repository if window else appliance.repository
 
 
 def verified_at(appliance: Appliance, history: BackupHistory) -> float:

@@ -18,6 +18,7 @@ from controller.appliances.providers.registry import find_provider
 from controller.appliances.store_keys import appliance_prefix, config_key
 from controller.model.apps import App
 from controller.model.errors import BudgetExceeded, ResourceNotFound, ResourceNotReady
+from controller.model.history import RestorePart, RestorePlan
 from controller.model.jobs import ROOT_TRANSFER_PURPOSE, AppJob, NewJob
 from controller.model.resources import (
     Appliance,
@@ -27,7 +28,6 @@ from controller.model.resources import (
     BackupHistory,
     BackupKey,
     BackupReport,
-    CopySource,
     ImageStatus,
     Inventory,
     NewAttachment,
@@ -42,15 +42,15 @@ from controller.state.admission.usage import APP_DATABASES_MAX, check_database_p
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.translate import app_job_of
 from controller.state.jobs.service import AppJobs
-from controller.state.resources import records, reports
+from controller.state.resources import archiving, records, reports
 from controller.state.resources.backup_stores import RepositoryLocation, locate
 from controller.state.resources.cloning import ServerCloner
 from controller.state.resources.configs import backup_keys
+from controller.state.resources.history_service import HistoryService
 from controller.state.resources.inventory import InventoryStore, app_variables, copy_inventory, resource_url
 from controller.state.resources.observed import ObservedMember, observe_members
 from controller.state.resources.operations import DatabaseJobs
 from controller.state.resources.records import find_resource, retire_lost_members
-from controller.state.resources.windows import describe_choice, recovery_windows, window_at
 from controller.state.store import ControllerStore, event_put
 from discovery import clock
 from discovery.errors import RecordUnreadable
@@ -72,6 +72,7 @@ class ResourceService:
         self._hosts = hosts
         self._jobs = jobs
         self.inventory = InventoryStore(store.raw)
+        self.history = HistoryService(store, hosts)
         self._database_jobs = DatabaseJobs(store, jobs)
 
     # Queries
@@ -218,7 +219,8 @@ class ResourceService:
         records.check_limits(new.memory_bytes, new.volume_bytes)
         if app.fork:
             new = replace(new, is_dedicated=True)
-        if seed := await self._seed_for(provider, new, is_for_fork=bool(app.fork)):
+        new, repository = await self._with_planned_source(app, provider, new)
+        if seed := await self._seed_for(provider, new, repository, is_for_fork=bool(app.fork)):
             new = replace(new, is_dedicated=True)
         if provider.is_shareable and not new.is_dedicated and (new.memory_bytes or new.volume_bytes):
             raise Invalid("memory and disk limits apply to a whole server", hint="add --dedicated")
@@ -226,8 +228,8 @@ class ResourceService:
         if variable:
             await self._check_variable(app, variable)
         inventory = await self.inventory.read()
-        if new.source and not records.attached_as(inventory, app.id, variable):
-            await self._check_source(inventory, provider, new.source)
+        if new.source and not new.source.is_from_backup and not records.attached_as(inventory, app.id, variable):
+            await self._require_ready(new.source.resource)
         lost_names = [
             name for name, item in inventory.appliances.items() if item.is_shared and await self._is_lost(item)
         ]
@@ -244,6 +246,8 @@ class ResourceService:
             before = copy_inventory(current)
             sized = replace(new, variable=variable, memory_bytes=memory_bytes)
             added_name = add_resource(current, app, sized, lost_names, attachments_max)
+            if repository and added_name not in before.resources:
+                current.resources[added_name] = replace(current.resources[added_name], source_repository=repository)
             if seed and added_name not in before.resources:
                 records.seed_resource(current, added_name, seed, host_id)
             records.mark_spare(current, added_name, app.id, is_spare=not variable)
@@ -252,7 +256,38 @@ class ResourceService:
 
         return add_within_share
 
-    async def _seed_for(self, provider: Provider, new: NewResource, *, is_for_fork: bool) -> ApplianceSeed | None:
+    async def _with_planned_source(self, app: App, provider: Provider, new: NewResource) -> tuple[NewResource, str]:
+        """Return the request with the database that served at its time, and the repository that has that time."""
+        if new.source is None:
+            return new, ""
+        resource = find_resource(await self.inventory.read(), new.source.resource)
+        if resource.provider != provider.name:
+            raise Invalid(f"{resource.name} is a {resource.provider} resource and cannot be copied to {provider.name}")
+        if not new.source.is_from_backup:
+            return new, ""
+        part = await self._checked_part(await self.plan_restore(app, new.source.target_at, resource.name))
+        source = replace(new.source, resource=part.name, target_at=part.job_target_at(new.source.target_at))
+        return replace(new, source=source), part.repository
+
+    async def plan_restore(self, app: App, target_at: float, name: str = "") -> RestorePlan:
+        """Return the plan that restores an app, or only the resource `name`. Changes nothing."""
+        await self._jobs.wait_for_hosts()
+        inventory = await self.inventory.read()
+        if name:
+            _backed_up_server(inventory, name)
+        return await self.history.plan(app, target_at, find_resource(inventory, name) if name else None)
+
+    async def _checked_part(self, plan: RestorePlan) -> RestorePart:
+        """Return the only part of a plan. Raises `Invalid` or `Conflict` if it cannot be restored now."""
+        plan.check()
+        (part,), inventory = plan.parts, await self.inventory.read()
+        location = await locate(self._store.raw, self._hosts, inventory, part.repository)
+        location.check_readable(f"the backups of {part.name} for that time", "")
+        return part
+
+    async def _seed_for(
+        self, provider: Provider, new: NewResource, repository: str, *, is_for_fork: bool
+    ) -> ApplianceSeed | None:
         """Return the seed for a restore from or into a dedicated server, or for a fork's live copy of one.
 
         Unlike a dump, it works for every schema. A fork's server is always dumped, because its files, statistics and
@@ -268,8 +303,6 @@ class ResourceService:
             return None if server.is_shared or server.is_disposable else live_seed
         if server.is_shared and not new.is_dedicated:
             return None
-        history = reports.current_history(server, await self.inventory.status(server.id))
-        repository = reports.repository_for(server, history, new.source.target_at)
         return ApplianceSeed(repository=repository, target_at=new.source.target_at, database=source.database.name)
 
     async def _check_memory(self, memory_bytes: int) -> None:
@@ -305,38 +338,9 @@ class ResourceService:
                 hint=f"run `flynn env unset {variable}`, or choose another variable with --as",
             )
 
-    async def _check_source(self, inventory: Inventory, provider: Provider, source: CopySource) -> None:
-        resource = find_resource(inventory, source.resource)
-        if resource.provider != provider.name:
-            raise Invalid(f"{resource.name} is a {resource.provider} resource and cannot be copied to {provider.name}")
-        if not source.is_from_backup:
-            await self._require_ready(resource.name)
-            return
-        await self._check_restorable(inventory, resource, source.target_at)
-
     async def _locations(self, inventory: Inventory, appliance: Appliance) -> dict[str, RepositoryLocation]:
         await self._jobs.wait_for_hosts()
         return {name: await locate(self._store.raw, self._hosts, inventory, name) for name in appliance.repositories}
-
-    async def _check_restorable(self, inventory: Inventory, resource: Resource, target_at: float) -> None:
-        """Raise `Invalid` if no backup covers a time, and `Conflict` if the one that does is lost or unreachable."""
-        appliance, now_s = _backed_up_server(inventory, resource.name), clock.now_s()
-        status = await self.inventory.status(appliance.id)
-        history = reports.current_history(appliance, status)
-        if not (windows := recovery_windows(appliance, history, has_primary=status.has_primary)):
-            raise Conflict(f"{resource.name} has no backup yet", hint=history.error or "wait for the first backup")
-        locations = await self._locations(inventory, appliance)
-        remaining = [window for window in windows if not locations[window.repository].loss]
-        hint, window = describe_choice(remaining, resource.created_at, now_s), window_at(windows, target_at)
-        if window is None or (target_at and not resource.created_at <= target_at <= now_s):
-            raise Invalid(f"{resource.name} cannot be restored to that time", hint=hint)
-        locations[window.repository].check_readable(f"the backups of {resource.name} for that time", hint)
-        is_outdated = status.has_primary and window.repository != appliance.repository
-        if is_outdated and not target_at and resource.provider == "postgres":
-            message = (
-                f"{resource.name} has no backup in its new repository yet, and the former one lacks its newest changes"
-            )
-            raise Conflict(message, hint=f"wait until `flynn pg backups` lists one, or {hint}")
 
     async def _require_ready(self, name: str) -> None:
         info = await self.get(name)
@@ -347,8 +351,18 @@ class ResourceService:
             raise ResourceNotReady(f"resource {name} is not ready: {info.message}", hint="see `flynn resource info`")
 
     async def attach(self, app: App, name: str, new: NewAttachment) -> ResourceInfo:
-        """Attach a resource to an app, and recover it if it was removed. Raises `Conflict` if the variable is set."""
-        await self._update_within_quota([app.id], await self._attachment(await self.inventory.read(), app, name, new))
+        """Attach a resource to an app, and recover it if it was removed. Raises `Conflict` if the variable is set.
+
+        Raises `ResourceNotReady` if a copy would displace a resource before the copy itself can be restored.
+        """
+        inventory = await self.inventory.read()
+        attach = await self._attachment(inventory, app, name, new)
+        attach(copy_inventory(inventory))
+        resource = inventory.resources[name]
+        holder = records.attached_as(inventory, app.id, new.variable or find_provider(resource.provider).variable)
+        if holder and holder.name != name and resource.is_copy and resource.database.state == "active":
+            await archiving.require_restorable(self._store.raw, inventory, resource)
+        await self._update_within_quota([app.id], attach)
         await self._record_event("resource", app, name)
         return await self._wait_until_applied(name, ADD_TIMEOUT_S)
 
@@ -504,8 +518,8 @@ class ResourceService:
                     return
                 hint = "if its node is lost, run `hostd remove --force NODE` first; for older data, use `restore --at`"
                 raise Conflict(f"{name} still has its volume, which is newer than its backups", hint=hint)
-            await self._check_restorable(inventory, resource, target_at)
-            inventory.resources[name] = records.begin_recovery(resource, target_at)
+            part = await self._checked_part(await self.history.plan_own(inventory, resource, target_at))
+            inventory.resources[name] = records.begin_recovery(resource, part.repository, part.job_target_at(target_at))
             inventory.appliances[appliance.name] = replace(appliance, members={})
 
         await self.inventory.update_async(begin)
@@ -679,6 +693,8 @@ def add_resource(
         attachments={app.id: new.variable or records.own_variable(name)},
         review_app_id=app.id if app.fork else "",
         source=new.source,
+        ready_at=0,
+        is_copy=bool(new.source) or UNSET,
         created_at=clock.now_s(),
     )
     return name

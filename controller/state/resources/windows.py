@@ -2,41 +2,67 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
 
-from controller.model.resources import Appliance, BackupHistory, RecoveryWindow, format_time
+from msgspec import UNSET
+
+from controller.appliances.providers.registry import find_provider
+from controller.model.resources import Appliance, ApplianceStatus, BackupHistory, RecoveryWindow, Resource
+from controller.state.resources.reports import current_history
+from controller.state.resources.restore_plan import DatabaseBackups
 
 UNCONFIRMED_WAL_S = 360.0
 """How far the WAL archive normally extends beyond the last time that the primary has confirmed."""
 
 
 def windows_in(history: BackupHistory, until_at: float = 0) -> list[RecoveryWindow]:
-    """Return the windows of one repository, oldest first. `until_at` ends the last one, if it is continuous."""
+    """Return the windows of one repository, oldest first. `until_at` ends the last one, or is 0 for snapshots."""
     windows = list(history.earlier_windows or ())
     first_at = next((backup.finished_at for backup in history.backups), 0)
     if not windows:  # Release 0.3.0 does not report where a gap starts.
         first_at = history.oldest_backup_at or first_at
     if first_at:
-        windows.append(RecoveryWindow(history.repository, first_at, until_at if history.restorable_until_at else 0))
+        windows.append(RecoveryWindow(history.repository, first_at, until_at))
     return windows
 
 
-def recovery_windows(appliance: Appliance, history: BackupHistory, *, has_primary: bool = True) -> list[RecoveryWindow]:
-    """Return all windows, oldest first, given the current history. A former repository may have no recorded span."""
+def former_windows(appliance: Appliance) -> list[RecoveryWindow]:
+    """Return the windows of the former repositories, oldest first. One of release 1.0.0 may have no recorded span."""
     former = list(appliance.former_windows or ())
     if appliance.former_repository and all(item.repository != appliance.former_repository for item in former):
         former.append(RecoveryWindow(appliance.former_repository, max((item.until_at for item in former), default=0)))
-    return former + windows_in(history, 0 if has_primary else history.restorable_until_at + UNCONFIRMED_WAL_S)
+    return former
 
 
-def window_at(windows: Sequence[RecoveryWindow], target_at: float) -> RecoveryWindow | None:
-    """Return the window that contains a time, or the newest one for 0."""
-    window = next((item for item in reversed(windows) if not target_at or item.first_at <= target_at), None)
-    return None if window and 0 < window.until_at < target_at else window
+def ready_at(resource: Resource) -> float:
+    """Return when a resource first had its data, or infinity."""
+    if resource.ready_at is UNSET:
+        return math.inf if resource.source and not resource.withheld_logins else resource.created_at
+    return resource.ready_at or math.inf
 
 
-def describe_choice(windows: Sequence[RecoveryWindow], created_at: float, now_s: float) -> str:
-    """Return the hint for a time outside these windows, for a resource that was created at `created_at`."""
-    spans = [(max(item.first_at, created_at), min(item.until_at or now_s, now_s)) for item in windows]
-    texts = [f"from {format_time(first + 1)} to {format_time(last)}" for first, last in spans if first <= last]
-    return f"choose a time {', or '.join(texts)}" if texts else "no backup is left; a running server takes a new one"
+def database_backups(
+    resource: Resource, appliance: Appliance, status: ApplianceStatus, now_at: float
+) -> DatabaseBackups:
+    """Return what can be restored of a resource, according to its server's reports.
+
+    A restore has a running primary archive its newest changes, so its window ends now.
+    """
+    history = current_history(appliance, status)
+    is_replayed = bool(history.restorable_until_at) or find_provider(resource.provider).has_wal_positions
+    confirmed_at = now_at if status.has_primary and not history.error else history.restorable_until_at
+    unconfirmed_until_at = now_at if status.has_primary else confirmed_at + UNCONFIRMED_WAL_S
+    # The first backup of a new server is taken before it is filled.
+    snapshots = [item for item in history.backups if not resource.is_copy or item.finished_at >= ready_at(resource)]
+    if not is_replayed and history.backups and not snapshots:
+        history = BackupHistory()
+    return DatabaseBackups(
+        name=resource.name,
+        provider=resource.provider,
+        ready_at=ready_at(resource),
+        windows=former_windows(appliance) + windows_in(history, confirmed_at if is_replayed else 0),
+        snapshots=() if is_replayed else snapshots,
+        unconfirmed_until_at=unconfirmed_until_at if history.backups else 0,
+        has_newer_data=status.has_primary and not history.backups,
+        problem="a fork has no backups" if appliance.is_disposable else "",
+    )

@@ -285,7 +285,8 @@ def test_backup_and_kit_omit_a_fork_with_its_volumes_and_databases() -> None:
     ]
     assert [record.key for record in portable_records(items)] == [tables.APPS.key(shop.id)]
     plan = KitPlan(items, {}, target_at=0, is_drill=False)
-    assert (plan.databases, plan.volumes, plan.exclusions, plan.defects) == ({}, {}, [], [])
+    assert (plan.databases, plan.volumes, plan.defects) == ({}, {}, [])
+    assert plan.exclusions == ["forks and review apps: LEFT OUT: shop-test"]
     assert coverage.app_databases(inventory.resources, {fork.id: fork}) == []
     assert coverage.app_volumes({"data": volume}, {fork.id: fork}) == {}
 

@@ -15,10 +15,10 @@ from controller.admin.backup.restore import ClusterRestore
 from controller.admin.backup.restore_resources import AppResourceRestore, ClusterResourceRestore, saved_inventory
 from controller.admin.backup.selection import BackupRecord, portable_records
 from controller.admin.rootcommand import RootClients
-from controller.admin.rotate import ROTATION_UNFINISHED_KEY
 from controller.appliances import store_keys
 from controller.model.apps import APPLIANCE_META_KEY, App, DeletedApp, NewApp
 from controller.model.resources import BACKUP_PROVIDER, CopySource, Inventory, Resource, VolumeBackupPolicy
+from controller.state.recovery_kit.records import ROTATION_KEY
 from controller.state.resources import records
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
@@ -138,7 +138,7 @@ async def test_restore_writes_sleep_states_last_and_leaves_the_platform_keys_alo
         sleep_key,
         policy_key,
         SETTINGS.prefix,
-        ROTATION_UNFINISHED_KEY,
+        ROTATION_KEY,
         "/bootstrap/controller-key",
         tables.DEPLOYMENT_LOCKS.key(APP_ID),
     )

@@ -23,6 +23,7 @@ from controller.model.cluster import BucketAccess
 from controller.model.errors import WrongRecoveryKey
 from controller.model.resources import BackupHistory, StoredBackup
 from controller.state.bucket import read_bucket
+from controller.state.recovery_kit import status as kit_status
 from controller.state.recovery_kit.keys import RecoveryKey
 from controller.state.recovery_kit.layout import KitVersion
 from controller.state.recovery_kit.reader import list_kits, open_kit
@@ -224,6 +225,28 @@ async def test_late_upload_of_a_deposed_leader_is_not_the_newest(
     assert [item.value for item in (await open_kit(access, key)).items if item.key == "/value"] == [b"new"]
 
 
+async def test_version_after_each_deploy_survives_thinning(kit: KitHarness) -> None:
+    key, history_key = await kit.set_up(), tables.HISTORIES.key(SHOP.id)
+    values = [b'{"since_at":%d}' % number for number in range(1, 4)]
+    for value in values:
+        await kit.put(history_key, value)
+    for number in range(upload.LATEST_KEPT + 1):
+        await kit.put("/value", b"%d" % number)
+    (versions,) = (await list_kits(await kit.access())).values()
+    assert {(await kit.saved(key, version.sequence)).get(history_key) for version in versions} >= set(values)
+
+
+def test_milestones_expire_with_the_wal_except_the_one_that_was_still_in_effect() -> None:
+    settings, day_s = RecoveryKey.generate().settings(), 86400
+    times_at = [1, 2, 3, *range(20 * day_s, 30 * day_s, 900)]
+    versions = [
+        KitVersion(sequence=sequence, revision=1, generation=1, key_id=settings.key_id, base="", stored_at=stored_at)
+        for sequence, stored_at in enumerate(times_at)
+    ]
+    added = upload.kept_versions(versions, settings, [0, 1, 4, 5]) - upload.kept_versions(versions, settings)
+    assert {version.sequence for version in added} == {1, 4, 5}
+
+
 @pytest.mark.parametrize("last_step_s", [0, -(10**8), 10**8])
 def test_thinning_keeps_a_week_whatever_the_clock_does(last_step_s: int) -> None:
     settings, kept = RecoveryKey.generate().settings(), list[KitVersion]()
@@ -245,7 +268,7 @@ async def test_old_key_works_until_an_interrupted_replacement_is_finished(
     sequence = (await open_kit(await kit.access(), old_key)).version.sequence
     await tables.CLUSTER_RESTORE.put(kit.store, "", "pause")
     with monkeypatch.context() as patch:
-        patch.setattr(kit_access, "VERSION_TIMEOUT_S", 0)
+        patch.setattr(kit_status, "VERSION_TIMEOUT_S", 0)
         key = printed_key(await kit.run("kit", "replace-key", code=69))
     await tables.CLUSTER_RESTORE.delete(kit.store)
     await kit_access.wait_for_version(kit.store, key)

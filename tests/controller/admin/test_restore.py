@@ -38,6 +38,7 @@ async def run_dir(discovery: MemoryDiscovery, raw_store: Store, monkeypatch: pyt
     async def skip_step(*args: object, **options: object) -> None:
         pass
 
+    monkeypatch.setattr(ClusterRestore, "restart_controller", skip_step)
     monkeypatch.setattr(ClusterRestore, "restart_platform", skip_step)
     monkeypatch.setattr(ClusterRestore, "install_dashboard", skip_step)
     await raw_store.put(tables.BOOTSTRAP_OUTPUTS.key("blobstore-key"), encode({"value": "key"}))

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+import re
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any
 
 import pytest
@@ -15,15 +17,19 @@ from controller.admin.backup import restore
 from controller.admin.backup.drill import drill_records
 from controller.admin.backup.inventory import inventory_values, readable_inventory
 from controller.admin.backup.kit_plan import KitPlan
-from controller.admin.backup.restore_kit import KitRestore, KitSource
+from controller.admin.backup.kit_source import KitMoment, KitSource
+from controller.admin.backup.restore_kit import KitRestore
 from controller.admin.backup.restore_resources import add_in_batches
 from controller.admin.backup.selection import BackupRecord
 from controller.blobstore import s3 as s3_module
 from controller.model.apps import App
+from controller.model.auth import AccessToken, RoleGrant, User
+from controller.model.changes import Change, StoredChange, Submitter
 from controller.model.deployments import Deployment
 from controller.model.errors import KitPartial, WrongRecoveryKey
 from controller.model.forks import ForkSettings
 from controller.model.formations import Formation
+from controller.model.history import EntryKind, HistoryEntry, StoredHistory
 from controller.model.releases import ProcessType, Release
 from controller.model.resources import (
     BACKUP_PROVIDER,
@@ -33,19 +39,24 @@ from controller.model.resources import (
     StoredBackup,
     VolumeBackupPolicy,
 )
-from controller.model.volume_backups import VolumeBackupState
+from controller.model.restore_points import RestorePoint
+from controller.model.volume_backups import CompletedRestore, VolumeBackupState
 from controller.state.recovery_kit.coverage import kit_parts
 from controller.state.recovery_kit.keys import RecoveryKey
-from controller.state.resources import records, reports
+from controller.state.recovery_kit.reader import open_kit
+from controller.state.recovery_kit.records import ROTATION_KEY
+from controller.state.resources import records
 from controller.state.resources.configs import appliance_config, repository_access
 from controller.state.resources.inventory import InventoryStore
 from controller.state.resources.service import add_resource
 from discovery import clock
 from discovery.kit.table import Table
+from discovery.types import KeyValue
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS, DRILL, PROBLEMS, SUSPENSIONS, VOLUMES
-from hostd.types import Port, VolumeMount, VolumeRecord
-from router.tables import ACME_SETTINGS
+from hostd.types import Port, Suspension, VolumeMount, VolumeRecord
+from router.tables import ACME_SETTINGS, ROUTES
+from router.types import BasicAuthUser, Route
 from tests.controller.admin.stand_ins import ResourceApi, StandInCluster, digest_of
 from tests.support.hints import ends_problem, hint_command
 from tests.support.records import bundle_chain
@@ -92,18 +103,37 @@ class StoredKit:
     def source(self, **options: Any) -> KitSource:
         return KitSource(access=self.s3.access(prefix=""), key=options.pop("key", KEY), **options)
 
-    async def checked(self, *, is_drill: bool = False, **options: Any) -> KitRestore:
+    async def moment(self, *, is_drill: bool = False, **options: Any) -> KitMoment:
         source = self.source(**options)
-        steps = KitRestore(self.cluster.clients, await source.open(), is_drill=is_drill)
-        await steps.check(source)
-        return steps
+        moment = await source.plan(is_drill=is_drill)
+        await source.require_complete(moment, is_drill=is_drill)
+        return moment
+
+    async def checked(self, *, is_drill: bool = False, **options: Any) -> KitRestore:
+        return KitRestore(self.cluster.clients, await self.moment(is_drill=is_drill, **options), is_drill=is_drill)
+
+    async def items(self) -> list[KeyValue]:
+        return (await open_kit(self.s3.access(), KEY)).items
 
     async def inventory(self) -> Inventory:
-        return readable_inventory((await self.source().open()).items)
+        return readable_inventory(await self.items())
 
-    async def write_version(self, changes: dict[str, bytes]) -> None:
-        values = {item.key: item.value for item in (await self.source().open()).items} | changes
-        await write_kit(self.s3.access(), KEY, [BackupRecord(*item) for item in values.items()], sequence=2)
+    async def write_version(self, changes: Mapping[str, bytes | None]) -> None:
+        last = await open_kit(self.s3.access(), KEY)
+        values = {**{item.key: item.value for item in last.items}, **changes}
+        items = [BackupRecord(key, value) for key, value in values.items() if value is not None]
+        await write_kit(self.s3.access(), KEY, items, sequence=last.version.sequence + 1)
+
+    async def write_records(self, *items: BackupRecord) -> None:
+        await self.write_version({item.key: item.value for item in items})
+
+    async def pass_time(self) -> float:
+        """Return a time between all earlier and all later objects, which the WAL archive covers."""
+        await asyncio.sleep(1.1)  # A bucket's times can be rounded down.
+        target_at = clock.now_s()
+        await asyncio.sleep(1.1)
+        self.s3.put(self.paths["postgres"] + POSTGRES_PATHS[-1], b"later")
+        return target_at
 
     async def assert_refused(self, error: type[Exception], message: str, **options: Any) -> None:
         before = (await self.cluster.store.range("/")).items, self.s3.objects()
@@ -123,7 +153,7 @@ async def kit(stand_ins: StandInCluster, s3: S3Server, monkeypatch: pytest.Monke
     async def skip_step(*args: object, **options: object) -> None:
         pass
 
-    for step in ("restart_platform", "install_dashboard"):  # These need a node.
+    for step in ("restart_controller", "restart_platform", "install_dashboard"):  # These need a node.
         monkeypatch.setattr(restore.ClusterRestore, step, skip_step)
     await stand_ins.add_blob_store("one")
     await stand_ins.add_service("controller", "one", ResourceApi(InventoryStore(stand_ins.store)).rows())
@@ -171,13 +201,13 @@ async def test_each_missing_part_is_found_before_anything_changes(kit: StoredKit
     for kind, path, message in (
         ("redis", "config", "shop-redis: the backup of .* lacks config"),
         ("volume", "snapshots/", "volume data of app shop: the backup of .* is missing"),
-        ("postgres", POSTGRES_PATHS[-2], "blog-postgres: the WAL archive has a gap"),
+        ("postgres", POSTGRES_PATHS[-2], "blog-postgres: the WAL archive has a gap, .* lacks segment 0+3"),
         ("postgres", "", "blog-postgres: the bucket has no backup"),
     ):
         kit.s3.delete(kit.paths[kind] + path)
         await kit.assert_refused(KitPartial, message)
     kit.s3.put(BLOB_PATH, b"bungle")
-    await kit.assert_refused(KitPartial, "git repository of app blog")
+    await kit.assert_refused(KitPartial, "git repository of app blog: the blob sha256:")
 
 
 async def test_data_from_after_a_rotation_needs_a_version_with_its_keys(kit: StoredKit) -> None:
@@ -187,6 +217,8 @@ async def test_data_from_after_a_rotation_needs_a_version_with_its_keys(kit: Sto
         "postgres": (f"archive/main/17-1/0/{5:024X}-{'a' * 40}.zst",),
     }
     for appliance in inventory.appliances.values():
+        records.announce_passphrase(inventory, appliance.repository)
+        announced = inventory_values(inventory)
         records.replace_repository_keys(inventory, appliance.repository)
         access = repository_access(inventory, appliance.repository, kit.s3.access())
         assert access
@@ -195,10 +227,10 @@ async def test_data_from_after_a_rotation_needs_a_version_with_its_keys(kit: Sto
     for name in ("shop-redis", "blog-postgres"):
         await kit.assert_refused(KitPartial, f"{name}: its newest data needs a key")
     assert (await kit.checked(allows_partial=True)).plan.databases["shop-redis"].restored_to_at == SNAPSHOT.finished_at
-    await kit.write_version(inventory_values(inventory))
+    await kit.write_version(announced)  # The kit has each key before it is used.
     plan = (await kit.checked()).plan
     assert plan.databases["shop-redis"].restored_to_at > SNAPSHOT.finished_at
-    assert all(repository == inventory.resources[repository.name] for repository in plan.repositories)
+    assert all(item.passphrase == inventory.resources[item.name].passphrase for item in plan.repositories)
 
 
 async def test_second_disaster_does_not_silently_undo_a_restore_to_an_earlier_time(kit: StoredKit) -> None:
@@ -207,17 +239,163 @@ async def test_second_disaster_does_not_silently_undo_a_restore_to_an_earlier_ti
     await kit.assert_refused(KitPartial, "blog-postgres: its only backups are those from before its last restore")
 
 
-async def test_earlier_time_uses_the_nightly_snapshot_once_the_hourly_one_has_expired(kit: StoredKit) -> None:
-    inventory = await kit.inventory()
+async def test_earlier_time_uses_the_backups_that_the_newest_version_lists(kit: StoredKit) -> None:
+    inventory, items = await kit.inventory(), await kit.items()
     server = inventory.appliances[inventory.resources["shop-redis"].appliance]
     expired = StoredBackup(id="fedcba98", kind="hourly", finished_at=5000)
     history = BackupHistory(backups=(SNAPSHOT, expired), repository=server.repository)
-    changed = record(tables.BACKUP_HISTORIES, f"{server.id}/backups", history)
-    await kit.write_version({changed.key: changed.value})
+    await kit.write_records(record(tables.BACKUP_HISTORIES, f"{server.id}/backups", history))
     await kit.assert_refused(KitPartial, "shop-redis: the backup of .* is missing")
-    plan = (await kit.checked(target_at=clock.now_s(), allows_partial=True)).plan
-    assert "shop-redis" not in str(plan.defects)
+    target_at = await kit.pass_time()
+    newer = [replace(SNAPSHOT, id=id, finished_at=target_at + age) for id, age in (("11111111", -1), ("22222222", 1))]
+    for backup in newer:
+        kit.s3.put(f"{kit.paths['volume']}snapshots/{backup.id}ef", b"data")
+    state = tables.VOLUME_BACKUPS.decode_all(items).readable[SHOP.id].with_status("data", backups=(SNAPSHOT, *newer))
+    await kit.write_records(
+        record(tables.BACKUP_HISTORIES, f"{server.id}/backups", replace(history, backups=(SNAPSHOT,))),
+        record(tables.VOLUME_BACKUPS, SHOP.id, state),
+    )
+    plan = (await kit.checked(target_at=target_at)).plan
     assert plan.databases["shop-redis"].restored_to_at == SNAPSHOT.finished_at
+    assert plan.volumes[f"{SHOP.id}.data"].restored_to_at == target_at - 1
+
+
+def deploy_records(number: int, *entries: HistoryEntry, is_current: bool = True) -> list[BackupRecord]:
+    """Return the records with which `blog` gets another release, and this history."""
+    id, history = f"r{number}", StoredHistory(entries=(HistoryEntry(1, EntryKind.RELEASE, value="r"), *entries))
+    release = Release(id=id, app_id=BLOG.id, number=number, artifact_ids=(), processes={"web": ProcessType()})
+    formation = Formation(app_id=BLOG.id, release_id=id, processes={"web": 2})
+    added = [record(tables.RELEASES, f"{BLOG.id}/{id}", release), record(tables.HISTORIES, BLOG.id, history)]
+    if is_current:
+        added += [record(tables.APPS, BLOG.id, replace(BLOG, release_id=id))]
+        added += [record(tables.FORMATIONS, f"{BLOG.id}/{id}", formation)]
+    return added
+
+
+async def test_time_whose_state_the_kit_lacks_needs_a_choice_and_gets_times_that_work(
+    kit: StoredKit,
+) -> None:
+    before_at, target_at = await kit.pass_time(), await kit.pass_time()
+    second = HistoryEntry(target_at - 0.5, EntryKind.RELEASE, value="r2")
+    third = HistoryEntry(target_at + 0.5, EntryKind.RELEASE, value="r3")
+    await kit.write_records(*deploy_records(3, second, third))
+    await kit.pass_time()
+    with pytest.raises(KitPartial, match="app blog: the kit has no version of its state after") as refusal:
+        await kit.moment(target_at=target_at)
+    times_at = [datetime.fromisoformat(text).timestamp() for text in re.findall(r"--at (\S+Z)", refusal.value.hint)]
+    moments = [await kit.moment(target_at=at) for at in (before_at, *times_at)]
+    assert [moment.plan.state.apps()[BLOG.id].release_id for moment in moments] == ["r", "r", "r3"]
+    # The version that follows a change by a moment stands for the times in between.
+    assert (await kit.moment(target_at=third.at + 0.1)).plan.state.apps()[BLOG.id].release_id == "r3"
+
+
+async def test_release_of_a_time_is_taken_from_a_later_version(kit: StoredKit) -> None:
+    target_at = await kit.pass_time()
+    second, third = (HistoryEntry(target_at + age, EntryKind.RELEASE, value=id) for id, age in (("r2", -1), ("r3", 1)))
+    await kit.write_records(*deploy_records(2, is_current=False), *deploy_records(3, second, third))
+    plan = (await kit.moment(target_at=target_at)).plan
+    assert plan.state.apps()[BLOG.id].release_id == "r2"
+    assert [name for name in plan.state.read(tables.FORMATIONS) if BLOG.id in name] == [f"{BLOG.id}/r2"]
+
+
+async def test_interrupted_or_unarchived_migration_is_deployed_again(kit: StoredKit) -> None:
+    now_at = clock.now_s()
+    start, end = (
+        HistoryEntry(now_at, kind, value="r2") for kind in (EntryKind.MIGRATION_START, EntryKind.MIGRATION_END)
+    )
+    await kit.write_records(*deploy_records(2, start, is_current=False))
+    assert not (await kit.moment()).plan.deploys  # It was cancelled.
+    change = Change(id="c", kind="code", summary="", actor="")
+    running = StoredChange(change=change, submitter=Submitter(name="root"), queues=(BLOG.id,))
+    await kit.write_records(record(tables.CHANGES, "c", running))
+    assert (await kit.moment()).plan.deploys == {BLOG.id: "r2"}
+    assert not (await kit.moment(is_drill=True)).plan.deploys
+
+    await kit.write_records(*deploy_records(2, start, end, HistoryEntry(now_at, EntryKind.RELEASE, value="r2")))
+    plan = (await kit.moment()).plan
+    formations = tables.FORMATIONS.decode_all(plan.records).readable
+    assert (plan.deploys, formations[f"{BLOG.id}/r"].processes) == ({BLOG.id: "r2"}, {"web": 2})
+    assert (plan.state.apps()[BLOG.id].release_id, f"{BLOG.id}/r2" in formations) == ("r", False)
+    name, history = next(
+        item for item in plan.state.read(tables.BACKUP_HISTORIES).items() if item[1].backups[0].id == "1F"
+    )
+    await kit.write_records(record(tables.BACKUP_HISTORIES, name, replace(history, restorable_until_at=now_at + 1)))
+    plan = (await kit.moment()).plan
+    assert (plan.deploys, plan.state.apps()[BLOG.id].release_id) == ({}, "r2")
+
+
+async def test_copy_that_the_archive_lacks_is_never_planned_as_restored(kit: StoredKit) -> None:
+    copy = replace((await kit.inventory()).resources["blog-postgres"], is_copy=True, ready_at=clock.now_s() + 5)
+    await kit.write_records(record(tables.RESOURCES, copy.name, copy))
+    await kit.assert_refused(KitPartial, "blog-postgres: it was filled at .*, after the end of its backups")
+
+
+async def test_earlier_time_does_not_silently_undo_revocations(kit: StoredKit) -> None:
+    token = AccessToken(id="t", kind="api", name="ci", user_id="", secret_sha256="", created_at=0, expires_at=0)
+    ann, bob = (User(id=name, name=name, grants=(RoleGrant(role="admin"),)) for name in ("ann", "bob"))
+    old_key, new_key = (record(tables.BOOTSTRAP_OUTPUTS, "controller-key", {"value": text}) for text in ("old", "new"))
+    removed = record(tables.TOKENS, "root/t", token), record(tables.USERS, "ann", ann)
+    granted = record(tables.APPS, SHOP.id, replace(SHOP, grants=("KEY",)))
+    await kit.write_records(old_key, granted, *removed, record(tables.USERS, "bob", bob))
+    target_at = await kit.pass_time()
+    assert not (await kit.moment(target_at=target_at)).notes
+    await kit.write_version(dict.fromkeys(item.key for item in removed) | {ROTATION_KEY: b"[]"})
+    await kit.write_records(
+        new_key, record(tables.USERS, "bob", replace(bob, grants=())), record(tables.APPS, SHOP.id, SHOP)
+    )
+    moment = await kit.moment(target_at=target_at)
+    assert (new_key in moment.plan.records, removed[0] in moment.plan.records) == (True, False)
+    expected = ["newest ones", "stay revoked: ci", "sign in: ann", "withdrawn later: bob", "later: KEY", "not finished"]
+    assert all(text in note for text, note in zip(expected, moment.notes, strict=True)), moment.notes
+
+
+async def test_later_restrictions_are_named_even_after_a_restore_has_undone_them(kit: StoredKit) -> None:
+    login = BasicAuthUser(username="former", digest="x")
+    route = Route(id="r", kind="http", service="shop-web", owner=SHOP.id, domain="shop.test", basic_auth=(login,))
+    ann = record(tables.USERS, "ann", User(id="ann", name="ann"))
+    await kit.write_records(ann, record(ROUTES, "r", route))
+    target_at, items = await kit.pass_time(), await kit.items()
+    await kit.write_version({ann.key: None})
+    suspension = record(SUSPENSIONS, SHOP.id, Suspension(app_name="shop"))
+    await kit.write_records(suspension, record(ROUTES, "r", replace(route, basic_auth=())))
+    await write_kit(kit.s3.access(prefix="hostd-restored"), KEY, items, generation=2)
+    notes = (await kit.moment(target_at=target_at)).notes
+    expected = ["sign in: ann", "run again: shop", "keys: shop.test"]
+    assert all(text in note for text, note in zip(expected, notes, strict=True)), notes
+
+
+async def test_history_restore_points_and_replaced_databases_survive(kit: StoredKit) -> None:
+    inventory = await kit.inventory()
+    repository = records.add_repository(inventory, "")
+    new = NewResource(provider="postgres", name="blog-replaced", variable="OLD_URL", is_dedicated=True)
+    replaced = inventory.resources[add_resource(inventory, BLOG, new, (), 9)]
+    inventory.resources[replaced.name] = records.detached(replaced, BLOG.id)
+    inventory.appliances[replaced.appliance] = replace(inventory.appliances[replaced.appliance], repository=repository)
+    for path in POSTGRES_PATHS:
+        kit.s3.put(f"hostd/backups/{repository}/{path}", b"data")
+    point = RestorePoint(release_id="r", number=1, base_id="", databases=())
+    await kit.write_version(inventory_values(inventory))
+    await kit.write_records(record(tables.RESTORE_POINTS, f"{BLOG.id}/r", point), *deploy_records(2))
+    store = kit.cluster.store
+    await (await kit.checked()).request_data()
+    restored, history = await InventoryStore(store).read(), await tables.HISTORIES.get(store, BLOG.id)
+    server = restored.appliances[replaced.appliance]
+    assert (restored.resources[replaced.name].database.state, server.seed and server.repository) == (
+        "disabled",
+        repository,
+    )
+    assert await tables.RESTORE_POINTS.get(store, f"{BLOG.id}/r") == point
+    assert history
+    assert [item.kind for item in history.entries[-2:]] == [EntryKind.RESTORE, EntryKind.RELEASE]
+
+
+async def test_dry_run_prints_the_plan_and_changes_nothing(kit: StoredKit, capsys: pytest.CaptureFixture[str]) -> None:
+    before = (await kit.cluster.store.range("/")).items, kit.s3.objects()
+    await restore.restore_from_kit(kit.cluster.run_dir, kit.source(), is_dry_run=True)
+    assert ((await kit.cluster.store.range("/")).items, kit.s3.objects()) == before
+    assert re.search(
+        "app blog: v1\n.*volume data of app shop: 1970-01-01T00:16:40Z", capsys.readouterr().out, re.DOTALL
+    )
 
 
 def written_repositories(plan: KitPlan) -> set[str]:
@@ -226,15 +404,12 @@ def written_repositories(plan: KitPlan) -> set[str]:
 
 
 async def test_restore_to_an_earlier_time_starts_no_timeline_in_the_old_archive(kit: StoredKit) -> None:
-    target_at = clock.now_s()
-    await asyncio.sleep(1.1)  # A bucket's times can be rounded down.
-    kit.s3.put(kit.paths["postgres"] + POSTGRES_PATHS[-1], b"later")
+    target_at = await kit.pass_time()
     plan = (await kit.checked(target_at=target_at)).plan
     server = plan.inventory.appliances[plan.inventory.resources["blog-postgres"].appliance]
     assert server.seed
     assert server.seed.repository not in written_repositories(plan)
-    history = BackupHistory(backups=(replace(SNAPSHOT, finished_at=target_at + 60),))
-    assert reports.repository_for(replace(server, repository="new"), history, target_at + 1) == server.seed.repository
+    assert [window.repository for window in server.former_windows or ()] == [server.seed.repository]
 
 
 async def test_data_of_a_fork_is_not_missing(kit: StoredKit) -> None:
@@ -246,7 +421,7 @@ async def test_data_of_a_fork_is_not_missing(kit: StoredKit) -> None:
     await kit.write_version(inventory_values(inventory) | {item.key: item.value for item in added})
     plan = (await kit.checked()).plan
     assert "trial" not in str([plan.databases, plan.volumes, plan.defects])
-    parts = await kit_parts((await kit.source().open()).items, kit.s3.access())
+    parts = await kit_parts(await kit.items(), kit.s3.access())
     assert [part.state for part in parts if "trial" in part.name] == []
 
 
@@ -255,6 +430,7 @@ async def test_history_is_continued_in_a_copy_that_is_not_a_kit_yet(kit: StoredK
     steps, before = await kit.checked(), kit.s3.objects()
     assert len(written_repositories(steps.plan)) == 3
     assert steps.plan.inventory.resources["trashed-postgres"].database.state == "disabled"
+    await steps.claim_prefix()
     await steps.copy_history()
     (prefix,) = await tables.RESTORE_PREFIXES.get(kit.cluster.store) or []
     copies = {key.replace("hostd", prefix) for key in before if "/kit/" not in key and "/locks/" not in key}
@@ -264,9 +440,7 @@ async def test_history_is_continued_in_a_copy_that_is_not_a_kit_yet(kit: StoredK
 async def test_restore_of_an_older_generation_supersedes_all_others(kit: StoredKit) -> None:
     await write_kit(kit.s3.access(prefix="hostd-later"), KEY, [], generation=5)
     source = KitSource(access=kit.s3.access(), key=KEY)
-    steps = KitRestore(kit.cluster.clients, await source.open(), is_drill=False)
-    await steps.check(source)
-    await steps.commit()
+    await KitRestore(kit.cluster.clients, await source.plan(is_drill=False), is_drill=False).commit()
     assert (await tables.RECOVERY_KIT.list(kit.cluster.store)).readable[""].generation == 6
 
 
@@ -306,7 +480,7 @@ async def test_volume_without_backups_fails_a_restore_unless_it_was_excluded(
     assert await steps.finish_data() == (
         [] if is_opted_out else ["volume cache of app shop: it had no backup policy yet"]
     )
-    assert ("`flynn -a shop volume reset cache`" in steps.report()) == is_opted_out
+    assert ("`flynn -a shop volume reset cache`" in str(steps.plan.exclusions)) == is_opted_out
 
 
 @ends_problem("restore-unfinished")
@@ -317,6 +491,12 @@ async def test_repeated_restore_keeps_data_once_apps_may_have_started(
     await restore.ClusterRestore(kit.cluster.clients).remove_apps("hostd", [], may_remove_apps=False)
     await steps.request_data()
     await steps.commit()
+    (planned,) = steps.plan.volume_states[SHOP.id].status("data").backups
+    done = CompletedRestore(
+        backup=planned, is_failover=False, host_id="", old_host_id="", old_volume_id="", restored_at=1
+    )
+    await tables.VOLUME_BACKUPS.put(store, SHOP.id, VolumeBackupState().with_status("data", last_restore=done))
+    monkeypatch.setattr(restore, "wait_for_version", lambda *_: asyncio.sleep(0))  # It needs a controller.
     inventory, (problem,) = await InventoryStore(store).read(), await PROBLEMS.get(store, "restore") or []
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", kit.s3.key)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", kit.s3.secret)

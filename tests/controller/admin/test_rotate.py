@@ -28,6 +28,7 @@ from controller.model.cluster import ClusterInfo
 from controller.model.endpoints.base import JsonCall
 from controller.model.endpoints.deployments import GET_DEPLOYMENT, WATCH_DEPLOYMENT
 from controller.model.resources import MemberReport, MemberRole
+from controller.state.recovery_kit.records import ROTATION_KEY
 from controller.state.resources.inventory import InventoryStore
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Unauthorized, Unavailable
@@ -211,7 +212,7 @@ async def test_rotation_sends_the_ca_key_only_to_sign_and_waits_until_the_old_ke
     for key in (
         CLUSTER_LOCK.key(),
         tables.PREVIOUS_SECRETS.key(),
-        rotate.ROTATION_UNFINISHED_KEY,
+        ROTATION_KEY,
         tables.CLUSTER_CA.key(),
     ):
         assert await host.store.get(key) is None
@@ -235,7 +236,7 @@ async def test_interrupted_rotation_is_reported_and_keeps_the_keys(host: Rotatin
         await rotate.rotate(host.run_dir)
     assert "run `hostd rotate` again" in failure.value.hint
     assert await host.output("controller-key") == old_key
-    assert await host.store.get(rotate.ROTATION_UNFINISHED_KEY) is not None
+    assert await host.store.get(ROTATION_KEY) is not None
 
 
 @pytest.mark.usefixtures("without_apps")
@@ -243,7 +244,7 @@ async def test_rotation_does_not_begin_while_a_node_is_down(host: RotatingHost) 
     host.nodes.append(replace(NODE, id="two"))
     with pytest.raises(Unavailable, match="node two: "):
         await rotate.rotate(host.run_dir)
-    assert (host.steps, await host.store.get(rotate.ROTATION_UNFINISHED_KEY)) == ([], None)
+    assert (host.steps, await host.store.get(ROTATION_KEY)) == ([], None)
 
 
 @pytest.mark.usefixtures("without_apps")
@@ -324,7 +325,8 @@ async def test_restore_restarts_the_platform_with_the_domain_and_keys_of_the_bac
         BackupRecord("/bootstrap/artifact-old", encode({"id": "old"})),
     ]
     async with rootcommand.connect(discovery.directory) as clients:
-        await restore.ClusterRestore(clients).restart_platform(records, with_new_keys=with_new_keys)
+        await restore.ClusterRestore(clients).restart_controller(records, with_new_keys=with_new_keys)
+        await restore.ClusterRestore(clients).restart_platform()
     (job,) = host.up_jobs()
     assert job.spec.env["CONTROLLER_KEY"] != own_key
     assert (job.spec.env["CONTROLLER_KEY"] != saved_key) == with_new_keys

@@ -44,9 +44,9 @@ async def test_interrupted_rotation_is_completed_and_members_always_trust_each_o
 
     await confirm(1)
     with pytest.raises(Unavailable, match="did not confirm its new credentials"):
-        await asyncio.gather(replace_database_credentials(store), confirm(confirmed_step_count))
+        await asyncio.gather(replace_database_credentials(raw_store), confirm(confirmed_step_count))
     interrupted = await store.read()
-    await asyncio.gather(replace_database_credentials(store), confirm(3))
+    await asyncio.gather(replace_database_credentials(raw_store), confirm(3))
 
     for earlier, later in pairwise(states):
         assert earlier.certificate in later.trusted_pem

@@ -84,7 +84,7 @@ async def shop(stand_ins: StandInCluster, tmp_path: Path, monkeypatch: pytest.Mo
     async def skip_step(*args: object, **options: object) -> None:
         pass
 
-    for step in ("restart_platform", "install_dashboard"):  # See test_rotate.py.
+    for step in ("restart_controller", "restart_platform", "install_dashboard"):  # See test_rotate.py.
         monkeypatch.setattr(restore.ClusterRestore, step, skip_step)
     store, inventory = stand_ins.store, InventoryStore(stand_ins.store)
     host, blob_store = await stand_ins.add_host("one"), await stand_ins.add_blob_store("one", b"bundle")

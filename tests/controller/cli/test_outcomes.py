@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from controller.cli import ssh
 from controller.cli.config import ClientConfig, ClusterProfile
-from controller.cli.resources.backups import format_gap, format_restorable
 from controller.cli.session import RECONNECT_TIMEOUT_S
 from controller.model.apps import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App, DeletedApp
 from controller.model.auth import CallerInfo, Principal, PrincipalKind, UserInfo
@@ -23,6 +22,7 @@ from controller.model.builds import ImageRegistry
 from controller.model.deployments import Deployment, RenamePlan
 from controller.model.errors import DeploymentInProgress
 from controller.model.formations import AutoscaleChange, AutoscaleRule, AutoscaleStatus, SleepStatus
+from controller.model.history import RestorePart, RestorePlan
 from controller.model.jobs import AppJob
 from controller.model.metrics import DeployMark, MetricSeries
 from controller.model.progress import format_destination
@@ -55,6 +55,7 @@ DATABASE = ResourceInfo(
 )
 BACKUPS = tuple(StoredBackup(id=f"b{day}", kind="full", finished_at=day * 86400, size_bytes=2**20) for day in (1, 2))
 REPORT = BackupReport(destination="node b", backups=BACKUPS, verified_at=1)
+PLAN = RestorePlan(app="shop", target_at=86400, parts=(RestorePart(kind="database", name="shop-db", at=86400),))
 JOB = AppJob(id="j1", app_id="shop", release_id="r", type="web", host_id="a", state="up")
 DEPLOYMENT = Deployment(id="d", app_id="shop", old_release_id="q", new_release_id="r", status="complete", timeout_s=9)
 URL = RouteUrl(route_id="r", url="http://shop.test")
@@ -226,15 +227,6 @@ def test_backup_and_test_restore_succeed_only_with_evidence(flynn: FlynnRunner, 
 
 
 def test_backup_report_states_its_limits() -> None:
-    assert format_restorable(replace(REPORT, backups=())) == "nothing yet"
-    recent = replace(BACKUPS[1], finished_at=clock.now_s() - 7300)
-    assert format_restorable(replace(REPORT, backups=(BACKUPS[0], recent))).endswith("taken 2 hours ago")
-    assert re.search(
-        "from 1970-01-02.* to 1970-01-05", format_restorable(replace(REPORT, restorable_until_at=4 * 86400))
-    )
-    assert re.search("between 1970-01-01.* and 1970-01-02", format_gap(replace(REPORT, oldest_backup_at=1)))
-    for report in (REPORT, replace(REPORT, oldest_backup_at=86400), replace(REPORT, backups=(), oldest_backup_at=1)):
-        assert not format_gap(report)
     assert "SAME DISK" in format_destination(replace(REPORT, shares_disk=True))
     assert format_destination(BackupReport(destination="")) == "no destination yet"
 
@@ -245,6 +237,7 @@ def test_problems_of_a_database_are_shown(flynn: FlynnRunner, controller: Script
     assert lines(flynn, "resource")[3:] == ["shop-db: no primary"]
     report = replace(REPORT, error="full", verification_error="corrupt", verification_start_error="no node")
     controller.script("GET /resources/shop-db/backups", report, report, replace(report, error=""))
+    controller.script(f"GET {APP}/resources/shop-db/restore-plan", PLAN)
     assert {"=== shop-db", "Backup error:|full", "Test restore error:|corrupt", "Test restore blocked:|no node"} <= set(
         lines(flynn, "pg backups")
     )
@@ -271,6 +264,7 @@ def test_resource_commands_wait_for_the_server_and_never_repeat_a_fork(
 ) -> None:
     controller.resources["shop-db"] = DATABASE
     controller.script("GET /resources/shop-db", replace(DATABASE, state="failed", message="crash"))
+    controller.script(f"GET {APP}/resources/shop-db/restore-plan", PLAN)
     for line, request in {
         "pg promote -y": "POST /resources/shop-db/promotions",
         "pg restore --at 1970-01-02 --dedicated": f"POST {APP}/resources",

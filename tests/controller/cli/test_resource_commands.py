@@ -159,8 +159,8 @@ async def test_dedicated_server_is_resized_and_deleted_and_invalid_changes_are_r
         ("resource resize", 64, "no new size"),
         ("resource update postgres", 75, "no resource uses"),
         ("redis fork --as REDIS", 75, "a copy needs an unused variable"),
-        ("redis restore --at 2020-01-01", 64, "cannot be restored to that time"),
-        ("redis restore --at 2999-01-01", 64, "cannot be restored to that time"),
+        ("redis restore --at 2020-01-01", 64, "it has no backup of that time"),
+        ("redis restore --at 2999-01-01", 64, "that time is in the future"),
         ("-a platform redis dump -r shop-redis -f dump", 66, "is not attached to platform"),
     ):
         assert message in await run(command, code)

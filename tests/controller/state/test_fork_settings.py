@@ -13,7 +13,6 @@ from controller.state.fork_settings import (
     copied_apps,
     copied_release,
     copied_routes,
-    release_at,
     with_password,
 )
 from hostd.types import Port
@@ -36,13 +35,6 @@ def test_fixed_port_becomes_the_target_of_an_own_service() -> None:
     assert copied_release(COPY, source, "1", Selection(passes_all=True), {}).processes["db"].ports == (
         Port(target=81, service="copy--db"),
     )
-
-
-def test_release_of_a_time_is_the_last_that_served_unless_one_is_missing() -> None:
-    first, failed, last = (replace(RELEASE, number=number, created_at=number * 10) for number in (1, 2, 3))
-    history = [last, replace(failed, outcome="failed"), first]
-    assert [release_at(history, time) for time in (5, 25, 35)] == [None, first, last]
-    assert release_at([last, first], 25) is None
 
 
 def test_paths_of_one_domain_are_copied_and_keep_the_logins_of_the_original() -> None:

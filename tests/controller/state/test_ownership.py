@@ -125,6 +125,7 @@ async def test_cluster_key_cannot_change_system_apps(
         ("DELETE", "/apps/{app}/webhook"): None,
         ("POST", "/apps/{app}/schedules/{schedule}/runs"): None,
         ("POST", "/apps/{app}/forks"): {"name": "copy"},
+        ("POST", "/apps/{app}/forks/plan"): {"name": "copy"},
         ("PATCH", "/apps/{app}/fork"): {},
         ("PATCH", "/apps/{app}/grants"): {},
         ("PUT", "/apps/{app}/review-apps"): NewReviewApp(branch="fix"),

@@ -31,6 +31,7 @@ from controller.appliances.providers.postgres.recovery import (
     owner_session,
     primary_env,
     recover,
+    unfinished_copy_error,
 )
 from controller.appliances.providers.postgres.standalone import StandaloneServer
 from controller.appliances.providers.postgres.verification import verify_databases
@@ -141,6 +142,15 @@ class PostgresProvider(Provider):
     async def mark_position(self, member: LocalMember, database: str) -> tuple[WalPosition, int]:
         return await mark_position(socket_env(member.run_dir, member.ports[0]), database)
 
+    async def confirm_archive(self, member: LocalMember) -> None:
+        if (repository := member.config.repository) is None or repository.name != member.archive_repository:
+            raise EngineFailed("the destination of its backups is changing")
+        pgbackrest = member_pgbackrest(member)
+        pgbackrest.configure(repository, settings.wal_limit_bytes(member.config.volume_bytes))
+        await archive_marker(socket_env(member.run_dir, member.ports[0]), pgbackrest)
+        if not usable_backups(*await asyncio.gather(pgbackrest.backups(), pgbackrest.segments())):
+            raise EngineFailed("its WAL archive has a gap, so it needs a new backup")
+
     async def verify(self, config: ApplianceConfig) -> dict[str, str]:
         with _scratch_pgbackrest(config) as (pgbackrest, directory):
             marker = await archive_marker(primary_env(config.primary_access, directory), pgbackrest)
@@ -158,7 +168,9 @@ class PostgresProvider(Provider):
         with _scratch_pgbackrest(config) as (pgbackrest, directory):
             primary = None if config.is_repository_retired else config.primary_access
             marker, archive_error = await archive_newest(primary, pgbackrest, directory)
-            await recover(pgbackrest, target, marker=marker, archive_error=archive_error, database=database)
+            point = await recover(pgbackrest, target, marker=marker, archive_error=archive_error, database=database)
+            if database in point.unfinished_copies:
+                raise unfinished_copy_error()
             async with owner_session(pgbackrest.data_dir, database) as env:
                 await _copy_managed(env, url, replaces_data=True)
 

@@ -22,6 +22,7 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
+from controller.appliances.providers.base import COPY_STARTED
 from controller.appliances.providers.commands import running_process, summarize
 from controller.appliances.providers.postgres.client import ADMIN_OPTIONS, BIN_DIR, query, session_env, socket_env
 from controller.appliances.providers.postgres.pgbackrest import (
@@ -74,13 +75,21 @@ SELECT pg_current_wal_insert_lsn() - '0/0', extract(epoch FROM now()), pg_databa
 UPDATE marker SET written_at = now() WHERE token = '{token}';
 SELECT FROM pg_switch_wal();
 """
-_LAST_COMMIT_SQL = "SELECT coalesce(extract(epoch FROM pg_last_xact_replay_timestamp()), 0)"
+_RESULT_SQL = f"""
+SELECT coalesce(extract(epoch FROM pg_last_xact_replay_timestamp()), 0);
+SELECT datname FROM pg_database WHERE datname ~ '^db_[0-9a-f]+$'
+    AND shobj_description(oid, 'pg_database') = '{COPY_STARTED}';
+"""  # noqa: S608
 _ENDED_EARLY_SQL = "SELECT pg_last_wal_replay_lsn() - '0/0' <= {number} * pg_size_bytes('16MB')"
 _RESET_SETTINGS_SQL = (
     "DELETE FROM pg_db_role_setting; UPDATE pg_database SET datallowconn = true WHERE datname ~ '^db_';"
 )
 """An owner's settings for its database would otherwise apply to the administrator in a restored copy."""
 _TIME_HINT = "choose another time; `flynn pg backups` shows the recovery window and any gap"
+
+
+class _TargetNotReached(EngineFailed):
+    """The WAL has ended before a record that is later than the target."""
 
 
 @dataclass(frozen=True)
@@ -91,6 +100,8 @@ class RecoveryPoint:
     is_at_gap: bool
     archive_error: str = ""
     """Why the running source has not archived its newest changes."""
+    unfinished_copies: tuple[str, ...] = ()
+    """The databases that were still being filled."""
 
     @property
     def end_at(self) -> int:
@@ -201,7 +212,8 @@ async def recover(
     Raises:
         EngineFailed: The backups do not cover the target, or cannot be read.
     """
-    archive = WalArchive(await pgbackrest.segments())  # This is first, because `info` hides an unreachable repository.
+    segments = await pgbackrest.segments()  # This is first, because `info` hides an unreachable repository.
+    archive = WalArchive(segments)
     backups = [backup for backup in await pgbackrest.backups() if archive.follows(backup)]
     if not backups:
         raise EngineFailed("the repository has no complete backup that its passphrase can read")
@@ -218,14 +230,23 @@ async def recover(
     if not target_at or (backup is backups[-1] and is_incomplete):
         async with recovered_server(backup, 0) as env:
             is_at_gap = is_incomplete or await _has_ended_early(env, archive, marker)
-            point = RecoveryPoint(await _reached_at(env, backup), is_at_gap, archive_error)
+            point = await _reached_point(env, backup, is_at_gap=is_at_gap, archive_error=archive_error)
         if point.is_at_gap and not accepts_gap and not 0 < target_at <= point.end_at:
             raise point.gap_error()
         if not target_at or target_at >= point.reached_at:
             return point
         await asyncio.to_thread(shutil.rmtree, pgbackrest.data_dir)
-    async with recovered_server(backup, target_at) as env:
-        return RecoveryPoint(await _reached_at(env, backup), is_at_gap=False)
+    try:
+        async with recovered_server(backup, target_at) as env:
+            return await _reached_point(env, backup)
+    except _TargetNotReached:
+        # A lost server's archive has no commit after the time at which its last segment was stored.
+        last_segment = max(segments, key=segment_number)
+        if marker or is_incomplete or target_at > await pgbackrest.archived_at(last_segment) + 1:
+            raise
+    await asyncio.to_thread(shutil.rmtree, pgbackrest.data_dir)
+    async with recovered_server(backup, 0) as env:
+        return await _reached_point(env, backup, is_at_gap=await _has_ended_early(env, archive, marker))
 
 
 async def _recover_position(
@@ -240,15 +261,23 @@ async def _recover_position(
     async with recovered_server(earlier[-1], position) as env:
         if not await _has_marker(env, position.marker):
             raise EngineFailed("the restore point was lost in a failover or a restore of the server", hint=_TIME_HINT)
-        return RecoveryPoint(await _reached_at(env, earlier[-1]), is_at_gap=False)
+        return await _reached_point(env, earlier[-1])
 
 
 async def _has_marker(env: Mapping[str, str], token: str) -> bool:
     return await query(env, f"SELECT count(*) FROM marker WHERE token = '{token}'") == "1"  # noqa: S608
 
 
-async def _reached_at(env: Mapping[str, str], backup: BackupSet) -> float:
-    return max(float(await query(env, _LAST_COMMIT_SQL)), backup.timestamp.stop)
+async def _reached_point(
+    env: Mapping[str, str], backup: BackupSet, *, is_at_gap: bool = False, archive_error: str = ""
+) -> RecoveryPoint:
+    last_commit_at, *unfinished_copies = (await query(env, _RESULT_SQL)).split()
+    reached_at = max(float(last_commit_at), backup.timestamp.stop)
+    return RecoveryPoint(reached_at, is_at_gap, archive_error, tuple(unfinished_copies))
+
+
+def unfinished_copy_error() -> EngineFailed:
+    return EngineFailed("the database was still being filled at that time", hint=_TIME_HINT)
 
 
 async def _has_ended_early(env: Mapping[str, str], archive: WalArchive, marker: str) -> bool:
@@ -335,7 +364,7 @@ def _server_error(log_path: Path, event: str) -> EngineFailed:
     errors = b" ".join(line for line in lines if any(level in line for level in (b"ERROR", b"FATAL", b"PANIC")))
     if b"recovery ended before configured recovery target" in errors:
         reason = "the WAL archive has a gap or ends before it"
-        return EngineFailed(f"the backups do not cover that time, because {reason}", hint=_TIME_HINT)
+        return _TargetNotReached(f"the backups do not cover that time, because {reason}", hint=_TIME_HINT)
     return EngineFailed(f"the restored server {event}: {summarize(errors)}")
 
 

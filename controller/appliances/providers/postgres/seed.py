@@ -34,6 +34,7 @@ from controller.appliances.providers.postgres.recovery import (
     recover,
     remove_inherited_settings,
     scratch_server,
+    unfinished_copy_error,
 )
 from controller.appliances.providers.snapshots import ensure_initialized, scratch_directory
 from controller.model.errors import EngineFailed
@@ -197,9 +198,15 @@ async def _restore(
     names = await prepare_server(data_dir, password, is_isolated=seed.is_isolated, database=seed.database)
     warnings = [point.gap_error().message] if point.is_at_gap else []
     missing = [item.name for item in member.config.databases if item.state == "active" and item.name not in names]
-    if missing:
-        warnings.append(f"{len(missing)} databases are newer than this state and start empty, such as {missing[0]}")
-    return SeedReport(is_done=True, restored_until_at=point.reached_at, warning="; ".join(warnings))
+    incomplete = (*missing, *point.unfinished_copies)
+    if seed.database in incomplete:
+        raise unfinished_copy_error()
+    return SeedReport(
+        is_done=True,
+        restored_until_at=point.reached_at,
+        warning="; ".join(warnings),
+        incomplete_databases=incomplete or msgspec.UNSET,
+    )
 
 
 async def tenant_databases(admin_env: Mapping[str, str]) -> list[str]:

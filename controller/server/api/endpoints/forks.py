@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from controller.model.apps import App
 from controller.model.changes import Change
-from controller.model.endpoints.forks import CREATE_FORK, GET_FORK, LIST_FORKS, UPDATE_FORK
+from controller.model.endpoints.forks import CREATE_FORK, GET_FORK, LIST_FORKS, PLAN_FORK, UPDATE_FORK
 from controller.model.forks import (
     FORK_KIND,
     FORK_TTL_MAX_S,
@@ -21,6 +21,7 @@ from controller.model.forks import (
     ForkRequest,
     NewFork,
 )
+from controller.model.history import RestorePlan
 from controller.model.permissions import Permission, check_permission
 from controller.model.resources import format_time
 from controller.server.api.endpoints.changes import submit
@@ -39,18 +40,10 @@ async def create_fork(request: ApiRequest[NewFork]) -> Change:
     """Start a change that copies an app, or its compose project, with its data."""
     from controller.server.changes.fork import check_fork
 
-    forks, app, new = request.backend.forks, request.app, request.body
+    app, new = request.app, request.body
 
     async def prepare(api: CallerApi) -> NewChange:
-        _check_ttl(new.ttl_s)
-        if new.target_at and not (new.is_from_backup and 0 < new.target_at <= clock.now_s()):
-            raise Invalid("the time to fork from must be in the past, and needs `is_from_backup`")
-        originals = await forks.originals_of(app)
-        if not all(request.can(Permission.FORK_WRITE, original) for original in originals):
-            hint = "this needs the deployer role with access to secrets on each of them"
-            raise Forbidden(f"a fork of {app.name} copies all apps of its compose project", hint=hint)
-        for original in originals if ForkAllowance.PUBLIC in new.allowed else ():
-            check_permission(request.principal, Permission.ROUTE_WRITE, original)
+        originals = await _checked_originals(request)
         _record_lists(request, allow=new.allowed, set=list(new.values), keep=new.kept, omit=new.omitted)
         request.audit.details |= {"ttl_s": f"{new.ttl_s:.0f}", "is_masked": str(bool(new.mask)).lower()}
         if new.is_from_backup:
@@ -64,6 +57,29 @@ async def create_fork(request: ApiRequest[NewFork]) -> Change:
         return await submit(request, FORK_KIND, new.request_id, prepare)
     finally:
         request.audit.app = app
+
+
+@endpoints.add(PLAN_FORK)
+async def plan_fork(request: ApiRequest[NewFork]) -> list[RestorePlan]:
+    """Check a fork. For one from the backups, show the time of each part of each app."""
+    from controller.server.changes.fork import check_fork
+
+    request.audit.kind = "read"
+    return await check_fork(request.as_caller(), await _checked_originals(request), request.body)
+
+
+async def _checked_originals(request: ApiRequest[NewFork]) -> list[App]:
+    forks, app, new = request.backend.forks, request.app, request.body
+    _check_ttl(new.ttl_s)
+    if new.target_at and not (new.is_from_backup and 0 < new.target_at <= clock.now_s()):
+        raise Invalid("the time to fork from must be in the past, and needs `is_from_backup`")
+    originals = await forks.originals_of(app)
+    if not all(request.can(Permission.FORK_WRITE, original) for original in originals):
+        hint = "this needs the deployer role with access to secrets on each of them"
+        raise Forbidden(f"a fork of {app.name} copies all apps of its compose project", hint=hint)
+    for original in originals if ForkAllowance.PUBLIC in new.allowed else ():
+        check_permission(request.principal, Permission.ROUTE_WRITE, original)
+    return originals
 
 
 @endpoints.add(LIST_FORKS)

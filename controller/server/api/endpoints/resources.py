@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from controller.appliances.providers.registry import find_provider
 from controller.model.changes import Change
+from controller.model.endpoints.history import GET_HISTORY, PLAN_RESOURCE_RESTORE
 from controller.model.endpoints.resources import (
     ADD_LOGIN,
     ADD_RESOURCE,
@@ -34,6 +35,7 @@ from controller.model.endpoints.resources import (
     RUN_RESOURCE_JOB,
     UPDATE_PROVIDER_IMAGE,
 )
+from controller.model.history import AppTimeline, RestorePlan
 from controller.model.jobs import AppJob
 from controller.model.permissions import Permission
 from controller.model.releases import HIDDEN_VALUE
@@ -55,7 +57,7 @@ from controller.server.api.targets import resource_owners
 from controller.server.api.tenancy import is_root_transfer
 from controller.server.changes.resources import prepare_command
 from controller.state import app_lock
-from discovery.wire.errors import Forbidden
+from discovery.wire.errors import Forbidden, Invalid
 
 endpoints = EndpointGroup()
 
@@ -188,6 +190,23 @@ async def revoke_old_login(request: ApiRequest[None]) -> ResourceInfo:
 async def get_backups(request: ApiRequest[None]) -> BackupReport:
     """Get the backups of a resource's server."""
     return await request.backend.resources.backups(request.http.path["resource"])
+
+
+@endpoints.add(GET_HISTORY)
+async def get_history(request: ApiRequest[None]) -> AppTimeline:
+    """Get an app's deploys, database switches and backups, and the times to which it can be restored."""
+    await request.backend.jobs.wait_for_hosts()
+    return await request.backend.resources.history.timeline(request.app)
+
+
+@endpoints.add(PLAN_RESOURCE_RESTORE)
+async def plan_resource_restore(request: ApiRequest[None]) -> RestorePlan:
+    """Show which backup a restore of an app's resource would read. It follows the app's history."""
+    try:
+        target_at = float(request.http.query.get("at", 0))
+    except ValueError:
+        raise Invalid("`at` is not a number", hint="pass a Unix time in seconds") from None
+    return await request.backend.resources.plan_restore(request.app, target_at, request.http.path["resource"])
 
 
 @endpoints.add(REQUEST_BACKUP)

@@ -117,6 +117,23 @@ async def test_restore_has_exactly_the_commits_before_its_time(origin: SnapshotS
     assert not await PROVIDER.verify(origin.member.config)
 
 
+async def test_random_default_ends_the_window_and_a_new_password_does_not(origin: SnapshotServer) -> None:
+    await begin(origin)
+    await sql(origin.url, f"SET PASSWORD = PASSWORD('{origin.database.logins[0].password}')")
+    is_backup_needed = asyncio.Event()
+    origin.member.wake_backups = is_backup_needed.set
+    before_at = await next_second()
+    await sql(origin.url, "INSERT INTO t VALUES (2); DO SLEEP(1.1); ALTER TABLE t ADD token CHAR(36) DEFAULT UUID()")
+    await async_wait_until("the shipper asks for a backup", is_backup_needed.is_set, 120)
+    history = await history_of(origin)
+    (window,) = history.earlier_windows or ()
+    assert (history.backups, history.error) == ((), "")
+    assert await failure(origin, "have a gap") == window.until_at
+    await origin.back_up()
+    rows = await sql(origin.url, "SELECT * FROM t")
+    assert await restored(origin, before_at, window.until_at, 0, query="SELECT * FROM t") == ["1", "1\n2", rows]
+
+
 async def test_commit_is_shipped_within_a_minute_and_an_idle_server_ships_nothing(
     server: RunningBackupStore, repository: RepositoryAccess, monkeypatch: pytest.MonkeyPatch
 ) -> None:

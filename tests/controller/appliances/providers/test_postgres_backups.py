@@ -107,7 +107,7 @@ async def test_restored_server_must_have_the_newest_marker(programs: ScriptedPro
 
     programs.reply("^initdb", initdb)
     programs.reply("\nSELECT datname", "db_1\ndb_2")
-    programs.reply("pg_database_size", "0")
+    programs.reply("pg_database_size|pg_last_xact_replay_timestamp", "0")
     programs.reply("SELECT datdba", "owner")
     programs.reply("flynn.counts", '{"t": 2}', '{"t": 0}', '{"t": 2}')
     assert list(await PROVIDER.verify(replace(member.config, databases=()))) == ["db_1"]

@@ -13,6 +13,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
+from controller.appliances.providers.base import COPY_FINISHED, COPY_STARTED
 from controller.appliances.providers.postgres import pgbackrest, recovery, seed
 from controller.appliances.providers.postgres.patroni import member_pgbackrest
 from controller.model.errors import EngineFailed
@@ -123,6 +124,53 @@ async def test_drill_only_reads_and_leaves_no_data_directory_after_a_failure(
         await target.back_up()
         assert await PROVIDER.verify(target.member.config) == {}
     assert files_in(server.directory / "one") == before
+
+
+async def test_copy_is_restorable_only_from_its_end_and_up_to_the_confirmed_archive(
+    origin: ImageServer, target: ImageServer
+) -> None:
+    await origin.back_up()
+    (database, url), (_, restored_url) = await origin.add(), await origin.add()
+    await PROVIDER.set_copy_marker(url, COPY_STARTED)
+    during_at = await origin.now_s()
+    await sql(url, "CREATE TABLE t AS SELECT 1")
+    await PROVIDER.set_copy_marker(url, COPY_FINISHED)
+    with pytest.raises(EngineFailed, match="still being filled"):
+        await PROVIDER.restore(origin.member.config, database.name, during_at, restored_url)
+    with pytest.raises(EngineFailed, match="still being filled"):
+        await target.seed(origin.repository, database=database.name, target_at=during_at)
+    await sql(url, "INSERT INTO t VALUES (2)")
+    origin.member.archive_repository = origin.repository.name
+    await PROVIDER.confirm_archive(origin.member)
+    assert not (await target.seed(origin.repository)).incomplete_databases  # It does not ask the origin to archive.
+    async with target.running():
+        assert await sql(await target.ensure(database), "TABLE t") == "1\n2"
+
+
+async def test_lost_server_returns_its_last_commit_for_a_time_that_its_archive_covers(
+    origin: ImageServer, target: ImageServer
+) -> None:
+    database, url = await origin.add("CREATE TABLE t AS SELECT 1")
+    await origin.back_up()
+    await sql(url, "INSERT INTO t VALUES (2)")
+    target_at = await origin.now_s()
+    segment = await origin.admin("SELECT pg_walfile_name(pg_switch_wal() - 1)")
+
+    async def is_archived() -> bool:
+        return await origin.admin("SELECT last_archived_wal FROM pg_stat_archiver") == segment
+
+    await async_wait_until("the segment is archived", is_archived, 60)
+    with pytest.raises(EngineFailed, match="do not cover that time"):
+        await target.seed(origin.repository, target_at=target_at + 600)
+    await origin.admin("ALTER SYSTEM SET archive_command = ''; SELECT pg_reload_conf()")
+    _, copy_url = await origin.add()
+    await PROVIDER.restore(
+        replace(origin.member.config, is_repository_retired=True), database.name, target_at, copy_url
+    )
+    assert await sql(copy_url, "TABLE t") == "1\n2"
+    assert (await target.seed(origin.repository, target_at=target_at)).restored_until_at < target_at
+    async with target.running():
+        assert await sql(await target.ensure(database), "TABLE t") == "1\n2"
 
 
 async def test_seed_reports_its_progress_in_order(

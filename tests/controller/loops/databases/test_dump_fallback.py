@@ -13,6 +13,7 @@ from controller.model.endpoints.changes import WATCH_CHANGE
 from controller.model.endpoints.resources import ADD_RESOURCE, GET_RESOURCE
 from controller.model.quotas import Quota
 from controller.model.resources import UNLOADABLE_DUMP_STATUS, CopySource, NewResource, ResourceInfo
+from discovery import clock
 from tests.controller.loops.databases.test_manager import published_config
 from tests.controller.loops.databases.test_manager import servers as servers
 from tests.controller.server.changes.helpers import outcome_of
@@ -37,7 +38,8 @@ async def test_copy_moves_to_a_seeded_server_and_leaves_nothing_behind(
 ) -> None:
     before = await shop.servers.inventory.read()
     original = before.resources["shop-postgres"]
-    target_at = original.created_at + 1 if is_from_backup else 0
+    await asyncio.sleep(2)
+    target_at = clock.now_s() - 1 if is_from_backup else 0
     source = CopySource(resource=original.name, is_from_backup=is_from_backup, target_at=target_at)
     new, shop.restores = replace(RESTORE, source=source, is_dedicated=is_dedicated), False
     info = await copy(shop, new)
@@ -77,7 +79,7 @@ async def test_rollback_restores_its_position_and_says_why_it_needed_a_server(sh
     await shop.migrate()
     shop.copy_status, old_pair = UNLOADABLE_DUMP_STATUS, await shop.pair()
     change = await shop.start_slow_rollback()
-    shop.restores, seed_lsns = True, {}
+    shop.restores, seed_lsns = True, dict[str, int]()
     for _ in range(100):
         for server in (await shop.servers.inventory.read()).appliances.values():
             seed_lsns |= {server.name: server.seed.position.lsn} if server.seed and server.seed.position else {}

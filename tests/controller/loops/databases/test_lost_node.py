@@ -147,11 +147,11 @@ async def test_lost_store_leaves_no_problem_and_no_claim_about_its_backups(
     report = await servers.client.send(GET_BACKUPS("shop-db"))
     assert (report.destination, report.verified_at, bool(report.earlier_windows)) == ("node one", 0, False)
     before = await servers.inventory.read()
-    with pytest.raises(Conflict, match="were lost with node two") as refusal:
+    with pytest.raises(Invalid, match="no backup of that time") as refusal:
         await restore(servers, 1500)
-    assert refusal.value.hint.startswith("choose a time from 1970-01-01T00:33:21Z to")
+    assert refusal.value.hint.startswith("choose a time from 1970-01-01T00:33:20Z to")
     for target_at in (999, -1, clock.now_s() + 60, 1e300):
-        with pytest.raises(Invalid, match="to that time"):
+        with pytest.raises(Invalid, match=r"no backup of that time|out of range|in the future"):
             await restore(servers, target_at)
     assert await servers.inventory.read() == before
     await restore(servers, 2000)

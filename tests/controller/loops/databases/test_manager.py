@@ -292,7 +292,7 @@ async def test_requests_that_conflict_with_a_resource_are_refused(
         (replace(postgres, name="shop-db", variable="OTHER_URL"), Conflict, "shop-db exists"),
         (replace(postgres, is_dedicated=True), Conflict, "is set by resource shop-db"),
         (replace(postgres, volume_bytes=2**30), Invalid, "whole server"),
-        (replace(postgres, source=replace(source, is_from_backup=True)), Conflict, "no backup yet"),
+        (replace(postgres, source=replace(source, is_from_backup=True)), Conflict, "does not have its data yet"),
         (NewResource(provider="redis", source=source), Invalid, "cannot be copied"),
     ):
         with pytest.raises(error, match=message):

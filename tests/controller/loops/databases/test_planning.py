@@ -22,7 +22,8 @@ from controller.model.resources import (
 from controller.state.resources import records
 from controller.state.resources.observed import ObservedMember
 from controller.state.resources.records import retire_lost_members
-from controller.state.resources.windows import recovery_windows, window_at
+from controller.state.resources.restore_plan import plan_database
+from controller.state.resources.windows import database_backups
 from discovery.wire.errors import Conflict
 from tests.controller.state.resources.inventories import add_appliance, add_resource, applied_status, member
 
@@ -378,7 +379,8 @@ def test_each_change_of_destination_keeps_the_earlier_windows(inventory: Invento
         backups = (StoredBackup(id="1", kind="full", finished_at=now_s + 10),)
         status.history = BackupHistory(backups=backups, restorable_until_at=now_s + 900, repository=repositories[-1])
     assert {inventory.resources[item].database.state for item in repositories} == {"active"}
-    windows = recovery_windows(inventory.appliances[name], status.history, has_primary=False)
-    for target_at, index in {1009: None, 1010: 0, 2000: 0, 2005: None, 2500: 1, 3900: 2, 0: 2, 5000: None}.items():
-        window = window_at(windows, target_at)
-        assert (window and repositories.index(window.repository)) == index, target_at
+    appliance = inventory.appliances[name]
+    stored = database_backups(inventory.resources_in(appliance)[0], appliance, status, 9000)
+    for target_at, index in {1010: None, 1011: 0, 2000: 0, 2005: None, 2500: 1, 3900: 2, 0: 2, 5000: None}.items():
+        part = plan_database(stored, target_at)
+        assert (None if part.problem else repositories.index(part.repository)) == index, target_at

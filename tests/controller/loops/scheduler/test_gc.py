@@ -20,6 +20,8 @@ from controller.model.jobs import NewJob
 from controller.model.releases import Artifact, NewArtifact, NewRelease, ProcessType, Release
 from controller.model.ssh_keys import NewSshKey
 from controller.state.fleet.ports import PortReservations
+from controller.state.history_records import HISTORY_S
+from controller.state.recovery_kit.keys import RecoveryKey
 from controller.state.store import DEFAULT_VOLUME_BYTES, ControllerStore, outcome_put
 from controller.state.trash import AppTrash
 from hostd.types import MIB, LayerRef, VolumeMount, VolumeMove
@@ -153,6 +155,26 @@ async def test_old_releases_are_deleted_with_their_slugs(
     await collector.sweep()
     assert [release.number for release in await client.releases("example")] == [4, 3]
     assert len(await client.artifacts()) == 2
+
+
+async def test_kit_keeps_the_slugs_that_served_while_there_is_wal(
+    client: FullControllerClient, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await tables.RECOVERY_KIT.put(controller.store.raw, "", RecoveryKey.generate().settings())
+    app = await client.create_app(NewApp(name="example", meta={"gc.max_inactive_slug_releases": "1"}))
+    for number in range(1, 6):
+        slug = await client.create_artifact(NewArtifact(kind="slug", layers=(LayerRef(digest=DIGEST, size_bytes=1),)))
+        release = await client.create_release(app.id, NewRelease(artifact_ids=(slug.id,)))
+        if number != 2:
+            await client.set_release("example", release.id)
+    await async_wait_until("it is current", lambda: controller.desired.apps[app.id].release_id == release.id)
+    collector = gc.ReleaseCollector(controller.store, controller.desired, controller.backend.hosts)
+    for history_s, numbers in ((HISTORY_S, [5, 4, 3, 1]), (0, [5, 4])):
+        monkeypatch.setattr(gc, "HISTORY_S", history_s)
+        await collector.sweep()
+        await asyncio.sleep(gc.SLUG_MIN_AGE_S + 1)
+        await collector.sweep()
+        assert [release.number for release in await client.releases("example")] == numbers
 
 
 @pytest.mark.parametrize(("state", "is_finished"), [("ready", False), ("missing", True)])

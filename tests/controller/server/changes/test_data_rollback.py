@@ -17,31 +17,36 @@ from controller.model.auth import RoleGrant
 from controller.model.changes import Change
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.changes import CANCEL_CHANGE
+from controller.model.endpoints.forks import PLAN_FORK
+from controller.model.endpoints.history import PLAN_RESOURCE_RESTORE
 from controller.model.endpoints.releases import PLAN_DATA_ROLLBACK, ROLL_BACK_DATA
 from controller.model.endpoints.resources import ADD_RESOURCE, ATTACH_RESOURCE
 from controller.model.endpoints.routes import LIST_ROUTES, REMOVE_ROUTE
-from controller.model.errors import ReleaseOutdated
-from controller.model.forks import ForkSettings
+from controller.model.errors import ReleaseOutdated, ResourceNotReady
+from controller.model.forks import ForkSettings, NewFork
 from controller.model.jobs import NewJob, release_command_job
 from controller.model.releases import ProcessType, Release
 from controller.model.resources import (
     RETENTION_S,
     Appliance,
     BackupHistory,
+    CopySource,
     DatabaseStatus,
     NewAttachment,
     NewResource,
+    Resource,
     SeedReport,
     StoredBackup,
     TaskRequest,
     WalPosition,
     database_digest,
+    format_time,
 )
 from controller.model.restore_points import DataRollbackPlan, NewDataRollback
 from controller.state import rollout
 from controller.state.resources import records
 from discovery import clock
-from discovery.wire.errors import Conflict, Forbidden, NotFound
+from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 from hostd.tables import CONTROLLER_LEADER
 from hostd.types import MIB
 from tests.controller.client import FullControllerClient
@@ -66,6 +71,7 @@ class Shop:
         self.servers, self.store, self.host = servers, servers.store, servers.host
         self.lsn, self.size_bytes, self.backup_at = 0, MIB, 1000.0
         self.answers, self.restores, self.restore_error = True, True, ""
+        self.archive_error, self.is_paused, self.confirmed_at = "", False, clock.now_s()
         self.restored_lsns: dict[str, int] = {}
         self.copy_status = 0
 
@@ -80,7 +86,7 @@ class Shop:
                 if self.servers.jobs(server):
                     await self._report(server, {i.database.name: i.database for i in inventory.resources_in(server)})
             for job in self.host.up_jobs():
-                if "task" in job.spec.labels:
+                if "task" in job.spec.labels and not self.is_paused:
                     (secret,) = next(spec.secrets for spec in self.host.starts if spec.id == job.spec.id)
                     request = msgspec.json.decode(secret.content, type=TaskRequest)
                     if not request.position or self.restores:
@@ -103,12 +109,17 @@ class Shop:
         await tables.DATABASE_STATUSES.put(raw, f"{server.id}/databases", statuses)
         backup = StoredBackup(id="1", kind="full", finished_at=self.backup_at)
         history = BackupHistory(backups=(backup,), repository=server.repository, request=server.backup_request)
+        history = replace(history, restorable_until_at=self.confirmed_at)
         await tables.BACKUP_HISTORIES.put(raw, f"{server.id}/backups", history)
         for name, request in (await tables.POSITION_REQUESTS.list(raw, server.id)).readable.items():
             if self.answers and not request.is_answered:
                 position = WalPosition(lsn=self.lsn, marker="0" * 16, created_at=clock.now_s())
                 answer = replace(request, position=position, size_bytes=self.size_bytes)
+                answer = (
+                    replace(request, error=self.archive_error) if request.archives and self.archive_error else answer
+                )
                 await tables.POSITION_REQUESTS.put(raw, name, answer)
+                self.confirmed_at = clock.now_s() if request.archives and not answer.error else self.confirmed_at
 
     async def migrate(self, *, deploys: bool = True, web: tuple[str, ...] = ("serve", "new")) -> tuple[Release, str]:
         """Run a new release's command at the next LSN. Return the release and what the deploy would print."""
@@ -138,11 +149,25 @@ class Shop:
             item.name for item in (await self.servers.inventory.read()).resources.values() if records.is_visible(item)
         ]
 
-    async def plan(self, **fields: str) -> DataRollbackPlan:
+    async def plan(self, **fields: Any) -> DataRollbackPlan:
         return await self.client.send(PLAN_DATA_ROLLBACK("shop", body=NewDataRollback(**fields)))
 
-    async def roll_back(self, **fields: str) -> Change:
+    async def roll_back(self, **fields: Any) -> Change:
         return await self.client.send(ROLL_BACK_DATA("shop", body=NewDataRollback(**fields)))
+
+    async def restore(self, target_at: float) -> Resource:
+        """Restore the app's main database. Return the copy's record as it was before it was filled."""
+        source = CopySource(resource="shop-postgres", is_from_backup=True, target_at=target_at)
+        self.is_paused = True
+        try:
+            name = (
+                await self.client.send(ADD_RESOURCE("shop", body=NewResource(provider="postgres", source=source)))
+            ).name
+            copy = (await self.servers.inventory.read()).resources[name]
+        finally:
+            self.is_paused = False
+        await asyncio.sleep(5)
+        return copy
 
     async def start_slow_rollback(self) -> Change:
         """Return a rollback whose copies exist, and are filled once `restores` is set."""
@@ -276,7 +301,7 @@ async def test_refusals_change_nothing(shop: Shop) -> None:
             await deployer.send(ROLL_BACK_DATA("shop", body=NewDataRollback()))
     shop.host.is_disk_full = True
     await assert_refused(Conflict, "needs 515M of disk space")
-    shop.host.is_disk_full, shop.backup_at = False, 2000
+    shop.host.is_disk_full, shop.backup_at = False, clock.now_s()
     await assert_refused(Conflict, "restore point of shop-postgres from .* has expired")
     await shop.client.create_app(NewApp(name="other"))
     await shop.client.send(ATTACH_RESOURCE("other", "shop-postgres-2", body=NewAttachment()))
@@ -318,9 +343,78 @@ async def test_old_code_that_does_not_start_stays_with_its_data_and_the_error_sa
     outcome = await outcome_of(shop.client, change)
     assert outcome.error
     assert outcome.changed == ("shop: switch to v2 and its data",)
-    assert f"resource attach shop-postgres-replaced-{change.id[-6:]} --as DATABASE --force" in outcome.error.hint
-    assert outcome.error.hint.endswith("flynn -a shop release rollback v3\n  flynn -a shop scale web=1")
+    assert outcome.error.hint.endswith("flynn -a shop release rollback --undo")
     assert not set(await shop.pair()) & set(old_pair)
+    assert (await outcome_of(shop.client, await shop.roll_back(is_undo=True))).error is None
+    assert (await shop.pair())[1:] == old_pair[1:]
+
+
+async def test_undo_returns_to_the_replaced_code_and_data_under_their_names(shop: Shop) -> None:
+    with pytest.raises(NotFound, match="no rollback with data to undo"):
+        await shop.plan(is_undo=True)
+    await shop.migrate()
+    pairs = [await shop.pair()]
+    for is_undo, args in ((False, ("serve",)), (True, ("serve", "new")), (True, ("serve",)), (True, ("serve", "new"))):
+        start_count = len(shop.host.starts)
+        assert (await outcome_of(shop.client, await shop.roll_back(is_undo=is_undo))).error is None
+        pairs.append(await shop.pair())
+        assert (await shop.client.current_release("shop")).processes["web"].args == args
+        assert shop.started_pairs(start_count) == {pairs[-1]}
+        resources = (await shop.servers.inventory.read()).resources.values()
+        attached = {item.name: item.attachments[shop.app.id] for item in resources if item.attachments}
+        assert attached == {"shop-postgres": "DATABASE_URL", "shop-postgres-2": "OWN_URL"}
+    assert pairs[0][1:] == pairs[2][1:] == pairs[4][1:] != pairs[1][1:] == pairs[3][1:]
+    assert (await shop.plan()).before_number == 2  # The migration can be rolled back again.
+    await shop.servers.controller.backend.resources.purge(max(await shop.resource_names()))
+    with pytest.raises(Conflict, match="replaced in DATABASE_URL has been deleted"):
+        await shop.plan(is_undo=True)
+
+
+async def test_app_does_not_switch_to_a_copy_that_cannot_be_restored(shop: Shop) -> None:
+    await shop.migrate()
+    pair, shop.archive_error = await shop.pair(), "the bucket refuses writes"
+    outcome = await outcome_of(shop.client, await shop.roll_back())
+    assert "is not backed up yet: the bucket refuses writes" in str(outcome.error)
+    await shop.assert_unchanged(pair)
+
+    copy = await shop.restore(clock.now_s() - 1)
+    switch = ATTACH_RESOURCE("shop", copy.name, body=NewAttachment(may_displace=True))
+    with pytest.raises(ResourceNotReady, match="is not backed up yet"):
+        await shop.client.send(switch)
+    shop.archive_error = ""
+    await shop.client.send(switch)
+
+
+@pytest.mark.parametrize("is_recorded", [True, False], ids=["recorded", "release-1.0.0"])
+async def test_restores_follow_the_database_that_served_across_a_rollback(shop: Shop, is_recorded: bool) -> None:
+    await shop.migrate()
+    change, during_at = await shop.start_slow_rollback(), clock.now_s()
+    await asyncio.sleep(5)
+    shop.restores = True
+    await outcome_of(shop.client, change)
+    await asyncio.sleep(5)
+    if not is_recorded:
+        await tables.HISTORIES.delete(shop.store.raw, shop.app.id)
+    replaced = [f"{name}-replaced-{change.id[-6:]}" for name in ("shop-postgres", "shop-postgres-2")]
+    for target_at, names in ((during_at, ["v2", *replaced]), (0, ["v3", "shop-postgres", "shop-postgres-2"])):
+        new = NewFork(name="copy", is_from_backup=True, target_at=target_at)
+        (plan,) = await shop.client.send(PLAN_FORK("shop", body=new))
+        assert [part.name for part in plan.parts] == names
+    assert (await shop.restore(during_at)).source == CopySource(
+        resource=replaced[0], is_from_backup=True, target_at=during_at
+    )
+    (span,) = (await shop.client.send(PLAN_RESOURCE_RESTORE("shop", "shop-postgres"))).spans
+    assert span.first_at < during_at < clock.now_s() - 1 <= span.last_at
+    await shop.restore(span.first_at)
+    with pytest.raises(Invalid, match="no backup of that time") as refusal:
+        await shop.restore(span.first_at - 1)
+    assert f"choose a time from {format_time(span.first_at)}" in refusal.value.hint
+    assert (await shop.plan(is_undo=True)).number == 2
+
+    await shop.client.create_app(NewApp(name="other"))
+    await shop.client.send(ATTACH_RESOURCE("other", replaced[0], body=NewAttachment()))
+    with pytest.raises(Invalid, match="another app has it now"):
+        await shop.restore(during_at)
 
 
 @pytest.mark.slow

@@ -48,7 +48,7 @@ from controller.model.shared_variables import SharedEnvEdit
 from controller.state import forks as fork_state
 from controller.state.store import ControllerStore
 from discovery import clock
-from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
+from discovery.wire.errors import Conflict, Forbidden, Invalid
 from hostd.errors import HostFull
 from hostd.tables import CONTROLLER_LEADER
 from hostd.types import CloneSpace, ImageDefaults, Port, SecretFile
@@ -445,7 +445,7 @@ async def test_refusals_come_before_anything_is_created(
     await assert_refused(Invalid, "No Name")
     await assert_refused(Invalid, ttl_s=31 * 86400)
     await assert_refused(Invalid, is_from_backup=True, target_at=clock.now_s() + 60)
-    await assert_refused(NotFound, is_from_backup=True)
+    await assert_refused(Conflict, is_from_backup=True)
     with monkeypatch.context() as patch:
         patch.setattr(host, "clone_space", CloneSpace(needed_bytes=2, available_bytes=1))
         await assert_refused(HostFull)

@@ -175,6 +175,12 @@ async def test_space_is_checked_for_volumes_and_databases_together(volumes: AppV
         await volumes.check_space(shop.app, 0)
 
 
+async def newest_backup_id(shop: BackedUpShop) -> str:
+    state = await tables.VOLUME_BACKUPS.get(shop.store.raw, shop.app.id)
+    assert state is not None
+    return state.status("data").backups[-1].id
+
+
 async def end_restore(shop: BackedUpShop, error: str = "") -> JobSpec:
     host, spec = await shop.job("restore")
     host.write_log(spec.id, msgspec.json.encode(VolumeJobResult(error=error)).decode())
@@ -192,12 +198,12 @@ async def test_restore_into_a_fork_only_reads_the_repository_of_the_original(
     before = before.with_status("data", backups=(old, *before.status("data").backups), size_bytes=64 * MIB)
     await tables.VOLUME_BACKUPS.put(shop.store.raw, shop.app.id, before)
 
-    task = asyncio.ensure_future(backups.restore_into(shop.app, fork, "data", old.finished_at))
+    task = asyncio.ensure_future(backups.restore_into(shop.app, fork, "data", old.id))
     await shop.job("restore")
     await shop.leader.aclose()
     await shop.start_leader()
     spec = await end_restore(shop)
-    assert await task == await backups.restore_into(shop.app, fork, "data", old.finished_at) == old
+    assert await task == await backups.restore_into(shop.app, fork, "data", old.id) == old
     started = next(start for start in shop.cluster.two.starts if start.id == spec.id)
     (item,) = msgspec.json.decode(started.secrets[0].content, type=VolumeJobRequest).items
     assert (item.backup_id, spec.volumes[0].size_bytes) == ("earlier", 64 * MIB)
@@ -217,7 +223,7 @@ async def test_restore_that_fails_or_loses_its_fork_leaves_nothing(
     backups: VolumeBackupService, shop: BackedUpShop, fork: App, is_deleted: bool
 ) -> None:
     original_names = set(shop.cluster.two.volumes)
-    task = asyncio.ensure_future(backups.restore_into(shop.app, fork, "data", clock.now_s()))
+    task = asyncio.ensure_future(backups.restore_into(shop.app, fork, "data", await newest_backup_id(shop)))
     await shop.job("restore")
     if not is_deleted:
         await end_restore(shop, "damaged")
@@ -236,18 +242,16 @@ async def test_restore_into_a_fork_does_not_need_the_node_of_the_original(
     await shop.service.enable(shop.app, "data", NewVolumeBackupPolicy(has_failover=False))
     await shop.cluster.stop_node_two()
     await async_wait_until("node two is down", lambda: hosts.node_state("two") == "down")
-    await asyncio.gather(backups.restore_into(shop.app, fork, "data", clock.now_s()), end_restore(shop))
+    await asyncio.gather(backups.restore_into(shop.app, fork, "data", await newest_backup_id(shop)), end_restore(shop))
     assert [(item.host_id, item.state) for item in (await shop.store.volumes(fork.id)).values()] == [("one", "ready")]
 
 
 async def test_restore_is_refused_without_a_backup_or_space(backups: VolumeBackupService, shop: BackedUpShop) -> None:
-    with pytest.raises(NotFound, match="volume other of app shop has no backups"):
-        await backups.check_restorable(shop.app, "other", clock.now_s())
-    with pytest.raises(NotFound, match=r"has no backup from .* or earlier"):
-        await backups.check_restorable(shop.app, "data", clock.now_s() - 3600)
+    with pytest.raises(NotFound, match="volume data has no backup 'expired'"):
+        await backups.check_restorable(shop.app, "data", "expired")
     shop.cluster.two.is_disk_full = True
     with pytest.raises(HostFull, match="node two has 0 MiB to spare"):
-        await backups.check_restorable(shop.app, "data", clock.now_s())
+        await backups.check_restorable(shop.app, "data", await newest_backup_id(shop))
 
 
 async def test_fork_of_an_earlier_time_has_the_backup_and_the_release_of_that_time(shop: BackedUpShop) -> None:

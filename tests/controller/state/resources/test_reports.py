@@ -209,13 +209,9 @@ def test_tasks_that_cannot_start_are_reported() -> None:
     assert (problem.kind, "no node has room" in problem.message) == ("backup-test-blocked", True)
 
 
-def test_restore_uses_the_former_repository_only_for_times_that_the_current_one_lacks() -> None:
+def test_test_restore_waits_for_a_requested_backup() -> None:
     appliance = replace(add_appliance(Inventory()), repository="new", former_repository="old")
     history = BackupHistory(backups=tuple(StoredBackup(id="1", kind="full", finished_at=at) for at in (10, 20)))
-    assert [reports.repository_for(appliance, history, at) for at in (0, 9, 10)] == ["new", "old", "new"]
-    assert reports.repository_for(appliance, replace(history, oldest_backup_at=5), 9) == "new"
-    assert reports.repository_for(appliance, BackupHistory(), 0) == "old"
-    assert reports.repository_for(replace(appliance, former_repository=""), history, 9) == "new"
     assert not reports.is_verification_due(replace(appliance, backup_request="pending"), history)
 
 

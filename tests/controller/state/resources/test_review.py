@@ -32,10 +32,12 @@ from tests.controller.conftest import KEY, PUSH_KEY, new_release
 
 @pytest.fixture
 async def parent(client: FullControllerClient, monkeypatch: pytest.MonkeyPatch) -> App:
-    async def accept(*_: object) -> None:
+    async def accept(_service: object, _app: App, _provider: object, new: NewResource) -> tuple[NewResource, str]:
         """Accept a copy's source although its server does not run."""
+        return new, ""
 
-    monkeypatch.setattr(ResourceService, "_check_source", accept)
+    monkeypatch.setattr(ResourceService, "_with_planned_source", accept)
+    monkeypatch.setattr(ResourceService, "_require_ready", lambda *_: asyncio.sleep(0))
     meta = {REVIEW_TEMPLATE_META_KEY: "", REVIEW_COPY_META_KEY: "shop-postgres"}
     app = await client.create_app(NewApp(name="shop", meta=meta))
     async with ControllerClient(client.address, key=KEY) as http:

@@ -84,6 +84,12 @@ async def shop(controller: ControllerDaemon, client: FullControllerClient, store
     await shop.service.add(shop.app, replace(POSTGRES, name="shop-db"))
     await shop.report("members/1", MemberReport(job_id="x", role="primary"))
     await shop.apply()
+
+    def mark_ready(current: Inventory) -> None:
+        current.resources["shop-db"] = replace(record, ready_at=record.created_at)
+
+    record = await shop.record()
+    await shop.service.inventory.update(mark_ready)
     return shop
 
 
@@ -157,9 +163,10 @@ async def test_backup_requests_are_pending_until_reported_and_restores_stay_with
     assert (await shop.server()).verification_request
     assert (await service.request_backup("shop-db")).is_backup_pending
 
-    source = CopySource(resource="shop-db", is_from_backup=True, target_at=now_s)
+    await asyncio.sleep(2)
+    source = CopySource(resource="shop-db", is_from_backup=True, target_at=now_s + 1)
     for target_at in (now_s - 0.5, now_s + 86400):
-        with pytest.raises(Invalid, match="to that time"):
+        with pytest.raises(Invalid, match="cannot be restored to"):
             await service.add(shop.app, replace(POSTGRES, source=replace(source, target_at=target_at)))
     copy = await service.add(shop.app, replace(POSTGRES, source=source, is_dedicated=True))
     assert (copy.attachments, copy.is_dedicated) == ({"shop": "SHOP_POSTGRES_URL"}, True)
@@ -229,15 +236,16 @@ async def test_former_repository_permits_restores_back_to_the_creation_of_the_re
     report = await shop.service.backups("shop-db")
     assert (report.verification_error, report.verification_start_error, report.verified_at) == ("gap", "no node", 5)
     source = CopySource(resource="shop-db", is_from_backup=True)
-    with pytest.raises(Conflict, match="lacks its newest changes"):
+    with pytest.raises(Conflict, match="the former one lacks its changes"):
         await shop.service.add(shop.app, replace(POSTGRES, source=source))
     await shop.report("members/1", MemberReport(job_id="x"))
     await shop.service.add(shop.app, replace(POSTGRES, source=source))
     await shop.report("members/1", MemberReport(job_id="x", role="primary"))
     backups = (StoredBackup(id="1", kind="full", finished_at=clock.now_s()),)
     await shop.report("backups", BackupHistory(repository=server.repository, backups=backups))
+    await asyncio.sleep(2)
     await shop.service.add(shop.app, replace(POSTGRES, source=replace(source, target_at=created_at)))
-    with pytest.raises(Invalid, match="to that time"):
+    with pytest.raises(Invalid, match="no backup of that time"):
         await shop.service.add(shop.app, replace(POSTGRES, source=replace(source, target_at=created_at - 1)))
 
 
