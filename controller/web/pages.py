@@ -36,7 +36,7 @@ APP_TABS = {
     "Runtime": ("processes", "cron", "terminal"),
     "Deploys": ("releases", "review-apps"),
     "Monitoring": ("logs", "metrics"),
-    "Data": ("databases", "volumes"),
+    "Data": ("databases", "volumes", "history"),
     "Configuration": ("variables", "routes", "members", "settings"),
 }
 """The groups of an app's pages, with the last segment of each page's path."""

@@ -66,6 +66,7 @@ def create_templates(assets: StaticAssets) -> jinja2.Environment:
         relative=format_relative,
         prose=format_prose,
         iso=lambda timestamp: datetime.fromtimestamp(timestamp, UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
+        utc=lambda timestamp: datetime.fromtimestamp(timestamp, UTC).strftime("%Y-%m-%d %H:%M:%S"),
     )
     templates.globals.update(static=assets.url, url=fill_path)
     templates.globals["ui"] = templates.get_template("ui.html").module

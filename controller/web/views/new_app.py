@@ -211,7 +211,7 @@ async def show_progress(request: PageRequest) -> Response:
         "new_app/progress.html",
         change=change,
         draft=draft,
-        output="".join([event.text async for event in _output(request, id, 0)]) if change.outcome else "",
+        output=await output_of(request, change),
         urls=await _urls(request, change, draft) if change.state == "succeeded" else {},
         length_max=OUTPUT_LENGTH_MAX,
     )
@@ -251,7 +251,17 @@ async def apply_plan(request: PageRequest) -> Response:
 
 @pages.add("GET", "/new/{creation}/output", Permission.APP_CREATE, kind="stream")
 async def stream_output(request: PageRequest) -> Response:
-    change, text = await _find_change(request), request.http.query.get("position", "")[:9]
+    return await stream_change(request, await _find_change(request))
+
+
+async def output_of(request: PageRequest, change: Change) -> str:
+    """Return the output of a change that has ended. That of a running change is streamed instead."""
+    return "".join([event.text async for event in _output(request, change.id, 0)]) if change.outcome else ""
+
+
+async def stream_change(request: PageRequest, change: Change) -> Response:
+    """Send the output of a change to `static/new_app.js`."""
+    text = request.http.query.get("position", "")[:9]
     return await request.stream(_output(request, change.id, int(text) if text.isdecimal() else 0))
 
 
