@@ -50,7 +50,8 @@ HISTORY_OPERATIONS = {
 """The weights of the operations that change an app's history. One node is enough for them."""
 _MOMENT_SQL = """
 SELECT string_agg(name, ', ' ORDER BY id) FROM shop_product;
-SELECT string_agg(substr(column_name, 8), ' ') FROM information_schema.columns WHERE column_name ~ '^option_';
+SELECT string_agg(substr(column_name, 8), ' ') FROM information_schema.columns
+    WHERE table_schema = 'public' AND column_name ~ '^option_';
 SELECT string_agg(text, ' ') FROM shop_order;
 """
 _STOP_AT_LINE = """
