@@ -132,11 +132,15 @@ async def test_changes_reach_the_bucket_encrypted_and_old_versions_are_thinned(k
     assert "AGE-SECRET" not in await kit.run("kit", "setup", code=75) + await kit.run("kit")
     await kit.store.delete("/deleted")
     await kit.store.put("/leased", b"x", lease=await kit.store.lease_grant(600))
+    await kit.put("/value", b"")
+    milestones = await tables.KIT_MILESTONES.get(kit.store) or []  # Each step of the setup restarts the writer.
     for number in range(upload.LATEST_KEPT + 3):
         await kit.put("/value", b"planted-secret-%d" % number)
     saved = await kit.saved(key)
     assert (saved["/value"], saved.keys() & {"/deleted", "/leased"}) == (b"planted-secret-12", set())
-    (versions,) = (await list_kits(await kit.access())).values()
+    (listed,) = (await list_kits(await kit.access())).values()
+    assert await tables.KIT_MILESTONES.get(kit.store) == milestones
+    versions = [version for version in listed if version.sequence not in milestones]
     assert upload.LATEST_KEPT <= len(versions) <= upload.LATEST_KEPT + 1  # A period may have ended meanwhile.
     assert len({version.base for version in versions[1:]}) == 1
     assert await kit.saved(key, versions[0].sequence)
