@@ -269,7 +269,8 @@ class KitPlan:
         for window in backups.windows:
             self.edges_at |= {window.first_at + 1, window.until_at} - {0}
         source = part.repository or saved.repository
-        objects, end_at = self._objects.get(source, []), last_archived_at(self._objects.get(source, []))
+        objects = self._objects.get(source, [])
+        end_at = last_archived_at(objects)
         if not self.target_at and backups.windows and source != saved.repository:
             self.defects.append(f"{label}: its only backups are those from before its last restore or move")
         rotated_at = newest_data_at(self._undecryptable.get(source, []), self.target_at)

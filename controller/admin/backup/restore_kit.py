@@ -63,6 +63,7 @@ class KitRestore:
     def __init__(self, clients: RootClients, moment: KitMoment, *, is_drill: bool) -> None:
         self._clients, self._store, self._moment, self._is_drill = clients, clients.store, moment, is_drill
         self._kit, self.plan = moment.kit, moment.plan
+        self._apps = self.plan.state.apps()
         self._inventory = InventoryStore(clients.store, records_history=False)
         self._controller = RootControllerClient(clients)
         self._target = replace(self._kit.access, prefix=new_prefix())
@@ -131,7 +132,7 @@ class KitRestore:
             await tables.VOLUME_BACKUPS.put(self._store, app_id, state)
 
     async def _write_histories(self) -> None:
-        state, apps = self.plan.state, self.plan.state.apps()
+        state = self.plan.state
         for app_id, history in state.continued_histories(self._moment.histories, clock.now_s()).items():
             await tables.HISTORIES.put(self._store, app_id, history)
         for name, point in state.read(tables.RESTORE_POINTS).items():
@@ -140,7 +141,7 @@ class KitRestore:
             )
             end_at = max((item.restored_to_at for item in items), default=0) + 1
             is_archived = all(item.position.created_at <= end_at for item in point.databases if item.position)
-            if is_archived and tables.RESTORE_POINTS.owner_id(name) in apps:
+            if is_archived and tables.RESTORE_POINTS.owner_id(name) in self._apps:
                 await tables.RESTORE_POINTS.put(self._store, name, point)
         for item in state.items:
             if item.key == ROTATION_KEY:
@@ -266,7 +267,7 @@ class KitRestore:
 
     async def suspend_without_data(self, app_id: str) -> list[str]:
         """Suspend an app that lacks a database, and say so. A missing volume stops its jobs by itself."""
-        app = self.plan.state.apps().get(app_id) if any(item.error for item in self.plan.databases.values()) else None
+        app = self._apps.get(app_id)
         if app is None or not any(item.error and app_id in item.app_ids for item in self.plan.databases.values()):
             return []
         await SUSPENSIONS.put(self._store, app_id, Suspension(app_name=app.name, stops_jobs=True))
@@ -285,8 +286,8 @@ class KitRestore:
     async def finish_deploy(self, app_id: str) -> None:
         """Deploy the release that the plan has for an app. Raises `ServiceError`."""
         release_id = self.plan.deploys[app_id]
-        print_line(f"Finishing the deploy of {self.plan.state.apps()[app_id].name}")
-        if (await tables.APPS.get(self._store, app_id) or self.plan.state.apps()[app_id]).release_id != release_id:
+        print_line(f"Finishing the deploy of {self._apps[app_id].name}")
+        if (await tables.APPS.get(self._store, app_id) or self._apps[app_id]).release_id != release_id:
             patch = ConfigPatch(
                 request_id=f"restore-{self._kit.id[:16]}-{app_id[:16]}", rollback=Rollback(release_id=release_id)
             )
