@@ -146,8 +146,12 @@ async def test_dedicated_server_is_resized_and_deleted_and_invalid_changes_are_r
         jobs = run.servers.host.running_jobs("member-1")
         return [(job.spec.resources.memory_bytes // MIB, job.spec.volumes[0].size_bytes // MIB) for job in jobs]
 
+    async def has_window() -> bool:
+        return "before any time from" in await run("redis backups")
+
     await run("resource add redis --memory 512M --disk 1G")
     await run("env set TAKEN_URL=x")
+    await async_wait_until("a whole second can be restored", has_window)
     for command, code, message in (
         ("resource add postgres --memory 1G", 64, "apply to a whole server"),
         ("resource add redis --as OTHER --memory 100M", 64, "out of range"),
