@@ -156,6 +156,9 @@ class ProductionHistory:
 
     def items_at(self, store: str, at: float) -> frozenset[str]:
         """Return the items that the visitor knew to be stored at a time."""
+        for step, state in zip(self.steps, self.states, strict=False):
+            if store in step.rewinds and step.rewinds[store].ended_at < at < state.at:  # That step has removed items.
+                return state.items[store] - {write.item for write in self.writes(store) if write.ended_at > at}
         empty = ShopState(0, {}, {store: frozenset()})
         state = next((state for state in reversed(self.states) if state.at <= at), empty)
         later = (write.item for write in self.writes(store) if not write.error and state.at < write.ended_at <= at)

@@ -72,6 +72,14 @@ def test_data_that_a_restore_removed_must_not_return(history: ProductionHistory)
     assert names(checks.check_items(history, "orders", frozenset("123456"), Rewind(70, 70))) == ["data"]
 
 
+def test_second_restore_may_return_to_just_after_the_first(history: ProductionHistory) -> None:
+    history.steps.append(StepRecord("lose_cluster", 0, rewinds={"orders": Rewind(15, 15, 32, 35)}))
+    history.states.append(ShopState(55, OLD_PAGE, {"orders": frozenset("145")}))
+    assert not names(checks.check_items(history, "orders", frozenset("14"), Rewind(45, 45)))
+    for items in ("1", "1234", "145"):
+        assert names(checks.check_items(history, "orders", frozenset(items), Rewind(45, 45))) == ["data"]
+
+
 def test_restore_must_run_the_code_of_its_time(history: ProductionHistory) -> None:
     assert not names(checks.check_restored_page(history, OLD_PAGE, Rewind(20, 40)))
     assert names(checks.check_restored_page(history, OLD_PAGE, Rewind(40, 40))) == ["restore"]
