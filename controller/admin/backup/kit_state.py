@@ -30,7 +30,7 @@ from controller.state.resources.windows import ready_at
 from discovery.kit.table import Table
 from discovery.types import KeyValue
 from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS, SUSPENSIONS
-from router.tables import ROUTES
+from router.tables import CERTIFICATES, ROUTES
 from router.types import Route
 
 T = TypeVar("T")
@@ -212,6 +212,10 @@ class KitState:
             if route.owner in apps and _lost_access(route, newest_routes.get(name))
         ]:
             yield f"these routes were later removed, restricted, or given other logins or keys: {_listed(names)}."
+        newest_keys = {item.private_key for item in newest.read(CERTIFICATES).values()}
+        uploaded = (item for item in self.read(CERTIFICATES).values() if item.source == "custom")
+        if names := [item.name for item in uploaded if item.private_key not in newest_keys]:
+            yield f"these uploaded certificates have a key again that was replaced or removed later: {_listed(names)}."
         for label, table in _SECRET_TABLES.items():
             newer_values = newest.read(table)
             if any(newer_values.get(name) != value for name, value in self.read(table).items()):

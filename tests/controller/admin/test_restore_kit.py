@@ -18,7 +18,7 @@ from controller.admin.backup.drill import drill_records
 from controller.admin.backup.inventory import inventory_values, readable_inventory
 from controller.admin.backup.kit_plan import KitPlan
 from controller.admin.backup.kit_source import KitMoment, KitSource
-from controller.admin.backup.restore_kit import KitRestore
+from controller.admin.backup.restore_kit import KitRestore, committed_source
 from controller.admin.backup.restore_resources import add_in_batches
 from controller.admin.backup.selection import BackupRecord
 from controller.blobstore import s3 as s3_module
@@ -36,6 +36,8 @@ from controller.model.resources import (
     BackupHistory,
     Inventory,
     NewResource,
+    RecoveryWindow,
+    SeedReport,
     StoredBackup,
     VolumeBackupPolicy,
 )
@@ -55,8 +57,8 @@ from discovery.types import KeyValue
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS, DRILL, PROBLEMS, SUSPENSIONS, VOLUMES
 from hostd.types import Port, Suspension, VolumeMount, VolumeRecord
-from router.tables import ACME_SETTINGS, ROUTES
-from router.types import BasicAuthUser, Route
+from router.tables import ACME_SETTINGS, CERTIFICATES, ROUTES
+from router.types import BasicAuthUser, CertificateRecord, CertificateSource, Route
 from tests.controller.admin.stand_ins import ResourceApi, StandInCluster, digest_of
 from tests.support.hints import ends_problem, hint_command
 from tests.support.records import bundle_chain
@@ -364,6 +366,61 @@ async def test_later_restrictions_are_named_even_after_a_restore_has_undone_them
     assert all(text in note for text, note in zip(expected, notes, strict=True)), notes
 
 
+@pytest.mark.parametrize(("source", "is_named"), [("custom", True), ("acme", False)])
+async def test_replaced_key_of_an_uploaded_certificate_is_named(
+    kit: StoredKit, source: CertificateSource, is_named: bool
+) -> None:
+    old = CertificateRecord(
+        name="shop.test", source=source, certificate="", private_key="old", issuer="", issued_at=0, expires_at=0
+    )
+    await kit.write_records(record(CERTIFICATES, old.name, old))
+    target_at = await kit.pass_time()
+    await kit.write_records(record(CERTIFICATES, old.name, replace(old, private_key="new")))
+    assert ("later: shop.test" in str((await kit.moment(target_at=target_at)).notes)) == is_named
+
+
+async def test_time_after_the_last_binary_log_is_complete_unless_a_migration_followed(kit: StoredKit) -> None:
+    inventory = await kit.inventory()
+    repository = records.add_repository(inventory, "")
+    name = inventory.resources[add_resource(inventory, SHOP, NewResource(provider="mysql"), (), 9)].appliance
+    server = inventory.appliances[name] = replace(inventory.appliances[name], repository=repository)
+    for path in RESTIC_PATHS:
+        kit.s3.put(f"hostd/backups/{repository}/{path}", b"data")
+    history = BackupHistory(backups=(SNAPSHOT,), repository=repository, restorable_until_at=2000)
+    await kit.write_version(inventory_values(inventory))
+    await kit.write_records(record(tables.BACKUP_HISTORIES, f"{server.id}/backups", history))
+    assert (await kit.moment(target_at=await kit.pass_time())).plan.databases["shop-mysql"].restored_to_at == 2000
+    entries = HistoryEntry(1, EntryKind.RELEASE, value="r"), HistoryEntry(3000, EntryKind.MIGRATION_START, value="r")
+    await kit.write_records(record(tables.HISTORIES, SHOP.id, StoredHistory(entries=entries)))
+    await kit.assert_refused(KitPartial, "shop-mysql: its backups end at", target_at=await kit.pass_time())
+
+
+@pytest.mark.parametrize(("offset_s", "error"), [(-60, ""), (1, "it has commits from after the requested time")])
+async def test_result_is_the_requested_time_unless_a_later_commit_was_restored(
+    kit: StoredKit, offset_s: int, error: str
+) -> None:
+    target_at = await kit.pass_time()
+    steps = await kit.checked(target_at=target_at)
+    await steps.request_data()
+    server = steps.plan.inventory.appliances[steps.plan.inventory.resources["blog-postgres"].appliance]
+    report = SeedReport(is_done=True, restored_until_at=target_at + offset_s)
+    await tables.SEED_REPORTS.put(kit.cluster.store, f"{server.id}/seed", report)
+    assert await anext(steps.apps_with_data()) == BLOG.id
+    item = steps.plan.databases["blog-postgres"]
+    assert (item.restored_to_at, item.error) == (target_at, error)
+
+
+async def test_interrupted_restore_is_not_resumed_with_another_time(kit: StoredKit) -> None:
+    target_at, store = await kit.pass_time(), kit.cluster.store
+    await (await kit.checked(target_at=target_at)).commit()
+    for requested_at in (0, target_at):
+        resumed = await committed_source(store, kit.source(target_at=requested_at))
+        assert resumed
+        assert resumed.target_at == target_at
+    with pytest.raises(Conflict, match="was interrupted"):
+        await committed_source(store, kit.source(target_at=target_at - 1))
+
+
 async def test_history_restore_points_and_replaced_databases_survive(kit: StoredKit) -> None:
     inventory = await kit.inventory()
     repository = records.add_repository(inventory, "")
@@ -387,6 +444,15 @@ async def test_history_restore_points_and_replaced_databases_survive(kit: Stored
     assert await tables.RESTORE_POINTS.get(store, f"{BLOG.id}/r") == point
     assert history
     assert [item.kind for item in history.entries[-2:]] == [EntryKind.RESTORE, EntryKind.RELEASE]
+
+    # A second restore keeps it, even if its repository has become a former one.
+    server = inventory.appliances[replaced.appliance]
+    former = (RecoveryWindow(repository, 1000, 2000),)
+    inventory.appliances[server.name] = replace(
+        server, repository="", former_repository=repository, former_windows=former
+    )
+    await kit.write_version(inventory_values(inventory))
+    assert replaced.name in (await kit.moment()).plan.inventory.resources
 
 
 async def test_dry_run_prints_the_plan_and_changes_nothing(kit: StoredKit, capsys: pytest.CaptureFixture[str]) -> None:

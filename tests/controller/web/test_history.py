@@ -126,6 +126,7 @@ async def test_deployer_of_one_app_forks_it_from_just_before_a_deploy(
             await expect(page.locator("a.external")).to_contain_text("copy.")
             await expect(page.get_by_role("log")).to_contain_text("Forked shop as copy")
             await assert_accessible(page)
+    assert not (await client.send(GET_HISTORY("copy"))).spans  # A fork has no backups.
     deployed_at = (await client.send(GET_HISTORY("shop"))).events[-1].at
     assert (fork.target_at, (await client.current_release("copy")).env) == (
         math.ceil(deployed_at) - 1,
