@@ -48,6 +48,7 @@ _POLL_INTERVAL_S = 0.05
 _ARCHIVE_ERROR_CHARS_MAX = 160
 _PREFETCH_SEGMENTS_MIN = 8
 """Less WAL is fetched on demand. pgBackRest polls for its background process, which delays each missing segment."""
+_PREFETCH_TIMEOUT_S = 3
 _SCRATCH_PARAMETERS = {
     "listen_addresses": "",
     "hot_standby": "off",
@@ -304,11 +305,7 @@ async def _recovered_server(
     exclusions = [f"--db-exclude={name}" for name in others if name.startswith("db_")]
     await pgbackrest.restore(backup, *exclusions)
     remove_inherited_settings(pgbackrest.data_dir)
-    command = await pgbackrest.read_command()
-    if len(segments) >= _PREFETCH_SEGMENTS_MIN:
-        command += ("--archive-async", f"--process-max={PROCESS_COUNT}")
-    # PostgreSQL takes every status up to 125 for the end of the archive. Only 1 means that the file does not exist.
-    fetch = f'{shlex.join(command)} archive-get %f "%p" || exit $(($? == 1 ? 1 : 255))'
+    fetch = _restore_command(await pgbackrest.read_command(), prefetches=len(segments) >= _PREFETCH_SEGMENTS_MIN)
     parameters = HOLD_WAL | {"restore_command": fetch, "recovery_target_action": "promote"}
     if isinstance(target, WalPosition):
         lsn = f"{target.lsn >> 32:X}/{target.lsn & 0xFFFFFFFF:X}"
@@ -317,6 +314,19 @@ async def _recovered_server(
         parameters["recovery_target_time"] = f"{datetime.fromtimestamp(target, UTC):%Y-%m-%d %H:%M:%S.%f}+00"
     async with scratch_server(pgbackrest.data_dir, parameters) as env:
         yield env
+
+
+def _restore_command(command: Sequence[str], *, prefetches: bool) -> str:
+    """Return the shell command with which PostgreSQL fetches one file of the archive."""
+    fetch = f'{shlex.join(command)} archive-get %f "%p"'
+    # PostgreSQL takes every status up to 125 for the end of the archive. Only 1 means that the file does not exist.
+    on_demand = f"{fetch} || exit $(($? == 1 ? 1 : 255))"
+    if not prefetches:
+        return on_demand
+    # pgBackRest starts its background process once per call. On a busy node, that of the previous call can take the
+    # lock first, and then neither fetches this segment.
+    options = f"--archive-async --process-max={PROCESS_COUNT} --archive-timeout={_PREFETCH_TIMEOUT_S}"
+    return f"{fetch} {options} 2>/dev/null || {on_demand}"
 
 
 def remove_inherited_settings(data_dir: Path) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import fcntl
 import re
 import shutil
 from datetime import datetime
@@ -199,6 +201,20 @@ async def test_seed_reports_its_progress_in_order(
     assert (reports[-1].progress, reports[-1].warning) == (UNSET, "")
     async with target.running():
         assert await sql(await target.ensure(database), "SELECT count(*) FROM t") == "12"
+
+
+async def test_replay_continues_if_the_prefetching_process_cannot_start(
+    origin: ImageServer, target: ImageServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database, _ = await origin.add("CREATE TABLE t AS SELECT 1")
+    await origin.back_up()
+    monkeypatch.setattr(recovery, "_PREFETCH_SEGMENTS_MIN", 0)
+    monkeypatch.setattr(seed, "scratch_directory", lambda: contextlib.nullcontext(target.member.run_dir))
+    with (target.member.run_dir / "main-archive-1.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert not (await target.seed(origin.repository)).warning
+    async with target.running():
+        assert await sql(await target.ensure(database), "TABLE t") == "1"
 
 
 async def test_restored_tenant_has_no_trace_of_the_other_tenants(origin: ImageServer, target: ImageServer) -> None:
