@@ -57,7 +57,8 @@ def check_items(
     """Nothing acknowledged is lost beyond the bound, and a restore gives a state that existed."""
     writes = history.writes(store)
     acknowledged = [write for write in writes if not write.error]
-    earliest, latest = history.items_at(store, rewind.earliest_at), history.items_at(store, rewind.latest_at)
+    earliest = history.items_at(store, rewind.earliest_at)
+    latest = history.items_at(store, rewind.latest_at, is_switched=True)
     required = (earliest & latest) | {write.item for write in acknowledged if write.started_at > rewind.ended_at}
     # The writes are sequential, so a state that has one of them also has the earlier ones.
     in_order = [write.item for write in acknowledged if write.item in latest and write.ended_at < rewind.started_at]

@@ -154,10 +154,14 @@ class ProductionHistory:
     def writes(self, store: str) -> list[Visit]:
         return [visit for visit in self.visits if visit.action == store]
 
-    def items_at(self, store: str, at: float) -> frozenset[str]:
-        """Return the items that the visitor knew to be stored at a time."""
+    def items_at(self, store: str, at: float, *, is_switched: bool = False) -> frozenset[str]:
+        """Return the items that the visitor knew to be stored at a time.
+
+        A restore switches the data at some point of its command. `is_switched` assumes its start instead of its end.
+        """
         for step, state in zip(self.steps, self.states, strict=False):
-            if store in step.rewinds and step.rewinds[store].ended_at < at < state.at:  # That step has removed items.
+            rewind = step.rewinds.get(store)
+            if rewind and (rewind.started_at if is_switched else rewind.ended_at) < at < state.at:
                 return state.items[store] - {write.item for write in self.writes(store) if write.ended_at > at}
         empty = ShopState(0, {}, {store: frozenset()})
         state = next((state for state in reversed(self.states) if state.at <= at), empty)

@@ -76,6 +76,7 @@ def test_second_restore_may_return_to_just_after_the_first(history: ProductionHi
     history.steps.append(StepRecord("lose_cluster", 0, rewinds={"orders": Rewind(15, 15, 32, 35)}))
     history.states.append(ShopState(55, OLD_PAGE, {"orders": frozenset("145")}))
     assert not names(checks.check_items(history, "orders", frozenset("14"), Rewind(45, 45)))
+    assert not names(checks.check_items(history, "orders", frozenset("1"), Rewind(33, 34)))
     for items in ("1", "1234", "145"):
         assert names(checks.check_items(history, "orders", frozenset(items), Rewind(45, 45))) == ["data"]
 

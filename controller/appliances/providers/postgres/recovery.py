@@ -324,7 +324,7 @@ def _restore_command(command: Sequence[str], *, prefetches: bool) -> str:
     if not prefetches:
         return on_demand
     # pgBackRest starts its background process once per call. On a busy node, that of the previous call can take the
-    # lock first, and then neither fetches this segment.
+    # lock first, and then neither fetches the first segment of a new timeline (pgBackRest issue 2423).
     options = f"--archive-async --process-max={PROCESS_COUNT} --archive-timeout={_PREFETCH_TIMEOUT_S}"
     return f"{fetch} {options} 2>/dev/null || {on_demand}"
 
