@@ -13,6 +13,7 @@ import msgspec
 
 from controller import tables
 from controller.model import progress
+from controller.model.apps import App
 from controller.model.builds import DEPLOY_JOB_TIMEOUT_S
 from controller.model.compose import COMPOSE_EDIT_DETAIL, COMPOSE_FIX_DETAIL
 from controller.model.deployments import ReleaseDiagnosis
@@ -48,6 +49,7 @@ _NOT_DEPLOYED = "the new release was not deployed"
 _QUOTED_LINES_MAX, _QUOTED_CHARS_MAX = 10, 500
 T = TypeVar("T")
 _BACKUP_POLL_INTERVAL_S = 0.5
+_STOP_MARGIN_S = 30.0
 RESOURCE_UNAVAILABLE_TIMEOUT_S = 120.0
 RESOURCE_RESTART_TIMEOUT_S = 900.0
 
@@ -199,10 +201,25 @@ async def wait_for_jobs(
 
     if await api.wait_until(app_id, is_reached, timeout_s):
         return
-    # A job can use its stop timeout twice: for its connections, and after its signal.
-    stop_s = 2 * max((process.stop_grace_s for process in release.processes.values()), default=0.0)
-    if not (scale.has_stopping_jobs and await api.wait_until(app_id, is_reached, stop_s)):
+    if not (scale.has_stopping_jobs and await api.wait_until(app_id, is_reached, _stop_timeout_s(release))):
         raise progress.scale_not_reached(timeout_s)
+
+
+async def wait_for_stopping_jobs(run: ChangeRun, app: App) -> None:
+    """Wait until the jobs that a deploy has replaced have ended, at most until their nodes should have killed them."""
+
+    async def have_ended() -> bool:
+        return all(job.state != "stopping" for job in await run.api.send(LIST_JOBS(app.id)))
+
+    if app.release_id and not await have_ended():
+        run.print(f"Waiting for the old jobs of {app.name} to finish their work", is_notice=True)
+        release = await run.api.store.release(app.id, app.release_id)
+        await run.api.wait_until(app.id, have_ended, _stop_timeout_s(release) + _STOP_MARGIN_S)
+
+
+def _stop_timeout_s(release: Release) -> float:
+    """A job can use its stop timeout twice: for its connections, and after its signal."""
+    return 2 * max((process.stop_grace_s for process in release.processes.values()), default=0.0)
 
 
 async def wait_until_ready(run: ChangeRun, app_id: str, name: str) -> None:

@@ -176,6 +176,8 @@ async def _rotate(run: ChangeRun, name: str) -> None:
                 hint = f"both logins still work; fix {app_name}, then run `flynn resource rotate {name}` again"
                 raise ChangeFailed(f"cannot restart {app_name}: {error.message}", hint=hint) from error
         await run.remember("restarted", "yes")
+    for app_name in sorted((await api.send(GET_RESOURCE(name))).attachments):  # Their old jobs use the old login.
+        await operations.wait_for_stopping_jobs(run, await api.send(GET_APP(app_name)))
     await api.send(REVOKE_OLD_LOGIN(name))
     await operations.wait_until_ready(run, "", name)
     run.print("Revoked the old login")

@@ -98,6 +98,21 @@ async def test_rotation_revokes_the_old_login_only_after_every_app_was_deployed(
     assert urls_of(host, "shop", "worker") == {(await store.resource_env(shop.id))["REDIS_URL"]} != old_urls
 
 
+async def test_old_login_works_until_the_old_jobs_have_finished_their_work(
+    client: FullControllerClient, host: FakeHost, shop: App
+) -> None:
+    assert await error_code_of(client, await submit(client, ADD)) is None
+    old_ids = [job.spec.id for job in host.up_jobs() if job.spec.labels["app"] == shop.id]
+    host.stop_delay_s = 40
+    change = await submit(client, RotateResource(resource=NAME))
+    while (statuses := {host.jobs[id].status for id in old_ids}) != {"done"}:
+        if "stopping" in statuses:
+            assert (await client.send(GET_RESOURCE(NAME))).is_rotating
+        await asyncio.sleep(0.5)
+    assert await error_code_of(client, change) is None
+    assert not (await client.send(GET_RESOURCE(NAME))).is_rotating
+
+
 @pytest.mark.parametrize(
     "command",
     [RestartResource(resource=NAME), ResizeResource(resource=NAME, limits=ApplianceResize(memory_bytes=900 * MIB))],
