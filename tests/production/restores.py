@@ -8,6 +8,7 @@ import shlex
 import time
 from dataclasses import replace
 from datetime import UTC, datetime
+from urllib.parse import urlsplit
 
 from discovery import clock
 from tests.production import checks, installation
@@ -222,13 +223,13 @@ def lose_cluster_in_password_rotation(operator: ClusterOperator, choice: int) ->
 def lose_cluster_without_bucket(operator: ClusterOperator, _: int) -> None:
     """The bucket fails for five minutes before the disaster, so the restore must report the time of its failure."""
     old_page, failed_at = operator.history.states[-1].page, operator.begin_fault("the bucket fails")
-    operator.site.s3.pause()
-    try:
-        set_variable(operator, 0)
-        operator.step.deploys.clear()
-        time.sleep(max(0, failed_at + BUCKET_FAILURE_S - clock.now_s()))
-        operator.lab.remove(*operator.lab.machines())
-    finally:
-        operator.site.s3.resume()
+    operator.lab.nft(f"add rule bridge lab cut tcp dport {urlsplit(operator.site.s3.url).port} drop")
+    set_variable(operator, 0)
+    operator.step.deploys.clear()
+    time.sleep(max(0, failed_at + BUCKET_FAILURE_S - clock.now_s()))
+    alerts = operator.history.open_alerts(clock.now_s())
+    operator.require(any("recovery kit" in item.text for item in alerts), "alerts", "no alert names the recovery kit")
+    operator.lab.remove(*operator.lab.machines())
+    operator.lab.heal()
     replace_all_nodes(operator)
     _restore_newest(operator, failed_at, old_page)
