@@ -164,8 +164,8 @@ def seeding_state(
     if status.seed and status.seed.error:
         return "failed", f"the {'copy' if seed.origin else 'restore'} failed: {status.seed.error}"
     progress = "copying the files of the original" if seed.origin else "restoring the backups"
-    if status.seed and status.seed.progress:
-        progress = status.seed.progress
+    if status.seed:
+        progress = "starting the server" if status.seed.is_done else status.seed.progress or progress
     return ("copying", progress) if status.members else state
 
 
