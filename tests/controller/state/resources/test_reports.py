@@ -9,12 +9,15 @@ from msgspec.structs import replace
 from controller.cli.options import parse_restore_time
 from controller.model.resources import (
     BACKUP_PROVIDER,
+    ApplianceSeed,
     ApplianceStatus,
     BackupHistory,
     CopySource,
     DatabaseStatus,
     ImageStatus,
     Inventory,
+    MemberReport,
+    SeedReport,
     StoredBackup,
     Verification,
     WriteFailure,
@@ -276,3 +279,12 @@ def test_read_only_database_is_no_outage_once_it_is_removed(apps: tuple[str, ...
     resources = [reports.NamedResource("shop-db", apps, "db_1")]
     problems = reports.appliance_problems(add_appliance(Inventory()), [primary], ApplianceStatus(), resources)
     assert [problem.kind for problem in problems] == kinds
+
+
+def test_progress_of_a_restore_never_returns_to_its_first_message() -> None:
+    status, seed = ApplianceStatus(members={1: MemberReport(job_id="j")}), ApplianceSeed(repository="r")
+    messages = [
+        reports.seeding_state(("provisioning", ""), seed, replace(status, seed=report))[1]
+        for report in (None, SeedReport(progress="replaying the WAL"), SeedReport(is_done=True))
+    ]
+    assert messages == ["restoring the backups", "replaying the WAL", "starting the server"]
