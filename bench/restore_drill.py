@@ -12,7 +12,16 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from bench.measure import Row, row
-from bench.support.shop_kit import TIMEOUT_S, ShopKit, flynn, installed_machine, kit_lab, psql, write_kit
+from bench.support.shop_kit import (
+    TIMEOUT_S,
+    ShopKit,
+    flynn,
+    installed_machine,
+    kit_lab,
+    psql,
+    wait_until_archived,
+    write_kit,
+)
 from controller.admin.backup.inventory import readable_inventory
 from controller.model.cluster import BucketAccess
 from controller.model.resources import Appliance, RepositoryAccess
@@ -76,6 +85,7 @@ class DrillData:
         self.files_digest = flynn(node, "exec", "web", "--", "sh", "-c", _DIGEST_SCRIPT)
         for number in range(_BATCH_COUNT):
             if number == _BATCH_COUNT - 1:
+                wait_until_archived(node)  # Release 1.0.0 fails a backup while the archive is a minute behind.
                 flynn(node, "pg", "backups", "create")
             psql(node, _INSERT_SQL.format(first=number * self.batch_rows + 1, last=(number + 1) * self.batch_rows))
 

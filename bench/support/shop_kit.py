@@ -169,6 +169,11 @@ def psql(node: Machine, sql: str) -> str:
     return flynn(node, "pg", "psql", "--", "-Atq", "-v", "ON_ERROR_STOP=1", stdin=sql).strip()
 
 
+def wait_until_archived(node: Machine) -> None:
+    archived_sql = _IS_ARCHIVED_SQL.format(segment=psql(node, "SELECT pg_walfile_name(pg_current_wal_lsn() - 1)"))
+    wait_until("the WAL is archived", lambda: psql(node, archived_sql) == "t", TIMEOUT_S)
+
+
 def write_kit(lab: Lab, bucket: S3Bucket, add_data: Callable[[Machine], None] = lambda node: None) -> ShopKit:
     """Deploy and use the shop on machine a, bring its kit up to date, and destroy the machine."""
     kit = ShopKit(bucket, ShopCustomer(lab.directory / "cookies"))
@@ -187,7 +192,6 @@ def write_kit(lab: Lab, bucket: S3Bucket, add_data: Callable[[Machine], None] = 
         add_data(node)
         flynn(node, "volume", "backups", "create", "uploads")
         flynn(node, "redis", "backups", "create")
-        archived_sql = _IS_ARCHIVED_SQL.format(segment=psql(node, "SELECT pg_walfile_name(pg_current_wal_lsn() - 1)"))
-        wait_until("the WAL is archived", lambda: psql(node, archived_sql) == "t", TIMEOUT_S)
+        wait_until_archived(node)
         subprocess.run(node.command("hostd", "kit", "check"), env=kit.environment, check=True)
     return kit
