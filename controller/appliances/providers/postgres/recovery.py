@@ -42,7 +42,7 @@ from hostd.types import INTERNAL_ROUTER_HOST, MIB
 
 log = logging.getLogger(__name__)
 ARCHIVE_TIMEOUT_S = 60.0
-"""How long a marker may take to reach the repository."""
+"""How long the archive may make no progress towards a marker. After a bulk load, it can be minutes behind."""
 SCRATCH_HBA_RULES = ("local all postgres trust", "local samerole all trust")
 _POLL_INTERVAL_S = 0.05
 _ARCHIVE_ERROR_CHARS_MAX = 160
@@ -158,12 +158,15 @@ async def archive_marker(env: Mapping[str, str], pgbackrest: PgBackRest) -> str:
     """
     token = secrets.token_hex(8)
     segment = await query(env, _MARKER_SQL.format(token=token), timeout_s=ARCHIVE_TIMEOUT_S)
-    deadline_s, delay_s = clock.monotonic_s() + ARCHIVE_TIMEOUT_S, 0.25
+    advanced_s, delay_s, last_archived = clock.monotonic_s(), 0.25, ""
     while True:
         await asyncio.sleep(delay_s)
-        if segment in await pgbackrest.segments():
+        archived = max((name for name in await pgbackrest.segments() if name <= segment), default="")
+        if archived == segment:
             return token
-        if clock.monotonic_s() > deadline_s:
+        if archived > last_archived:
+            advanced_s, last_archived = clock.monotonic_s(), archived
+        elif clock.monotonic_s() > advanced_s + ARCHIVE_TIMEOUT_S:
             raise EngineFailed(
                 f"WAL segment {segment} did not reach the repository within {ARCHIVE_TIMEOUT_S:g} s; "
                 "the destination may be unreachable, or too full to accept it"

@@ -203,6 +203,19 @@ async def test_seed_reports_its_progress_in_order(
         assert await sql(await target.ensure(database), "SELECT count(*) FROM t") == "12"
 
 
+async def test_backup_waits_for_an_archive_that_is_behind_but_advancing(
+    origin: ImageServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database, _ = await origin.add("CREATE TABLE t (n int)")
+    command = (await origin.admin("SHOW archive_command")).replace("'", "''")
+    await origin.admin("ALTER SYSTEM SET archive_command = ''; SELECT pg_reload_conf()")
+    for number in range(12):
+        await origin.admin(f"INSERT INTO t VALUES ({number}); SELECT pg_switch_wal()", database.name)
+    await origin.admin(f"ALTER SYSTEM SET archive_command = 'sleep 1; {command}'; SELECT pg_reload_conf()")
+    monkeypatch.setattr(recovery, "ARCHIVE_TIMEOUT_S", 8)
+    await origin.back_up()
+
+
 async def test_replay_continues_if_the_prefetching_process_cannot_start(
     origin: ImageServer, target: ImageServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
