@@ -157,6 +157,14 @@ def used_mib(node: Machine) -> tuple[float, float]:
     return memory_bytes / MIB, shutil.disk_usage(node.root / "var/lib/hostd").used / MIB
 
 
+def lift_memory_limit(node: Machine) -> None:
+    """Give a machine all memory. A scan of the whole table can stall a small one, which then evicts the client."""
+    if hierarchy := find_mounts().v1.get("memory"):
+        for name in ("memory.memsw.limit_in_bytes", "memory.limit_in_bytes"):
+            if (path := Path(hierarchy, node.link, name)).exists():
+                path.write_text("-1")
+
+
 def measure_kit(lab: Lab, kit: ShopKit, data: DrillData) -> list[Row]:
     server, repository = find_server(kit)
     with installed_machine(lab, "b", "") as node:
@@ -169,6 +177,7 @@ def measure_kit(lab: Lab, kit: ShopKit, data: DrillData) -> list[Row]:
         restore.result()
         elapsed_s = seed_s(node, server)
         kit.check_data(node, printed_orders=["before"])
+        lift_memory_limit(node)
         data.check(node)
     memory_mib, disk_mib = zip(*samples, strict=True)
     data_mib = data.database_mib + data.file_count * FILE_BYTES / MIB
