@@ -300,7 +300,7 @@ BACKUP_WINDOWS = CATALOG.add(
     )
 )
 """`BackupHistory.earlier_windows`, which are stored apart from that record."""
-BACKUP_COPIES = CATALOG.add(
+COPY_SETS = CATALOG.add(
     Table("/appliances/", CopySet, owner=Owner.APPLIANCE, backup=OMIT, name_pattern=r"[^/]+/copies")
 )
 SEED_REPORTS = CATALOG.add(

@@ -33,7 +33,6 @@ from controller.appliances.providers.registry import server_provider
 from controller.appliances.write_probe import PROBE_INTERVAL_S, PROBE_RETRY_DELAY_S, find_write_failures
 from controller.model.errors import EngineFailed
 from controller.model.resources import (
-    BACKUP_PROVIDER,
     JOB_UID,
     ApplianceConfig,
     MemberReport,
@@ -78,6 +77,7 @@ class MemberAgent:
         self._write_failures: tuple[WriteFailure, ...] = ()
         self._session_usage: tuple[SessionUsage, ...] = ()
         self._lease = resumed.lease if resumed else 0
+        self._lease_ttl_s = SINGLE_HEARTBEAT_TTL_S
         self._published = resumed.report if resumed else None
         self._published_s = 0.0
         self._resumed_statuses = resumed.statuses if resumed else {}
@@ -150,9 +150,10 @@ class MemberAgent:
 
     async def _send_heartbeat(self) -> float:
         member, store = self._member, self._member.store
-        is_replicated = self._provider.members_max > 1 and not member.config.is_disposable
-        has_urgent_failover = is_replicated and self._provider.name != BACKUP_PROVIDER
+        has_urgent_failover = self._provider.has_urgent_failover(member.config)
         ttl_s = REPLICATED_HEARTBEAT_TTL_S if has_urgent_failover else SINGLE_HEARTBEAT_TTL_S
+        if ttl_s != self._lease_ttl_s:  # The report moves to the new lease before the old one expires.
+            self._lease, self._lease_ttl_s, self._published = 0, ttl_s, None
         try:
             if self._lease:
                 ttl_s = await store.lease_keep_alive(self._lease)  # A slow store grants more than was requested.

@@ -72,6 +72,7 @@ class ResourceConfig(msgspec.Struct, frozen=True, kw_only=True):
     is_dedicated: bool = False
     memory_bytes: int = 0
     volume_bytes: int = 0
+    is_cache: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class ReviewConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -98,6 +98,8 @@ class RestorePart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     def __str__(self) -> str:
         if self.problem:
             return f"{self.label}: LEFT OUT: {self.problem}"
+        if self.kind == "database" and not self.at and self.is_confirmed:
+            return f"{self.label}: {self.note}"
         text = self.name if self.kind == "release" else format_time(self.at)
         return f"{self.label}: {text}" + (f" ({self.note})" if self.note else "")
 

@@ -1,8 +1,8 @@
 """The records, status reports and API bodies of resources.
 
-An *appliance* is one database service: a Patroni cluster, a single server, or a backup store. It runs as a system app,
-with one job and one volume for each *member*. A *resource* is a database in an appliance. A *repository* holds the
-backups of one appliance or volume. It is a resource too, of the internal provider `backups`.
+An *appliance* is one database service: a Patroni cluster, a Valkey or MariaDB server, or a backup store. It runs as a
+system app, with one job and one volume for each *member*. A *resource* is a database in an appliance. A *repository*
+holds the backups of one appliance or volume. It is a resource too, of the internal provider `backups`.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ RETENTION_S = 7 * 86400.0
 """How long a removed resource can be recovered, and how long backups are kept."""
 HOURLY_BACKUP_KIND = "hourly"
 """A dump between the nightly ones. It is kept for a day, and has no test restore of its own."""
+VALKEY_LOSS_MAX_S = 4
+"""The seconds of acknowledged writes that a failover of Valkey can lose."""
 JOB_UID = 65534
 """The user and group that database servers and their clients run as."""
 TASK_REQUEST_PATH = "/run/secrets/task.json"
@@ -115,6 +117,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
         source_repository: The repository that a copy from the backups reads.
         ready_at: When it first had its data, or 0 until then. Release 1.0.0 does not set it.
         is_copy: Whether it was created with a `source`.
+        is_cache: Set for a Valkey that evicts keys, and has neither a replica, nor files, nor backups.
         rollback: Set until a rollback switches to this copy. The copy is deleted if the change ends before that.
         load_error: Why its dump could not be loaded, if it was therefore restored physically into a server of its own.
         copy_start_error: Why the copy's job could not be started. The controller keeps trying.
@@ -139,6 +142,7 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     source_repository: str | msgspec.UnsetType = msgspec.UNSET
     ready_at: float | msgspec.UnsetType = msgspec.UNSET
     is_copy: bool | msgspec.UnsetType = msgspec.UNSET
+    is_cache: bool | msgspec.UnsetType = msgspec.UNSET
     copy_error: str = ""
     copy_start_error: str = ""
     load_error: str | msgspec.UnsetType = msgspec.UNSET
@@ -316,6 +320,10 @@ class Inventory(msgspec.Struct, kw_only=True):
         """Return the resources of an appliance."""
         return [resource for resource in self.resources.values() if resource.appliance == appliance.name]
 
+    def is_cache(self, appliance: Appliance) -> bool:
+        """Return whether an appliance holds a cache, which then is its only resource."""
+        return any(resource.is_cache for resource in self.resources_in(appliance))
+
 
 # Configuration and status of appliance jobs
 
@@ -438,6 +446,7 @@ class ApplianceConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Set for PostgreSQL, where a login then owns its database. An agent of release 1.0.0 waits for it."""
     seed: SeedConfig | msgspec.UnsetType = msgspec.UNSET
     is_disposable: bool | msgspec.UnsetType = msgspec.UNSET
+    is_cache: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def primary_access(self) -> PrimaryAccess:
@@ -549,7 +558,7 @@ class BackupHistory(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CopySet(msgspec.Struct, frozen=True, kw_only=True):
-    """The roles of a backup store's members, by number. See `controller.appliances.providers.copy_set`.
+    """The members' roles in a backup store or Valkey, by number. See `controller.appliances.providers.copy_set`.
 
     Attributes:
         term: Random for each time that a member starts to serve. Empty until `primary` has done so.
@@ -635,6 +644,7 @@ class NewResource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     memory_bytes: int = 0
     volume_bytes: int = 0
     source: CopySource | None = None
+    is_cache: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class NewAttachment(msgspec.Struct, frozen=True, kw_only=True):
@@ -708,6 +718,7 @@ class ResourceInfo(msgspec.Struct, frozen=True, kw_only=True):
     message: str = ""
     appliance: str
     is_dedicated: bool
+    is_cache: bool | msgspec.UnsetType = msgspec.UNSET
     attachments: dict[str, str] = {}
     members: tuple[MemberInfo, ...] = ()
     guarantee: str = ""
@@ -764,6 +775,16 @@ class BackupKey(msgspec.Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         return f"BackupKey({self.path!r})"
+
+
+def engine_command(provider: str) -> str:
+    """Return the subcommand of `flynn` for a provider's resources."""
+    return "pg" if provider == "postgres" else provider
+
+
+def recover_args(provider: str) -> str:
+    """Return the arguments of the `flynn` command that replaces a lost server from its backups."""
+    return "pg restore --at latest" if provider == "postgres" else f"{provider} recover"
 
 
 def format_time(timestamp_s: float) -> str:

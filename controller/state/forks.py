@@ -107,9 +107,9 @@ class AppCopy:
         resource, source = self.resources[variable], None
         if resource.name in masked_names:
             source = CopySource(resource=masked_names[resource.name])
-        elif resource.name not in self.selection.omitted:
+        elif resource.name not in self.selection.omitted and not (resource.is_cache and new.is_from_backup):
             source = CopySource(resource=resource.name, is_from_backup=new.is_from_backup, target_at=new.target_at)
-        return NewResource(provider=resource.provider, variable=variable, source=source)
+        return NewResource(provider=resource.provider, variable=variable, source=source, is_cache=resource.is_cache)
 
 
 def fork_deleted() -> AppNotFound:

@@ -69,8 +69,8 @@ def drain(target: DaemonTarget, node_id: str) -> None:
     """Move a node's jobs elsewhere and schedule no new ones on it.
 
     One-off jobs, and jobs with a volume or a fixed port, stay on the node. The command waits until each database
-    primary on the node has handed over to a standby. Valkey and MariaDB servers move with their data, and are
-    unavailable while it is copied.
+    primary on the node has handed over to a standby. A Valkey without one gets one first. MariaDB moves with its data,
+    and is unavailable while that is copied.
     """
     config = target.local_config()
     _set_draining(config, node_id, True)
@@ -108,6 +108,7 @@ async def wait_for_handover(config: HostdConfig, node_id: str, database_ids: Col
     import asyncio
 
     from discovery.client import Store
+    from hostd import cluster_version
     from hostd.client import NodeRecords
     from hostd.tables import NODES
 
@@ -117,13 +118,16 @@ async def wait_for_handover(config: HostdConfig, node_id: str, database_ids: Col
             return
         deadline_s, has_announced = clock.monotonic_s() + HANDOVER_TIMEOUT_S, False
         records = NodeRecords(store)
+        can_replicate_valkey = await cluster_version.current(store) >= cluster_version.RELEASE_1_1
         while True:
             # A member on a removed node cannot take over.
-            node_keys = {item.key for item in (await store.range(NODES.prefix)).items}
-            volumes = [volume for volume in await records.all_volumes() if NODES.key(volume.host_id) in node_keys]
+            nodes = await NODES.list(store)
+            volumes = [volume for volume in await records.all_volumes() if volume.host_id in nodes.names()]
             pending_names, unreplicated_names = databases_without_handover(
                 node_id, database_ids, await records.volumes(node_id), volumes
             )
+            if can_replicate_valkey and any(not node.is_draining for node in nodes.readable.values()):
+                pending_names += [name for name in unreplicated_names if name.startswith("redis-")]
             if not pending_names:
                 break
             if clock.monotonic_s() > deadline_s:
@@ -141,7 +145,7 @@ async def wait_for_handover(config: HostdConfig, node_id: str, database_ids: Col
 
 
 async def wait_for_moves(store: Store, node_id: str, database_ids: Collection[str]) -> None:
-    """Wait until the controller has started a draining node's Valkey and MariaDB servers elsewhere.
+    """Wait until the controller has started a draining node's MariaDB servers elsewhere.
 
     `database_ids` are the app IDs of the servers that run on the node. Raises `Unavailable` if one has not moved.
     """

@@ -167,6 +167,10 @@ class KitPlan:
             users = [
                 id for id in resource.attachments if self._saved.resources[name] in records.used_by(self._saved, id)
             ]
+            if resource.is_cache and resource.appliance in self.inventory.appliances:
+                self.exclusions.append(f"cache {name}: EXCLUDED. It starts empty.")
+                self.inventory.resources[name] = replace(resource, source=None, copy_error="")
+                continue
             self.databases[name] = DataItem(f"database {name}", users)
             if resource.appliance not in self.inventory.appliances:
                 self.databases[name].error = "the record of its server is unreadable"
@@ -178,6 +182,9 @@ class KitPlan:
                 self._keep_removed_server(resource, server)
         histories, windows = self.state.read(tables.BACKUP_HISTORIES), self.state.read(tables.BACKUP_WINDOWS)
         for appliance in list(self.inventory.appliances.values()):
+            if self.inventory.is_cache(appliance):
+                self.inventory.appliances[appliance.name] = replace(appliance, id=new_id())
+                continue
             history = histories.get(f"{appliance.id}/backups", BackupHistory())
             earlier_windows = tuple(windows.get(f"{appliance.id}/windows", ())) or UNSET
             self._plan_appliance(appliance, replace(history, earlier_windows=earlier_windows))

@@ -145,7 +145,8 @@ class ClusterResourceRestore:
             self._failures.setdefault(name, _NO_DUMP_REASON)
             await self._client.delete(name, self._saved.resources[name].attachments)
         for name in {self._saved.resources[name].appliance: name for name in self._loaded_names}.values():
-            await self._client.request_backup(name)
+            if not self._saved.resources[name].is_cache:
+                await self._client.request_backup(name)
         await add_in_batches(self._inventory, Inventory(volume_policies=self._saved.volume_policies))
         return {
             app_id: f"database {name} was not restored ({reason})"
@@ -232,7 +233,8 @@ class AppResourceRestore:
                     raise Unavailable(f"database {name} was not loaded ({error.message})") from error
         if pending:
             raise Invalid("the backup file changed while it was being read", hint=_RETRY_HINT)
-        for name in variables:
+        cache_variables = {resource.attachments[self._app.id] for resource in self._dumped if resource.is_cache}
+        for name in (name for name, variable in variables.items() if variable not in cache_variables):
             await self._client.request_backup(name)
         return variables
 
@@ -245,6 +247,7 @@ class AppResourceRestore:
             is_dedicated=not appliance.is_shared,
             memory_bytes=0 if appliance.is_shared else appliance.memory_bytes,
             volume_bytes=0 if appliance.is_shared else appliance.volume_bytes,
+            is_cache=resource.is_cache,
         )
 
     async def attach(self, variables: Mapping[str, str]) -> None:

@@ -2,7 +2,7 @@
 
 A client cannot create links, so a normalized path below its directory cannot escape it. restic never requests an
 fsync. The server therefore syncs a file when it is closed, and a directory when an entry changes, before it replies.
-It also waits for the store's other member, as `copy_set` describes.
+It also waits for the store's other member, as `mirror_term` describes.
 """
 
 from __future__ import annotations
@@ -25,11 +25,12 @@ import asyncssh
 
 from controller.appliances.providers.base import IdleServer, LocalMember, ServerProvider
 from controller.appliances.providers.commands import sync_path
-from controller.appliances.providers.copy_set import CopyElection, PrimaryTerm
+from controller.appliances.providers.copy_set import CopyElection, hand_over
+from controller.appliances.providers.mirror_term import PrimaryTerm
 from controller.appliances.providers.mirroring import REPOSITORY_NAME, STREAM_ERRORS, MirrorReceiver, MirrorSender
 from controller.appliances.providers.restic import NO_SPACE_ERROR
 from controller.model.errors import EngineFailed
-from controller.model.resources import BACKUP_PROVIDER, CopySet, Database
+from controller.model.resources import BACKUP_PROVIDER, ApplianceConfig, CopySet, Database
 from discovery import clock
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import supervise
@@ -59,6 +60,7 @@ class BackupStoreProvider(ServerProvider):
     image = ""
     uses_secrets = True
     members_max = 2
+    has_copy_set = True
     default_memory_bytes = 256 * MIB
     default_volume_bytes = 100 * 1024 * MIB
 
@@ -71,6 +73,9 @@ class BackupStoreProvider(ServerProvider):
         self._resumed_socket: socket.socket | None = None
         self._term: PrimaryTerm | None = None
         self._listener: asyncssh.SSHAcceptor | None = None
+
+    def has_urgent_failover(self, config: ApplianceConfig) -> bool:
+        return False
 
     def idle_server(self, member: LocalMember) -> IdleServer | None:
         if not self._listener or self.connections or clock.monotonic_s() - self.last_client_s < LINGER_S:
@@ -124,7 +129,7 @@ class BackupStoreProvider(ServerProvider):
             for connection in list(self.connections):
                 connection.abort()
         if successor is not None:
-            await term.hand_over(successor)
+            await hand_over(member, term.id, successor)
 
     async def _listen(self, member: LocalMember, term: PrimaryTerm) -> asyncssh.SSHAcceptor:
         self.public_keys.clear()  # Logins may have been revoked since this member's last term.

@@ -121,6 +121,8 @@ class ServerProvider(ABC):
     image: ClassVar[str]
     """The name of its on-demand image, or empty for the system image."""
     members_max: ClassVar[int] = 1
+    has_copy_set: ClassVar[bool] = False
+    """Whether its members elect their primary through `controller.appliances.providers.copy_set`."""
     port_count: ClassVar[int] = 1
     uses_secrets: ClassVar[bool] = False
     """Whether the server uses `config.secrets`. `serve` must then reload them, and set `secrets_revision`."""
@@ -134,6 +136,10 @@ class ServerProvider(ABC):
     @abstractmethod
     async def ensure_database(self, member: LocalMember, database: Database) -> None:
         """Make a database and its logins match `database`, and end the sessions of other logins. Idempotent."""
+
+    def has_urgent_failover(self, config: ApplianceConfig) -> bool:
+        """Return whether apps wait for a failover, which then needs a short heartbeat."""
+        return self.members_max > 1 and not config.is_disposable
 
     def idle_server(self, member: LocalMember) -> IdleServer | None:
         """Return what must keep running while a sole member's agent is idle, or `None` if it needs the agent."""

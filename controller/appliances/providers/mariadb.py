@@ -343,6 +343,7 @@ class MariadbProvider(SnapshotProvider):
             )
 
     async def watch_server(self, member: LocalMember, server: asyncio.subprocess.Process | ResumedProcess) -> None:
+        member.set_role("primary")
         async with supervise(member.health) as supervisor:
             member.loop(supervisor, "event scheduler", lambda: _configure_events(member))
             if not member.config.is_disposable:

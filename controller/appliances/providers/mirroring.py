@@ -26,6 +26,7 @@ import asyncssh
 import msgspec
 
 from controller.appliances.providers.commands import sync_path
+from controller.appliances.providers.copy_set import mark_complete
 from hostd.types import MIB
 
 log = logging.getLogger(__name__)
@@ -33,8 +34,6 @@ REPOSITORY_NAME = re.compile(r"[a-z0-9_]+")
 REPLY_TIMEOUT_S = 10.0
 """How long a standby may delay a client. pgBackRest gives up after 15 s."""
 STREAM_ERRORS = (OSError, EOFError, asyncssh.Error)
-COMPLETE_MARKER = ".complete"
-"""The file that tells a volume that has had all backups from an empty or partly filled one."""
 _LISTING_TIMEOUT_S = 300.0
 _CHUNK_BYTES = MIB // 4
 _UNSYNCED_MAX_BYTES = 16 * MIB
@@ -66,12 +65,6 @@ class MirrorReply(msgspec.Struct, frozen=True):
 
     is_applied: bool = True
     entries: dict[bytes, FileVersion] = {}
-
-
-def mark_complete(root: Path) -> None:
-    """Create `COMPLETE_MARKER` durably. Blocks."""
-    (root / COMPLETE_MARKER).touch()
-    sync_path(root)
 
 
 def _version_of(path: Path) -> FileVersion | None:

@@ -1,4 +1,4 @@
-"""The common part of engines that run as a single server and are backed up as nightly dumps in restic.
+"""The common part of engines that are backed up as nightly dumps in restic.
 
 Before each dump, a random marker is written to the server. The snapshot is tagged with it. A test restore must find
 the same marker in the dump, which shows that it was current. It then restores the dump into a scratch server as
@@ -52,7 +52,6 @@ class SnapshotProvider(Provider):
         resumed = member.resumed_server
         async with ResumedProcess(resumed.pid) if resumed else self.running_server(member) as server:
             self.server_pid = server.pid
-            member.set_role("primary")
             await self.watch_server(member, server)
 
     @abstractmethod
@@ -61,7 +60,7 @@ class SnapshotProvider(Provider):
 
     @abstractmethod
     async def watch_server(self, member: LocalMember, server: asyncio.subprocess.Process | ResumedProcess) -> None:
-        """Do the engine's own background work. Raises `EngineFailed` when the server exits."""
+        """Report the role, and do the engine's own background work. Raises `EngineFailed` when the server exits."""
 
     @abstractmethod
     async def write_marker(self, member: LocalMember, marker: str) -> None:

@@ -1,4 +1,4 @@
-"""Valkey: one server whose append-only file (AOF) is synced before every reply. Dumps are RDB files.
+"""Valkey, whose append-only file (AOF) is synced before every reply, unless it is a cache. Dumps are RDB files.
 
 Apps log in as the user `default`, because every client accepts a URL without a user name. During a rotation that user
 has two passwords. Valkey does not record which one a session used, so revoking one closes all sessions of the app.
@@ -14,10 +14,10 @@ import secrets
 import signal
 import subprocess
 from collections.abc import AsyncIterator, Collection, Sequence
-from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
 
 from controller.appliances.providers.base import IdleServer, LocalMember, wait_for_exit
 from controller.appliances.providers.commands import (
@@ -33,13 +33,15 @@ from controller.appliances.providers.snapshots import (
     ensure_initialized,
     scratch_directory,
     server_memory_bytes,
-    split_url,
     spool,
     unused_port,
     wait_until_ready,
 )
+from controller.appliances.providers.valkey_cli import ValkeyCli
+from controller.appliances.providers.valkey_replication import REPLICA_USER, ValkeyReplication, replica_settings
 from controller.model.errors import EngineFailed
-from controller.model.resources import Database, SessionUsage, WriteFailure
+from controller.model.resources import ApplianceConfig, Database, SessionUsage, WriteFailure
+from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Conflict, Invalid
 from hostd.limits import CLEAR_PERCENT
 from hostd.types import INTERNAL_ROUTER_HOST, MIB
@@ -83,55 +85,24 @@ for database = 0, 15 do
 end"""
 
 
-@dataclass(frozen=True)
-class ValkeyCli:
-    """The command line and environment with which `valkey-cli` reaches one server."""
-
-    args: tuple[str, ...]
-    env: dict[str, str] = field(default_factory=dict, repr=False)
-
-    @classmethod
-    def for_url(cls, url: str) -> ValkeyCli:
-        """Return a client for a URL. Raises `Invalid` unless it is a Redis URL."""
-        parts = split_url(url, ("redis", "rediss"), "use redis://:PASSWORD@HOST:PORT")
-        assert parts.hostname
-        args = ["valkey-cli", "-h", parts.hostname, "-p", str(parts.port or 6379)]
-        args += ["--user", unquote(parts.username)] if parts.username else []
-        args += ["--tls", "--sni", parts.hostname] if parts.scheme == "rediss" else []
-        return cls(tuple(args), {"REDISCLI_AUTH": unquote(parts.password)} if parts.password else {})
-
-    @classmethod
-    def for_admin(cls, member: LocalMember) -> ValkeyCli:
-        """Return the administrator's client for the server in this job."""
-        args = ("valkey-cli", "-s", str(member.run_dir / "valkey.sock"), "--user", "admin")
-        return cls(args, {"REDISCLI_AUTH": member.admin_password})
-
-    async def call(self, *command: str, secret: str = "", timeout_s: float = 120.0) -> str:
-        """Run a command and return its reply. `secret` is appended as an argument that `ps` does not show."""
-        args = [*self.args, "-e", *(["-x"] if secret else []), *command]
-        return (await run_program(args, env=self.env, input_text=secret, timeout_s=timeout_s)).strip()
-
-    async def memory_bytes(self, name: str) -> int:
-        """Return a field of `INFO memory`."""
-        return int(dict(line.partition(":")[::2] for line in (await self.call("INFO", "memory")).splitlines())[name])
-
-
 class ValkeyProvider(SnapshotProvider):
     name = "redis"
     image = "valkey"
     url_scheme = "redis"
     variable = "REDIS_URL"
+    members_max = 2
+    has_copy_set = True
 
     def __init__(self) -> None:
         self._session_passwords: set[str] = set()
         """The passwords that open sessions may have used."""
+        self._term = ""
 
     def url(self, database: Database, port: int) -> str:
         return f"redis://:{database.logins[0].password}@{INTERNAL_ROUTER_HOST}:{port}"
 
-    async def serve(self, member: LocalMember) -> None:
-        self._session_passwords = _active_passwords(member.config.databases)
-        await super().serve(member)
+    def has_urgent_failover(self, config: ApplianceConfig) -> bool:
+        return len(config.members) > 1
 
     @contextlib.asynccontextmanager
     async def running_server(self, member: LocalMember) -> AsyncIterator[asyncio.subprocess.Process]:
@@ -140,19 +111,29 @@ class ValkeyProvider(SnapshotProvider):
         _prepare_aof(data_dir)
         settings = {
             "dir": data_dir,
-            "port": member.ports[0],
+            "port": 0,  # Only the primary listens.
             "unixsocket": member.run_dir / "valkey.sock",
-            "aclfile": _write_acl(member.run_dir, self._session_passwords, member.admin_password),
+            "aclfile": _write_acl(member.run_dir, (), member.admin_password),
             "appendonly": "yes",
             "appendfsync": "always",
             **_app_settings(member.memory_bytes),
+            **replica_settings(member.number, server_memory_bytes(member.memory_bytes)),
+            **({"appendonly": "no", "maxmemory-policy": "allkeys-lru"} if member.config.is_cache else {}),
         }
         async with running_process(_server_args(settings), stop_signal=signal.SIGTERM) as server:
             await wait_until_ready(server, lambda: ValkeyCli.for_admin(member).call("DBSIZE"))
             yield server
 
     async def watch_server(self, member: LocalMember, server: asyncio.subprocess.Process | ResumedProcess) -> None:
-        await wait_for_exit(server, "valkey-server")
+        async with supervise(member.health) as supervisor:
+            ValkeyReplication(member, partial(self._load_logins, member)).start(supervisor)
+            await wait_for_exit(server, "valkey-server")
+
+    async def _load_logins(self, member: LocalMember, term: str) -> None:
+        """Admit the app, and the replicas of a new term. The passwords may have changed since the last one."""
+        self._term, self._session_passwords = term, _active_passwords(member.config.databases)
+        _write_acl(member.run_dir, self._session_passwords, member.admin_password, term)
+        await ValkeyCli.for_admin(member).call("ACL", "LOAD")
 
     def idle_server(self, member: LocalMember) -> IdleServer:
         admin = ValkeyCli.for_admin(member)
@@ -162,7 +143,7 @@ class ValkeyProvider(SnapshotProvider):
     async def ensure_database(self, member: LocalMember, database: Database) -> None:
         admin, passwords = ValkeyCli.for_admin(member), _active_passwords([database])
         self._session_passwords |= passwords
-        _write_acl(member.run_dir, passwords, member.admin_password)
+        _write_acl(member.run_dir, passwords, member.admin_password, self._term)
         await admin.call("ACL", "LOAD")
         if self._session_passwords != passwords:
             await admin.call("CLIENT", "KILL", "USER", "default")
@@ -180,8 +161,7 @@ class ValkeyProvider(SnapshotProvider):
         return []
 
     async def session_usage(self, member: LocalMember) -> list[SessionUsage]:
-        reply = await ValkeyCli.for_admin(member).call("INFO", "clients")
-        fields = dict(line.partition(":")[::2] for line in reply.splitlines())
+        fields = await ValkeyCli.for_admin(member).info("clients")
         return [SessionUsage(int(fields["connected_clients"]), int(fields["maxclients"]))]
 
     async def write_marker(self, member: LocalMember, marker: str) -> None:
@@ -209,10 +189,8 @@ class ValkeyProvider(SnapshotProvider):
         async with contextlib.AsyncExitStack() as stack:
             with before_any_change(_UNREADABLE_DUMP_HINT):
                 scratch = await stack.enter_async_context(_scratch_server(dump.parent, {"dbfilename": dump.name}))
-            needed_bytes, limit_bytes = (
-                await scratch.memory_bytes("used_memory"),
-                await target.memory_bytes("maxmemory"),
-            )
+            needed_bytes, memory = int((await scratch.info("memory"))["used_memory"]), await target.info("memory")
+            limit_bytes = int(memory["maxmemory"]) if memory["maxmemory_policy"] == "noeviction" else 0
             if limit_bytes and needed_bytes > 0.95 * limit_bytes:  # the rest is for the buffers of the transfer
                 raise Invalid(
                     f"the dump needs {needed_bytes // MIB} MiB, but the server can hold {limit_bytes // MIB} MiB",
@@ -276,7 +254,7 @@ def _app_settings(memory_bytes: int) -> dict[str, object]:
     }
 
 
-def _write_acl(run_dir: Path, passwords: Collection[str], admin_password: str) -> Path:
+def _write_acl(run_dir: Path, passwords: Collection[str], admin_password: str, term: str = "") -> Path:
     """Write the ACL file and return its path. A user without passwords cannot log in."""
 
     def hashed(password: str) -> str:
@@ -286,6 +264,7 @@ def _write_acl(run_dir: Path, passwords: Collection[str], admin_password: str) -
     path.write_text(
         f"user admin on {hashed(admin_password)} ~* &* +@all\n"
         f"user default on {' '.join([*map(hashed, passwords), _APP_RULES])}\n"
+        f"user {REPLICA_USER} {f'on {hashed(term)}' if term else 'off'} +ping +psync +replconf\n"
     )
     return path
 

@@ -236,7 +236,7 @@ def _non_atomic_load(
 ) -> Iterator[None]:
     """Take a backup before a load that is not atomic, and explain how to recover if the load does not finish."""
     name, advice = resource.name, "To load it again, pass --clean --no-backup."
-    if needs_backup:
+    if needs_backup and not resource.is_cache:
         output.print_notice(f"Backing up {name} before replacing its data")
         try:
             backup, _ = backups.take_backup(session, resource)
@@ -347,5 +347,5 @@ def _group(engine: DatabaseEngine, *extra_commands: click.Command, aliases: dict
 
 
 pg = _group(ENGINES["postgres"], diagnose, promote, aliases={"console": "psql"})
-redis = _group(ENGINES["redis"], recover, aliases={"cli": "console", "redis-cli": "console"})
+redis = _group(ENGINES["redis"], promote, recover, aliases={"cli": "console", "redis-cli": "console"})
 mysql = _group(ENGINES["mysql"], recover, aliases={})

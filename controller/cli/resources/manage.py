@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
+from msgspec import UNSET
 
 from controller.cli import completion, output
 from controller.cli.log import line_prefix
@@ -65,7 +68,7 @@ def list_resources(session: Session, show_all: bool, is_json: bool) -> None:
         (
             resource.name,
             resource.provider,
-            "dedicated" if resource.is_dedicated else "shared",
+            "cache" if resource.is_cache else "dedicated" if resource.is_dedicated else "shared",
             operations.format_state(resource),
             ", ".join(f"{app} as {variable}" for app, variable in sorted(resource.attachments.items())),
         )
@@ -83,12 +86,11 @@ def list_resources(session: Session, show_all: bool, is_json: bool) -> None:
 @_provider_argument
 @operations.variable_option
 @operations.dedicated_option
+@click.option("--cache", "is_cache", is_flag=True, help="For redis: evict keys, and keep no replica or backups.")
 @operations.memory_option
 @operations.disk_option
 @with_app
-def add(
-    session: Session, *, provider: str, variable: str, is_dedicated: bool, memory_bytes: int, volume_bytes: int
-) -> None:
+def add(session: Session, *, provider: str, is_cache: bool, **options: Any) -> None:
     """Create a database and give its URL to the app.
 
     postgres sets DATABASE_URL and the PG* variables, redis sets REDIS_URL, and mysql sets DATABASE_URL. A running app
@@ -96,13 +98,7 @@ def add(
 
     It continues if the command is interrupted. To add a second database of a provider, pass --as.
     """
-    new = NewResource(
-        provider=provider,
-        variable=variable,
-        is_dedicated=is_dedicated,
-        memory_bytes=memory_bytes,
-        volume_bytes=volume_bytes,
-    )
+    new = NewResource(provider=provider, is_cache=is_cache or UNSET, **options)
     run_command(session, AddResource(app=session.app, new=new))
 
 

@@ -282,7 +282,7 @@ class BackgroundWork:
                     copy_start_error="",
                 )
                 server = current.appliances[resource.appliance]
-                if not (error or server.is_shared or server.is_disposable):
+                if not (error or server.is_shared or server.is_disposable or resource.is_cache):
                     # Its first backup was taken before the copy.
                     current.appliances[server.name] = replace(server, backup_request=_copy_id(target))
 

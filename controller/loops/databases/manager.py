@@ -32,7 +32,7 @@ from controller.state.resources import backup_stores, records
 from controller.state.resources.configs import appliance_config
 from controller.state.resources.images import ApplianceImages
 from controller.state.resources.inventory import INVENTORY_TABLES, InventoryStore, cached_inventory, changed_names
-from controller.state.resources.observed import ObservedMember, last_start_error, member_name
+from controller.state.resources.observed import ObservedMember, for_sole_member, last_start_error, member_name
 from controller.state.resources.reports import NamedResource, appliance_problems
 from controller.state.store import ControllerStore
 from discovery.clock import AgeTracker
@@ -58,7 +58,7 @@ _REPORT_TABLES: tuple[Table[Any], ...] = (
     tables.DATABASE_STATUSES,
     tables.DATABASE_REPORTS,
     tables.BACKUP_HISTORIES,
-    tables.BACKUP_COPIES,
+    tables.COPY_SETS,
     tables.SEED_REPORTS,
 )
 
@@ -158,13 +158,24 @@ class ResourceManager:
         members = self._planner.members(appliance, status)
         if backup_stores.is_lost(appliance, members):
             salvage = partial(backup_stores.salvaged, appliance=appliance, members=members)
-            await tables.BACKUP_COPIES.update(self._store, f"{appliance.id}/copies", salvage)
+            await tables.COPY_SETS.update(self._store, f"{appliance.id}/copies", salvage)
+        elif appliance.provider != BACKUP_PROVIDER and for_sole_member(status.copies, appliance) != status.copies:
+            await self._reset_copy_set(name)
         await REDUNDANT_VOLUMES.put(self._store, name, self._redundant_volumes(appliance, members))
         has_problems = await self._report_problems(inventory, appliance, members, status, unrecorded)
         await self._run_members(inventory, appliance, members, unrecorded)
         await self._background.queue_due_work(inventory, appliance, status)
         is_unsettled = has_problems or inventory.unreadable_resources or self._deployer.retired_volumes(appliance)
         return UNSETTLED_INTERVAL_S if is_unsettled else RESYNC_INTERVAL_S
+
+    async def _reset_copy_set(self, name: str) -> None:
+        async def reset(transaction: Transaction) -> None:
+            if appliance := await transaction.get(tables.APPLIANCES, name):  # The cache may lag.
+                copies = await transaction.get(tables.COPY_SETS, f"{appliance.id}/copies")
+                if for_sole_member(copies, appliance) != copies:
+                    transaction.delete(tables.COPY_SETS, f"{appliance.id}/copies")
+
+        await transact(self._store, reset)
 
     async def _unrecorded_databases(self, inventory: Inventory, appliance: Appliance) -> _Databases:
         """Return the published databases that may have data, but have no readable resource record.

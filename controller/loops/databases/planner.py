@@ -29,8 +29,9 @@ from discovery.clock import AgeTracker
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
+from hostd import cluster_version
 from hostd.problems import publish_problems
-from hostd.tables import VOLUMES
+from hostd.tables import CLUSTER_VERSION, VOLUMES
 from hostd.types import Condition
 
 REPLACE_AFTER_S = 600.0
@@ -66,7 +67,7 @@ class ResourcePlanner:
     def start(self, supervisor: Supervisor) -> None:
         """Start the loop."""
         self._loop = supervisor.loop("resource planning", self._reconcile)
-        for table in (*INVENTORY_TABLES, tables.BUCKET, tables.VOLUME_BACKUPS, VOLUMES):
+        for table in (*INVENTORY_TABLES, tables.BUCKET, tables.VOLUME_BACKUPS, VOLUMES, CLUSTER_VERSION):
             self._informers.of(table).subscribe(self._loop.wake)
         self._hosts.subscribe_hosts(supervisor, self._loop.wake)
         self._desired.subscribe(self._on_app_change)
@@ -158,6 +159,7 @@ class ResourcePlanner:
             if name in self._statuses and not self.is_frozen(inventory, item, self._statuses[name])
         }
         reachable_hosts = [host for host in self._hosts.fleet.hosts_by_load() if host.info.is_reachable]
+        version = cluster_version.number_of(self._informers.of(CLUSTER_VERSION).last_known.get(""))
         return PlanningInput(
             members=members,
             frozen_appliances=inventory.appliances.keys() - members.keys(),
@@ -173,6 +175,8 @@ class ResourcePlanner:
             trashed_app_ids=self._informers.of(tables.TRASH).revisions.keys(),
             retained_repositories=self._retained_repositories(inventory),
             has_bucket=has_bucket,
+            node_count=len(self._hosts.by_id) + len(self._hosts.down_nodes()),
+            can_replicate_valkey=version >= cluster_version.RELEASE_1_1,
             now_s=clock.now_s(),
         )
 

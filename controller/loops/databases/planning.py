@@ -17,6 +17,7 @@ from controller.model.resources import (
     ApplianceStatus,
     BackupHistory,
     Inventory,
+    Resource,
     Verification,
 )
 from controller.state.resources import records
@@ -45,6 +46,8 @@ class PlanningInput:
             `None` if they are unknown.
         has_bucket: Whether new backups go to S3, or `None` if that is unknown.
         deleted_app_ids: The apps that records refer to and that no longer exist.
+        node_count: The nodes of the cluster, whether they are up or not.
+        can_replicate_valkey: False while a controller or an agent of release 1.0.0 may run.
         elapsed_s: The time to subtract from the retention of removed resources.
     """
 
@@ -57,6 +60,8 @@ class PlanningInput:
     trashed_app_ids: Collection[str] = ()
     retained_repositories: Collection[str] | None = ()
     has_bucket: bool | None = False
+    node_count: int = 1
+    can_replicate_valkey: bool = True
     elapsed_s: float = 0
     now_s: float = 0
     frozen_appliances: Collection[str] = ()
@@ -73,24 +78,46 @@ def plan(inventory: Inventory, observed: PlanningInput) -> None:
     _suspend_for_trashed_apps(inventory, observed)
     for name, members in observed.in_scope(observed.members):
         if name in inventory.appliances and should_run(inventory, inventory.appliances[name]):
-            inventory.appliances[name] = plan_members(inventory.appliances[name], members, observed)
+            appliance = inventory.appliances[name]
+            inventory.appliances[name] = plan_members(appliance, members, observed, inventory.resources_in(appliance))
     _finish_seeds(inventory, observed)
     _mark_ready(inventory, observed)
     _assign_repositories(inventory, observed)
     _expire(inventory, observed)
 
 
-def plan_members(appliance: Appliance, members: Sequence[ObservedMember], observed: PlanningInput) -> Appliance:
+def _replication(appliance: Appliance, resources: Sequence[Resource], observed: PlanningInput) -> tuple[int, bool]:
+    """Return the desired number of members, and whether another one can be added now, if only to replace one."""
+    provider = server_provider(appliance.provider)
+    members_max = 1 if appliance.is_disposable else provider.members_max
+    if provider.has_copy_set and observed.statuses.get(appliance.name, ApplianceStatus()).copies is None:
+        return 1, False  # Only a sole member can create the copy set.
+    if appliance.provider != "redis":
+        return members_max, members_max > 1
+    # A failover must not cut off the end of a copy that has been reported as finished.
+    can_replicate = observed.can_replicate_valkey and not any(resource.source for resource in resources)
+    # A primary stops without both its replica and the store, and one of two nodes could take both with it.
+    needs_replica = observed.node_count >= 3 and not any(resource.is_cache for resource in resources)
+    return members_max if needs_replica else 1, can_replicate
+
+
+def _is_cache_lost(members: Sequence[ObservedMember]) -> bool:
+    running = [member for member in members if member.node_state == "up" and not member.is_lost]
+    return len(running) < len(members) and not any(member.is_in_sync for member in running)
+
+
+def plan_members(
+    appliance: Appliance, members: Sequence[ObservedMember], observed: PlanningInput, resources: Sequence[Resource] = ()
+) -> Appliance:
     """Return the appliance with at most one member retired and one added.
 
     A retired member's volume is deleted. A member with data is therefore retired only while another one is the primary,
     which has every acknowledged commit. Unless its data is already lost, its replacement must be streaming first.
     A lost member is replaced in the same step, because a primary with fewer than three members commits on one disk.
     """
-    members_max = 1 if appliance.is_disposable else server_provider(appliance.provider).members_max
-    has_copy_set = observed.statuses.get(appliance.name, ApplianceStatus()).copies is not None
-    if appliance.provider == BACKUP_PROVIDER and not has_copy_set:
-        members_max = 1  # Only a sole member can create the copy set.
+    members_max, can_replicate = _replication(appliance, resources, observed)
+    if observed.usable_hosts and any(resource.is_cache for resource in resources) and _is_cache_lost(members):
+        appliance, members = replace(appliance, members={}), []
     has_primary = any(member.role == "primary" and not member.is_lost for member in members)  # Reports outlive nodes.
     retained_members = [
         member for member in members if not member.is_draining and member.host_id not in observed.abandoned_hosts
@@ -107,7 +134,7 @@ def plan_members(appliance: Appliance, members: Sequence[ObservedMember], observ
             members = [other for other in members if other != member]
             break
     spare_hosts = [id for id in observed.usable_hosts if all(member.host_id != id for member in members)]
-    can_grow = members_max > 1 and has_primary and sum(member in members for member in retained_members) < members_max
+    can_grow = can_replicate and has_primary and sum(member in members for member in retained_members) < members_max
     if not spare_hosts or (appliance.members and not can_grow):
         return appliance
     host_id = appliance.preferred_host_id if appliance.preferred_host_id in spare_hosts else spare_hosts[0]
@@ -223,6 +250,7 @@ def _assign_repositories(inventory: Inventory, observed: PlanningInput) -> None:
             appliance is None
             or appliance.provider == BACKUP_PROVIDER
             or appliance.is_disposable
+            or inventory.is_cache(appliance)
             or not appliance.members
         ):
             continue

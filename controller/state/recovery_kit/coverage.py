@@ -12,7 +12,7 @@ from controller import tables
 from controller.model.apps import App, is_system
 from controller.model.cluster import BucketAccess
 from controller.model.releases import Release
-from controller.model.resources import BackupHistory, Resource
+from controller.model.resources import BackupHistory, Resource, engine_command
 from controller.model.volume_backups import VolumeBackupState
 from controller.state.missing_blobs import find_missing
 from controller.state.volume_backups import unsupported_reason
@@ -29,7 +29,6 @@ _TABLES: tuple[Table[Any], ...] = (
     *(tables.RESOURCES, tables.APPLIANCES, tables.BACKUP_HISTORIES),
     *(VOLUMES, tables.VOLUME_BACKUPS, tables.VOLUME_BACKUP_OPT_OUTS),
 )
-_COMMANDS = {"postgres": "pg"}
 
 
 class KitPart(msgspec.Struct, frozen=True):
@@ -45,11 +44,11 @@ class KitPart(msgspec.Struct, frozen=True):
 
 
 def app_databases(resources: Mapping[str, Resource], apps: Mapping[str, App]) -> list[tuple[Resource, App]]:
-    """Return the databases that hold data, each with one of its apps. Those of forks are omitted."""
+    """Return the databases that hold data, each with one of its apps. Caches and those of forks are omitted."""
     return [
         (resource, apps[min(app_ids)])
         for resource in resources.values()
-        if resource.database.state == "active" and not resource.source
+        if resource.database.state == "active" and not (resource.source or resource.is_cache)
         if (app_ids := [id for id in resource.attachments if id in apps and not apps[id].fork])
     ]
 
@@ -137,7 +136,7 @@ class _PartFinder:
             saved_at = 0.0
             if history.backups and history.repository in self._repositories:
                 saved_at = max(history.backups[-1].finished_at, history.restorable_until_at)
-            group = _COMMANDS.get(resource.provider, resource.provider)
+            group = engine_command(resource.provider)
             advice = f"Run `flynn -a {app.name} {group} backups create -r {resource.name}`."
             error = history.error or (appliance.verification.error if appliance else "")
             yield _backup_part(f"database {resource.name} of app {app.name}", saved_at, error, advice)

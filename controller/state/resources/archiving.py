@@ -63,7 +63,7 @@ async def require_restorable(store: Store, inventory: Inventory, copy: Resource)
     The error's detail `is_failing` is false while a backup is only in progress.
     """
     appliance = inventory.appliances[copy.appliance]
-    if appliance.is_disposable:
+    if appliance.is_disposable or copy.is_cache:
         return
     history = current_history(appliance, status := await InventoryStore(store).status(appliance.id))
     # A dedicated server is asked for a full backup once it has been filled.

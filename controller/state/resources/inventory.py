@@ -238,7 +238,7 @@ class InventoryStore:
         members, histories = tables.MEMBER_REPORTS.decode_all(items), tables.BACKUP_HISTORIES.decode_all(items)
         listed = tables.DATABASE_STATUSES.decode_all(items).readable.get(f"{appliance_id}/databases", {})
         separate = tables.DATABASE_REPORTS.decode_all(items).readable
-        copies = tables.BACKUP_COPIES.decode_all(items)
+        copies = tables.COPY_SETS.decode_all(items)
         history = histories.readable.get(f"{appliance_id}/backups", BackupHistory())
         windows = tables.BACKUP_WINDOWS.decode_all(items).readable.get(f"{appliance_id}/windows", [])
         windows = [window for window in windows if window.repository == history.repository]

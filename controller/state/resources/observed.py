@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from controller.appliances.providers.registry import server_provider
 from controller.model.resources import (
     BACKUP_PROVIDER,
     Appliance,
@@ -40,7 +41,8 @@ class ObservedMember:
     is_promotable: bool = False
     requires_standby: bool = False
     is_in_sync: bool = True
-    """False for a member of a backup store that lacks some of its data."""
+    """False if the appliance's copy set says that this member lacks some of the data."""
+    was_in_sync: bool = True
     write_failures: tuple[WriteFailure, ...] = ()
     start_error: str = ""
     """Why its job cannot be placed or started. Only problem reports have this."""
@@ -55,6 +57,11 @@ class ObservedMember:
         """Whether its data is gone or unreadable."""
         return self.is_volume_missing or self.is_volume_corrupt or self.node_state == "removed"
 
+    @property
+    def has_data(self) -> bool:
+        """Whether it has a complete copy of the data, even if that is outdated."""
+        return self.was_in_sync and not self.is_lost
+
 
 def member_name(number: int) -> str:
     """Return the name of a member's process type and volume."""
@@ -65,7 +72,9 @@ def observe_members(
     appliance: Appliance, status: ApplianceStatus, volumes: Mapping[str, VolumeRecord], hosts: HostTracker
 ) -> list[ObservedMember]:
     """Return an appliance's members. `volumes` are keyed by `APP_ID.NAME`. A member runs where its volume is."""
-    members, copies = [], status.copies if appliance.provider == BACKUP_PROVIDER else None
+    members, copies = [], status.copies if server_provider(appliance.provider).has_copy_set else None
+    if copies and appliance.provider != BACKUP_PROVIDER:
+        copies = for_sole_member(copies, appliance)
     for number, initial_host_id in sorted(appliance.members.items()):
         volume = volumes.get(f"{appliance.id}.{member_name(number)}")
         host_id = volume.host_id if volume and volume.has_data else initial_host_id
@@ -79,6 +88,7 @@ def observe_members(
                 host_id=host_id,
                 node_state=hosts.node_state(host_id),
                 is_in_sync=copies is None or number in copies.in_sync,
+                was_in_sync=copies is None or number in (*copies.in_sync, *copies.outdated),
                 role=_confirmed_role(report.role, number, copies) if is_reporting else "down",
                 has_volume=volume is not None and volume.has_data,
                 is_volume_missing=volume is not None and volume.state == "missing",
@@ -93,8 +103,17 @@ def observe_members(
     return members
 
 
+def for_sole_member(copies: CopySet | None, appliance: Appliance) -> CopySet | None:
+    """Return `None` instead of a Valkey's copy set that excludes its only member, which can then create a new one.
+
+    The others were given up on purpose: by `promote` or `recover`, or because the server is a cache.
+    """
+    is_excluded = copies and len(appliance.members) == 1 and appliance.members.keys().isdisjoint(copies.in_sync)
+    return None if is_excluded else copies
+
+
 def _confirmed_role(role: MemberRole, number: int, copies: CopySet | None) -> MemberRole:
-    """Return a reported role, unless a backup store's record contradicts it. A member learns of that late."""
+    """Return a reported role, unless the copy set contradicts it. A member learns of that late."""
     if copies is None or (number in copies.in_sync and (role != "primary" or number == copies.primary)):
         return role
     return "starting"

@@ -24,6 +24,8 @@ from controller.model.resources import (
     Inventory,
     Login,
     Resource,
+    engine_command,
+    recover_args,
 )
 from controller.state.resources.observed import ObservedMember
 from controller.state.store import new_id
@@ -344,11 +346,12 @@ def retire_lost_members(appliance: Appliance, members: Sequence[ObservedMember])
 
     Raises `Conflict` if there is a primary, or unless exactly one member still has data and runs as a replica.
     """
-    remaining = [member for member in members if not member.is_lost]
+    remaining, group = [member for member in members if member.has_data], engine_command(appliance.provider)
+    restore = f"`flynn {recover_args(appliance.provider)}`"
     if any(member.role == "primary" for member in remaining):
-        raise Conflict(f"{appliance.name} already has a primary", hint="see `flynn pg info`")
+        raise Conflict(f"{appliance.name} already has a primary", hint=f"see `flynn {group} info`")
     if not remaining:
-        raise Conflict(f"{appliance.name} has no member with data", hint="run `flynn pg restore --at latest`")
+        raise Conflict(f"{appliance.name} has no member with data", hint=f"run {restore}")
     if len(remaining) > 1:
         raise Conflict(
             f"{appliance.name} has members on the nodes {', '.join(member.host_id for member in remaining)}",
@@ -357,6 +360,6 @@ def retire_lost_members(appliance: Appliance, members: Sequence[ObservedMember])
     if not remaining[0].is_promotable:
         raise Conflict(
             f"the last member of {appliance.name}, on node {remaining[0].host_id}, is not running as a standby",
-            hint="retry once it has started; if its node is lost or it has no data, run `flynn pg restore --at latest`",
+            hint=f"retry once it has started; if its node is lost or it has no data, run {restore}",
         )
     return replace(appliance, members={remaining[0].number: remaining[0].host_id})

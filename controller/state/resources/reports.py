@@ -13,6 +13,7 @@ from controller.model.resources import (
     HOURLY_BACKUP_KIND,
     UNLOADABLE_DUMP_TAG,
     UNREADABLE_DATA_TAG,
+    VALKEY_LOSS_MAX_S,
     Appliance,
     ApplianceSeed,
     ApplianceStatus,
@@ -24,6 +25,8 @@ from controller.model.resources import (
     ResourceInfo,
     ResourceState,
     WriteFailure,
+    engine_command,
+    recover_args,
 )
 from controller.state.resources.inventory import is_applied
 from controller.state.resources.observed import ObservedMember, member_name
@@ -71,8 +74,20 @@ def _listed(items: Sequence[object]) -> str:
     return ", ".join(map(str, items[:_NAMES_SHOWN_MAX])) + more
 
 
-def _engine_command(provider: str) -> str:
-    return "pg" if provider == "postgres" else provider
+def _guarantee(resource: Resource, appliance: Appliance, members: Sequence[ObservedMember], members_max: int) -> str:
+    if resource.is_cache:
+        return "A cache. It evicts keys, has no backups, and restarts empty, on another node if its own is down."
+    if appliance.is_disposable:
+        return _DISPOSABLE_GUARANTEE
+    if appliance.provider != "redis":
+        return guarantee_of(members, members_max)
+    if sum(member.is_healthy for member in members) > 1:
+        return (
+            "A primary and a replica. With three or more nodes, failover is automatic. "
+            f"A crash loses at most {VALKEY_LOSS_MAX_S} s of writes, and a planned move none."
+        )
+    growth = "Its replica is down or catching up." if len(members) > 1 else "It gets a replica with three nodes."
+    return f"One current copy, without failover. If its disk is lost, restore its backups. {growth}"
 
 
 def guarantee_of(members: Sequence[ObservedMember], members_max: int) -> str:
@@ -152,7 +167,7 @@ def resource_state(
 
 
 def _recover_command(resource: NamedResource, provider: str) -> str:
-    return resource.command("pg restore --at latest -r {}" if provider == "postgres" else provider + " recover -r {}")
+    return resource.command(recover_args(provider) + " -r {}")
 
 
 def seeding_state(
@@ -189,7 +204,7 @@ def disposable_state(
 
 def _recovery_advice(members: Sequence[ObservedMember], resource: NamedResource, provider: str) -> str:
     """Return the next step for an appliance without a primary, or "" if it is not known to need the operator."""
-    remaining = [member for member in members if not member.is_lost]
+    remaining = [member for member in members if member.has_data]
     reachable = [member for member in remaining if member.node_state == "up"]
     restore = _recover_command(resource, provider)
     if members and not remaining:
@@ -201,11 +216,13 @@ def _recovery_advice(members: Sequence[ObservedMember], resource: NamedResource,
     last_members = reachable or remaining
     if len(last_members) != 1 or len(members) == 1:
         return ""
+    if provider == "redis" and last_members[0].is_in_sync:  # It needs no vote of another member.
+        return ""
     subject = f"The last member, {member_name(last_members[0].number)},"
     if not last_members[0].is_promotable:
         return f"{subject} is not running as a standby. If no member with data can be started, run {restore}."
     reason = f"{subject} may lack the newest commits."
-    command = resource.command("pg promote -r {}")
+    command = resource.command(engine_command(provider) + " promote -r {}")
     if len(remaining) == 1:
         return f"{reason} To accept their loss, run {command}."
     return f"{reason} Bring another node back, or run `hostd remove --force NODE` for each lost one and then {command}."
@@ -267,6 +284,7 @@ def resource_info(
         message=state[1] or appliance.waiting_reason,
         appliance=appliance.name,
         is_dedicated=not appliance.is_shared,
+        is_cache=resource.is_cache,
         attachments={app_names[id]: variable for id, variable in resource.attachments.items() if id in app_names},
         members=tuple(
             MemberInfo(
@@ -277,7 +295,7 @@ def resource_info(
             )
             for member in members
         ),
-        guarantee=_DISPOSABLE_GUARANTEE if appliance.is_disposable else guarantee_of(members, members_max),
+        guarantee=_guarantee(resource, appliance, members, members_max),
         memory_bytes=appliance.memory_bytes,
         volume_bytes=appliance.volume_bytes,
         connections_max=resource.database.connections_max,
@@ -356,7 +374,7 @@ def _availability_problem(
     recovery = _recovery_advice(members, resource, appliance.provider)
     if appliance.is_disposable and any(member.is_lost for member in members):
         recovery = f"{_NO_BACKUP_ADVICE} To delete only this database, run {resource.command('resource remove {}')}."
-    if members and all(member.is_lost for member in members):
+    if members and not any(member.has_data for member in members):
         return "database-lost", f"has no data: {states}", recovery, []
     is_starting = all(member.node_state == "up" and not member.start_error for member in members)
     if resource.recovery_state and (has_primary or is_starting):  # The problem of its loss continues.
@@ -421,7 +439,7 @@ def appliance_problems(
     """Yield the current problems of an appliance, including those that a restart or failover causes for a moment."""
     resource = next(iter(resources), NamedResource("NAME"))
     log_hint = _restart_advice(resource) if resources else f"See `flynn -a {appliance.name} log -n 100`."
-    backups = _engine_command(appliance.provider) + " backups"
+    backups = engine_command(appliance.provider) + " backups"
 
     def problem(kind: str, text: str, hint: str, causes: Sequence[str] = ()) -> Condition:
         causes = (server_cause(appliance.id), *causes)

@@ -44,6 +44,7 @@ class DatabaseBackups:
     unconfirmed_until_at: float = 0
     has_newer_data: bool = False
     problem: str = ""
+    is_cache: bool = False
 
     def edges(self) -> Iterator[float]:
         """Yield the times from which `plan_database` may decide differently."""
@@ -94,6 +95,8 @@ def undeployed_migration(entries: Sequence[HistoryEntry]) -> HistoryEntry | None
 
 def plan_database(backups: DatabaseBackups, target_at: float) -> RestorePart:
     """Return the part that restores one database."""
+    if backups.is_cache:
+        return RestorePart(kind="database", name=backups.name, note="empty, because it is a cache")
     part = RestorePart(kind="database", name=backups.name, at=target_at)
     latest_at = target_at or math.inf
     # A replay starts from a backup, whose end is only known to the second.

@@ -48,7 +48,8 @@ async def ensure_review_resources(service: ResourceService, store: ControllerSto
                 hint="run `flynn review enable` again, with another --copy-data or without it",
             )
         source = CopySource(resource=name) if name == source_name else None
-        await service.add(app, NewResource(provider=original.provider, variable=variable, source=source))
+        new = NewResource(provider=original.provider, variable=variable, source=source, is_cache=original.is_cache)
+        await service.add(app, new)
 
 
 async def review_resources(service: ResourceService, store: ControllerStore, app: App) -> list[ReviewResource]:

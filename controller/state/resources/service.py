@@ -55,6 +55,7 @@ from controller.state.store import ControllerStore, event_put
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Conflict, Invalid
+from hostd import cluster_version
 from hostd.tables import PROBLEMS, VOLUMES
 from hostd.types import Resources
 
@@ -217,6 +218,11 @@ class ResourceService:
         if new.name:
             records.check_name(new.name)
         records.check_limits(new.memory_bytes, new.volume_bytes)
+        if new.is_cache:
+            if provider.name != "redis":
+                raise Invalid(f"a {provider.name} resource cannot be a cache", hint="use the provider redis")
+            await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_1, "caches")
+            new = replace(new, volume_bytes=new.volume_bytes or records.APPLIANCE_VOLUME_MIN_BYTES)
         if app.fork:
             new = replace(new, is_dedicated=True)
         new, repository = await self._with_planned_source(app, provider, new)
@@ -326,7 +332,7 @@ class ResourceService:
             members = await self._members(appliance)
         except RecordUnreadable:
             return False
-        return bool(members) and all(member.is_lost for member in members)
+        return bool(members) and not any(member.has_data for member in members)
 
     async def _check_variable(self, app: App, variable: str) -> None:
         """Refuse to hide a variable that the user has set, because the app would silently switch databases."""
@@ -498,7 +504,7 @@ class ResourceService:
         return await self.get(name)
 
     async def recover(self, name: str, target_at: float) -> ResourceInfo:
-        """Replace a lost single server with one that is filled from its backups. See `records.begin_recovery`.
+        """Replace a lost Valkey or MariaDB with one that is filled from its backups. See `records.begin_recovery`.
 
         Repeating this changes nothing unless the recovery has failed. Raises `Conflict` if the data may still exist.
         """
@@ -506,7 +512,7 @@ class ResourceService:
         async def begin(inventory: Inventory) -> None:
             resource = find_resource(inventory, name)
             appliance = _backed_up_server(inventory, name)
-            if find_provider(resource.provider).members_max > 1:
+            if find_provider(resource.provider).has_physical_restore:
                 raise Invalid(f"{name} cannot be recovered in place", hint="run `flynn pg restore --at latest`")
             if resource.database.state != "active":
                 raise Conflict(f"resource {name} was removed", hint=f"run `flynn resource attach {name}` first")
@@ -562,11 +568,12 @@ class ResourceService:
     # Backups and jobs
 
     async def backups(self, name: str) -> BackupReport:
-        """Return the backups of a resource's appliance. The report of a fork's resource is empty."""
+        """Return the backups of a resource's appliance. That of a cache or a fork's resource is empty."""
         inventory = await self.inventory.read()
         appliance = inventory.appliances[find_resource(inventory, name).appliance]
-        if appliance.is_disposable:
-            return BackupReport(destination="none, because a fork has no backups")
+        if appliance.is_disposable or inventory.is_cache(appliance):
+            kind = "fork" if appliance.is_disposable else "cache"
+            return BackupReport(destination=f"none, because a {kind} has no backups")
         status = await self.inventory.status(appliance.id)
         history = reports.current_history(appliance, status)
         locations = await self._locations(inventory, appliance)
@@ -664,7 +671,8 @@ def add_resource(
             hint += f"created that resource, see `flynn resource info {existing.name}`"
             raise Conflict(f"{new.variable} of {app.name} is set by resource {existing.name}", hint=hint)
         is_shared = is_shared and not (new.source and existing.load_error)  # The copy has moved to a server of its own.
-        if (existing.provider, inventory.appliances[existing.appliance].is_shared) != (provider.name, is_shared):
+        kind = (existing.provider, inventory.appliances[existing.appliance].is_shared, bool(existing.is_cache))
+        if kind != (provider.name, is_shared, bool(new.is_cache)):
             hint = "choose another variable with --as, or remove that resource"
             raise Conflict(f"{new.variable} of {app.name} is set by resource {existing.name}", hint=hint)
         return existing.name
@@ -695,17 +703,20 @@ def add_resource(
         source=new.source,
         ready_at=0,
         is_copy=bool(new.source) or UNSET,
+        is_cache=new.is_cache or UNSET,
         created_at=clock.now_s(),
     )
     return name
 
 
 def _backed_up_server(inventory: Inventory, name: str) -> Appliance:
-    """Return the appliance of a resource. Raises `Conflict` if it is disposable."""
+    """Return the appliance of a resource. Raises `Conflict` if it has no backups."""
     appliance = inventory.appliances[find_resource(inventory, name).appliance]
     if appliance.is_disposable:
         hint = "to keep its data, dump it; for an earlier state, fork the original with --at"
         raise Conflict(f"{name} belongs to a fork, and has no backups", hint=hint)
+    if inventory.is_cache(appliance):
+        raise Conflict(f"{name} is a cache, and has no backups", hint="to keep its keys, run `flynn redis dump`")
     return appliance
 
 

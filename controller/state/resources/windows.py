@@ -65,4 +65,5 @@ def database_backups(
         unconfirmed_until_at=unconfirmed_until_at if history.backups else 0,
         has_newer_data=status.has_primary and not history.backups,
         problem="a fork has no backups" if appliance.is_disposable else "",
+        is_cache=bool(resource.is_cache),
     )

@@ -303,7 +303,7 @@ async def test_heartbeat_is_renewed_without_writes_and_expires_sooner_if_there_a
 ) -> None:
     member = local_member(tmp_path, raw_store)
     key = store_keys.heartbeat_key(member.config.id, 1)
-    monkeypatch.setattr(RecordingProvider, "members_max", members_max)
+    monkeypatch.setattr(RecordingProvider, "has_urgent_failover", lambda *_: members_max > 1)
     monkeypatch.setattr(agent, "server_provider", lambda _: RecordingProvider())
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(used=0, free=1))
     await raw_store.put(store_keys.config_key(member.config.id), encode(replace(member.config, members={})))

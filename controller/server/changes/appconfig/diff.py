@@ -179,7 +179,8 @@ def _resolve_file(old: SecretFile | None, new: SecretFile) -> SecretFile:
 def _resolve_resource(old: ResourceConfig | None, new: ResourceConfig, variable: str) -> ResourceConfig:
     if old is None:
         return new
-    if new.provider != old.provider or new.name not in ("", old.name) or new.is_dedicated > old.is_dedicated:
+    is_same_kind = (new.provider, bool(new.is_cache)) == (old.provider, bool(old.is_cache))
+    if not is_same_kind or new.name not in ("", old.name) or new.is_dedicated > old.is_dedicated:
         raise Invalid(
             f"{variable} is set by the {old.provider} resource {old.name}, and the file describes another database",
             hint=f"describe {old.name} in the file, choose another variable, or first switch the app with "

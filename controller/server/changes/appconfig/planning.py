@@ -283,7 +283,8 @@ def _check_resource(snapshot: AppSnapshot, target: AppConfig, variable: str, res
         raise Invalid(f"{resource.name} already sets another variable", hint="use `flynn resource attach --as`")
     if (existing := next((item for item in snapshot.resources if item.name == resource.name), None)) is None:
         return []
-    if existing.provider != resource.provider or resource.is_dedicated > existing.is_dedicated:
+    is_same_kind = (existing.provider, bool(existing.is_cache)) == (resource.provider, bool(resource.is_cache))
+    if not is_same_kind or resource.is_dedicated > existing.is_dedicated:
         raise Invalid(f"{resource.name} exists, and is another kind of database", hint="choose another name")
     users = ", ".join(sorted(existing.attachments)) or "no app"
     return [f"{variable} will be the existing resource {resource.name} with its data, which is used by {users}."]

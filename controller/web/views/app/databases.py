@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET
 from starlette.responses import Response
 
 from controller.model.config_patch import ConfigPatch, Redeploy
@@ -51,6 +52,7 @@ async def add_database(request: PageRequest) -> Response:
         provider=request.text("provider"),
         variable=request.text("variable").upper(),
         is_dedicated=bool(request.text("is_dedicated")),
+        is_cache=bool(request.text("is_cache")) or UNSET,
     )
     hint = "To add another database, enter an unused variable."
     existing = await api.send(LIST_APP_RESOURCES(app.id))

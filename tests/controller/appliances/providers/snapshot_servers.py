@@ -87,7 +87,7 @@ async def serving(
     with tempfile.TemporaryDirectory() as name:
         port, repository = free_port(), repository_in(store, DATABASE_ONE)
         defaults = {"repository": repository, "databases": (records.new_database(0),), "is_spare": True, "port": port}
-        member = local_member(Path(name), **(defaults | config_fields))
+        member = local_member(Path(name), store.member.store, **(defaults | config_fields))
         member.ports, member.memory_bytes = (port,), 256 * MIB
         server = SnapshotServer(provider, member)
         try:

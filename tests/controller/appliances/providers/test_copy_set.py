@@ -57,7 +57,7 @@ class StoreMembers:
         await tables.MEMBER_REPORTS.delete(self.store, f"id/members/{number}")
 
     async def record(self) -> CopySet:
-        return await tables.BACKUP_COPIES.get(self.store, "id/copies") or CopySet(primary=0, in_sync=())
+        return await tables.COPY_SETS.get(self.store, "id/copies") or CopySet(primary=0, in_sync=())
 
     async def settle(self, primary: int, *standbys: int) -> None:
         roles = {primary: "primary"} | dict.fromkeys(standbys, "standby")

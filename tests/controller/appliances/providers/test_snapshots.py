@@ -15,9 +15,11 @@ from controller.appliances import task
 from controller.appliances.providers.base import COPY_STARTED, Provider
 from controller.appliances.providers.mariadb import MariadbCli, MariadbProvider
 from controller.appliances.providers.snapshots import ensure_initialized
-from controller.appliances.providers.valkey import ValkeyCli, ValkeyProvider
+from controller.appliances.providers.valkey import ValkeyProvider
+from controller.appliances.providers.valkey_cli import ValkeyCli
 from controller.model.errors import EngineFailed
 from controller.model.resources import Database, Login, TaskRequest
+from discovery.client import Store
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd.types import INTERNAL_ROUTER_HOST, MIB
 from tests.controller.appliances.programs import ProgramExit, ScriptedPrograms
@@ -105,7 +107,7 @@ async def test_verification_requires_the_marker_of_the_newest_backup(
     markers = ("", "older", "abc")
     programs.reply("'GET'", *markers)
     programs.reply("^restic.* dump ", *(f"\nINSERT INTO `marker` VALUES (1,'{text}');\n{SQL_DUMP}" for text in markers))
-    programs.reply("INFO memory", "used_memory:1\nmaxmemory:0")
+    programs.reply("INFO memory", "used_memory:1\nmaxmemory:0\nmaxmemory_policy:noeviction")
     with pytest.raises(NotFound, match="no backups yet"):
         await provider.verify(config)
     for backup_id in ("00000001", "00000002"):
@@ -190,20 +192,21 @@ async def test_mariadb_replaces_data_only_with_a_dump_that_passed_a_test_load(
 
 
 async def test_valkey_recovers_its_log_and_closes_sessions_only_when_a_password_is_revoked(
-    programs: ScriptedPrograms, tmp_path: Path
+    programs: ScriptedPrograms, tmp_path: Path, raw_store: Store
 ) -> None:
-    member, provider = local_member(tmp_path, databases=(DATABASE,)), ValkeyProvider()
+    member, provider = local_member(tmp_path, raw_store, databases=(DATABASE,)), ValkeyProvider()
     (directory := tmp_path / "valkey/appendonlydir").mkdir(parents=True)
     with pytest.raises(EngineFailed, match="manifest is missing"):
         await provider.serve(member)
     (directory / "appendonly.aof.manifest").touch()
     (directory / "1.incr.aof").write_bytes(b"a\0b\r\n" + bytes(MIB + 1))
     async with in_background(provider.serve(member)):
-        assert member.role == "primary"
+        assert await member.notifier.wait_until(lambda: member.role == "primary", 10)
+    assert programs.find("CONFIG SET port 5000")
     assert (directory / "1.incr.aof").read_bytes() == b"a\0b\r\n"
     settings = programs.take(r"--(port|append\w+|maxmemory\S*) \w+")
     assert " ".join(settings) == (
-        f"--port 5000 --appendonly yes --appendfsync always --maxmemory {416 * MIB} --maxmemory-policy noeviction"
+        f"--port 0 --appendonly yes --appendfsync always --maxmemory {416 * MIB} --maxmemory-policy noeviction"
     )
     for state, logins, accepted, commands in (
         ("active", (NEW,), [NEW], ["ACL LOAD", "CLIENT KILL USER default"]),
@@ -223,7 +226,7 @@ async def test_valkey_replaces_data_only_with_a_readable_dump_that_fits(
     programs.reply("EVAL_RO", "1", "0", "1")
     programs.reply("GET flynn:copy-marker", COPY_STARTED)
     programs.reply("socket -e INFO", "used_memory:95", "used_memory:96", "used_memory:95")
-    programs.reply("-h target -p 1 -e INFO", "maxmemory:100")
+    programs.reply("-h target -p 1 -e INFO", "maxmemory:100\nmaxmemory_policy:noeviction")
     for replaces_data, error in ((False, Conflict), (False, Conflict), (True, Invalid)):
         with pytest.raises(error):
             await load(ValkeyProvider(), REDIS_URL, tmp_path, "REDIS", replaces_data=replaces_data)

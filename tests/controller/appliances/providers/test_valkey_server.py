@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from controller.appliances.providers.restic import ResticRepository
-from controller.appliances.providers.valkey import ValkeyCli, ValkeyProvider
+from controller.appliances.providers.valkey import ValkeyProvider
+from controller.appliances.providers.valkey_cli import ValkeyCli
 from controller.model.errors import EngineFailed
 from controller.model.resources import RepositoryAccess
 from discovery import clock

@@ -29,11 +29,11 @@ async def test_server_keeps_running_until_a_node_is_ready_for_it(
     cluster: FakeCluster, servers: ManagedServers, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def add(inventory: Inventory) -> Appliance:
-        appliance = add_appliance(inventory, provider="redis", preferred_host_id="one")
-        add_resource(inventory, appliance, "cache", attachments={})
+        appliance = add_appliance(inventory, provider="mysql", preferred_host_id="one")
+        add_resource(inventory, appliance, "orders", attachments={})
         return appliance
 
-    await servers.inventory.set_image("valkey", servers.image)
+    await servers.inventory.set_image("mariadb", servers.image)
     appliance = await servers.inventory.update(add)
     job = (await async_wait_until("the server runs", lambda: servers.jobs(appliance)))["member-1"]
 

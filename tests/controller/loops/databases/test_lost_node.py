@@ -15,6 +15,7 @@ from controller.model.endpoints.resources import (
     ATTACH_RESOURCE,
     DETACH_RESOURCE,
     GET_BACKUPS,
+    PROMOTE_LAST_MEMBER,
     RECOVER_RESOURCE,
 )
 from controller.model.resources import (
@@ -102,7 +103,7 @@ async def test_only_the_record_makes_a_member_count_as_a_copy(cluster: FakeClust
     _, store = await add_servers(servers, data_host="one", store_host="one")
     await servers.report(store, 2, role="standby")
     for in_sync, kinds, destination in (((1,), ["backup-single-copy"], "node one"), ((1, 2), [], "nodes one and two")):
-        await tables.BACKUP_COPIES.put(servers.store.raw, f"{store.id}/copies", CopySet(primary=1, in_sync=in_sync))
+        await tables.COPY_SETS.put(servers.store.raw, f"{store.id}/copies", CopySet(primary=1, in_sync=in_sync))
         assert [problem.kind for problem in await problems(servers, store)] == kinds
         report = await servers.client.send(GET_BACKUPS("shop-db"))
         assert (report.destination, report.shares_disk) == (destination, bool(kinds))
@@ -117,17 +118,17 @@ async def test_outdated_copy_is_used_only_after_the_current_one_was_removed(
 ) -> None:
     server, store = await add_servers(servers, data_host="one", store_host="two")
     name, copies = f"{store.id}/copies", CopySet(primary=1, in_sync=(1,), outdated=(2,))
-    await tables.BACKUP_COPIES.put(servers.store.raw, name, copies)
+    await tables.COPY_SETS.put(servers.store.raw, name, copies)
     await asyncio.sleep(5)
     await stop_node(servers, cluster, store)
     await servers.report(store, 2, role="primary")
     (problem,) = await problems(servers, store)
-    assert await tables.BACKUP_COPIES.get(servers.store.raw, name) == copies
+    assert await tables.COPY_SETS.get(servers.store.raw, name) == copies
     with pytest.raises(NodeHasVolumes):
         await cluster.nodes.check_no_volumes("two")
     await remove_as_advised(cluster, problem)
     assert not await problems(servers, store)
-    assert await tables.BACKUP_COPIES.get(servers.store.raw, name) == CopySet(primary=2, in_sync=(2,))
+    assert await tables.COPY_SETS.get(servers.store.raw, name) == CopySet(primary=2, in_sync=(2,))
     assert (await servers.inventory.read()).appliances[server.name].repositories == [server.repository]
 
 
@@ -205,3 +206,38 @@ async def test_database_in_recovery_is_not_a_disposable_copy(cluster: FakeCluste
     resource = (await servers.inventory.read()).resources["shop-db"]
     assert resource.withheld_logins
     assert not omission_reason(resource)
+
+
+async def test_stale_valkey_replica_takes_over_only_when_it_is_promoted(
+    cluster: FakeCluster, servers: ManagedServers
+) -> None:
+    server, _ = await add_servers(servers, data_host="two", store_host="one")
+    await servers.change(server, members={1: "two", 2: "one"}, last_member=2)
+    name, copies = f"{server.id}/copies", CopySet(primary=1, in_sync=(1,), outdated=(2,))
+    await tables.COPY_SETS.put(servers.store.raw, name, copies)
+    await servers.report(server, 2, is_promotable=True)
+    await asyncio.sleep(5)
+    await stop_node(servers, cluster, server)
+    await cluster.nodes.remove("two")
+    (problem,) = await problems(servers, server)
+    assert hint_command(problem.hint, "promote") == ["flynn", "-a", "shop", "redis", "promote", "-r", "shop-db"]
+    with pytest.raises(Conflict, match="newer than its backups"):
+        await servers.client.send(RECOVER_RESOURCE("shop-db", body=NewRecovery()))
+    assert await tables.COPY_SETS.get(servers.store.raw, name) == copies
+    await servers.client.send(PROMOTE_LAST_MEMBER("shop-db"))
+    await asyncio.sleep(5)
+    assert await tables.COPY_SETS.get(servers.store.raw, name) is None
+
+
+async def test_cache_has_no_backups_and_is_only_for_valkey(servers: ManagedServers) -> None:
+    await servers.inventory.set_image("valkey", servers.image)
+    await servers.client.create_app(NewApp(name="shop"))
+    with pytest.raises(Invalid, match="cannot be a cache"):
+        await servers.client.send(ADD_RESOURCE("shop", body=NewResource(provider="mysql", is_cache=True)))
+    cache = await servers.client.send(ADD_RESOURCE("shop", body=NewResource(provider="redis", is_cache=True)))
+    await asyncio.sleep(5)
+    config = await published_config(servers, (await servers.inventory.read()).appliances[cache.appliance])
+    assert (config.is_cache, config.repository) == (True, None)
+    assert "no backups" in (await servers.client.send(GET_BACKUPS(cache.name))).destination
+    with pytest.raises(Conflict, match="is set by resource"):
+        await servers.client.send(ADD_RESOURCE("shop", body=NewResource(provider="redis")))

@@ -14,6 +14,7 @@ from controller.model.resources import (
     ApplianceStatus,
     BackupHistory,
     CopySet,
+    CopySource,
     Inventory,
     StoredBackup,
     Verification,
@@ -384,3 +385,36 @@ def test_each_change_of_destination_keeps_the_earlier_windows(inventory: Invento
     for target_at, index in {1010: None, 1011: 0, 2000: 0, 2005: None, 2500: 1, 3900: 2, 0: 2, 5000: None}.items():
         part = plan_database(stored, target_at)
         assert (None if part.problem else repositories.index(part.repository)) == index, target_at
+
+
+def planned_valkey(members: list[ObservedMember], resource_fields: dict[str, Any], **observed: Any) -> dict[int, str]:
+    inventory = Inventory()
+    appliance = add_appliance(inventory, *members, provider="redis")
+    resource = add_resource(inventory, appliance, **resource_fields)
+    statuses = {appliance.name: ApplianceStatus(copies=CopySet(primary=1, in_sync=(1,)))}
+    fields: dict[str, Any] = {"statuses": statuses, "usable_hosts": "bc", "node_count": 3}
+    return plan_members(appliance, members, PlanningInput(**fields | observed), [resource]).members
+
+
+def test_valkey_gets_one_replica_on_three_updated_nodes_once_it_has_its_data() -> None:
+    assert planned_valkey([PRIMARY], {}) == planned_valkey([PRIMARY, member(2)], {}) == {1: "a", 2: "b"}
+    assert planned_valkey([PRIMARY], {}, node_count=2) == {1: "a"}
+    assert planned_valkey([PRIMARY], {}, can_replicate_valkey=False) == {1: "a"}
+    assert planned_valkey([PRIMARY], {"source": CopySource(resource="other")}) == {1: "a"}
+    assert planned_valkey([PRIMARY], {"is_cache": True}) == {1: "a"}
+
+
+@pytest.mark.parametrize("is_cache", [False, True])
+def test_single_valkey_leaves_a_draining_node_through_a_temporary_replica(is_cache: bool) -> None:
+    def planned(*members: ObservedMember) -> dict[int, str]:
+        return planned_valkey(list(members), {"is_cache": is_cache}, node_count=2, usable_hosts="b")
+
+    assert planned(member(1, "primary", is_draining=True)) == {1: "a", 2: "b"}
+    assert planned(member(1, "primary", is_draining=True), member(2)) == {1: "a", 2: "b"}
+    assert planned(member(1, "starting", is_draining=True), member(2, "primary")) == {2: "b"}
+
+
+def test_only_a_cache_restarts_empty_when_its_node_is_down() -> None:
+    down = [member(1, "down", node_state="down")]
+    assert planned_valkey(down, {"is_cache": True}) == {2: "b"}
+    assert planned_valkey(down, {"is_cache": True}, usable_hosts="") == planned_valkey(down, {}) == {1: "a"}
