@@ -269,6 +269,10 @@ class HostClient:
         """Return once the host's routers send no new requests to these ports."""
         await self._http.request("POST", "/router/withdrawals", body=withdrawal)
 
+    async def remove_node(self, node_id: str) -> None:
+        """Remove another node from the cluster, even if it holds data. Raises `NotFound` or `Conflict`."""
+        await self._http.request("DELETE", "/nodes/" + quote(node_id, safe=""), query={"force": "1"})
+
     async def cluster_report(self, *, timeout_s: float) -> ClusterReport:
         """Return the reports of all nodes that respond to this host."""
         return await self._http.request("GET", "/cluster/report", into=ClusterReport, timeout_s=timeout_s)
@@ -564,7 +568,7 @@ class NodeRecords:
             members = [volume for volume in volumes if volume.is_database_member]
             hint = (
                 "while it is up, move each with `flynn -a APP volume move NAME NODE`. "
-                f"`hostd remove --force {id}` removes it anyway"
+                f"If it is lost for good, run `hostd recover {id}`. `hostd remove --force {id}` only removes it"
             )
             if len(members) < len(volumes):
                 hint += ". An app then needs `flynn volume restore`, `hostd restore --app` or `flynn volume reset`"
@@ -572,7 +576,8 @@ class NodeRecords:
                 hint += (
                     ". A backup store without a standby is then replaced, but its backups are lost. "
                     f"For a server with a standby, run `hostd drain {id}` first, so that its primary hands over. "
-                    "A database without a primary needs `flynn pg promote` if one member is left, "
+                    "A database without a primary needs `flynn pg promote` or `flynn redis promote` "
+                    "if one member is left, "
                     "or `flynn pg restore --at latest` or `flynn redis|mysql recover` if none is"
                 )
             hint += ". The data of a fork has no backups, and goes away with `flynn fork delete NAME`"

@@ -64,6 +64,7 @@ from hostd.node.cluster.probes import PeerProber
 from hostd.node.cluster.roster import read_nodes
 from hostd.node.compatibility import VersionReporter
 from hostd.node.discovery_process import DiscoveryProcess
+from hostd.node.floating_address import FloatingAddressAgent
 from hostd.node.grants import StoreGrants
 from hostd.node.patching.agent import PatchAgent
 from hostd.node.registry import DiscoveryRegistry, Registry
@@ -79,6 +80,7 @@ from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.spawner.client import ProcessStep, Spawner
 from hostd.runtime.storage.manager import StorageStep
 from hostd.types import HOST_PORT, HOST_SERVICE, INTERNAL_ROUTES_META_KEY, JobSpec
+from netns.floating import ensure_floating
 from netns.links import open_links
 
 log = logging.getLogger(__name__)
@@ -179,6 +181,7 @@ class HostDaemon:
         if services := context.network.link_forwarder.services:
             context.network.internal_routes.start(supervisor, store, services, context.launcher.network_namespace)
         updates.catch_up(context.config, store, supervisor, informers)
+        FloatingAddressAgent(context.config, store, context.conditions).start(supervisor, informers)
         PatchAgent(context.config, store, context.conditions).start(supervisor, informers)
         encryption = supervisor.queue("encryption at rest", lambda _: self.host.encryption.reconcile())
         reporter = VersionReporter(context.config, store, context.storage.layers, self._active_specs, encryption.wake)
@@ -372,6 +375,7 @@ async def serve_node(
             if stop_jobs := await daemon.host.shutdown_requested:
                 await daemon.stop_all()
         if stop_jobs:
+            await ensure_floating(None)
             await context.network.teardown()
             await context.cgroups.teardown()
             await context.spawner.quit(kill_all=True)

@@ -233,7 +233,7 @@ def is_database_member(spec: JobSpec) -> bool:
 
 def moves_in_drain(server_name: str) -> bool:
     """Return whether a drain moves the volume of a database server, because its engine runs without standbys."""
-    return server_name.startswith(("redis-", "mysql-"))
+    return server_name.startswith("mysql-")
 
 
 def pin_reason(spec: JobSpec) -> str:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import discovery.tables
 from discovery.kit.table import INCLUDE, OMIT, Owner, Table, TableCatalog, check_name
 from hostd.types import (
+    AddressHolder,
     AppNetwork,
     ClusterRecord,
     ClusterVersion,
     Condition,
     ExtraPorts,
+    FloatingAddress,
     JoinTokenRecord,
     LogDrain,
     NetworkPolicy,
@@ -51,6 +53,13 @@ APP_NETWORKS = CATALOG.add(
 """By app ID. A record outlives its app for as long as the app's fixed ports are reserved."""
 EXTRA_APP_PORTS = CATALOG.add(Table("/controller/extra_ports", ExtraPorts, owner=Owner.CLUSTER, backup=INCLUDE))
 """Set by `hostd router extend-ports`. The range only grows."""
+
+FLOATING_ADDRESS = CATALOG.add(Table("/discoverd/address/settings", FloatingAddress, owner=Owner.CLUSTER, backup=OMIT))
+"""Set by `hostd address`. A restored cluster or a drill must not take the address from the original."""
+ADDRESS_HOLDER = CATALOG.add(
+    Table("/discoverd/address/holder", AddressHolder, owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
+"""Under the holder's lease."""
 
 INTERNAL_PREFIX = "/router/internal/"
 INTERNAL_ROUTES = CATALOG.add(

@@ -40,6 +40,8 @@ PLATFORM_SERVICES = {
 """The platform's services, each with the consequence of having no instance."""
 INTERNAL_ROUTES_META_KEY = "has_internal_routes"
 """Marks hostd's service instance. Without it, a leader of release 1.0.0 gives the node a router of 0.3.0."""
+NODE_HEALTH_PATH = "/.well-known/hostd/health"
+"""Every router answers it for any host name: with 200 if its node should get traffic, and otherwise with 503."""
 ROUTER_STATS_SOCKET = "/tmp/route-stats.sock"
 """The path, in the router's job, of a Unix socket that sends each client a JSON list of `RouteStats`."""
 ROUTER_WITHDRAWAL_SOCKET = "/tmp/withdrawals.sock"
@@ -1334,6 +1336,20 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     certificate: str = ""
     address_serial: int = 0
     is_superseded: bool = False
+
+
+class FloatingAddress(msgspec.Struct, frozen=True):
+    """The cluster's address for visitors: an IPv4 address, or with a hook also the name of a DNS record."""
+
+    address: str
+    has_hook: bool = False
+
+
+class AddressHolder(msgspec.Struct, frozen=True):
+    """The node that holds the floating address. It `has_traffic` once it has announced that, and its hook has run."""
+
+    node: str
+    has_traffic: bool = False
 
 
 class ClusterRecord(msgspec.Struct, frozen=True, kw_only=True):

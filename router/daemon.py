@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
 import os
 import signal
@@ -39,7 +40,7 @@ from discovery.types import Instance
 from discovery.wire.tls.services import TlsFiles
 from hostd.problems import report_task_failures
 from hostd.tables import FORWARDED_PORTS, ROUTED_TCP_PORTS, ROUTED_UDP_PORTS
-from hostd.types import ROUTER_STATS_SOCKET, ROUTER_WITHDRAWAL_SOCKET
+from hostd.types import HOST_SERVICE, ROUTER_STATS_SOCKET, ROUTER_WITHDRAWAL_SOCKET
 from router import tables
 from router.capacity import RouterLimitCheck, connections_max
 from router.files import watch_directory
@@ -47,6 +48,7 @@ from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
 from router.instances import InstanceTracker
 from router.metrics import RouteMetrics
+from router.node_health import NodeHealth
 from router.records import EdgeRecords
 from router.sleep.holder import RequestHolder
 from router.sleep.load import LoadReporter
@@ -95,6 +97,7 @@ class RouterDaemon:
         self._watched_pid = 0
         self._records = EdgeRecords(self._records_changed, self._haproxy.certificates.selection.replace_route)
         self._instances = InstanceTracker(services, self._service_changed)
+        self._node_health = NodeHealth(host_ip, self._instances)
         self._metrics = RouteMetrics(self._haproxy, self._records.routes.values())
         self._udp = UdpRouter(settings, self._status_changed)
         self._holder = RequestHolder(
@@ -135,6 +138,7 @@ class RouterDaemon:
                 tables.ROUTES, tables.SETTINGS, tables.POLICIES, tables.CERTIFICATES, tables.SLEEP_STATES
             )
             await self._instances.synced.wait()
+            await self._node_health.start(informers, self._wake_table_loop)
             self._table_loop = supervisor.loop("routing table", self._reconcile, backoff=Backoff(max_s=RETRY_DELAY_S))
             self._cleanup_loop = supervisor.loop("drained servers", self._delete_drained_servers)
             self._problems_loop = supervisor.loop("route problems", self._publish_problems)
@@ -173,6 +177,8 @@ class RouterDaemon:
         elif self._changed_services:
             routes = [route for service in self._changed_services for route in records.served_routes(service)]
             table = with_instances(table, routes, self._usable_instances(routes), unreachable_hosts)
+        if (is_withdrawn := self._node_health.is_withdrawn(table)) != table.is_withdrawn:
+            table = dataclasses.replace(table, is_withdrawn=is_withdrawn)
         self._table, self._changed_services = table, set()
         return table
 
@@ -192,6 +198,8 @@ class RouterDaemon:
     def _service_changed(self, service: str) -> None:
         if self._records.served_routes(service):
             self._changed_services.add(service)
+            self._wake_table_loop()
+        elif service == HOST_SERVICE or self._instances.unreachable_hosts:  # These decide the node's health.
             self._wake_table_loop()
 
     def _wake_table_loop(self, *_: object) -> None:

@@ -111,6 +111,8 @@ class RoutingTable:
     """The valid networks among those in `settings`."""
     http3_hosts: tuple[str, ...] = ()
     """The addresses on which to serve HTTP/3. `Haproxy` fills them in."""
+    is_withdrawn: bool = False
+    """Whether this node's health URL fails."""
 
     @functools.cached_property
     def http_route_ids(self) -> frozenset[str]:
@@ -323,6 +325,7 @@ def without_reload(
         settings=desired.settings,
         policies=desired.policies,
         certified_names=desired.certified_names,
+        is_withdrawn=desired.is_withdrawn,
     )
 
 

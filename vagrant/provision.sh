@@ -45,7 +45,7 @@ vm_packages=(qemu-system-x86 qemu-system-arm qemu-utils kmod)
 vagrant_packages=(vagrant vagrant-libvirt libvirt-daemon-system libvirt-clients dnsmasq-base qemu-system-x86 qemu-utils rsync fdisk libfaketime)
 python_packages=(hostd netns discovery controller router buildpack rootfs)
 sources=("${python_packages[@]}" vagrant/{provision,install}.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
-commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rebase hostd-rotate hostd-blobstore hostd-kit hostd-feed hostd-domain hostd-router hostd-acme hostd-signin flynn)
+commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-recover hostd-rebase hostd-rotate hostd-blobstore hostd-kit hostd-feed hostd-domain hostd-router hostd-acme hostd-signin flynn)
 release_only_sources=(examples LICENSE)
 prebuilt_dir=$source_dir/prebuilt
 
@@ -346,6 +346,7 @@ install_version() {
     install_command hostd-bootstrap controller.admin.bootstrap.command
     install_command hostd-backup controller.admin.backup.save
     install_command hostd-restore controller.admin.backup.restore
+    install_command hostd-recover controller.admin.recover
     install_command hostd-rebase controller.admin.rebase.command
     install_command hostd-rotate controller.admin.rotate
     install_command hostd-blobstore controller.admin.blobstore

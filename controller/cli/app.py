@@ -20,6 +20,7 @@ from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.forks import LIST_FORKS
 from controller.model.endpoints.formations import LIST_FORMATIONS
 from controller.model.endpoints.maintenance import GET_MAINTENANCE
+from controller.model.endpoints.nodes import GET_SURVIVAL
 from controller.model.endpoints.releases import GET_RELEASE
 from controller.model.endpoints.resources import LIST_APP_RESOURCES
 from controller.model.endpoints.review_apps import LIST_REVIEW_APPS
@@ -114,7 +115,7 @@ def _appliance_note(app: App) -> str:
 @json_option
 @with_app
 def info(session: Session, is_json: bool) -> None:
-    """Show an app's URLs, release and scale."""
+    """Show an app's URLs, release and scale, and what the loss of each node would cost."""
     print_info(session, is_json=is_json)
 
 
@@ -128,11 +129,15 @@ def print_info(session: Session, *, is_json: bool = False) -> None:
     web_urls = get_urls(session)
     port_urls = [port_url(session, route) for route in routes if route.kind != "http"]
     is_in_maintenance = session.send(GET_MAINTENANCE(session.app)).is_enabled
-    sleep_status = sleep.fetch_status(session)
+    sleep_status, survival = sleep.fetch_status(session), None
+    with contextlib.suppress(ServiceError):  # An older controller has no prediction, and the rest is still useful.
+        survival = session.send(GET_SURVIVAL(session.app))
     if is_json:
         urls = [url.url for url in web_urls] + port_urls
         summary = {"app": app, "git_url": git_url, "urls": urls, "release": version, "processes": counts}
-        output.print_json(summary | {"is_in_maintenance": is_in_maintenance, "sleep": sleep_status})
+        output.print_json(
+            summary | {"is_in_maintenance": is_in_maintenance, "sleep": sleep_status, "survival": survival}
+        )
         return
     print(f"=== {app.name}")
     if is_in_maintenance:
@@ -145,6 +150,8 @@ def print_info(session: Session, *, is_json: bool = False) -> None:
     print("Scale:    " + (" ".join(f"{name}={count}" for name, count in sorted(counts.items())) or "no processes"))
     if sleep_status.after_s:
         print(f"Sleep:    {sleep.describe(sleep_status)}")
+    if survival and survival.nodes:
+        print("", *survival.lines(), sep="\n")
     print_pending(session)
 
 

@@ -6,6 +6,8 @@ from controller.model.alerts import ProblemSeverity
 
 PROBLEM_KINDS: dict[str, ProblemSeverity] = {
     "acme-job": "warning",
+    "address": "warning",
+    "address-hook": "critical",
     "alert-channel": "warning",
     "app-degraded": "warning",
     "app-down": "critical",

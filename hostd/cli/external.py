@@ -24,6 +24,7 @@ ADMIN_COMMANDS = {
     "bootstrap": "Start the platform's own services on this cluster.",
     "backup": "Back up the cluster to one file.",
     "restore": "Restore a cluster, or one app, from a backup.",
+    "recover": "Remove a node that is lost for good, and restore its databases and volumes.",
     "kit": "Show or set up the recovery kit, which keeps the whole cluster in an S3 bucket.",
     "rebase": "Rebuild the images with current Debian packages, and move apps onto them.",
     "rotate": "Replace the cluster's keys and certificates.",

@@ -45,6 +45,7 @@ COMMANDS = {
     "join": "hostd.cli.join:join",
     "drain": "hostd.cli.cluster:drain",
     "undrain": "hostd.cli.cluster:undrain",
+    "address": "hostd.cli.address:address_group",
     "tag": "hostd.cli.cluster:tag",
     "suspend": "hostd.cli.suspend:suspend_app",
     "resume": "hostd.cli.suspend:resume_app",

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from datetime import datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from discovery import clock
 from discovery.client import Store
-from discovery.kit.cli import CliGroup, require_socket_access
+from discovery.kit.cli import CliGroup
 from discovery.kit.table import transact
 from discovery.wire.errors import Conflict, DeadlineExceeded, Internal, Invalid, Unavailable
 from hostd.cli import background
@@ -25,21 +25,9 @@ from hostd.node.patching import packages, runs
 from hostd.tables import PATCH_RUN, PATCH_WINDOW
 from hostd.types import DATABASE_RESTART_NOTICE, PatchOptions, PatchRun, PatchWindow
 
-T = TypeVar("T")
 _DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 _POLL_INTERVAL_S = 1.0
 _FOLLOW_HINT = "`hostd patch status --follow` shows the progress on any node"
-
-
-def _with_store(target: DaemonTarget, action: Callable[[Store], Awaitable[T]]) -> T:
-    socket = target.local_config().discovery_socket
-    require_socket_access(socket)
-
-    async def run() -> T:
-        async with Store(f"unix://{socket}") as store:
-            return await action(store)
-
-    return asyncio.run(run())
 
 
 def _run_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -137,7 +125,7 @@ def start(target: DaemonTarget, /, detach: bool, **options: Any) -> None:
         if not detach:
             await _show(run, store)
 
-    _with_store(target, begin)
+    target.with_store(begin)
 
 
 @patch_group.command("status", example="hostd patch status --follow")
@@ -160,14 +148,14 @@ def status(target: DaemonTarget, follow: bool, as_json: bool) -> None:
         else:
             print("There is no patch run.")
 
-    _with_store(target, show)
+    target.with_store(show)
 
 
 @patch_group.command("cancel", example="hostd patch cancel")
 @click.pass_obj
 def cancel(target: DaemonTarget) -> None:
     """End a running or stopped run, and undrain the node that it drained."""
-    _with_store(target, runs.cancel)
+    target.with_store(runs.cancel)
     print("There is no patch run now. An installation, reboot or rebase that has already begun still finishes.")
 
 
@@ -209,4 +197,4 @@ def set_window(target: DaemonTarget, /, day: str, time: datetime, hours: int, **
         await PATCH_WINDOW.put(store, "", window)
         return window
 
-    print(_describe_window(_with_store(target, save)))
+    print(_describe_window(target.with_store(save)))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import secrets
 import sys
@@ -33,6 +34,7 @@ from hostd.client import HostClient, NodeRecords
 from hostd.config import SETTINGS, HostdConfig, load
 from hostd.diagnosis import diagnose, is_database_member, pin_reason
 from hostd.node import updates
+from hostd.node.floating_address import check_left
 from hostd.node.patching import packages, runs
 from hostd.silences import DRAIN_DURATION_S, silence_drain
 from hostd.tables import PATCH_RUN, STANDBYS
@@ -45,6 +47,8 @@ POLL_INTERVAL_S = 3.0
 REQUEST_TIMEOUT_S = 30.0
 GRACE_S = 300.0
 """The wait for what may never happen, such as the end of a one-off job. The run continues after it."""
+LOAD_BALANCER_DELAY_S = 60.0
+"""How long the health URL fails before a reboot. A load balancer needs several checks to notice it."""
 REBASE_TIMEOUT_S = 3 * 3600.0
 _ANNOUNCE_AFTER_S = 30.0
 _BLOCKING_KINDS = (
@@ -87,6 +91,7 @@ class NodePatch:
     def __init__(self, config: HostdConfig, store: Store, host: HostClient, run: PatchRun) -> None:
         self._config, self._store, self._host, self._run = config, store, host, run
         self._node, self._options, self._records = config.host_id, run.options, NodeRecords(store)
+        self._drained_s = math.inf
 
     async def run(self) -> None:
         """Take steps until it is the next node's turn, or the run has ended."""
@@ -158,6 +163,8 @@ class NodePatch:
             await self._wait("hostd to be enabled", self._check_enabled)
         await self._vacate()  # The upgrade took time, so the cluster may have changed.
         await self._wait("one-off jobs", self._check_one_off_jobs, is_optional=True)
+        if self._drained_s < math.inf:
+            await asyncio.sleep(self._drained_s + LOAD_BALANCER_DELAY_S - clock.monotonic_s())
         await self._wait_for_redundancy()
         jobs = [job for job in await self._retry(self._app_jobs) if not is_database_member(job.spec)]
         await self._retry(self._silence)
@@ -226,6 +233,8 @@ class NodePatch:
         if self._run.has_drained and not (await self._retry(self._records.roster)).nodes[self._node].is_draining:
             await self._wait("the drain", partial(self._records.set_draining, self._node, True))
         is_optional = self._options.allows_downtime
+        self._drained_s = min(self._drained_s, clock.monotonic_s())
+        await self._wait("the floating address", partial(check_left, self._store, self._node), is_optional=is_optional)
         await self._wait("the databases to hand over", self._check_handover, is_optional=is_optional)
         await self._wait("the jobs to move", self._check_moved, is_optional=is_optional)
 
@@ -277,7 +286,7 @@ class NodePatch:
             raise Unavailable("hostd would not start at boot. Run `systemctl enable hostd` there")
 
     async def _check_standbys(self) -> None:
-        """Require that all but one member of each running PostgreSQL server stream. Its problem would appear late."""
+        """Require that all but one member of each replicated database server stream. Its problem would appear late."""
         running_names = set()
         for node in (await self._records.roster()).members:
             async with HostClient(updates.node_address(self._config, node)) as host:
@@ -286,7 +295,7 @@ class NodePatch:
         standbys = Counter(name.partition("/")[0] for name in (await STANDBYS.list(self._store)).readable)
         members = Counter(volume.app_name for volume in await self._records.all_volumes() if volume.is_database_member)
         for name, count in members.items():
-            if name.startswith("postgres-") and name in running_names and standbys[name] < count - 1:
+            if name.startswith(("postgres-", "redis-")) and name in running_names and standbys[name] < count - 1:
                 raise Unavailable(f"{standbys[name]} of {count - 1} standbys of {name} are streaming")
 
     async def _check_handover(self) -> None:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 import ssl
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import quote
 
 from discovery.kit.cli import parse_url, require_socket_access
@@ -16,6 +17,10 @@ from discovery.wire.tls.contexts import client_context
 from hostd.config import HostdConfig, load
 from hostd.types import API_VERSION
 
+if TYPE_CHECKING:
+    from discovery.client import Store
+
+T = TypeVar("T")
 DEFAULT_TIMEOUT_S = 30.0
 SLOW_TIMEOUT_S = 600.0
 """The timeout for requests that wait for a job to stop or for a subprocess, or that read or delete many files."""
@@ -54,6 +59,21 @@ class DaemonTarget:
         flags = dict(settings or {})
         flags["run_dir"] = flags.get("run_dir") or self.run_dir
         return load(flags, file=self.config_file)
+
+    def with_store(self, action: Callable[[Store], Awaitable[T]]) -> T:
+        """Run `action` with a client for the local node's store, and return its result."""
+        import asyncio
+
+        from discovery.client import Store
+
+        socket = self.local_config().discovery_socket
+        require_socket_access(socket)
+
+        async def run() -> T:
+            async with Store(f"unix://{socket}") as store:
+                return await action(store)
+
+        return asyncio.run(run())
 
     def client(self, timeout_s: float = DEFAULT_TIMEOUT_S) -> SyncHttpClient:
         """Return a client for the selected daemon's API.

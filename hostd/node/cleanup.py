@@ -15,6 +15,7 @@ from hostd.runtime.cgroup.detect import open_cgroups
 from hostd.runtime.network import manager as network
 from hostd.runtime.spawner import adoption
 from hostd.runtime.spawner.client import Spawner
+from netns.floating import ensure_floating
 from rootfs.layers.removal import remove_tree
 
 log = logging.getLogger(__name__)
@@ -31,6 +32,7 @@ async def remove_leftovers(config: HostdConfig) -> None:
     await asyncio.to_thread(_kill_orphans, config)
     await open_cgroups(config.cgroup_parent).teardown()
     config = msgspec.structs.replace(config, subnet=config.subnet or "192.0.2.0/24")  # cleanup works with any subnet
+    await ensure_floating(None)
     await network.remove_node_network(config)
     for path in (config.state_dir / "jobs").glob("*"):
         remove_tree(path, lambda name, error: log.warning("cannot remove %s: %s", name, error))

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from hostd.types import NODE_HEALTH_PATH
 from router.haproxy import access_log, hold, latency, options
 from router.haproxy.config import CLIENT_KEY, HEADERS_MAX_BYTES, HaproxySettings, connection_limit_rules
-from router.haproxy.maps import REQUEST_DEADLINE_KEY
+from router.haproxy.maps import REQUEST_DEADLINE_KEY, WITHDRAWN_KEY
 from router.haproxy.ports import Descriptors, bind_line
 from router.table import UNAVAILABLE_BACKEND, RoutingTable
 
@@ -48,6 +49,8 @@ def http_sections(table: RoutingTable, settings: HaproxySettings, descriptors: D
         *(_http3_listener(settings, table.http3_hosts) if table.http3_hosts else ()),
         *_connection_rules(settings, table.trusted_proxies),
         *access_log.log_options(),
+        f"    monitor-uri {NODE_HEALTH_PATH}",
+        f"    monitor fail if {{ str({WITHDRAWN_KEY}),map_str({settings.map_file('settings')}) -m found }}",
         *_stopping_rules(settings),
         *(_proxied_client_rules(settings) if table.trusted_proxies else _direct_client_rules(settings)),
         *_header_rules(has_proxies=bool(table.trusted_proxies)),

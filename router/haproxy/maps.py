@@ -5,7 +5,7 @@
     networks    `LIST:DIGITS:PREFIX`, a prefix of an allowed address in hexadecimal. `DIGITS` is its full length.
     users       `ROUTE:DIGEST` for each login.
     certified   The names with a public certificate, if a wildcard route needs them.
-    settings    `thumbprint` to the ACME account key's thumbprint, and `REQUEST_DEADLINE_KEY`.
+    settings    `thumbprint` to the ACME account key's thumbprint, `REQUEST_DEADLINE_KEY` and `WITHDRAWN_KEY`.
     frontends   A TCP frontend's name to its port.
     tcp         `PORT` or `PORT:NAME` to the fields of `TcpField`. A port with names has the value `SELECT_BY_SNI`.
     terminated  The routing table's name for a backend behind the TLS terminator, to HAProxy's name for it.
@@ -29,6 +29,7 @@ from router.table import RoutingTable
 
 REQUEST_DEADLINE_KEY = "request_deadline"
 """The Unix time until which a stopping process routes requests. It is set just before the process is replaced."""
+WITHDRAWN_KEY = "withdrawn"
 _NO_DEADLINE = str(2**62)
 SELECT_BY_SNI = "sni"
 TLS_TERMINATOR_BACKEND = "to-tls-terminator"
@@ -137,6 +138,8 @@ def _other_maps(table: RoutingTable, backend_names: Mapping[str, str]) -> dict[s
     if any(RouteFlag.HTTPS_IF_CERTIFIED in rule.flags for rule in flagged_rules):
         maps["certified"] = dict.fromkeys(table.certified_names, "1")
     maps["settings"][REQUEST_DEADLINE_KEY] = _NO_DEADLINE
+    if table.is_withdrawn:
+        maps["settings"][WITHDRAWN_KEY] = "1"
     if re.fullmatch(r"[A-Za-z0-9_-]{1,100}", table.settings.acme_thumbprint):
         maps["settings"]["thumbprint"] = table.settings.acme_thumbprint
     return maps
@@ -161,11 +164,12 @@ def map_changes(current: RoutingTable, desired: RoutingTable, backend_names: Map
 
     `backend_names` maps the table's backend names to those in the running process.
     """
-    if (current.http, current.tcp, current.settings, current.certified_names) == (
+    if (current.http, current.tcp, current.settings, current.certified_names, current.is_withdrawn) == (
         desired.http,
         desired.tcp,
         desired.settings,
         desired.certified_names,
+        desired.is_withdrawn,
     ):
         return []
     old_rules = {rule.key: rule for rule in current.http}

@@ -144,6 +144,13 @@ def check_errors(history: ProductionHistory) -> Iterator[BrokenPromise]:
         yield BrokenPromise("errors", f"{len(visits)} visits to the {app} failed in {duration_s:.0f} s: {errors}")
 
 
+def check_downtime(history: ProductionHistory, since_at: float, downtime_s: float) -> Iterator[BrokenPromise]:
+    """After the loss of a node, no visit to the shop fails later than `flynn info` had predicted."""
+    failures_at = [visit.started_at for visit in history.visits if visit.app == "shop" and visit.error]
+    if (outage_s := max(failures_at, default=0) - since_at) > downtime_s:
+        yield BrokenPromise("prediction", f"the shop failed for {outage_s:.0f} s, instead of {downtime_s:.0f} s")
+
+
 def check_background_work(history: ProductionHistory, state: ShopState) -> Iterator[BrokenPromise]:
     """Tasks finish and schedules run. With its defaults, Celery loses the tasks that an interruption hits."""
     lost_tasks: dict[str, list[str]] = {}
@@ -193,7 +200,7 @@ def check_alerts(history: ProductionHistory, now_at: float) -> Iterator[BrokenPr
 
 def _is_excused(history: ProductionHistory, visit: Visit) -> bool:
     causes = [item for item in history.interruptions_in(visit.started_at, visit.ended_at) if visit.app in item.apps]
-    if any(cause.is_fault for cause in causes):
+    if visit.is_reset_by_move or any(cause.is_fault for cause in causes):
         return True
     return bool(causes) and any(
         (other.app, other.action, other.error) == (visit.app, "page", "")

@@ -24,6 +24,8 @@ class Visit:
     ended_at: float
     error: str = ""
     item: str = ""
+    is_reset_by_move: bool = False
+    """Whether its connection was open while the floating address moved to another node."""
 
 
 @dataclass(frozen=True)

@@ -73,9 +73,14 @@ class Infrastructure:
             old_image.unlink(missing_ok=True)
         create_base_image(self.prepared_image, node=node)
 
-    def publish_addresses(self) -> None:
+    @property
+    def floating_address(self) -> str:
+        return f"{self.lab.subnet_prefix}.100"
+
+    def publish_addresses(self, *, is_floating: bool) -> None:
+        addresses = [self.floating_address] if is_floating else [machine.address for machine in self.lab.machines()]
         for name in (DOMAIN, f"*.{DOMAIN}"):
-            self.dns.set(name, "A", *(machine.address for machine in self.lab.machines()))
+            self.dns.set(name, "A", *addresses)
 
 
 @contextmanager

@@ -28,7 +28,15 @@ def make_up(operator: ClusterOperator, node: Machine) -> None:
 def join_node(operator: ClusterOperator) -> None:
     join_command = operator.query("hostd token", operator.node)["command"]
     operator.run('eval "$JOIN_COMMAND"', operator.site.add_machine(), JOIN_COMMAND=join_command)
-    operator.site.publish_addresses()
+    publish_addresses(operator)
+
+
+def publish_addresses(operator: ClusterOperator) -> None:
+    """Give the visitor only the floating address, if there are several nodes and their version has one."""
+    is_floating = operator.site.servers.count > 1 and has_failover(operator)
+    if is_floating:
+        operator.run(f"hostd address set {operator.site.floating_address}", operator.node)
+    operator.site.publish_addresses(is_floating=is_floating)
 
 
 def install_nodes(operator: ClusterOperator) -> None:
@@ -37,7 +45,7 @@ def install_nodes(operator: ClusterOperator) -> None:
         operator.site.prepare_machines_from(operator.node)
     for _ in range(operator.site.servers.count - 1):
         join_node(operator)
-    operator.site.publish_addresses()
+    publish_addresses(operator)
     for node in operator.lab.machines() if operator.site.servers.cores else ():
         node.limit_cpu(operator.site.servers.cores)
 
@@ -58,6 +66,11 @@ def set_up_kit(operator: ClusterOperator) -> None:
 def has_grants(operator: ClusterOperator) -> bool:
     """Return whether the installed version is newer than release 1.0.0, which needs no grants."""
     return (operator.sources[0] / "controller/model/grants.py").exists()
+
+
+def has_failover(operator: ClusterOperator) -> bool:
+    """Return whether the installed version is newer than release 1.0.0, where the address and Valkey stay on a node."""
+    return (operator.sources[0] / "hostd/node/floating_address.py").exists()
 
 
 def share_variable(operator: ClusterOperator) -> None:

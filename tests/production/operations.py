@@ -6,6 +6,7 @@ Its second argument is a number below `CHOICE_COUNT` that selects a variant, suc
 from __future__ import annotations
 
 import base64
+import math
 import re
 import secrets
 import time
@@ -15,6 +16,10 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Literal
 
+import msgspec
+
+from controller.model.resources import VALKEY_LOSS_MAX_S
+from controller.model.survival import SurvivalReport
 from discovery import clock
 from tests.production import checks, installation
 from tests.production.history import STORES, OperatorCommand, Rewind
@@ -22,7 +27,7 @@ from tests.production.infrastructure import OPEN_FIREWALL
 from tests.production.operator import ClusterOperator
 from tests.production.shop_repository import ShopCommit
 from tests.production.visitor import DOMAIN, WebClient, read_state, write_item
-from tests.support.waiting import wait_until
+from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab.machine import Machine, cut_power
 
 CHOICE_COUNT = 6
@@ -308,6 +313,9 @@ def update(operator: ClusterOperator, _: int) -> None:
         return " ".join(f"{job['id']} has not restarted" for job in jobs if job["created_at"] < started_at)
 
     operator.wait("update", obstacle)
+    if installation.has_failover(operator):
+        wait_until("the update is complete", lambda: "version is 3" in operator.node.run("hostd", "update"), 300)
+        installation.publish_addresses(operator)
 
 
 @operation(2)
@@ -350,14 +358,31 @@ def reload_saved_firewall(operator: ClusterOperator, choice: int) -> None:
 # Faults
 
 
+def _predicted_downtime_s(operator: ClusterOperator, node: Machine) -> float:
+    report = msgspec.convert(operator.query("flynn info")["survival"], SurvivalReport)
+    downtime_s = next((loss.downtime_s for loss in report.nodes if loss.node == node.name), 0)
+    return math.inf if downtime_s is None else downtime_s
+
+
 @contextmanager
-def _node_failure(operator: ClusterOperator, choice: int, cause: str) -> Iterator[Machine]:
-    """The block makes a node fail. Doctor must name it, and the apps must serve unless their data is only there."""
+def _node_failure(operator: ClusterOperator, choice: int, cause: str, *, is_lost: bool = True) -> Iterator[Machine]:
+    """The block makes a node fail. Doctor must name it, and the apps must serve as `flynn info` has predicted."""
     volume_node, valkey_node, *_ = nodes = _nodes_by_role(operator)
-    node = nodes[choice]
-    apps = ("blog",) if node in (volume_node, valkey_node) else ("blog", "shop")
+    node, has_failover = nodes[choice], installation.has_failover(operator)
+    apps = ("blog",) if node == volume_node or (node == valkey_node and not has_failover) else ("blog", "shop")
+
+    def wrong_prediction() -> str:  # A replica may still be catching up.
+        predicted_s = _predicted_downtime_s(operator, node)
+        return "" if (predicted_s < math.inf) == ("shop" in apps) else f"it is {predicted_s} s for node {node.name}"
+
+    if has_failover:
+        operator.wait("prediction", wrong_prediction)
+    downtime_s = _predicted_downtime_s(operator, node) if has_failover else math.inf
     operator.failed_node, started_at = node, operator.begin_fault(f"{cause} on node {node.name}")
     yield node
+    if node == valkey_node and has_failover:
+        fenced_at = clock.now_s() + VALKEY_LOSS_MAX_S
+        operator.step.rewinds["drafts"] = Rewind(started_at - VALKEY_LOSS_MAX_S, fenced_at, started_at, fenced_at)
 
     def obstacle() -> str:
         is_reported = any(finding["node"] == node.name for finding in operator.read_status().findings)
@@ -369,6 +394,8 @@ def _node_failure(operator: ClusterOperator, choice: int, cause: str) -> Iterato
     operator.wait("failover", obstacle)
     if "shop" in apps:
         operator.wait("schedule", missing_report)
+    if is_lost and len(operator.step.operations) == 1:
+        operator.step.violations += checks.check_downtime(operator.history, started_at, downtime_s * TIMEOUT_MULTIPLIER)
     operator.failed_node = None
 
 
@@ -402,9 +429,19 @@ def isolate_node(operator: ClusterOperator, choice: int) -> None:
     operator.lab.heal()
 
 
+@operation(1, "second")
+def partition_node(operator: ClusterOperator, choice: int) -> None:
+    """The visitor still reaches the node."""
+    with _node_failure(operator, choice, "partition") as node:
+        for other in operator.lab.machines():
+            if other != node:
+                operator.lab.cut(node.name, other.name)
+    operator.lab.heal()
+
+
 @operation(1)
 def fill_disk(operator: ClusterOperator, choice: int) -> None:
-    with _node_failure(operator, choice, "full disk") as node:
+    with _node_failure(operator, choice, "full disk", is_lost=False) as node:
         node.fill_disk()
         time.sleep(WAL_LOSS_MAX_S)  # Doctor reports the disk at once, but the archive and the schedule write later.
     node.free_disk()
@@ -421,9 +458,10 @@ def cut_all_power(operator: ClusterOperator, _: int) -> None:
 
 @operation(1)
 def lose_node(operator: ClusterOperator, choice: int) -> None:
-    """Destroy a node, wait for the alert, and run the commands that doctor prints."""
+    """Destroy a node, wait for the alert, and recover with one command, or on release 1.0.0 as doctor says."""
     volume_node, valkey_node, *_ = _nodes_by_role(operator)
-    history, store_nodes = operator.history, {"uploads": volume_node, "drafts": valkey_node}
+    history, has_failover = operator.history, installation.has_failover(operator)
+    store_nodes = {"uploads": volume_node} | ({} if has_failover else {"drafts": valkey_node})
     with _node_failure(operator, choice, "permanent loss") as node:
         operator.lab.remove(node)
     lost_at = history.interruptions[-1].started_at
@@ -434,9 +472,10 @@ def lose_node(operator: ClusterOperator, choice: int) -> None:
         )
 
     operator.wait("alerts", missing_alert, checks.ALERT_DELAY_MAX_S)
-    operator.run(f"hostd remove --force {node.name}", operator.node)
+    operator.run(f"hostd {'recover -y' if has_failover else 'remove --force'} {node.name}", operator.node)
     installation.join_node(operator)
-    operator.follow_remedies(operator.read_status(), "recover|volume restore", "-y")
+    if not has_failover:
+        operator.follow_remedies(operator.read_status(), "recover|volume restore", "-y")
     for store in (store for store, store_node in store_nodes.items() if store_node == node):
         expect_rewind(operator, store, from_backups(operator, lost_at)[store], lost_at)
 

@@ -19,6 +19,7 @@ from datetime import datetime
 from functools import partial
 from http.client import HTTPConnection, HTTPException
 from http.cookies import SimpleCookie
+from pathlib import Path
 
 from urllib3 import encode_multipart_formdata
 
@@ -30,6 +31,16 @@ CONNECT_TIMEOUT_S, RESPONSE_TIMEOUT_S = 2, 20
 SHOP_PAUSE_S, BLOG_PAUSE_S = 0.4, 0.5
 ROUNDS_PER_SIGN_IN = 20
 """Hashing a password costs the shop more CPU time than this many rounds."""
+
+
+class NoConnection(ConnectionError):
+    """A new connection has failed."""
+
+
+def _neighbours() -> dict[str, str]:
+    """Return the MAC address of each IP address in the visitor's network."""
+    rows = (line.split() for line in Path("/proc/thread-self/net/arp").read_text().splitlines()[1:])
+    return {row[0]: row[3] for row in rows}
 
 
 @dataclass(frozen=True)
@@ -74,7 +85,7 @@ class WebClient:
                 stream = socket.create_connection((address, 443), CONNECT_TIMEOUT_S)
                 stream.settimeout(RESPONSE_TIMEOUT_S)
                 return stream
-        raise ConnectionError("no address accepts a connection")
+        raise NoConnection("no address accepts a connection")
 
 
 def _artwork(item: str) -> bytes:
@@ -177,9 +188,11 @@ class Visitor:
         client.post("/login/", username="ada", password=self._password)
 
     def _record(self, app: str, name: str, action: Callable[[], None], item: str = "") -> None:
-        started_at, message = clock.now_s(), ""
+        started_at, message, neighbours, is_reset = clock.now_s(), "", _neighbours(), False
         try:
             action()
         except (OSError, AssertionError) as error:
             message = str(error) or repr(error)
-        self._history.visits.append(Visit(app, name, started_at, clock.now_s(), message, item))
+            has_moved = any(_neighbours().get(address, mac) != mac for address, mac in neighbours.items())
+            is_reset = has_moved and isinstance(error, OSError) and not isinstance(error, NoConnection)
+        self._history.visits.append(Visit(app, name, started_at, clock.now_s(), message, item, is_reset))

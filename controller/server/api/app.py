@@ -40,6 +40,7 @@ from controller.server.api.endpoints import (
     schedules,
     shared_variables,
     ssh_keys,
+    survival,
     tunnels,
     volumes,
 )
@@ -101,6 +102,7 @@ _RESOURCE_ENDPOINTS = (
     *alerts.endpoints,
     *apps.endpoints,
     *volumes.endpoints,
+    *survival.endpoints,
     *resources.endpoints,
     *review_apps.endpoints,
     *forks.endpoints,

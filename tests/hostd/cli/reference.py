@@ -18,6 +18,7 @@ from controller.admin.domain import domain_command
 from controller.admin.feed import feed_command
 from controller.admin.rebase.command import rebase_command
 from controller.admin.records import records_command
+from controller.admin.recover import recover_command
 from controller.admin.recovery_kit import kit_command
 from controller.admin.rotate import rotate_command
 from controller.admin.router_settings import router_command
@@ -47,6 +48,7 @@ def command_tree() -> click.Group:
         backup_command,
         restore_command,
         rebase_command,
+        recover_command,
         rotate_command,
         blobstore_command,
         domain_command,

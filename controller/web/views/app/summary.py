@@ -11,6 +11,7 @@ from controller.model.endpoints.alerts import LIST_APP_PROBLEMS
 from controller.model.endpoints.apps import LIST_APP_STATUSES, LIST_PENDING_SETTINGS
 from controller.model.endpoints.formations import GET_WAITING_REASONS
 from controller.model.endpoints.jobs import LIST_JOBS
+from controller.model.endpoints.nodes import GET_SURVIVAL
 from controller.model.endpoints.resources import GET_BACKUPS, LIST_APP_RESOURCES
 from controller.model.endpoints.volumes import LIST_VOLUME_BACKUPS, LIST_VOLUMES
 from controller.model.endpoints.webhooks import GET_WEBHOOK
@@ -37,6 +38,7 @@ async def show_summary(request: PageRequest) -> Response:
         webhook = group.create_task(if_available(api.send(GET_WEBHOOK(app.id))))
         databases = group.create_task(if_available(_databases(request)))
         volumes = group.create_task(if_available(_volumes(request)))
+        survival = group.create_task(if_available(api.send(GET_SURVIVAL(app.id))))
         pending = group.create_task(if_available(api.send(LIST_PENDING_SETTINGS(app.id))))
         waiting = group.create_task(api.send(GET_WAITING_REASONS(app.id)))
         jobs = await api.send(LIST_JOBS(app.id))
@@ -58,6 +60,7 @@ async def show_summary(request: PageRequest) -> Response:
         deliveries=[item for item in reversed(deliveries) if item.state != "ignored"][:DELIVERIES_SHOWN_MAX],
         databases=databases.result(),
         volumes=volumes.result(),
+        survival=survival.result(),
     )
 
 
