@@ -213,6 +213,12 @@ def ext4_resize(fd: int, block_count: int) -> None:
     _ioctl(fd, _EXT4_IOC_RESIZE_FS, bytearray(struct.pack("=Q", block_count)), "EXT4_IOC_RESIZE_FS")
 
 
+def syncfs(path: str) -> None:
+    """Write the cached data of the file system that holds `path`. Fails after an unreported write error."""
+    with closing(os.open(path, os.O_RDONLY | os.O_CLOEXEC)) as fd:
+        _check(_libc_nogil.syncfs(fd), "syncfs", path)
+
+
 def freeze(fd: int) -> None:
     """Flush a file system to a consistent state, and block all writes to it until `thaw`."""
     _ioctl(fd, _FIFREEZE, 0, "FIFREEZE")

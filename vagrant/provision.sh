@@ -9,6 +9,7 @@
 #   provision.sh install            install this version next to the running one
 #   provision.sh activate           select this version as the node's boot version
 #   provision.sh platform           build this version's images and deploy the platform's apps
+#   provision.sh repair             adapt an installed version to a new Python (its commands run this by themselves)
 #   provision.sh version-id         print this version's ID
 #   provision.sh release-sources    print the paths that belong in a release file
 #   provision.sh down               stop all jobs and daemons, and remove their kernel state
@@ -62,6 +63,15 @@ fi
 log_step() { printf '%s\n' "----- $*"; }
 die() { printf 'provision: %s\n' "$*" >&2; exit 1; }
 require_root() { [ "$(id -u)" = 0 ] || die "must run as root to create namespaces, cgroups and firewall rules. Try: sudo make ${1:-up}"; }
+
+# sync(1) is no substitute for these: that of uutils does not report a failed write of a file.
+fsync() { $python -IS -c 'import os, sys; [os.fsync(os.open(path, os.O_RDONLY)) for path in sys.argv[1:]]' "$@"; }
+syncfs() {
+    $python -IS -c '
+import ctypes, os, sys
+if ctypes.CDLL(None, use_errno=True).syncfs(os.open(sys.argv[1], os.O_RDONLY)):
+    sys.exit(f"cannot write {sys.argv[1]}: {os.strerror(ctypes.get_errno())}")' "$1"
+}
 
 # Append standard input to the log file $1, and print one line per step with its elapsed time.
 # A step starts at each line from `log_step`. The last step has failed unless the input ends with "----- Done".
@@ -267,7 +277,7 @@ ensure_venv() {
         log_step "Installing Python libraries"
         $python -m venv --without-pip "$dir" # also repairs an environment from an older Debian release and Python
         if is_release; then unpack_wheels "$dir"; else install_from_index "$dir" "$extra"; fi
-        sync -f "$dir"  # the stamp file must not reach the disk before the installed files
+        syncfs "$dir"  # the stamp file must not reach the disk before the installed files
         printf '%s' "$inputs_hash" >"$dir/.stamp"
     fi
 }
@@ -320,6 +330,10 @@ identify_version() {
     version_id=$(cd "$source_dir" && find -L "${sources[@]}" -type f ! -path '*/__pycache__/*' -print0 | LC_ALL=C sort -z | xargs -0 sha256sum | sha256sum)
     version_id=${version_id:0:12}
     version_dir=$install_prefix/programs/$version_id
+    identify_libraries
+}
+
+identify_libraries() {
     libraries_dir=$(cat "$source_dir/vagrant/build.lock" "$source_dir/requirements.lock" "$source_dir/pyproject.toml" <($python --version) | sha256sum)
     libraries_dir=$install_prefix/libraries/${libraries_dir:0:12}
 }
@@ -336,9 +350,7 @@ install_version() {
     ln -s "$libraries_dir" "$version_dir/libraries"
     mkdir "$version_dir/source"
     (cd "$source_dir" && tar -ch --exclude=__pycache__ "${sources[@]}" README.md) | tar -x --no-same-owner -C "$version_dir/source"
-    (cd "$version_dir/source" && cp -a "${python_packages[@]}" "$site_packages_dir/")
-    # Jobs have their own copy of the code, so omit the packages that run there.
-    "$version_dir/bin/python" -m compileall -q -j 0 -x 'site-packages/(buildpack|controller/(appliances|loops|server|web))/' "$site_packages_dir"
+    copy_packages "$site_packages_dir"
     # Most modules of the libraries run only in jobs. Compile those of the daemons here, so that it costs them no memory.
     ! is_release || "$version_dir/bin/python" -I -c 'import hostd.daemon, discovery.daemon, controller.cli.main'
     install_c_programs
@@ -357,9 +369,49 @@ install_version() {
     install_command hostd-kit controller.admin.recovery_kit
     install_command hostd-signin controller.admin.signin
     install_command flynn controller.cli.main
-    sync -f "$version_dir"
+    syncfs "$version_dir"
     printf '%s' "$libraries_dir" >"$version_dir/.program"
-    sync "$version_dir/.program" "$version_dir"
+    fsync "$version_dir/.program" "$version_dir"
+}
+
+# Copy this version's packages into the site-packages directory $1.
+copy_packages() {
+    (cd "$version_dir/source" && cp -a "${python_packages[@]}" "$1/")
+    # Jobs have their own copy of the code, so omit the packages that run there.
+    "$version_dir/bin/python" -m compileall -q -j 0 -x 'site-packages/(buildpack|controller/(appliances|loops|server|web))/' "$1"
+}
+
+# Adapt the installed version that contains this script to the Python that an upgrade of the distribution has brought.
+# The commands look for libraries.pth, so it is written last.
+repair() {
+    local site_packages_dir program
+    version_dir=${source_dir%/source}
+    [[ $version_dir = "$install_prefix"/programs/* ]] || die "only an installed version can be repaired. Run: sudo hostd doctor"
+    [ "$(id -u)" = 0 ] || die "hostd was installed for another Python than $($python --version). To repair that, run: sudo hostd doctor"
+    acquire_lock repair
+    exec </dev/null >&2
+    $python -m venv --without-pip "$version_dir"
+    site_packages_dir=$(site_packages "$version_dir")
+    [ ! -e "$site_packages_dir/libraries.pth" ] || return 0 # another command held the lock
+    log_step "Adapting hostd to $($python --version)"
+    trap '[ $? = 0 ] || echo "provision: hostd cannot run yet. Fix the error above, then run: sudo hostd doctor"' EXIT
+    identify_libraries
+    skips_image_build=yes ensure_venv "$libraries_dir"
+    install_legacy_backend
+    mkdir -p "$libraries_dir/libexec"
+    for program in "$version_dir"/libexec/*; do
+        [ -e "$libraries_dir/libexec/${program##*/}" ] || copy_durably "$program" "$libraries_dir/libexec"
+    done
+    copy_packages "$site_packages_dir"
+    rm -f "$version_dir"/lib/*/site-packages/libraries.pth # the next update deletes the libraries that they name
+    ln -sfn "$libraries_dir" "$version_dir/libraries.new"
+    mv -T "$version_dir/libraries.new" "$version_dir/libraries"
+    printf '%s' "$libraries_dir" >"$version_dir/.program"
+    site_packages "$libraries_dir" >"$site_packages_dir/libraries.new"
+    syncfs "$version_dir"
+    mv "$site_packages_dir/libraries.new" "$site_packages_dir/libraries.pth"
+    fsync "$site_packages_dir"
+    ! is_daemon_running || echo "hostd still runs on the previous Python. Reboot this node."
 }
 
 # The executables are kept with the libraries, so a joining node receives them and needs no compiler.
@@ -383,13 +435,25 @@ install_c_programs() {
 copy_durably() {
     local target=$2/${1##*/}
     cp "$1" "$target.new"
-    sync "$target.new"
+    fsync "$target.new"
     mv "$target.new" "$target"
-    sync "$2"
+    fsync "$2"
 }
 
+# The environment's interpreter is a link to $python. Another minor version finds none of the installed packages.
 install_command() {
-    printf '#!%s\nimport sys\nfrom %s import main\nsys.exit(main())\n' "$version_dir/bin/python3" "$2" >"$version_dir/bin/$1"
+    cat >"$version_dir/bin/$1" <<EOF
+#!$version_dir/bin/python3
+import os
+import sys
+if not any(os.path.exists(f"{path}/libraries.pth") for path in sys.path):
+    repair = ["bash", "$version_dir/source/vagrant/provision.sh", "repair"]
+    if os.spawnve(os.P_WAIT, "/bin/bash", repair, os.environ | {"HOSTD_PREFIX": "$install_prefix"}):
+        sys.exit(1)
+    os.execv(sys.executable, sys.orig_argv)
+from $2 import main
+sys.exit(main())
+EOF
     chmod 755 "$version_dir/bin/$1"
 }
 
@@ -444,22 +508,22 @@ activate() {
         [ ! -L "$boot_venv" ] || ln -sfn "$(readlink "$boot_venv")" "$install_prefix/previous"
         ln -sfn "programs/$version_id" "$boot_venv.new"
         mv -T "$boot_venv.new" "$boot_venv"
-        sync "$install_prefix"
+        fsync "$install_prefix"
     fi
     ! is_release || copy_durably "$prebuilt_dir/release-key.pub" "$install_prefix"
     mkdir -p "$bin_dir"
     for name in "${commands[@]}"; do
         [ "$(readlink "$bin_dir/$name")" = "$boot_venv/bin/$name" ] || ln -sfn "$boot_venv/bin/$name" "$bin_dir/$name"
     done
-    sync "$bin_dir"
+    fsync "$bin_dir"
     if has_systemd; then
         sed "s|@VENV@|$boot_venv|g" "$source_dir/vagrant/hostd.service" >/etc/systemd/system/hostd.service.new
-        sync /etc/systemd/system/hostd.service.new
+        fsync /etc/systemd/system/hostd.service.new
         mv /etc/systemd/system/hostd.service.new /etc/systemd/system/hostd.service
         rm -f /run/systemd/system/hostd.service.d/update.conf
         systemctl daemon-reload
         systemctl enable --quiet hostd
-        sync -f /etc/systemd/system
+        syncfs /etc/systemd/system
     fi
 }
 
@@ -625,7 +689,7 @@ download_libraries() {
     mkdir -p "$download_dir" "$install_prefix/libraries"
     if echo "user=join:$JOIN_TOKEN" | curl -fsS -K - --speed-time 60 --cacert "$JOIN_CA" "$JOIN_URL/venv?for=$abi" 2>/dev/null |
         tar --zstd -x -C "$download_dir" 2>/dev/null && [ -d "$download_dir/${libraries_dir##*/}" ]; then
-        sync -f "$download_dir"
+        syncfs "$download_dir"
         mv "$download_dir/${libraries_dir##*/}" "$libraries_dir"
     fi
     rm -rf "$download_dir"
@@ -706,7 +770,7 @@ version-id) identify_version; echo "$version_id" ;;
 release-sources) echo "${sources[@]}" "${release_only_sources[@]}" README.md ;;
 venv) skips_image_build=yes ensure_venv "${2:?directory}" "${3:-}" ;;
 install) install_for_update ;;
-up | join | activate | platform | down | purge) "$1" ;;
+up | join | activate | repair | platform | down | purge) "$1" ;;
 *)
     print_usage
     exit 64

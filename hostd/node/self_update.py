@@ -8,7 +8,7 @@ number (`VERSION`). `vagrant/provision.sh` installs it:
     INSTALL_PREFIX/venv                 a symlink to the boot version, which the node starts after a reboot
     INSTALL_PREFIX/release-key.pub      the pinned key, which must have signed a release file
 
-An installed version is never modified, so the old one still works while the new one is being checked.
+An update never modifies an installed version, so the old one still works while the new one is being checked.
 """
 
 from __future__ import annotations

@@ -13,7 +13,6 @@ import errno
 import logging
 import os
 import secrets
-import subprocess
 import tempfile
 import threading
 import time
@@ -22,6 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache
 from pathlib import Path
 
+from netns import syscalls
 from rootfs.errors import BlobMissing
 from rootfs.layers.removal import log_removal_failure, remove_tree
 from rootfs.layers.stream import UnpackLimits
@@ -155,12 +155,11 @@ class LayerCache:
         if not unsynced_names:
             return
         try:
-            # coreutils' `sync -f` is syncfs(2): one call for thousands of files.
-            subprocess.run(["sync", "-f", str(self.path)], stdin=subprocess.DEVNULL, check=True)
+            syscalls.syncfs(str(self.path))  # one call for thousands of files
             for name in unsynced_names:
                 if name in self._ready_names:
                     self._write_marker(name, _SYNCED_MARKER)
-        except (OSError, subprocess.CalledProcessError) as error:
+        except OSError as error:
             _log.warning("failed to sync layers to disk, will retry after the next unpack: %s", error)
 
     def _read_marker(self, name: str) -> str:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import os
 import subprocess
 import time
 from abc import ABC, abstractmethod
@@ -95,7 +94,8 @@ class FileSystemPause(VolumePause):
         self._root_fd = root_fd
 
     def flush(self) -> None:
-        commands.run("sync", "--file-system", f"/proc/{os.getpid()}/fd/{self._root_fd}")
+        with contextlib.suppress(OSError):  # The freeze writes the rest, and reports an error.
+            syscalls.syncfs(f"/proc/self/fd/{self._root_fd}")
 
     def _freeze(self) -> None:
         syscalls.freeze(self._root_fd)

@@ -22,7 +22,7 @@ from hostd.errors import HostFull
 from hostd.runtime.storage import cloning
 from hostd.runtime.storage.pause import VolumePause
 from hostd.types import MIB, snapshot_reserve_bytes
-from netns.syscalls import closing
+from netns.syscalls import closing, syncfs
 from rootfs import commands
 from rootfs.layers.removal import remove_tree
 
@@ -140,9 +140,21 @@ def copy(source: Path, target: Path, timeout_s: float | None = None) -> None:
     run_write_command("cp", "-a", "--reflink=auto", "-T", source, target, timeout_s=timeout_s)
 
 
-def sync(path: Path) -> None:
-    """Write all cached data of the file system that holds `path` (syncfs(2))."""
-    run_write_command("sync", "-f", path)
+def sync(path: Path, *, is_single_file: bool = False) -> None:
+    """Write the cached data of the file system that holds `path`, or of that file. Raises `HostFull` or `OSError`.
+
+    sync(1) is no substitute: that of uutils does not report a failed write of a file.
+    """
+    try:
+        if is_single_file:
+            with closing(os.open(path, os.O_RDONLY | os.O_CLOEXEC)) as fd:
+                os.fsync(fd)
+        else:
+            syncfs(str(path))
+    except OSError as error:
+        if error.errno == errno.ENOSPC:
+            raise HostFull(f"no space left to write {path}", hint="free some disk space") from error
+        raise
 
 
 def run_write_command(*command: str | Path, timeout_s: float | None = None) -> None:

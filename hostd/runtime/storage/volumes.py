@@ -559,7 +559,7 @@ def _is_placeholder(path: Path) -> bool:
 
 def _sync_volume(path: Path) -> None:
     if path.is_file():  # An image need not wait for other files' data.
-        snapshots.run_write_command("sync", path)
+        snapshots.sync(path, is_single_file=True)
     else:
         snapshots.sync(path.parent)
 

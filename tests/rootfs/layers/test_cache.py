@@ -1,6 +1,7 @@
 """Tests for the cache of unpacked layers: concurrency, crashes and garbage collection."""
 
 import asyncio
+import errno
 import os
 import tarfile
 from collections.abc import Awaitable, Callable, Iterator
@@ -9,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from netns import syscalls
 from rootfs.errors import BlobMismatch, BlobMissing, LayerInvalid, NameInvalid, OutOfSpace
 from rootfs.layers.cache import LayerCache, lower_dirs
 from rootfs.layers.stream import UnpackLimits
 from tests.rootfs.tars import file, link, save_blob, tar_of
-from tests.support.build_tools import FakeBuildTools
 from tests.support.disks import mount_real_disk
 from vagrant.lab.sandbox import sh
 
@@ -177,13 +178,13 @@ async def test_blob_must_exist_and_match_its_digest_and_limits(layers: LayerCach
 async def test_layer_whose_sync_failed_is_valid_only_until_a_reboot(
     layers: LayerCache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tools = FakeBuildTools(tmp_path)
-    tools.add("sync", "exit 1")
-    monkeypatch.setenv("PATH", tools.path)
+    def fail(path: str) -> None:
+        raise OSError(errno.EIO, path)
+
+    monkeypatch.setattr(syscalls, "syncfs", fail)
     path, digest = save_blob(tmp_path, tar_of(file("x")))
     await layers.ensure(digest, blob_getter(path)[0])
     layers.close()
-    assert tools.take_commands() == ["sync -f /layers"]
     for boot_id, is_cached in (("this-boot", True), ("next-boot", False)):
         cache = LayerCache(layers.path, boot_id=boot_id)
         cache.open()
