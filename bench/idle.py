@@ -95,11 +95,11 @@ def running_platform(checkout: Path = ROOT, suffix: str = "") -> Iterator[Sandbo
 
 
 @contextmanager
-def current_and_baseline_nodes() -> Iterator[tuple[Sandbox, Sandbox]]:
-    """Run a node of this checkout and a node of `BASELINE_RELEASE` at the same time."""
+def current_and_baseline_nodes(release: str = BASELINE_RELEASE) -> Iterator[tuple[Sandbox, Sandbox]]:
+    """Run a node of this checkout and a node of `release` at the same time."""
     with (
         tempfile.TemporaryDirectory(prefix="hostd-release-") as directory,
-        running_platform(export_release(BASELINE_RELEASE, Path(directory)), "b") as baseline,
+        running_platform(export_release(release, Path(directory)), "b") as baseline,
         running_platform() as current,
     ):
         yield current, baseline

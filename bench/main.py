@@ -64,6 +64,7 @@ BENCHMARKS = {
     "idle_release": Benchmark(5, ("idle_cpu_release",)),
     "idle_memory": Benchmark(1, ("idle_pss_release",)),
     "database_memory": Benchmark(1, ("database_node_pss", "valkey_pss")),
+    "firewall_reload": Benchmark(15, ("firewall_reload",)),
     "idle_apps": Benchmark(1, ("idle_apps_cpu",)),
     "sleep": Benchmark(8, ("sleep_memory", "sleep_cpu", "sleep_wake")),
     "scale": Benchmark(15, ("scale_2000",)),

@@ -103,6 +103,7 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "router_https_noise": RowSpec("HTTPS, the measurement's own error", is_higher_better=True),
         "router_p99": RowSpec("64 connections, 100 routes"),
         "certificate_add": RowSpec("add one certificate to 5,000, from the store write to a handshake", 0.02),
+        "firewall_reload": RowSpec("outage of a job's port after the stock nftables configuration is loaded", 0.1),
         "dns_rps": RowSpec("DNS over UDP, 1,000 services with 10 instances", 5000.0, True, True),
         "dns_p99": RowSpec("DNS latency at 5,000 queries per second", 5.0, has_absolute_target=True),
         "install": RowSpec("from the release file to a working cluster, on a fresh Debian 12", 0.25),

@@ -177,7 +177,7 @@ class HostDaemon:
         self.host.join_server.start(supervisor)
         self.host.log_drains.start(supervisor, informers)
         supervisor.loop("image copy", partial(self.host.images.copy_from, cluster.peer_addresses))
-        context.network.isolation.start(supervisor, informers, context.network.install_isolation)
+        context.network.isolation.start(supervisor, informers, context.network.begin_epoch)
         if services := context.network.link_forwarder.services:
             context.network.internal_routes.start(supervisor, store, services, context.launcher.network_namespace)
         updates.catch_up(context.config, store, supervisor, informers)

@@ -63,7 +63,7 @@ def _diagnose_reachable(cluster: ClusterReport, report: NodeReport) -> Iterator[
     # If the store is unavailable on every node, one finding covers all of them.
     yield from (condition for condition in report.conditions if store or condition.kind != "store")
     for problem in report.network_problems:
-        yield Condition("network", f"Node {name}: {problem}", f"Run `hostd status` on {name} to check again.")
+        yield Condition("network", f"Node {name}: {problem}", "Run `hostd doctor` to check again.")
     if store and "store" not in kinds:
         hint = f"Check TCP port 4001 between {name} and the other nodes, and see discovery.log on {name}."
         if report.store_error:

@@ -4,21 +4,23 @@ A packet must pass every firewall. All users of iptables (Docker, ufw, libvirt) 
 this module inserts rules there that accept the bridge's traffic. The node's own rules still filter that traffic.
 Further rules accept the other nodes' addresses at the cluster's ports. No port is opened to anyone else.
 
-An nftables table belongs to the software that created it and is never changed. `Firewalls.find_problems` reports the
-command that the operator can run instead.
+An nftables table belongs to the software that created it and is never changed. `Firewalls` reports the command
+that the operator can run instead.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import json
 import re
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from errno import EIO, ETIMEDOUT
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from netns.errors import KernelError
 from netns.nat import Transport
@@ -28,6 +30,8 @@ Variant = Literal["nft", "legacy"]
 _LEGACY_TABLES_PATH = Path("/proc/thread-self/net/ip_tables_names")
 _IPV6_ADDRESSES_PATH = Path("/proc/thread-self/net/if_inet6")
 _IPTABLES_TIMEOUT_S = 15.0
+_FIX = "; to allow it, run: "
+_UNTIL_RELOAD = "; a new rule lasts until the next reload, so also add it to the firewall's configuration"
 _DROP_ALL_RULE_PATTERN = re.compile(r'(?:counter |log (?:prefix "[^"]*" )?)*(?:drop|reject)(?: with .*)?')
 
 
@@ -40,6 +44,10 @@ class _Chain:
     hook: str
     drops_by_default: bool
     table_text: str
+
+    @property
+    def is_ipv6(self) -> bool:
+        return self.table.startswith("ip6 ")
 
 
 class Firewalls:
@@ -70,31 +78,56 @@ class Firewalls:
         await self._sync_tagged_rules(lambda _saved: [])
 
     def find_problems(self, ports: Iterable[tuple[Transport, int]], *, checks_ipv6: bool = True) -> tuple[str, ...]:
-        """Describe the firewalls that drop jobs' traffic, or incoming traffic to these ports of the host.
+        """Describe the firewalls whose rules seem to drop incoming traffic to these ports of the host.
 
-        Each description ends with the command that fixes the problem. Jobs use only IPv4, so an `ip6` table is
-        checked only for the ports, and only if the host has a global IPv6 address.
+        Each description ends with the command that fixes the problem. An `ip6` table is checked only if the host has a
+        global IPv6 address.
         """
-        chains = [chain for chain in _chains(self._nft.run("list ruleset")) if chain.drops_by_default]
+        chains = self._dropping_chains()
         # iptables-nft cannot parse every hand-written table of the same name. That is harmless if no rule is needed.
         needs_nft_rules = any(
             chain.table == "ip filter" and not _mentions_bridge(chain.table_text, self._bridge) for chain in chains
         )
         errors = [error for variant, error in self._errors.items() if variant == "legacy" or needs_nft_rules]
         problems = [f"hostd cannot add its rules to iptables: {error}" for error in errors]
-        for table in dict.fromkeys(chain.table for chain in chains):
-            dropping_chains = [chain for chain in chains if chain.table == table]
-            is_ipv6 = table.startswith("ip6 ")
-            if is_ipv6 and not (checks_ipv6 and _has_global_ipv6_address()):
+        for chain in chains:
+            if chain.hook != "input" or (chain.is_ipv6 and not (checks_ipv6 and _has_global_ipv6_address())):
                 continue
-            if not is_ipv6 and not _mentions_bridge(dropping_chains[0].table_text, self._bridge):
-                problems.append(_describe_blocked_jobs(dropping_chains, self._bridge))
-            for chain in dropping_chains:
-                for protocol in ("tcp", "udp") if chain.hook == "input" else ():
-                    numbers = {number for kind, number in ports if kind == protocol}
-                    if blocked_ports := numbers - _accepted_ports(chain.table_text, protocol, numbers):
-                        problems.append(_describe_blocked_ports(chain, protocol, sorted(blocked_ports)))
+            rules = self._with_set_elements(chain)
+            for protocol in ("tcp", "udp"):
+                numbers = {number for kind, number in ports if kind == protocol}
+                if blocked_ports := numbers - _accepted_ports(rules, protocol, numbers):
+                    problems.append(_describe_blocked_ports(chain, protocol, sorted(blocked_ports)))
         return tuple(problems)
+
+    def fix_for_jobs(self, hooks: Iterable[str]) -> str:
+        """Return the end of a problem, with a command that lets jobs pass these hooks (`input`, `forward`).
+
+        The result is empty if no chain of theirs drops by default.
+        """
+        chains = [chain for chain in self._dropping_chains() if chain.hook in hooks and not chain.is_ipv6]
+        if any(chain.table == "inet firewalld" for chain in chains):
+            options = f"--permanent --zone=trusted --add-interface={self._bridge}"
+            return f"{_FIX}firewall-cmd {options} && firewall-cmd --reload"
+        rules = [
+            f"insert rule {chain.table} {chain.name} {direction} {self._bridge} accept"
+            for chain in chains
+            for direction in (("iifname", "oifname") if chain.hook == "forward" else ("iifname",))
+        ]
+        return f"{_UNTIL_RELOAD}{_FIX}nft '{'; '.join(rules)}'" if rules else ""
+
+    def _dropping_chains(self) -> list[_Chain]:
+        return [chain for chain in _chains(self._nft.run("list ruleset")) if chain.drops_by_default]
+
+    def _with_set_elements(self, chain: _Chain) -> str:
+        """Return the text of a chain's table, with the elements of port sets in place of their names."""
+
+        def elements(match: re.Match[str]) -> str:
+            with closing(Nftables()) as nft:  # The text listing omits all elements, because a block list is huge.
+                ports = json.loads(nft.run(f"list set {chain.table} {match[1]}"))["nftables"][-1]["set"]
+            return "dport " + ",".join(map(_port_text, ports.get("elem", [0])))
+
+        return re.sub(r"dport @([\w.-]+)(?=\s)", elements, chain.table_text)
 
     def close(self) -> None:
         """Free the libnftables context. The rules stay in place."""
@@ -180,23 +213,15 @@ def _accepted_ports(text: str, protocol: str, numbers: Iterable[int]) -> set[int
     return {number for number in numbers for low, _, high in ranges if int(low) <= number <= int(high or low)}
 
 
-def _describe_blocked_jobs(dropping_chains: list[_Chain], bridge: str) -> str:
-    table = dropping_chains[0].table
-    if table == "inet firewalld":
-        fix = f"firewall-cmd --permanent --zone=trusted --add-interface={bridge} && firewall-cmd --reload"
-    else:
-        rules = [
-            f"insert rule {table} {chain.name} {direction} {bridge} accept"
-            for chain in dropping_chains
-            for direction in (("iifname", "oifname") if chain.hook == "forward" else ("iifname",))
-        ]
-        fix = f"nft '{'; '.join(rules)}'"
-    names = " and ".join(chain.name for chain in dropping_chains)
-    return f"table {table} ({names}) drops jobs' traffic; to allow it, run: {fix}"
+def _port_text(element: Any) -> str:
+    """Format an element of a port set from libnftables' JSON. Source: libnftables-json(5)."""
+    if not isinstance(element, dict):
+        return str(element)
+    return _port_text(element["elem"]["val"]) if "elem" in element else "-".join(map(str, element.get("range", [0])))
 
 
 def _describe_blocked_ports(chain: _Chain, protocol: str, numbers: list[int]) -> str:
-    ports = ",".join(map(str, numbers))
+    ports, note = ",".join(map(str, numbers)), ""
     if re.search(r"chain ufw6?-user-input \{", chain.table_text):
         fix = f"ufw allow {ports}/{protocol}"
     elif chain.table == "inet firewalld":
@@ -204,9 +229,11 @@ def _describe_blocked_ports(chain: _Chain, protocol: str, numbers: list[int]) ->
         fix = f"firewall-cmd --permanent {options} && firewall-cmd --reload"
     elif chain.table in ("ip filter", "ip6 filter") and chain.name == "INPUT":
         fix = f"{chain.table.split()[0]}tables -I INPUT -p {protocol} -m multiport --dports {ports} -j ACCEPT"
+        note = _UNTIL_RELOAD
     else:
         fix = f"nft 'insert rule {chain.table} {chain.name} {protocol} dport {{ {ports} }} accept'"
-    return f"chain {chain.name} of table {chain.table} blocks {protocol} {ports}; to allow it, run: {fix}"
+        note = _UNTIL_RELOAD
+    return f"chain {chain.name} of table {chain.table} blocks {protocol} {ports}{note}{_FIX}{fix}"
 
 
 async def _run_iptables(*command: str, stdin: str = "") -> str:

@@ -52,6 +52,7 @@ _CREATE, _REPLACE = NLM_F_CREATE | NLM_F_EXCL, NLM_F_CREATE | NLM_F_REPLACE
 _ACK_MAX_BYTES = 4096
 _MIN_PREFIX_LENGTH = 8
 _MAIN_TABLE = 254
+_NF_CALL_IPTABLES = ("linkinfo", "data", "br_nf_call_iptables")
 _INTERNAL_LINK_KINDS = ("bridge", "veth", "tun", "wireguard")
 """Device kinds that other software uses for containers, virtual machines and VPN clients."""
 _JOB_PORT_OPTIONS = (
@@ -141,6 +142,31 @@ class Links:
                     await self._iproute.addr(
                         "del", index=index, address=str(address.ip), prefixlen=address.network.prefixlen
                     )
+
+    async def device_group(self, name: str) -> int:
+        """Return a device's group, a number that firewall rules can match. Source: ip-link(8)."""
+        with _kernel_errors("RTM_GETLINK", name):
+            (link,) = await self._iproute.link("get", ifname=name)
+        return int(link.get("group"))
+
+    async def set_device_group(self, name: str, group: int) -> None:
+        """Move a device to a group from 0 to 2**31 - 1."""
+        with _kernel_errors("RTM_SETLINK", name):
+            await self._iproute.link("set", index=link_index(name), ifname=name, group=group)
+
+    async def filter_bridges(self, ignored_bridge: str, ignored_prefix: str) -> list[str]:
+        """Pass the other bridges' IPv4 traffic to the firewall whatever the value of `bridge-nf-call-iptables`.
+
+        Returns the names of the bridges that did not have this option, `nf_call_iptables`, before.
+        """
+        changed_names = []
+        for index, name in socket.if_nameindex():
+            link = None if name == ignored_bridge or name.startswith(ignored_prefix) else await self._link(index, name)
+            if link and link.get(("linkinfo", "kind")) == "bridge" and not link.get(_NF_CALL_IPTABLES):
+                with _kernel_errors("RTM_SETLINK", name):
+                    await self._iproute.link("set", index=index, kind="bridge", br_nf_call_iptables=1)
+                changed_names.append(name)
+        return changed_names
 
     async def _addresses(self, index: int = 0) -> list[IPv4Interface]:
         """Return the IPv4 addresses of a device, or of all devices if `index` is 0."""
@@ -252,13 +278,17 @@ class Links:
         return frozenset(names)
 
     async def _is_external_device(self, index: int, name: str) -> bool:
+        link = await self._link(index, name)
+        return link is not None and link.get(("linkinfo", "kind")) not in _INTERNAL_LINK_KINDS
+
+    async def _link(self, index: int, name: str) -> Any:
+        """Return a link's attributes, or None if it was deleted since it was listed."""
         try:
-            links = await self._iproute.link("get", index=index)
+            return (await self._iproute.link("get", index=index))[0]
         except NetlinkError as error:
-            if error.code == ENODEV:  # deleted since it was listed
-                return False
+            if error.code == ENODEV:
+                return None
             raise KernelError(int(error.code), "RTM_GETLINK", name) from error
-        return links[0].get(("linkinfo", "kind")) not in _INTERNAL_LINK_KINDS
 
     async def _mtu(self, index: int) -> int:
         links = await self._iproute.link("get", index=index)

@@ -7,7 +7,7 @@ Port mappings are tagged with their job ID. Rules of other software are never ch
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
 from typing import Literal, Protocol
@@ -145,6 +145,12 @@ class Nat(Protocol):
     @property
     def backend(self) -> NatBackend: ...
 
+    def watch(self, on_change: Callable[[], None], on_iptables_change: Callable[[], None]) -> None:
+        """Until `close`, report when another program changes the node's rules, or iptables' filter table.
+
+        Call this before `ensure_base_rules`. Legacy iptables has no such events, so that backend never reports any.
+        """
+
     async def ensure_base_rules(self) -> None:
         """Install or repair the base ruleset, preserving existing port mappings and members."""
 
@@ -153,6 +159,9 @@ class Nat(Protocol):
 
     async def unpublish(self, job_id: str) -> None:
         """Remove all port mappings of a job. Does nothing for an unknown job."""
+
+    async def set_mappings(self, mappings: Iterable[PortMapping]) -> None:
+        """Replace all port mappings. Each protocol and port may occur once."""
 
     async def mappings(self) -> tuple[PortMapping, ...]:
         """Read the current port mappings from the kernel."""
@@ -177,6 +186,13 @@ class Nat(Protocol):
 
     async def set_uplinks(self, devices: Iterable[str]) -> None:
         """Replace the devices from which only replies and connections to published (DNAT) ports are forwarded."""
+
+    async def set_epochs(self, epochs: Iterable[int]) -> None:
+        """Drop all packets from and to the bridge while its device group is neither 0 nor one of `epochs`.
+
+        Call this after all other rules are in place. It fails with EAGAIN if `watch` has seen a change of the node's
+        rules since `ensure_base_rules`.
+        """
 
     async def remove_all(self) -> None:
         """Remove all of the node's rules, if there are any."""

@@ -77,7 +77,7 @@ _MATCH_LOCAL_DESTINATION = (("addrtype", "dst-type", "LOCAL"),)
 
 
 class LegacyNat:
-    """Implements `Nat` in the legacy nat and filter tables, in the network namespace of the thread that creates it."""
+    """Implements `Nat` in the legacy iptables tables, in the network namespace of the thread that creates it."""
 
     backend: NatBackend = "legacy"
 
@@ -87,10 +87,14 @@ class LegacyNat:
         self._worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="iptables")
         self._iptc = self._worker.submit(_import_iptc).result()
 
+    def watch(self, on_change: Callable[[], None], on_iptables_change: Callable[[], None]) -> None:
+        """Do nothing, because the kernel reports no changes of these tables."""
+
     async def ensure_base_rules(self) -> None:
-        """Rebuild the static chains and insert any missing jumps to them, preserving port mappings and members."""
+        """Rebuild the static chains and the jumps to them, preserving port mappings and members."""
         await self._change_table("filter", self._base_installer(_filter_base(self._config)))
         await self._change_table("nat", self._base_installer(_nat_base(self._config)))
+        await self._change_table("mangle", self._base_installer(_mangle_base(self._config)))
 
     async def publish(self, mappings: Iterable[PortMapping]) -> None:
         """Append the rules for these port mappings. Filter rules are added before NAT rules."""
@@ -104,6 +108,22 @@ class LegacyNat:
         await self._change_table(
             "filter", lambda table: self._delete_tagged_rules(table, ("PUBLIC", "HOST-PORTS"), job_id)
         )
+
+    async def set_mappings(self, mappings: Iterable[PortMapping]) -> None:
+        """Rebuild the chains of the port mappings, with one commit for each table."""
+        rules = _mapping_rules(mappings)
+
+        def rebuild(table: Any, table_name: str, chains: tuple[str, ...]) -> None:
+            for name in chains:
+                table.flush_entries(self._chain(name))
+            for name, rule in rules[table_name]:
+                self._iptc.Chain(table, self._chain(name)).append_rule(self._encode(rule, table))
+
+        def commit_both() -> None:  # An `unpublish` in between would be undone.
+            self._commit("filter", lambda table: rebuild(table, "filter", ("PUBLIC", "HOST-PORTS")))
+            self._commit("nat", lambda table: rebuild(table, "nat", ("PUBLISHED",)))
+
+        await self._run_on_worker(commit_both)
 
     async def mappings(self) -> tuple[PortMapping, ...]:
         """Reconstruct the port mappings from the rules."""
@@ -192,9 +212,19 @@ class LegacyNat:
         rules = [("UPLINKS", Rule(in_interface=device, target="FROM-UPLINK")) for device in sorted(set(devices))]
         await self._replace_chains(("UPLINKS",), rules)
 
+    async def set_epochs(self, epochs: Iterable[int]) -> None:
+        """Rebuild the chains that check the bridge's device group in one commit."""
+        rules = []
+        for chain, option in (("FROM-BRIDGE", "src-group"), ("TO-BRIDGE", "dst-group")):
+            for group in sorted({0, *epochs}):
+                rules.append((chain, Rule(matches=(("devgroup", option, str(group)),), target="RETURN")))
+            rules.append((chain, Rule(target="DROP")))
+        await self._replace_chains(("FROM-BRIDGE", "TO-BRIDGE"), rules, "mangle")
+
     async def remove_all(self) -> None:
-        """Remove the node's chains, and the jumps to them, from both tables."""
+        """Remove the node's chains, and the jumps to them, from all tables."""
         await self.set_isolation(None)
+        await self._change_table("mangle", lambda table: self._remove_base(table, _mangle_base(self._config)))
         await self._change_table("nat", lambda table: self._remove_base(table, _nat_base(self._config)))
         await self._change_table("filter", lambda table: self._remove_base(table, _filter_base(self._config)))
 
@@ -243,7 +273,10 @@ class LegacyNat:
                 self._append(table, ((name, rule) for rule in rules))
             for hook, rule in base.hooks:
                 chain = self._iptc.Chain(table, hook)
-                if not any(_target_of(existing) == self._chain(rule.target) for existing in chain.rules):
+                targets = [_target_of(existing) for existing in chain.rules]
+                if self._chain(rule.target) in targets:  # A saved jump may match a former subnet.
+                    chain.replace_rule(self._encode(rule, table), targets.index(self._chain(rule.target)))
+                else:
                     chain.insert_rule(self._encode(rule, table))
 
         return change
@@ -278,13 +311,13 @@ class LegacyNat:
         for name, option, value in rule.matches:
             match = iptc_rule.create_match(name)
             if option:
-                match.set_parameter(option, value)
+                match.set_parameter(option, value.split())
         if rule.comment:
             iptc_rule.create_match("comment").set_parameter("comment", rule.comment)
         is_node_chain = table.is_chain(self._chain(rule.target))
         target = iptc_rule.create_target(self._chain(rule.target) if is_node_chain else rule.target)
         for option, value in rule.target_options.items():
-            target.set_parameter(option, value)
+            target.set_parameter(option, value.split())
         return iptc_rule
 
     def _read_mappings(self) -> tuple[PortMapping, ...]:
@@ -375,6 +408,20 @@ def _nat_base(config: NatConfig) -> _BaseRuleset:
             # Each hook is inserted at the top, so these precede PUBLISHED.
             ("PREROUTING", _forward_port_rule(config, "JOB-FORWARDS", in_interface=bridge)),
             ("OUTPUT", _forward_port_rule(config, "FORWARDS")),
+        ),
+    )
+
+
+def _mangle_base(config: NatConfig) -> _BaseRuleset:
+    syn, options = (("tcp", "tcp-flags", "SYN,RST SYN"),), {"clamp-mss-to-pmtu": ""}
+    clamp = functools.partial(Rule, protocol="tcp", matches=syn, target="TCPMSS", target_options=options)
+    return _BaseRuleset(
+        chains={"MSS": (clamp(in_interface=config.bridge), clamp(out_interface=config.bridge))},
+        dynamic_chains=("FROM-BRIDGE", "TO-BRIDGE"),
+        hooks=(
+            ("PREROUTING", Rule(in_interface=config.bridge, target="FROM-BRIDGE")),
+            ("FORWARD", Rule(target="MSS")),
+            ("POSTROUTING", Rule(out_interface=config.bridge, target="TO-BRIDGE")),
         ),
     )
 

@@ -10,15 +10,13 @@ member therefore also blocks its open connections.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
-from errno import EEXIST, EINVAL, ENOENT
+from collections.abc import Callable, Iterable, Mapping
+from errno import EAGAIN, EEXIST, EINVAL, ENOENT
 from ipaddress import IPv4Address
 from typing import Any
 
-from pyroute2.netlink import NLM_F_REQUEST
-from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETGEN, AsyncNFTSocket, nft_gen_msg
-
 from netns.errors import KernelError
+from netns.events import ANY_TABLE, NftablesEvents
 from netns.nat import (
     JOB_SOURCE_PORTS,
     METADATA_NETWORKS,
@@ -70,6 +68,8 @@ add rule ip {name} postrouting ip saddr {subnet} oifname != "{bridge}" meta l4pr
     masquerade to :{job_ports}
 add rule ip {name} postrouting ip saddr {subnet} oifname != "{bridge}" masquerade
 add rule ip {name} postrouting ip saddr {subnet} ip daddr {subnet} oifname "{bridge}" ct status dnat masquerade
+add rule ip {name} forwarding iifname "{bridge}" tcp flags syn tcp option maxseg size set rt mtu
+add rule ip {name} forwarding oifname "{bridge}" tcp flags syn tcp option maxseg size set rt mtu
 add rule ip {name} forwarding iifname "{bridge}" jump from_jobs
 add rule ip {name} forwarding oifname "{bridge}" jump to_jobs
 add rule ip {name} forwarding iifname @uplinks jump from_uplink
@@ -165,6 +165,20 @@ table ip {table} {{
 }}
 """
 
+# A dropped packet leaves no conntrack entry, so its retransmission is translated by the repaired rules.
+_EPOCH_RULESET = """
+table ip {table} {{
+    chain from_jobs {{
+        type filter hook prerouting priority raw; policy accept;
+        iifname "{bridge}" iifgroup != {{ {groups} }} drop
+    }}
+    chain to_jobs {{
+        type filter hook postrouting priority filter; policy accept;
+        oifname "{bridge}" oifgroup != {{ {groups} }} drop
+    }}
+}}
+"""
+
 _INTERNAL_RULE = "ip saddr {{ {addresses} }} ct direction original goto refuse"
 _OUTBOUND_RULE = "ip saddr {{ {addresses} }} ct direction original jump outbound"
 _STORE_RULE = "add rule ip {name} jobs_to_host ip saddr @store_clients ip daddr {address} tcp dport {port} accept"
@@ -185,6 +199,29 @@ class NftNat:
         self._config = config
         self._nft = Nftables()
         self._mappings_by_job: dict[str, tuple[PortMapping, ...]] = {}
+        self._marker_table = f"{config.name}_marker"
+        self._events: NftablesEvents | None = None
+        self._was_changed = False
+
+    def watch(self, on_change: Callable[[], None], on_iptables_change: Callable[[], None]) -> None:
+        """Subscribe to nftables' notifications."""
+        own_tables = {self._config.name + suffix for suffix in ("", "_isolation", "_epoch")}
+
+        def dispatch(tables: set[str]) -> None:
+            if tables & {*own_tables, ANY_TABLE}:
+                self._was_changed = True
+                on_change()
+            if tables & {"filter", ANY_TABLE}:
+                on_iptables_change()
+
+        self._events = NftablesEvents(self._marker_table, dispatch)
+
+    def _take_change(self) -> bool:
+        """Return whether another program has changed the node's tables since the last call."""
+        if self._events:
+            self._events.read()
+        was_changed, self._was_changed = self._was_changed, False
+        return was_changed
 
     async def ensure_base_rules(self) -> None:
         """Rewrite the table's rules, preserving the elements of its sets."""
@@ -218,13 +255,15 @@ class NftNat:
             forward_ports=_port_range(self._config.forward_ports),
             flows_max=self._config.flows_max,
         )
+        self._take_change()
+        marker = _delete_table_commands(self._marker_table)
         try:
-            self._nft.run(ruleset)
+            self._nft.run(marker + ruleset)
         except KernelError as error:
             if error.errno not in (EEXIST, EINVAL):
                 raise
             # The existing table has incompatible set types. Replace it. The caller restores the mappings.
-            self._nft.run(_delete_table_commands(name) + ruleset)
+            self._nft.run(marker + _delete_table_commands(name) + ruleset)
         await self._reload()
 
     async def publish(self, mappings: Iterable[PortMapping]) -> None:
@@ -263,9 +302,19 @@ class NftNat:
         if commands := [command for m in mappings for command in self._element_commands("delete", m)]:
             self._nft.run("\n".join(commands))
 
+    async def set_mappings(self, mappings: Iterable[PortMapping]) -> None:
+        """Replace the elements of the ports' sets and map in one transaction."""
+        new_mappings, name = list(mappings), self._config.name
+        flushes = [f"flush map ip {name} published", f"flush set ip {name} host_ports", f"flush set ip {name} public"]
+        additions = [command for m in new_mappings for command in self._element_commands("add", m)]
+        self._nft.run("\n".join([*flushes, *additions]))
+        self._mappings_by_job.clear()
+        self._cache_mappings(new_mappings)
+
     async def mappings(self) -> tuple[PortMapping, ...]:
-        """Reconstruct the port mappings from the table's sets and maps."""
-        public_ports = {_protocol_and_port(element) for element in self._list_elements("set", "public")}
+        """Reconstruct the port mappings from the table's sets and maps. An element without a comment is not ours."""
+        public_elements = self._list_elements("set", "public")
+        public_ports = {_protocol_and_port(element) for element in public_elements if "elem" in element}
         dnat_elements = [
             (element, IPv4Address(address)) for element, address in self._list_elements("map", "published")
         ]
@@ -274,6 +323,8 @@ class NftNat:
             *dnat_elements,
             *((element, None) for element in self._list_elements("set", "host_ports")),
         ]:
+            if "elem" not in element:
+                continue
             protocol, number = _protocol_and_port(element)
             mappings.append(
                 PortMapping(
@@ -346,6 +397,14 @@ class NftNat:
         """Replace the set of uplinks in one transaction."""
         self._replace_sets({"uplinks": [f'"{device}"' for device in sorted(set(devices))]})
 
+    async def set_epochs(self, epochs: Iterable[int]) -> None:
+        """Replace the rules of the table `ip <name>_epoch` in one transaction."""
+        if self._take_change():
+            raise KernelError(EAGAIN, "nft", "another program has changed the rules meanwhile")
+        table, groups = f"{self._config.name}_epoch", ", ".join(map(str, sorted({0, *epochs})))
+        ruleset = _EPOCH_RULESET.format(table=table, bridge=self._config.bridge, groups=groups)
+        self._nft.run(f"add table ip {table}\nflush table ip {table}\n{ruleset}")
+
     def _replace_sets(self, contents: dict[str, list[str]], kind: str = "set") -> None:
         commands = [f"flush {kind} ip {self._config.name} {name}" for name in contents]
         for name, elements in contents.items():
@@ -356,11 +415,14 @@ class NftNat:
     async def remove_all(self) -> None:
         """Delete the tables."""
         await self.set_isolation(None)
-        self._nft.run(_delete_table_commands(self._config.name))
+        self._nft.run(_delete_table_commands(f"{self._config.name}_epoch") + _delete_table_commands(self._config.name))
         self._mappings_by_job.clear()
 
     def close(self) -> None:
         """Free the libnftables context. The rules stay in place."""
+        if self._events:
+            self._events.close()
+            self._events = None
         self._nft.close()
 
     def _element_commands(self, verb: str, mapping: PortMapping) -> list[str]:
@@ -392,13 +454,6 @@ class NftNat:
     def _cache_mappings(self, mappings: Iterable[PortMapping]) -> None:
         for mapping in mappings:
             self._mappings_by_job[mapping.job_id] = (*self._mappings_by_job.get(mapping.job_id, ()), mapping)
-
-
-async def generation() -> int:
-    """Return the counter that every nftables transaction in this network namespace advances."""
-    async with AsyncNFTSocket() as netlink:
-        (reply,) = [reply async for reply in await netlink.request_get(nft_gen_msg(), NFT_MSG_GETGEN, NLM_F_REQUEST)]
-    return int(reply.get("NFTA_GEN_ID"))
 
 
 def is_active(name: str) -> bool:

@@ -81,6 +81,18 @@ def ensure(transforms: Mapping[str, Transform], backup_file: Path) -> dict[str, 
     return current_values | {name: read(name) or value for name, value in changes.items()}
 
 
+def ensure_once(transforms: Mapping[str, Transform], backup_file: Path) -> None:
+    """Like `ensure`, but skip the sysctls that were changed before, so that a later value of the operator stays."""
+    changed_names = _load_backup(backup_file)
+    ensure({name: transform for name, transform in transforms.items() if name not in changed_names}, backup_file)
+
+
+def deviations(transforms: Mapping[str, Transform]) -> dict[str, str]:
+    """Return the current values of the sysctls that `ensure` would change."""
+    values = {name: read(name) for name in transforms}
+    return {name: value for name, value in values.items() if value is not None and transforms[name](value) != value}
+
+
 def original_value(name: str, backup_file: Path) -> str | None:
     """Return a sysctl's value before `ensure` first changed it, or its current value if `ensure` never did."""
     return _load_backup(backup_file).get(name, read(name))

@@ -17,12 +17,14 @@ from discovery.types import StoreStatus
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.client import HttpClient
 from hostd.client import HostClient
+from hostd.config import HostdConfig
 from hostd.diagnosis import decode_conditions
+from hostd.host.paths import find_path_problems
 from hostd.jobs.context import HostContext
 from hostd.node import self_update
 from hostd.suspension import suspension_conditions
 from hostd.tables import CONTROLLER_LEADER, DRILL, PROBLEMS
-from hostd.types import PLATFORM_SERVICES, ClusterReport, Node, NodeReport, StoreView
+from hostd.types import PLATFORM_SERVICES, ClusterReport, Condition, Node, NodeReport, StoreView
 
 STORE_TIMEOUT_S = 3.0
 NODE_TIMEOUT_S = 5.0
@@ -32,15 +34,7 @@ LARGEST_JOBS_MAX = 30
 async def node_report(context: HostContext) -> NodeReport:
     """Describe this node, and the store as it appears from here."""
     config = context.config
-    store, store_error = None, ""
-    if config.has_discovery:
-        try:
-            async with asyncio.timeout(STORE_TIMEOUT_S):
-                store = await _store_view(f"unix://{config.discovery_socket}")
-        except TimeoutError:
-            store_error = f"no response in {STORE_TIMEOUT_S:g} s"
-        except ServiceError as error:
-            store_error = error.message
+    (store, store_error), path_problems = await asyncio.gather(_try_store_view(config), find_path_problems(context))
     disk, memory = os.statvfs(config.state_dir), context.checks.memory()
     return NodeReport(
         host_id=config.host_id,
@@ -51,12 +45,33 @@ async def node_report(context: HostContext) -> NodeReport:
         memory_bytes=memory.size_bytes,
         memory_available_bytes=memory.available_bytes,
         job_memory_bytes=_largest_jobs(context),
-        conditions=context.conditions.current(),
-        network_problems=await context.network.find_problems(),
+        conditions=(*context.conditions.current(), *_cgroup_conditions(context)),
+        network_problems=(*await context.network.find_problems(), *path_problems),
         clock_offsets_s=context.peer_prober.clock_offsets_s() if context.peer_prober else {},
         store=store,
         store_error=store_error,
     )
+
+
+async def _try_store_view(config: HostdConfig) -> tuple[StoreView | None, str]:
+    """Return the store's view, or the reason that there is none."""
+    if not config.has_discovery:
+        return None, ""
+    try:
+        async with asyncio.timeout(STORE_TIMEOUT_S):
+            return await _store_view(f"unix://{config.discovery_socket}"), ""
+    except TimeoutError:
+        return None, f"no response in {STORE_TIMEOUT_S:g} s"
+    except ServiceError as error:
+        return None, error.message
+
+
+def _cgroup_conditions(context: HostContext) -> list[Condition]:
+    node = context.config.host_id
+    missing = ", ".join(name for name in ("cpu", "memory", "pids") if name in context.cgroups.missing_controllers)
+    message = f"Node {node} lacks these cgroup controllers, and does not enforce their limits: {missing}."
+    hint = "Remove `cgroup_disable` from the kernel's command line and reboot. In a container, have them delegated."
+    return [Condition("limit", message, hint, node=node, subject="cgroup controllers")] if missing else []
 
 
 def _largest_jobs(context: HostContext) -> dict[str, int]:

@@ -112,7 +112,7 @@ async def start_daemon(node: StandInNode, context: HostContext, patch: pytest.Mo
     patch.setattr(JobRecovery, "open", do_nothing)
     for component in (JobRecovery, DiscoveryProcess, context.network, context.network.link_forwarder):
         patch.setattr(component, "start", lambda *_: None)
-    patch.setattr(context.network, "install_isolation", do_nothing)
+    patch.setattr(context.network, "begin_epoch", do_nothing)
     host_daemon = daemon.HostDaemon(context, supervisor)
     await node.enter_closing(host_daemon.fence)
     await host_daemon.open()

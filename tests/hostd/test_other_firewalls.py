@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import Mock
 
+import dns.message
 import pytest
+from msgspec.structs import replace
 
+from discovery.registry.dns import DnsServer
+from discovery.registry.resolvers import Resolvers
+from hostd.host.paths import NetworkPath, check_paths, find_path_problems
 from hostd.runtime.network import subnet
 from hostd.runtime.network.manager import NetworkStep
-from hostd.types import Port
+from hostd.types import ROUTE_PORTS, Port
 from netns.links import open_links
+from tests.hostd.stand_in import make_job
 from tests.netns import firewalls, topology
 from tests.support import machine
 
 pytestmark = pytest.mark.needs_root
+DEAD_NAME_SERVER = "jobs cannot look up example.com; check the name servers in the host's /etc/resolv.conf"
 _CONNECT_TIMEOUT_S = 2.0  # a SYN that is lost while the bridge port comes up is retransmitted after 1 s
 
 
@@ -51,6 +60,20 @@ class FirewalledNode:
             self.spawner.netns_of(first_state.netns_name),
             self.spawner.netns_of(second_state.netns_name),
         )
+
+    async def path_problems(self, resolv_conf: Path = Path("/dev/null")) -> list[str]:
+        """Test the paths as `hostd doctor` does, with a real DNS server and a forwarded port to the first job."""
+        gateway, is_ready = self.step._gateway.ip, asyncio.Event()
+        server = DnsServer(Mock(), Resolvers(resolv_conf, str(gateway)), is_ready=lambda: False)
+        paths = [NetworkPath("databases", "forward", (str(gateway), port)) for port in ROUTE_PORTS[:2]]
+        await self.step._connections[1].set_forwards({ROUTE_PORTS[0]: (IPv4Address(self.step._jobs["one"].ip), 55000)})
+        with topology.serve(55000, self.first_netns_fd):
+            async with asyncio.TaskGroup() as group:
+                task = group.create_task(server.run(str(gateway), 53, is_ready))
+                await is_ready.wait()
+                problems = await check_paths(self.second_netns_fd, (str(gateway), 53), paths, self.step.firewall_fix)
+                task.cancel()
+        return problems
 
     def failed_connections(self) -> list[str]:
         """Try each kind of connection that jobs need, and return the names of those that fail."""
@@ -145,7 +168,9 @@ async def test_blocking_nftables_table_is_reported_with_a_fix(
     firewalls.set_rules(getattr(firewalls, rules))
     async with running_node(backend, external_network, tmp_path) as node:
         assert "DNS" in node.failed_connections()
-        (problem,) = await node.step.find_problems()
+        (problem,) = await node.path_problems()
+        assert problem.startswith("jobs cannot reach DNS")
+        assert ("databases" in problem) == (rules == "NFTABLES_CONF")
         if rules == "FIREWALLD_RULES":
             assert problem.endswith(
                 "firewall-cmd --permanent --zone=trusted --add-interface=tfw0 && firewall-cmd --reload"
@@ -153,7 +178,43 @@ async def test_blocking_nftables_table_is_reported_with_a_fix(
             return
         run_shell(problem.partition("to allow it, run: ")[2])
         assert node.failed_connections() == []
-        assert await node.step.find_problems() == ()
+        assert await node.path_problems() == [DEAD_NAME_SERVER]
+
+
+@pytest.mark.parametrize(("app_name", "problem_count"), [("controller", 1), ("shop", 0)])
+async def test_paths_are_tested_only_from_a_platform_job(
+    external_network: topology.ExternalNetwork, tmp_path: Path, app_name: str, problem_count: int
+) -> None:
+    firewalls.set_rules(firewalls.NFTABLES_CONF)
+    job = make_job("one", "running")
+    job = replace(job, ports=(55000,), spec=replace(job.spec, labels={"app_name": app_name}))
+    async with running_node("nft", external_network, tmp_path) as node:
+        context = Mock(config=node.step._config, network=node.step)
+        context.records.active = lambda: [Mock(job=job)]
+        context.launcher.network_namespace = lambda _: nullcontext(node.first_netns_fd)
+        with topology.serve(55000, node.first_netns_fd):
+            problems = await find_path_problems(context)
+    assert [problem.partition(",")[0] for problem in problems] == ["jobs cannot reach other jobs"] * problem_count
+
+
+async def test_only_the_hook_that_blocks_jobs_is_reported(
+    external_network: topology.ExternalNetwork, tmp_path: Path
+) -> None:
+    firewalls.set_rules(firewalls.NFTABLES_CONF.replace('iifname "lo"', 'iifname { "lo", "tfw0" }'))
+    async with running_node("nft", external_network, tmp_path) as node:
+        blocked, dead_name_server = await node.path_problems()
+        assert (blocked.partition(",")[0], dead_name_server) == ("jobs cannot reach databases", DEAD_NAME_SERVER)
+        assert "input" not in blocked
+        run_shell(blocked.partition("to allow it, run: ")[2])
+        (tmp_path / "resolv.conf").write_text(f"nameserver {topology.MEMBER_IP}\n")
+        with topology.serve(53, external_network.netns_fd, topology.MEMBER_IP, is_udp=True) as upstream:
+
+            def answer() -> None:
+                query, client = upstream.recvfrom(512)
+                upstream.sendto(dns.message.make_response(dns.message.from_wire(query)).to_wire(), client)
+
+            problems, _ = await asyncio.gather(node.path_problems(tmp_path / "resolv.conf"), asyncio.to_thread(answer))
+        assert problems == []
 
 
 @pytest.mark.parametrize("rules", ["UFW_RULES", "NFTABLES_CONF", "FIREWALLD_RULES"])

@@ -65,8 +65,20 @@ def test_blocked_ports_are_reported_by_table_and_protocol(firewalls: Firewalls, 
     assert [problem.partition("run: ")[2] for problem in problems] == [
         f"nft 'insert rule {table} {chain} tcp dport {{ 9,13 }} accept'",
         f"nft 'insert rule {table} {chain} udp dport {{ 11 }} accept'",
-        "nft 'insert rule ip other passing iifname br0 accept; insert rule ip other passing oifname br0 accept'",
     ]
+    assert firewalls.fix_for_jobs({"forward"}).endswith(
+        "nft 'insert rule ip other passing iifname br0 accept; insert rule ip other passing oifname br0 accept'"
+    )
+
+
+def test_ports_in_named_sets_count_as_accepted(firewalls: Firewalls) -> None:
+    set_rules("""table inet own {
+        set web { type inet_service; flags interval; elements = { 80, 443 comment "TLS", 2000-2222 }; }
+        set empty { type inet_service; }
+        chain input { type filter hook input priority 0; policy drop; tcp dport @web accept; tcp dport @empty accept; }
+    }""")
+    (problem,) = firewalls.find_problems([("tcp", port) for port in (80, 81, 443, 2222)])
+    assert "blocks tcp 81; a new rule lasts until the next reload" in problem
 
 
 async def test_rule_is_added_if_only_the_input_chain_exists(firewalls: Firewalls) -> None:

@@ -42,33 +42,4 @@ class KnownFault:
         return []
 
 
-def _restart_hostd(operator: ClusterOperator) -> None:
-    for node in operator.lab.machines():
-        operator.run("systemctl stop hostd", node)
-        # A lab fails at its end if a daemon has logged an unexpected exception. Excuse only this one.
-        node.run(
-            "sed", "-i", "/'network maintenance'/s/unexpected KernelError/known KernelError/", "/var/log/hostd.log"
-        )
-        operator.run("systemctl start hostd", node)
-
-
-KNOWN_FAULTS = (
-    KnownFault(
-        name="saved-firewall-is-not-repaired",
-        issue=70,
-        reproduction="reload_saved_firewall",
-        during="reload_saved_firewall",
-        symptom="recovery: .*network maintenance",
-        consequences="errors: .*(status 50[0-4]|timed out)|tasks|apps",
-        workaround=_restart_hostd,
-    ),
-    KnownFault(
-        name="firewall-reload-interrupts",
-        issue=70,
-        reproduction="reload_firewall",
-        during="reload_firewall reload_saved_firewall",
-        # Sometimes the worker's connection to Valkey breaks silently, and Celery waits 48 s for a reply.
-        symptom=r"errors: .* failed in [12]?\d s:|tasks: orders stay \w+: \d,|recovery: .* no new order is printed$",
-        workaround=lambda operator: operator.run("flynn restart worker"),
-    ),
-)
+KNOWN_FAULTS: tuple[KnownFault, ...] = ()

@@ -21,7 +21,7 @@ from tests.production.history import (
     StepRecord,
     Visit,
 )
-from tests.production.known_faults import KNOWN_FAULTS
+from tests.production.known_faults import KNOWN_FAULTS, KnownFault
 from tests.production.operations import OPERATIONS
 from tests.production.runner import installed_releases, parse_step, random_steps
 
@@ -168,7 +168,7 @@ def test_restored_cluster_reports_an_earlier_failed_deploy_again(history: Produc
 
 
 def test_known_fault_excuses_only_its_symptom_in_its_operations() -> None:
-    fault = replace(KNOWN_FAULTS[0], during="push", symptom="recovery", consequences="errors", after="")
+    fault = KnownFault(name="", issue=0, reproduction="", during="push", symptom="recovery", consequences="errors")
     symptom, consequence, other = (BrokenPromise(check, "") for check in ("recovery", "errors", "data"))
     assert fault.explains([StepRecord("push:1", 0, violations=[symptom, consequence, other])]) == [symptom, consequence]
     assert not fault.explains([StepRecord("push", 0, violations=[consequence])])

@@ -15,6 +15,7 @@ REGRESSIONS = {
     "broken-views-and-hung-jobs": "push_broken_views hang_process",
     "interruptions-are-announced": "restore_volume drain_node:1 drain_node:2 rotate_keys update",
     "nodes-fail": "migrate+cut_all_power isolate_node:2 fill_disk:2 lose_node:1 lose_node:0 lose_cluster",
+    "firewall-is-reloaded": "reload_firewall reload_saved_firewall",
     "kit-has-the-state-after-each-deploy": "set_variable " * 12 + "restore_earlier_cluster:5",
     "history-continues-across-a-rollback": "undo_migration restore_database:1 fork_earlier:2",
 }
@@ -50,6 +51,7 @@ def test_cluster_of_the_last_release_updates_under_traffic(tmp_path: Path, past:
     runner.run(steps, tmp_path, releases=[*past.split(), runner.CHECKOUT])
 
 
-@pytest.mark.parametrize("reproduction", sorted({fault.reproduction for fault in KNOWN_FAULTS}))
-def test_known_fault_still_occurs(tmp_path: Path, reproduction: str) -> None:
-    runner.run(reproduction.split(), tmp_path)
+def test_known_faults_still_occur(tmp_path: Path) -> None:
+    for number, reproduction in enumerate(sorted({fault.reproduction for fault in KNOWN_FAULTS})):
+        (tmp_path / str(number)).mkdir()
+        runner.run(reproduction.split(), tmp_path / str(number))

@@ -82,6 +82,11 @@ class InternalRouteForwarder:
         """Return the server for new connections, by port of the gateway."""
         return {port: servers[0] for port, servers in self._servers().items() if servers}
 
+    def ports_to_test(self) -> list[int]:
+        """Return one port of the gateway for each node with a primary. MariaDB would log each empty connection."""
+        routes = {port: route for port, route in self._routes.items() if not route.service.startswith("mysql-")}
+        return list({route.primary.host: port for port, route in routes.items() if route.primary}.values())
+
     def leads_to(self, job_id: str) -> bool:
         """Return whether a job is a target. Its rules must then be replaced before another job gets its address."""
         return any(target.job_id == job_id for route in self._routes.values() for target in route.readers)

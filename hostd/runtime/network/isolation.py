@@ -188,6 +188,10 @@ class JobIsolation:
             message = f"node {self._config.host_id} cannot read the network policy from the store"
             raise Unavailable(message, hint="run `hostd doctor`") from None
 
+    def forget_installed_rules(self) -> None:
+        """Make the next `install` write even if it needs no rules, because another program may have loaded some."""
+        self._may_have_rules = True
+
     async def install(self, nat: Nat, members: frozenset[IPv4Address]) -> None:
         """Replace the kernel's rules. They are left as they are while the policy is unknown. Raises `KernelError`."""
         if not self._has_policy.is_set():

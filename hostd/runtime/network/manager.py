@@ -1,6 +1,12 @@
 """The launch step that gives a job its network, using a small pool of preconfigured namespaces.
 
-This module manages the node's bridge, addresses, ports, NAT rules and sysctls, and periodically repairs them.
+This module manages the node's bridge, addresses, ports, NAT rules and sysctls, and repairs them when the kernel
+reports a change.
+
+A rule set that the operator once saved can be loaded at any time, and may give a job the rights of its address's former
+owner. The rules therefore pass the bridge's packets only in their own *epoch*. That is a random number which is also
+the bridge's device group, and so outlasts a reload. A new epoch begins whenever older rules could allow too much: when
+hostd starts, when the policy or the members change, and before a job starts that reuses an address or is restricted.
 """
 
 from __future__ import annotations
@@ -19,7 +25,7 @@ from pathlib import Path
 
 import msgspec
 
-from discovery.clock import monotonic_s
+from discovery.clock import monotonic_s, until_tick_s
 from discovery.kit.supervisor import Supervisor
 from discovery.types import CLIENT_HOSTS_DIR
 from discovery.wire.errors import Unavailable
@@ -35,6 +41,7 @@ from hostd.types import APP_PORTS, PROXY_PORTS, ROUTE_PORTS, JobLink, Port, link
 from netns import nat_legacy, nat_nft, sysctls
 from netns.addresses import AddressPool
 from netns.errors import KernelError, PoolExhausted
+from netns.events import LinkEvents
 from netns.firewalls import Firewalls
 from netns.links import Links, device_mtu, mac_address, open_links
 from netns.nat import JOB_SOURCE_PORTS, AddressPolicy, Nat, NatConfig, PortMapping, Transport
@@ -43,7 +50,10 @@ from netns.redirect import redirect
 
 _log = logging.getLogger(__name__)
 
-_REPAIR_INTERVAL_S = {"nft": 10.0, "legacy": 60.0}  # a repair pass takes 10 ms with nft and 100 ms with legacy
+_LEGACY_REPAIR_INTERVAL_S = 60.0  # legacy iptables has no change events, and a repair takes 100 ms
+_SYSCTL_CHECK_INTERVAL_S = 10.0  # only ip_forward has a change event
+_REPAIR_ATTEMPTS = 3  # a reload can interrupt a repair
+_BRIDGE_FILTER_SYSCTL = "bridge/bridge-nf-call-iptables"
 _SWEEP_INTERVAL_S = 60.0  # listing the links of 500 jobs takes 20 ms, and orphaned links only waste memory
 _VETH_DELETION_TIMEOUT_S = 2.0
 _DEFAULT_MTU_BYTES = 1500
@@ -135,11 +145,16 @@ class NetworkStep:
         self._is_running = False
         self._spawner_death_count = 0
         self._reconciled_death_count = 0
-        self._repaired_at_s = self._swept_at_s = monotonic_s()
+        self._swept_at_s = monotonic_s()
         self._wake: Callable[[], None] = lambda: None
+        self._wake_rules = self._wake_links = self._wake_firewalls = self._wake
         self._members: frozenset[IPv4Address] = frozenset((self._host_ip, *members))
-        self._mtu_bytes = 0
-        self._last_repair: tuple[int, frozenset[str]] | None = None  # the nftables generation and the uplinks
+        self._mtu_bytes = _DEFAULT_MTU_BYTES
+        self._uplinks: frozenset[str] = frozenset()
+        self._rules_lock = asyncio.Lock()
+        self._is_repair_due = False
+        self._has_adopted_jobs = False
+        self._retired_addresses: set[IPv4Address] = set()  # of the jobs that ended in this epoch
         self._orphaned_links: frozenset[str] = frozenset()
         self._names_being_created: set[str] = set()
         self._resources = AsyncExitStack()
@@ -171,23 +186,52 @@ class NetworkStep:
         if self._nat is None:
             self._nat = open_nat(_nat_config(self._config), self._config.nat_backend)  # type: ignore[arg-type]
             self._resources.callback(self._nat.close)
+            self._nat.watch(self._request_repair, lambda: self._wake_firewalls())
         if self._firewalls is None:
             self._firewalls = Firewalls(self._config.nat_name, self._config.bridge)
             self._resources.callback(self._firewalls.close)
         if self._links is None:
             self._links = await self._resources.enter_async_context(open_links())
-        if not self._mtu_bytes:  # packets to other nodes must also fit the MTU of the mesh device
-            mtus_bytes = await self._links.egress_mtu(), device_mtu(self._config.mesh_device)
-            self._mtu_bytes = min(filter(None, mtus_bytes), default=_DEFAULT_MTU_BYTES)
+            self._resources.callback(LinkEvents(self._link_prefix, lambda: self._wake_links()).close)
         await self._ensure_kernel_state()
+        sysctls.ensure_once(_preferred_sysctls(), _sysctl_backup_file(self._config))
 
     async def _ensure_kernel_state(self) -> None:
-        """Make the kernel's firewall rules, bridge and sysctls match the desired state."""
-        links, nat = self._connections
-        await self._ensure_rules(nat, await self._uplinks(links))
-        await links.ensure_bridge(self._config.bridge, self._gateway, self._mtu_bytes)
-        sysctls.ensure(_desired_sysctls(self._config), _sysctl_backup_file(self._config))
+        """Make the kernel's bridge, firewall rules and sysctls match the desired state."""
+        await self._ensure_links()
+        await self._ensure_rules()
+        await self._ensure_sysctls()
         await self._ensure_firewalls()
+
+    async def _ensure_links(self) -> None:
+        """Follow the host's MTU and uplinks. Running jobs keep their MTU, and rely on the MSS clamp and on ICMP."""
+        links, _ = self._connections
+        egress_mtu_bytes = await links.egress_mtu() or self._mtu_bytes  # The default route may be gone for a moment.
+        mtu_bytes = min(egress_mtu_bytes, device_mtu(self._config.mesh_device) or egress_mtu_bytes)
+        if mtu_bytes != self._mtu_bytes:
+            self._mtu_bytes = mtu_bytes
+            self._pending_deletion.extend(self._pool)
+            self._pool.clear()
+            self._wake()
+        if mtu_bytes > device_mtu(self._config.bridge):  # A port silently drops frames above its own MTU.
+            port_names = (name for _, name in socket.if_nameindex() if name.startswith(self._link_prefix))
+            mtu_bytes = min([mtu_bytes, *filter(None, map(device_mtu, port_names))])
+        await links.ensure_bridge(self._config.bridge, self._gateway, mtu_bytes)
+        uplinks = await self._find_uplinks(links)
+        if uplinks != self._uplinks:
+            self._uplinks = uplinks
+            self._request_repair()
+
+    async def _ensure_sysctls(self) -> None:
+        """Set the required sysctls. Other bridges keep the filtering that `bridge-nf-call-iptables` gave them."""
+        links, _ = self._connections
+        required, backup_file = _required_sysctls(self._config), _sysctl_backup_file(self._config)
+        if sysctls.original_value(_BRIDGE_FILTER_SYSCTL, backup_file) == "1":
+            for name in await links.filter_bridges(self._config.bridge, self._link_prefix):
+                _log.info("set nf_call_iptables on bridge %s, in place of the global bridge-nf-call-iptables", name)
+        for name, value in sysctls.deviations(required).items() if self._is_running else ():
+            _log.warning("another program set net.%s to %r; restoring what jobs need", name.replace("/", "."), value)
+        sysctls.ensure(required, backup_file)
 
     async def _ensure_firewalls(self) -> None:
         """Let jobs and the other nodes pass the host's iptables rules, such as ufw's."""
@@ -198,34 +242,60 @@ class NetworkStep:
         assert self._firewalls is not None
         await self._firewalls.ensure(self._members - {self._host_ip}, ports)
 
-    async def _ensure_rules(self, nat: Nat, uplinks: frozenset[str]) -> None:
-        """Rewrite the rules, unless nothing has changed since the last time. Only nftables can report that."""
-        if self._last_repair and (await nat_nft.generation(), uplinks) == self._last_repair:
-            return
+    def _request_repair(self) -> None:
+        self._is_repair_due = True
+        self._wake_rules()
+
+    async def begin_epoch(self) -> None:
+        """Rewrite the rules from the current policy and jobs, and invalidate saved ones. Raises `KernelError`."""
+        retired_addresses = set(self._retired_addresses)
+        await self._ensure_rules(is_new_epoch=True)
+        self._retired_addresses -= retired_addresses
+
+    async def _ensure_rules(self, *, is_new_epoch: bool = False) -> None:
+        """Rewrite all rules, whatever the kernel has now."""
+        async with self._rules_lock:
+            for attempt in range(1, _REPAIR_ATTEMPTS + 1):
+                self._is_repair_due = False
+                try:
+                    await self._write_rules(is_new_epoch)
+                    return
+                except BaseException as error:
+                    self._request_repair()
+                    if attempt == _REPAIR_ATTEMPTS or not isinstance(error, KernelError):
+                        raise
+
+    async def _write_rules(self, is_new_epoch: bool) -> None:
+        """Restrictions come before the translations that they restrict, and the epoch comes last."""
+        links, nat = self._connections
         await nat.ensure_base_rules()
-        await self.install_isolation()
+        self.isolation.forget_installed_rules()
+        await self._install_isolation()
         if await nat.members() != self._members:
             await nat.set_members(self._members)
-        await self._ensure_port_mappings(nat)
-        if self._jobs:  # After a restart, the running jobs keep their rules until `reconcile` adopts them.
-            await self._set_policies(nat)
-        await nat.set_uplinks(uplinks)
-        if self._is_running:  # Until then, `reconcile` may not have adopted the running jobs.
-            await self._set_forwards()
-            await self._unpublish_orphans()
-            if nat.backend == "nft":
-                self._last_repair = await nat_nft.generation(), uplinks
+        await nat.set_uplinks(self._uplinks)
+        if not self._has_adopted_jobs and not self._jobs:  # After a restart, the running jobs keep their rules.
+            return
+        await self._set_policies(nat)
+        await self._set_forwards()
+        has_udp_ports = any(mapping.protocol == "udp" for mapping in self._desired_mappings())
+        old_mappings = frozenset(await nat.mappings() if has_udp_ports else ())
+        await nat.set_mappings(self._desired_mappings())
+        old_epoch = await links.device_group(self._config.bridge)
+        epoch = 1 + secrets.randbelow(2**31 - 1) if is_new_epoch or not old_epoch else old_epoch
+        await nat.set_epochs({old_epoch, epoch})
+        if epoch != old_epoch:
+            await links.set_device_group(self._config.bridge, epoch)
+        await self._flush_udp_flows(m for m in self._desired_mappings() if m not in old_mappings)
 
-    async def _uplinks(self, links: Links) -> frozenset[str]:
+    async def _find_uplinks(self, links: Links) -> frozenset[str]:
         """Return the devices from which the host must not forward, unless it was a router before hostd started."""
         if sysctls.original_value("ipv4/ip_forward", _sysctl_backup_file(self._config)) != "0":
             return frozenset()
         addresses = (self._config.host_ip, self._config.external_ip)
         return await links.uplinks(addresses, self._link_prefix) | {self._config.mesh_device}
 
-    async def install_isolation(self) -> None:
-        """Apply the current network policy to the current jobs. Raises `KernelError`."""
-        self._last_repair = None  # If this fails, the next repair retries it.
+    async def _install_isolation(self) -> None:
         await self.isolation.install(self._connections[1], self._members)
 
     def _job_addresses(self) -> dict[str, IPv4Address]:
@@ -237,20 +307,16 @@ class NetworkStep:
     async def _set_policies(self, nat: Nat) -> None:
         await nat.set_policies(policy for state in self._jobs.values() if (policy := state.policy()))
 
-    async def _ensure_port_mappings(self, nat: Nat) -> None:
-        current_mappings = frozenset(await nat.mappings())
-        if missing_mappings := [m for m in self._desired_mappings() if m not in current_mappings]:
-            _log.warning("restoring %d port mappings that are missing from the firewall", len(missing_mappings))
-            await self._publish(missing_mappings)
-
     async def _publish(self, mappings: Iterable[PortMapping]) -> None:
-        """Add port mappings, and flush stale UDP flows so that existing clients follow the new mappings."""
-        links, nat = self._connections
         new_mappings = tuple(mappings)
-        await nat.publish(new_mappings)
+        await self._connections[1].publish(new_mappings)
+        await self._flush_udp_flows(new_mappings)
+
+    async def _flush_udp_flows(self, new_mappings: Iterable[PortMapping]) -> None:
+        """Make existing clients follow new mappings."""
         for mapping in new_mappings:
             if mapping.protocol == "udp" and mapping.address is not None:
-                await links.flush_udp_flows(mapping.port, keep=mapping.address)
+                await self._connections[0].flush_udp_flows(mapping.port, keep=mapping.address)
 
     def _desired_mappings(self) -> list[PortMapping]:
         """Return the desired port mappings. A shared port is mapped to the job that started last."""
@@ -259,17 +325,14 @@ class NetworkStep:
 
     async def reconcile(self, running_jobs: Mapping[str, NetworkState]) -> None:
         """Adopt `running_jobs` after a restart, and remove port mappings and namespaces that belong to no job."""
-        _, nat = self._connections
         for job_id, state in running_jobs.items():
             self._adopt(job_id, state)
+        self._has_adopted_jobs = True
         addresses = {state.ip for state in self._jobs.values()}
         for path in self._hosts_dir.glob("*"):
             if path.name not in addresses:
                 path.unlink()
-        await self._set_policies(nat)
-        await self._set_forwards()
-        await self._unpublish_orphans()
-        await self._ensure_port_mappings(nat)
+        await self.begin_epoch()
         await self.find_problems()
         pooled_namespaces = list(self._pool)  # namespaces created during the listing may be missing from it
         existing_names = [name for name in (await self._spawner.listing()).netns if name.startswith(self._link_prefix)]
@@ -294,11 +357,6 @@ class NetworkStep:
             self._addresses.release(namespace.address)
         self._wake()
 
-    async def _unpublish_orphans(self) -> None:
-        _, nat = self._connections
-        for job_id in {m.job_id for m in await nat.mappings()} - {*self._jobs, *_ROUTES_JOB_IDS.values()}:
-            await nat.unpublish(job_id)
-
     def _adopt(self, job_id: str, state: NetworkState) -> None:
         if job_id in self._jobs:
             return
@@ -317,33 +375,42 @@ class NetworkStep:
         """Refill the pool and repair the kernel's network state."""
         self._is_running = True
         self._wake = supervisor.loop("network maintenance", self._maintain).wake
+        self._wake_rules = supervisor.loop("firewall repair", self._repair_rules).wake
+        self._wake_links = supervisor.loop("host network settings", self._follow_host).wake
+        self._wake_firewalls = supervisor.loop("other firewalls", self._ensure_firewalls).wake
+        supervisor.every("sysctl check", _SYSCTL_CHECK_INTERVAL_S, self._check_sysctls)
         supervisor.on_cancel(self._on_stopped)
 
     def _on_stopped(self) -> None:
         self._is_running = False
 
     async def _maintain(self) -> float:
-        interval_s = _REPAIR_INTERVAL_S[self.backend]
         if (death_count := self._spawner_death_count) != self._reconciled_death_count:
             await self.reconcile({})
             self._reconciled_death_count = death_count
-        try:
-            await self._delete_pending_namespaces()
-            await self._fill_pool()
-        finally:  # The pool may have failed for lack of the bridge, which the repair creates.
-            if monotonic_s() - self._repaired_at_s >= interval_s:
-                await self._repair()
-        return max(0.0, self._repaired_at_s + interval_s - monotonic_s())
-
-    async def _repair(self) -> None:
-        now_s = monotonic_s()
-        await self._ensure_kernel_state()
-        if now_s - self._swept_at_s >= _SWEEP_INTERVAL_S:
-            self._last_repair = None  # Another program may have changed a rule during that repair.
+        await self._delete_pending_namespaces()
+        await self._fill_pool()
+        if monotonic_s() - self._swept_at_s >= _SWEEP_INTERVAL_S:
             await self._remove_orphaned_links()
             await self.find_problems()
-            self._swept_at_s = now_s
-        self._repaired_at_s = now_s
+            self._swept_at_s = monotonic_s()
+        return max(0.0, self._swept_at_s + _SWEEP_INTERVAL_S - monotonic_s())
+
+    async def _repair_rules(self) -> float | None:
+        is_legacy = self.backend == "legacy"
+        if self._is_repair_due or is_legacy:
+            await self._ensure_rules()
+        return until_tick_s(_LEGACY_REPAIR_INTERVAL_S) if is_legacy else None
+
+    async def _follow_host(self) -> float | None:
+        await self._ensure_links()
+        await self._ensure_sysctls()
+        has_smaller_ports = device_mtu(self._config.bridge) < self._mtu_bytes
+        return _SWEEP_INTERVAL_S if has_smaller_ports else None
+
+    async def _check_sysctls(self) -> None:
+        if sysctls.deviations(_required_sysctls(self._config)):
+            self._wake_links()
 
     async def _delete_pending_namespaces(self) -> None:
         """Delete the namespaces of exited jobs and free their addresses."""
@@ -462,7 +529,10 @@ class NetworkStep:
                     self._hosts_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
                     (self._hosts_dir / state.ip).write_text(link_hosts(job_links, ports, state.ip))
                 self.isolation.add(job_id, app_id, namespace.address, is_confined=is_confined)
-                await self._with_repair(self.install_isolation)
+                if is_confined or has_network_capabilities or namespace.address in self._retired_addresses:
+                    await self.begin_epoch()
+                else:
+                    await self._with_repair(self._install_isolation)
             if state.policy() is not None:
                 await self._with_repair(lambda: self._set_policies(nat))
             await self._with_repair(lambda: self._publish(state.mappings(job_id)))
@@ -500,6 +570,7 @@ class NetworkStep:
             cleanup.callback(self._ports.release, job_id)
             if state is not None and state.netns_name:
                 namespace = _NetworkNamespace(state.netns_name, IPv4Address(state.ip))
+                self._retired_addresses.add(namespace.address)
                 # Leave the deletion to `run`, so that the job's exit does not wait for the spawner.
                 if self._is_running and len(self._pending_deletion) < _PENDING_DELETIONS_MAX:
                     cleanup.callback(self._pending_deletion.append, namespace)
@@ -523,10 +594,9 @@ class NetworkStep:
 
     async def set_members(self, addresses: Iterable[IPv4Address]) -> None:
         """Open non-public ports to these hosts. This host is always included."""
-        _, nat = self._connections
-        self._members = frozenset(addresses) | {self._host_ip}
-        await self._with_repair(self.install_isolation)
-        await self._with_repair(lambda: nat.set_members(self._members))
+        old_members, self._members = self._members, frozenset(addresses) | {self._host_ip}
+        if self._members != old_members or self._is_repair_due:
+            await self.begin_epoch()
         await self._ensure_firewalls()
 
     async def set_route_ports(self, numbers: Iterable[int], protocol: Transport = "tcp") -> None:
@@ -554,7 +624,6 @@ class NetworkStep:
             await change()
         except KernelError as error:
             _log.warning("failed to change the firewall rules; restoring them and retrying: %s", error)
-            self._last_repair = None
             await self._ensure_kernel_state()
             await change()
 
@@ -569,11 +638,11 @@ class NetworkStep:
 
     def sysctls(self) -> dict[str, str]:
         """Return the current values of the sysctls that the node depends on."""
-        values = {name: sysctls.read(name) for name in _desired_sysctls(self._config)}
+        values = {name: sysctls.read(name) for name in _required_sysctls(self._config) | _preferred_sysctls()}
         return {name.replace("/", "."): value for name, value in values.items() if value is not None}
 
     async def find_problems(self) -> tuple[str, ...]:
-        """Describe subnet conflicts and firewalls that block jobs, with their fixes. New problems are also logged."""
+        """Describe subnet conflicts and blocked public ports, with their fixes. New problems are also logged."""
         links, _ = self._connections
         assert self._firewalls is not None
         await self._ensure_firewalls()
@@ -586,6 +655,11 @@ class NetworkStep:
                 _log.warning("%s", problem)
         self._logged_problems = problems
         return problems
+
+    def firewall_fix(self, hooks: Iterable[str]) -> str:
+        """See `Firewalls.fix_for_jobs`."""
+        assert self._firewalls is not None
+        return self._firewalls.fix_for_jobs(hooks)
 
     async def close(self) -> None:
         """Close sockets and stop threads. The network stays configured for the next hostd process."""
@@ -665,23 +739,31 @@ def _table_sizes() -> dict[str, int]:
     }
 
 
-def _desired_sysctls(config: HostdConfig) -> dict[str, sysctls.Transform]:
-    """Return the sysctls that the node needs.
+def _required_sysctls(config: HostdConfig) -> dict[str, sysctls.Transform]:
+    """Return the sysctls without which jobs cannot work. They are restored if another program changes them.
 
-    - `ip_local_reserved_ports` prevents the host from using these ranges as source ports.
-    - `tcp_migrate_req` moves pending connections from a closing listener to another one on the same port.
-    - Without `nf_conntrack_tcp_be_liberal`, a segment outside the window is not translated. It then reaches the host,
-      whose reset ends the connection (Kubernetes issue 117924).
+    - `ip_local_reserved_ports` prevents the host from using these ranges as source ports. Other ranges are kept.
     - `bridge-nf-call-iptables` would treat translated traffic between two jobs as bridged, and port isolation would
-      then drop it.
+      then drop it. A bridge can opt in to that setting, but not out of it.
     """
     automatic_ports = range(config.port_low, config.port_high + 1)
     return {
         "ipv4/ip_forward": sysctls.set_to("1"),
         "ipv4/ip_local_reserved_ports": sysctls.with_port_ranges(JOB_SOURCE_PORTS, automatic_ports, APP_PORTS),
+        _BRIDGE_FILTER_SYSCTL: sysctls.set_to("0"),
+    }
+
+
+def _preferred_sysctls() -> dict[str, sysctls.Transform]:
+    """Return the sysctls that are set once after a boot. The node also works with other values.
+
+    - `tcp_migrate_req` moves pending connections from a closing listener to another one on the same port.
+    - Without `nf_conntrack_tcp_be_liberal`, a segment outside the window is not translated. It then reaches the host,
+      whose reset ends the connection (Kubernetes issue 117924).
+    """
+    return {
         "ipv4/tcp_migrate_req": sysctls.set_to("1"),
         "netfilter/nf_conntrack_tcp_timeout_close_wait": sysctls.set_to("3600"),
         "netfilter/nf_conntrack_tcp_be_liberal": sysctls.set_to("1"),
-        "bridge/bridge-nf-call-iptables": sysctls.set_to("0"),
         **{name: sysctls.at_least(size) for name, size in _table_sizes().items() if sysctls.is_writable(name)},
     }

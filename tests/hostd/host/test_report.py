@@ -31,6 +31,7 @@ def context_of(node: StandInNode, node_ids: str) -> Any:
         config=node.config,
         checks=SimpleNamespace(memory=lambda: MemoryCapacity(8, 3)),
         records=SimpleNamespace(active=list),
+        cgroups=SimpleNamespace(missing_controllers=()),
         conditions=Conditions("a"),
         network=SimpleNamespace(find_problems=find_problems),
         peer_prober=SimpleNamespace(clock_offsets_s=lambda: {"b": 2.0}),
@@ -65,6 +66,15 @@ async def test_report_has_the_nodes_that_respond_under_their_own_name_and_the_st
     assert store is not None
     assert (store.controller_leader, store.problems, store.is_external) == ("b", (problem,), False)
     assert [store.services[name] for name in ("hostd", "controller", "router")] == [("a",), ("a", "b"), ()]
+
+
+async def test_only_missing_controllers_that_limit_jobs_are_a_problem(stand_in: StandInNode) -> None:
+    context = context_of(stand_in, "a")
+    context.cgroups.missing_controllers = ("io", "memory.memsw (swap is discouraged but not limited)")
+    assert (await node_report(context)).conditions == ()
+    context.cgroups.missing_controllers = ("memory", "pids", "io")
+    (condition,) = (await node_report(context)).conditions
+    assert condition.message.endswith("their limits: memory, pids.")
 
 
 async def test_cached_or_unreadable_store_is_reported_as_an_error(stand_in: StandInNode) -> None:

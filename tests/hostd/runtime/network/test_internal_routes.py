@@ -68,7 +68,7 @@ class InternalRouteRig:
     async def _follow_store(self) -> None:
         async with supervise() as tasks:
             self.step.internal_routes.start(tasks, self.store, self.services, lambda id: nullcontext(self.netns(id)))
-            self.step.isolation.start(tasks, Informers(self.store, tasks), self.step.install_isolation)
+            self.step.isolation.start(tasks, Informers(self.store, tasks), self.step.begin_epoch)
             await asyncio.Future()
 
     def netns(self, job_id: str) -> int:

@@ -22,7 +22,7 @@ from hostd.errors import HostFull, PortTaken
 from hostd.runtime.network.manager import NetworkState, NetworkStep, remove_node_network
 from hostd.runtime.network.ports import PortAllocator
 from hostd.types import NetworkPolicy, Port
-from netns import nat_nft, sysctls
+from netns import sysctls
 from netns.links import device_mtu, link_index
 from router.haproxy.ports import ListeningSockets
 from tests.hostd.stand_in import StandInNode
@@ -56,7 +56,7 @@ def config(request: pytest.FixtureRequest, tmp_path: Path) -> HostdConfig:
 def network_snapshot() -> dict[str, str]:
     """Return the links, rules and sysctls that a node could leave behind in its namespace."""
     legacy = ""
-    for table in ("nat", "filter"):
+    for table in ("nat", "filter", "mangle"):
         result = subprocess.run(["iptables-legacy", "-t", table, "-S"], capture_output=True, text=True, check=True)
         legacy += result.stdout
     return {
@@ -290,21 +290,6 @@ async def test_flushed_rules_are_restored(
     with topology.serve(55000, spawner.netns_of(state.netns_name)):
         topology.connect(topology.NODE_IP, 55000).close()
     assert step.sysctls()["ipv4.ip_forward"] == "1"
-
-
-@pytest.mark.parametrize("config", ["nft"], indirect=True)  # Legacy iptables has no generation counter.
-async def test_rules_are_rewritten_only_after_a_change(config: HostdConfig, step: NetworkStep) -> None:
-    async with asyncio.TaskGroup() as group:
-        run_task = group.create_task(run_supervised(step.start))
-        await async_wait_until("the pool is full", lambda: step.pool_size == 2)
-        await step.prepare()
-        generation = await nat_nft.generation()
-        await step.prepare()
-        assert await nat_nft.generation() == generation
-        run_command("nft flush ruleset")
-        await step.prepare()
-        assert nat_nft.is_active(config.nat_name)
-        run_task.cancel()
 
 
 @pytest.mark.parametrize("config", ["nft"], indirect=True)
