@@ -109,6 +109,8 @@ class RoutingTable:
     """The names of the records from an ACME CA or from a user."""
     trusted_proxies: tuple[str, ...] = ()
     """The valid networks among those in `settings`."""
+    proxy_protocol_senders: tuple[str, ...] = ()
+    """The same."""
     http3_hosts: tuple[str, ...] = ()
     """The addresses on which to serve HTTP/3. `Haproxy` fills them in."""
     is_withdrawn: bool = False
@@ -132,7 +134,7 @@ class RoutingTable:
     @property
     def static_config(self) -> object:
         """The parts that only a reload can change. A new backend or port may also require one."""
-        return self.ca_pem, self.trusted_proxies, self.http3_hosts
+        return self.ca_pem, self.trusted_proxies, self.proxy_protocol_senders, self.http3_hosts
 
 
 def backend_name(route: Route) -> str:
@@ -192,6 +194,7 @@ def build_table(
         policies=policies,
         certified_names=certified_names,
         trusted_proxies=_valid_networks(settings.trusted_proxies),
+        proxy_protocol_senders=_valid_networks(settings.proxy_protocol_senders),
         udp=tuple(_udp_rule(r, instances.get(r.service, ()), unreachable_hosts) for r in routes if r.kind == "udp"),
     )
 

@@ -157,6 +157,8 @@ class EdgeSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """If set, the dashboard's only host name, instead of `dashboard.DOMAIN` and its aliases."""
     trusted_proxies: tuple[str, ...] = ()
     """Networks in CIDR notation whose `X-Forwarded-For` and `X-Forwarded-Proto` headers are believed."""
+    proxy_protocol_senders: tuple[str, ...] = ()
+    """Networks whose connections to the HTTP ports must start with a PROXY header."""
     has_http3: bool = False
     acme_thumbprint: str = ""
     """The ACME account key's thumbprint (RFC 7638). If set, routers answer HTTP-01 challenges."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Sequence
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +15,10 @@ from msgspec.structs import replace
 from controller.admin import rootcommand
 from controller.cli import output
 from controller.state.fleet.ports import extend_app_ports
+from discovery.client import Store
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Conflict, Invalid
+from hostd import cluster_version
 from hostd.tables import NODES
 from hostd.types import EXTENSION_PORTS, HOST_SERVICE, ExtraPorts
 from router.settings import update_settings
@@ -47,21 +50,36 @@ def parse_proxies(entries: Sequence[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(networks))
 
 
+async def _check_senders(store: Store, networks: Sequence[str]) -> None:
+    """Refuse a network that includes a node. Jobs reach other nodes from its address, and send no PROXY header."""
+    await cluster_version.require(store, cluster_version.RELEASE_1_1, "the PROXY protocol on ports 80 and 443")
+    for node in (await NODES.list(store)).complete().values():
+        for network in networks:
+            if ip_address(node.address) in ip_network(network):
+                message = f"{network} includes node {node.id}, whose apps could then forge their address"
+                raise Invalid(message, hint="pass only the load balancer's own addresses to --proxy-protocol")
+
+
 def _apply(run_dir: Path, *, is_json: bool = False, **fields: Any) -> None:
     """Set the given fields, if any, and print the settings."""
 
     async def update() -> EdgeSettings:
         async with rootcommand.connect(run_dir) as clients:
+            if senders := fields.get("proxy_protocol_senders"):
+                await _check_senders(clients.store, senders)
             return await update_settings(clients.store, lambda settings: replace(settings, **fields))
 
     settings = asyncio.run(update())
-    proxies = list(settings.trusted_proxies)
+    proxies, senders = list(settings.trusted_proxies), settings.proxy_protocol_senders
     if is_json:
-        output.print_json({"trusted_proxies": proxies, "has_http3": settings.has_http3})
+        output.print_json(
+            {"trusted_proxies": proxies, "proxy_protocol_senders": senders, "has_http3": settings.has_http3}
+        )
         return
     if set(CLOUDFLARE_NETWORKS) <= set(proxies):
         proxies = ["cloudflare", *(network for network in proxies if network not in CLOUDFLARE_NETWORKS)]
     http3 = "on (UDP port 443)" if settings.has_http3 else "off"
+    proxies += [f"{network} (PROXY protocol)" for network in senders]
     output.print_fields({"Trusted proxies": "\n".join(proxies) or "none", "HTTP/3": http3})
 
 
@@ -77,14 +95,24 @@ def router_command(ctx: click.Context, run_dir: Path, is_json: bool) -> None:
 
 
 @router_command.command("trust", example="hostd router trust cloudflare 10.0.0.0/24")
-@click.argument("proxies", nargs=-1, required=True, help="Addresses, networks and `cloudflare`, or only `none`.")
+@click.argument("proxies", nargs=-1, help="Addresses, networks and `cloudflare`, or only `none`.")
+@click.option(
+    "--proxy-protocol",
+    "senders",
+    metavar="CIDR",
+    multiple=True,
+    help="A TCP load balancer that starts every connection with a PROXY header (v1 or v2). Can be repeated.",
+)
 @click.pass_obj
-def trust(run_dir: Path, proxies: tuple[str, ...]) -> None:
+def trust(run_dir: Path, proxies: tuple[str, ...], senders: tuple[str, ...]) -> None:
     """Set the proxies whose X-Forwarded-For and X-Forwarded-Proto headers are believed.
 
-    The arguments replace the current list. `cloudflare` adds the ranges that are built into this version.
+    The arguments replace the current list, including its load balancers. `cloudflare` adds the ranges that are built
+    into this version.
     """
-    _apply(run_dir, trusted_proxies=parse_proxies(proxies))
+    if not proxies and not senders:
+        raise Invalid("no proxy was given", hint="pass addresses or networks, or `none` to trust no proxy")
+    _apply(run_dir, trusted_proxies=parse_proxies(proxies), proxy_protocol_senders=parse_proxies(senders))
 
 
 @router_command.command("http3", example="hostd router http3 on")

@@ -222,13 +222,16 @@ def source_tables() -> list[str]:
     return ["backend sources", table, "", "backend h2-sources", table, ""]
 
 
-def connection_limit_rules(settings: HaproxySettings, busy_threshold: int) -> list[str]:
-    """Limit connections per address, more strictly while the frontend has more than `busy_threshold` of them."""
+def connection_limit_rules(settings: HaproxySettings, busy_threshold: int, stage: str = "connection") -> list[str]:
+    """Limit connections per address, more strictly while the frontend has more than `busy_threshold` of them.
+
+    The address from a PROXY header is known only in the `stage` "session".
+    """
     is_busy = f"{{ fe_conn gt {busy_threshold} }}"
     return [
-        f"    tcp-request connection track-sc0 {CLIENT_KEY} table sources",
-        f"    tcp-request connection reject if {{ sc0_conn_cur gt {settings.source_connections_max} }}",
-        f"    tcp-request connection reject if {{ sc0_conn_cur gt {MAX_CONNS_PER_IP_UNDER_LOAD} }} {is_busy}",
+        f"    tcp-request {stage} track-sc0 {CLIENT_KEY} table sources",
+        f"    tcp-request {stage} reject if {{ sc0_conn_cur gt {settings.source_connections_max} }}",
+        f"    tcp-request {stage} reject if {{ sc0_conn_cur gt {MAX_CONNS_PER_IP_UNDER_LOAD} }} {is_busy}",
     ]
 
 

@@ -38,6 +38,9 @@ SAFE_REQUEST_ID_ACL = "{ req.hdr(x-request-id) -m reg ^[A-Za-z0-9_-]{20,200}$ }"
 RESERVED_LOCAL_CONNS = 20
 """Connections reserved for this host, because hostd replaces a router that fails its health check."""
 
+_UNMAP_IPV4 = "set-src src,ipmask(32)"
+"""A proxy with a dual-stack socket may report an IPv4 client as ::ffff:a.b.c.d. `ipmask` converts that to IPv4."""
+
 NOT_FOUND_BODY = "No app is routed here.\\nAdd a route: flynn route add http DOMAIN\\n"
 
 
@@ -47,7 +50,7 @@ def http_sections(table: RoutingTable, settings: HaproxySettings, descriptors: D
         "frontend http",
         *_listeners(settings, descriptors),
         *(_http3_listener(settings, table.http3_hosts) if table.http3_hosts else ()),
-        *_connection_rules(settings, table.trusted_proxies),
+        *_connection_rules(settings, table),
         *access_log.log_options(),
         f"    monitor-uri {NODE_HEALTH_PATH}",
         f"    monitor fail if {{ str({WITHDRAWN_KEY}),map_str({settings.map_file('settings')}) -m found }}",
@@ -87,30 +90,53 @@ def _http3_listener(settings: HaproxySettings, hosts: Sequence[str]) -> list[str
     alt_svc = f'h3=":{settings.https_port}"; ma={ALT_SVC_MAX_AGE_S}'
     return [
         "    .if feature(QUIC)",
-        f"    bind {addresses} v6only ssl crt-list {settings.crt_list} alpn h3",
+        f"    bind {addresses} name quic v6only ssl crt-list {settings.crt_list} alpn h3",
         f"    http-after-response set-header Alt-Svc '{alt_svc}' if {{ ssl_fc }}",
         "    .endif",
     ]
 
 
-def _connection_rules(settings: HaproxySettings, trusted_proxies: Sequence[str]) -> list[str]:
+def _connection_rules(settings: HaproxySettings, table: RoutingTable) -> list[str]:
     """Limit connections. A trusted proxy carries many clients, whose requests are limited instead."""
     remote_connections_max = settings.connections_max - RESERVED_LOCAL_CONNS
+    busy_threshold = settings.connections_max * 3 // 4
     lines = [
         "    tcp-request connection set-var(sess.local_addr) dst",
         "    tcp-request connection set-var-fmt(sess.client) %[src]",  # Format the address once per connection.
         "    acl is_local fc_src,strcmp(sess.local_addr) eq 0",
         f"    tcp-request connection reject if {{ fe_conn gt {remote_connections_max} }} !is_local",
     ]
-    for network in trusted_proxies:
+    if table.proxy_protocol_senders:
+        lines += _proxy_protocol_rules(settings, table, busy_threshold)
+    for network in table.trusted_proxies:
         lines.append(f"    acl is_proxy fc_src {network}")
         lines += [f"    acl trusts_hop_{hop} {_hop(hop)} {network}" for hop in range(1, TRUSTED_HOPS_MAX)]
-    if trusted_proxies:
+    if table.trusted_proxies:
         lines += [
             "    tcp-request connection set-var(sess.is_proxy) bool(true) if is_proxy",
             "    tcp-request connection accept if is_proxy",
         ]
-    return [*lines, *connection_limit_rules(settings, settings.connections_max * 3 // 4)]
+    return [*lines, *connection_limit_rules(settings, busy_threshold)]
+
+
+def _proxy_protocol_rules(settings: HaproxySettings, table: RoutingTable, busy_threshold: int) -> list[str]:
+    """Treat a load balancer's connection as if it came from the address in its PROXY header, which may be a proxy's.
+
+    The header is never optional, or a visitor could send one through a balancer that adds none. This host's health
+    check and QUIC have no header. Source: "The PROXY protocol", section 2.
+    """
+    is_balanced = "is_balancer !is_local !{ so_name -m str quic }"
+    return [
+        *(f"    acl is_balancer fc_src {network}" for network in table.proxy_protocol_senders),
+        f"    tcp-request connection expect-proxy layer4 if {is_balanced}",
+        f"    tcp-request connection accept if {is_balanced}",
+        "    tcp-request session accept unless { fc_rcvd_proxy }",
+        f"    tcp-request session {_UNMAP_IPV4} if {{ src ::ffff:0:0/96 }}",
+        "    tcp-request session set-var-fmt(sess.client) %[src]",
+        *(f"    tcp-request session set-var(sess.is_proxy) bool(true) if {{ src {n} }}" for n in table.trusted_proxies),
+        "    tcp-request session accept if { var(sess.is_proxy) -m found }",
+        *connection_limit_rules(settings, busy_threshold, "session"),
+    ]
 
 
 def _stopping_rules(settings: HaproxySettings) -> list[str]:
@@ -155,8 +181,7 @@ def _proxied_client_rules(settings: HaproxySettings) -> list[str]:
         lines.append(f"    http-request set-src {_hop(hop)} if {is_proxied} {trusts_nearer_hops}")
     return [
         *lines,
-        # A proxy with a dual-stack socket may report an IPv4 client as ::ffff:a.b.c.d. `ipmask` converts that to IPv4.
-        f"    http-request set-src src,ipmask(32) if {is_proxied} {{ src ::ffff:0:0/96 }}",
+        f"    http-request {_UNMAP_IPV4} if {is_proxied} {{ src ::ffff:0:0/96 }}",
         "    http-request set-var(txn.scheme) ssl_fc,iif(https,http)",
         "    http-request set-var(txn.port) dst_port",
         *(

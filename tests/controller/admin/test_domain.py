@@ -211,5 +211,12 @@ async def test_commands_print_dns_records_and_json(
     assert "off" in await run(router_settings.main, "http3 off")
     assert json.loads(await run(router_settings.main, "--json")) == {
         "trusted_proxies": ["10.0.0.1/32"],
+        "proxy_protocol_senders": [],
         "has_http3": False,
     }
+    assert "10.0.0.2/32 (PROXY protocol)" in await run(router_settings.main, "trust --proxy-protocol 10.0.0.2")
+    for line in ("trust", "trust --proxy-protocol 192.0.2.0/24", "trust --proxy-protocol 0.0.0.0/0"):
+        await run(router_settings.main, line, 64)
+    settings = await read_settings(store.raw)
+    assert (settings.trusted_proxies, settings.proxy_protocol_senders) == ((), ("10.0.0.2/32",))
+    assert "PROXY" not in await run(router_settings.main, "trust none")
