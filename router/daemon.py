@@ -135,7 +135,7 @@ class RouterDaemon:
         async with supervise(self.health) as supervisor:
             self._haproxy.certificates.start(supervisor, informers, self._records_changed)
             await informers.wait_synced(
-                tables.ROUTES, tables.SETTINGS, tables.POLICIES, tables.CERTIFICATES, tables.SLEEP_STATES
+                tables.ROUTES, tables.SETTINGS, tables.POLICIES, tables.PAGES, tables.CERTIFICATES, tables.SLEEP_STATES
             )
             await self._instances.synced.wait()
             await self._node_health.start(informers, self._wake_table_loop)
@@ -172,6 +172,7 @@ class RouterDaemon:
                 ca_pem=self._ca_pem,
                 settings=records.settings,
                 policies=records.policies,
+                pages=records.pages,
                 certificates=self._haproxy.certificates.selection.records,
             )
         elif self._changed_services:

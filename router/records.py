@@ -1,4 +1,4 @@
-"""The routes, settings and app policies that this router serves.
+"""The routes, settings, app policies and pages that this router serves.
 
 An unreadable record keeps its last known value. If this router has never read one, it closes whatever the record could
 restrict, and serves everything else:
@@ -19,7 +19,7 @@ from discovery.kit.informer import Informers
 from router import tables
 from router.errors import InvalidCertificate, InvalidRoute
 from router.routes import placeholder_route
-from router.types import NO_SERVICE, AppPolicy, EdgeSettings, Route
+from router.types import NO_SERVICE, AppPages, AppPolicy, EdgeSettings, Route
 from router.validation import validate_route
 
 log = logging.getLogger(__name__)
@@ -41,8 +41,9 @@ class EdgeRecords:
         self._stored_routes = informers.of(tables.ROUTES)
         self._settings = informers.of(tables.SETTINGS)
         self._policies = informers.of(tables.POLICIES)
+        self._pages = informers.of(tables.PAGES)
         self._stored_routes.subscribe(self._update_route)
-        for informer in (self._stored_routes, self._settings, self._policies):
+        for informer in (self._stored_routes, self._settings, self._policies, self._pages):
             informer.subscribe(lambda _: self._on_change())
 
     @property
@@ -54,6 +55,11 @@ class EdgeRecords:
     def policies(self) -> dict[str, AppPolicy]:
         """The policies by app ID."""
         return dict.fromkeys(self._policies.unreadable, AppPolicy(is_in_maintenance=True)) | self._policies.last_known
+
+    @property
+    def pages(self) -> dict[str, AppPages]:
+        """The apps' own pages by app ID."""
+        return self._pages.last_known
 
     def served_routes(self, service: str = "") -> list[Route]:
         """Return the routes for the routing table: all of them, or those that are configured for one service."""

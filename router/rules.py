@@ -16,7 +16,7 @@ from urllib.parse import unquote_to_bytes
 import msgspec
 
 from router.names import covering_names, host_names, is_host_name
-from router.types import NO_SERVICE, UNKNOWN_OWNER, AppPolicy, EdgeSettings, Route
+from router.types import NO_SERVICE, UNKNOWN_OWNER, AppPages, AppPolicy, EdgeSettings, Route
 
 _APP_ID_PATTERN = re.compile(r"[a-z0-9-]{1,64}")
 """The owners that are safe to write to the route map and the access log."""
@@ -26,6 +26,9 @@ class RouteFlag(StrEnum):
     """A property of a route that HAProxy's frontend tests. Requests for a route without flags skip those tests."""
 
     MAINTENANCE = "maintenance"
+    MAINTENANCE_PAGE = "maintenance-page"
+    ERROR_PAGE = "error-page"
+    RATE_LIMIT = "rate"
     UNREADABLE = "unreadable"
     ACCESS_LOG = "log"
     CAN_SLEEP = "sleep"
@@ -64,6 +67,7 @@ class HttpRule(msgspec.Struct, frozen=True, order=True, gc=False):
     has_auto_redirect: bool = False
     owner: str = ""
     login_salt: str = ""
+    rate_limit_per_min: int = 0
 
     @property
     def host(self) -> str:
@@ -120,6 +124,7 @@ def _rule(route: Route, backend: str, policy_flags: tuple[RouteFlag, ...]) -> Ht
         (RouteFlag.HSTS, route.hsts_max_age_s),
         (RouteFlag.HOST_REDIRECT, route.redirect_host),
         (RouteFlag.ALLOW_LIST, route.allowed_networks),
+        (RouteFlag.RATE_LIMIT, route.rate_limit_per_min),
         (RouteFlag.BASIC_AUTH, route.basic_auth),
         (RouteFlag.H2C, route.backend_protocol == "h2c"),
         (RouteFlag.STICKY_PATH, route.is_sticky and route.path != "/" and ";" not in route.path),
@@ -136,6 +141,7 @@ def _rule(route: Route, backend: str, policy_flags: tuple[RouteFlag, ...]) -> Ht
         allowed_networks=route.allowed_networks,
         digests=tuple([user.digest for user in route.basic_auth]),
         login_salt=route.login_salt if route.basic_auth else "",
+        rate_limit_per_min=route.rate_limit_per_min or 0,
         has_auto_redirect=is_auto and not is_wildcard,
     )
 
@@ -170,6 +176,19 @@ def with_auto_redirects(rules: Iterable[HttpRule], certified_names: frozenset[st
         else rule
         for rule in rules
     )
+
+
+def with_pages(rules: tuple[HttpRule, ...], pages: Mapping[str, AppPages]) -> tuple[HttpRule, ...]:
+    """Flag the rules whose owner has a page that they may need. `pages` are keyed by app ID."""
+
+    def flagged(rule: HttpRule) -> HttpRule:
+        if rule.owner not in pages or not _APP_ID_PATTERN.fullmatch(rule.owner):
+            return rule
+        if RouteFlag.MAINTENANCE in rule.flags:
+            return _with_flag(rule, RouteFlag.MAINTENANCE_PAGE) if pages[rule.owner].maintenance else rule
+        return _with_flag(rule, RouteFlag.ERROR_PAGE) if pages[rule.owner].error else rule
+
+    return tuple(map(flagged, rules)) if pages else rules
 
 
 def canonical_path(path: str) -> bytes:

@@ -21,8 +21,17 @@ import msgspec
 from discovery.types import Instance
 from discovery.wire.tls.services import HTTPS_SERVICES, server_name
 from router.names import host_names, is_host_name
-from router.rules import HttpRule, http_rules, with_auto_redirects
-from router.types import AppPolicy, BackendProtocol, Balance, CertificateRecord, EdgeSettings, ProxyProtocol, Route
+from router.rules import HttpRule, http_rules, with_auto_redirects, with_pages
+from router.types import (
+    AppPages,
+    AppPolicy,
+    BackendProtocol,
+    Balance,
+    CertificateRecord,
+    EdgeSettings,
+    ProxyProtocol,
+    Route,
+)
 
 UNAVAILABLE_BACKEND = "http-unavailable"
 """An empty backend for routes whose own backend is waiting for a reload."""
@@ -56,10 +65,11 @@ class Backend:
     balance: Balance = "round_robin"
     protocol: BackendProtocol = "http1"
     proxy_header: ProxyProtocol | Literal["signed"] = "off"
+    is_compressed: bool = False
 
     @property
     def purpose(self) -> tuple[str, ...]:
-        """Backends with the same purpose differ only in how they select a server."""
+        """Backends with the same purpose differ only in how they select a server, and in compression."""
         return self.route_id, self.service, self.mode, self.protocol, self.proxy_header
 
 
@@ -103,6 +113,8 @@ class RoutingTable:
     settings: EdgeSettings = field(default_factory=EdgeSettings)
     policies: Mapping[str, AppPolicy] = field(default_factory=dict)
     """The policies by app ID."""
+    pages: Mapping[str, AppPages] = field(default_factory=dict)
+    """The apps' own pages by app ID."""
     udp: tuple[UdpRule, ...] = ()
     """The UDP routes, oldest first. HAProxy does not serve them."""
     certified_names: frozenset[str] = frozenset()
@@ -144,7 +156,7 @@ def backend_name(route: Route) -> str:
     """
     safe_name = re.sub(r"[^a-z0-9-]", "_", route.service.lower())[:40]
     options = route.is_sticky, route.balance, route.backend_protocol, route.proxy_protocol, bool(route.proxy_token)
-    identity = repr((route.id, route.service, options))
+    identity = repr((route.id, route.service, options, bool(route.is_compressed)))
     return f"{route.kind}-{safe_name}-{hashlib.sha256(identity.encode()).hexdigest()[:16]}"
 
 
@@ -169,12 +181,13 @@ def build_table(
     ca_pem: str = "",
     settings: EdgeSettings | None = None,
     policies: Mapping[str, AppPolicy] | None = None,
+    pages: Mapping[str, AppPages] | None = None,
     certificates: Mapping[str, CertificateRecord] | None = None,
 ) -> RoutingTable:
     """Build the routing table. If two routes have the same domain and path, or the same port, the older one wins.
 
-    Instances on `unreachable_hosts` get no requests, unless their service has no other instance. `policies` are keyed
-    by app ID, and `certificates` by host name.
+    Instances on `unreachable_hosts` get no requests, unless their service has no other instance. `policies` and `pages`
+    are keyed by app ID, and `certificates` by host name.
     """
     routes = tuple(sorted(routes, key=lambda r: (r.created_at, r.id)))
     settings, policies, certificates = settings or EdgeSettings(), dict(policies or {}), certificates or {}
@@ -185,13 +198,15 @@ def build_table(
         for route, name in zip(routes, _backend_names(routes), strict=True)
         if route.kind != "udp"
     ]
+    rules = _with_auto_redirects(_http_rules(routes, settings, tuple(policies.items())), certified_names)
     return RoutingTable(
-        _with_auto_redirects(_http_rules(routes, settings, tuple(policies.items())), certified_names),
+        with_pages(rules, pages or {}),
         _tcp_rules(routes, settings),
         tuple(sorted(backends, key=lambda backend: backend.name)),
         ca_pem=ca_pem,
         settings=settings,
         policies=policies,
+        pages=dict(pages or {}),
         certified_names=certified_names,
         trusted_proxies=_valid_networks(settings.trusted_proxies),
         proxy_protocol_senders=_valid_networks(settings.proxy_protocol_senders),
@@ -241,6 +256,7 @@ def _backend(route: Route, name: str, instances: Iterable[Instance], ca_pem: str
         route.balance,
         route.backend_protocol,
         "signed" if route.proxy_token else route.proxy_protocol,
+        bool(route.is_compressed),
     )
 
 
@@ -327,6 +343,7 @@ def without_reload(
         backends=tuple(backends.values()),
         settings=desired.settings,
         policies=desired.policies,
+        pages=desired.pages,
         certified_names=desired.certified_names,
         is_withdrawn=desired.is_withdrawn,
     )

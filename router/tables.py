@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import re
+
 import msgspec
 
 import hostd.tables
 from discovery.kit.table import INCLUDE, OMIT, Owner, Table, TableCatalog, check_name
 from router.types import (
+    PAGE_MAX_BYTES,
     AcmeResult,
     AcmeSettings,
     AcmeStatus,
     AcmeTask,
+    AppPages,
     AppPolicy,
     CertificateRecord,
     EdgeSettings,
@@ -35,6 +39,19 @@ def _without_defaults(route: Route) -> Route:
     return _StoredRoute(**msgspec.structs.asdict(route))
 
 
+def check_pages(pages: AppPages) -> None:
+    """Raise `ValueError` if HAProxy could not send a page as it is meant. Its line breaks become spaces."""
+    for kind, html in msgspec.structs.asdict(pages).items():
+        if len(html.encode()) > PAGE_MAX_BYTES:
+            raise ValueError(f"the {kind} page is larger than {PAGE_MAX_BYTES // 1024} KiB")
+        if re.search(r"[\x00-\x08\x0b\x0e-\x1f\x7f]", html):
+            raise ValueError(f"the {kind} page contains a control character")
+        for tag in ("script", "pre", "textarea"):
+            for element in html.lower().split(f"<{tag}")[1:]:
+                if "\n" in element.partition(">")[2].partition(f"</{tag}")[0].strip():
+                    raise ValueError(f"the {kind} page has a <{tag}> of several lines, which would be joined")
+
+
 ROUTES = CATALOG.add(Table(ROUTES_PREFIX, Route, owner=Owner.CLUSTER, backup=INCLUDE, to_stored=_without_defaults))
 """By `http/DOMAIN/PATH` or `KIND/PORT[/DOMAIN]`. Only the value names the app."""
 LAST_ADDED = CATALOG.add(Table("/router/last_added", bytes, owner=Owner.CLUSTER, backup=INCLUDE, is_json=False))
@@ -42,6 +59,8 @@ LAST_ADDED = CATALOG.add(Table("/router/last_added", bytes, owner=Owner.CLUSTER,
 SETTINGS = CATALOG.add(Table("/router/settings", EdgeSettings, owner=Owner.CLUSTER, backup=INCLUDE))
 POLICIES = CATALOG.add(Table("/router/policies/", AppPolicy, owner=Owner.APP, backup=INCLUDE))
 """An app with the default policy has no record."""
+PAGES = CATALOG.add(Table("/router/pages/", AppPages, owner=Owner.APP, backup=INCLUDE, check=check_pages))
+"""An app with the default pages has no record."""
 SLEEP_STATES = CATALOG.add(Table("/controller/desired/sleep/", SleepState, owner=Owner.APP, backup=INCLUDE))
 CERTIFICATES = CATALOG.add(Table("/router/certificates/", CertificateRecord, owner=Owner.CLUSTER, backup=INCLUDE))
 """By host name."""

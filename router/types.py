@@ -7,12 +7,15 @@ from typing import Literal
 import msgspec
 
 UDP_ROUTES_MAX = 64
+RATE_LIMIT_MAX_PER_MIN = 1_000_000
 REPORTED_SERVICES_MAX = 4000
 """Keeps a load report below the store's limit for a value. A record per app would cost a write per app and interval."""
 LOAD_CHANGES_SUFFIX = ".changes"
 """Ends the name of a load report whose entries replace those of the report without the suffix."""
 LOAD_INTERVAL_S = 2.0
 """How often a router measures the load."""
+PAGE_MAX_BYTES = 32 * 1024
+"""The limit for an app's own page. With its headers, it must fit into one of HAProxy's buffers."""
 ACME_REQUEST_PATH = "/run/secrets/acme.json"
 """The file with the job's `AcmeJobRequest`."""
 CERTIFICATE_PROBLEM_PREFIX = "certificate/"
@@ -28,6 +31,7 @@ Balance = Literal["round_robin", "least_connections", "random"]
 HttpsRedirect = Literal["auto", "on", "off"]
 ProxyProtocol = Literal["off", "v1", "v2"]
 TlsMode = Literal["off", "terminate", "passthrough"]
+PageKind = Literal["error", "maintenance"]
 CertificateSource = Literal["cluster_ca", "acme", "custom"]
 AcmeErrorKind = Literal["", "precheck", "unavailable", "refused"]
 """The name is not ready for an order, a CA or DNS server did not work, or a CA rejected the order."""
@@ -80,6 +84,10 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     """Networks in CIDR notation. If there are any, other clients are refused."""
     proxy_protocol: ProxyProtocol = "off"
     tls_mode: TlsMode = "off"
+    is_compressed: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the routers compress text responses with gzip."""
+    rate_limit_per_min: int | msgspec.UnsetType = msgspec.UNSET
+    """The requests per minute that each router admits from one IPv4 address or IPv6 /64."""
 
     @property
     def terminates_tls(self) -> bool:
@@ -112,6 +120,13 @@ class AppPolicy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """If positive, the app is stopped after this long without a request, and routers hold requests until it is up."""
     reports_load: bool = False
     """Whether routers report the app's concurrent requests even if it cannot sleep. Autoscaling needs this."""
+
+
+class AppPages(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The HTML that routers send while an app does not answer, or is in maintenance. Empty means the default page."""
+
+    error: str = ""
+    maintenance: str = ""
 
 
 class SleepState(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,7 +14,7 @@ import msgspec
 from hostd.types import PROXY_PORTS
 from router.errors import InvalidCertificate, InvalidRoute
 from router.names import is_host_name, normalize_host, validate_domain
-from router.types import Route
+from router.types import RATE_LIMIT_MAX_PER_MIN, Route
 
 CERTIFICATE_PEM_MAX_BYTES = 15_000
 """The limit for a chain and its key. A runtime API command must fit into HAProxy's buffer, 16 KiB by default."""
@@ -36,6 +36,8 @@ _HTTP_OPTIONS = {
     "hsts_max_age_s": "HSTS",
     "redirect_host": "a redirect",
     "basic_auth": "basic authentication",
+    "is_compressed": "compression",
+    "rate_limit_per_min": "a rate limit",
 }
 _TCP_OPTIONS = {"proxy_protocol": "the PROXY protocol", "proxy_token": "a PROXY token", "tls_mode": "a TLS mode"}
 _UNSUPPORTED_OPTIONS = {
@@ -58,6 +60,11 @@ def validate_route(route: Route) -> Route:
     """
     if not route.service:
         raise InvalidRoute("the route does not specify a service")
+    route = msgspec.structs.replace(  # Release 1.0.0 does not know these fields, so they are stored only while in use.
+        route,
+        is_compressed=route.is_compressed or msgspec.UNSET,
+        rate_limit_per_min=route.rate_limit_per_min or msgspec.UNSET,
+    )
     for field, option in _UNSUPPORTED_OPTIONS[route.kind].items():
         if getattr(route, field) != getattr(_DEFAULT_ROUTE, field):
             raise InvalidRoute(
@@ -93,6 +100,9 @@ def _validate_http_options(route: Route) -> Route:
     """Validate the options of an HTTP route whose domain is normalized."""
     if not 0 <= route.hsts_max_age_s <= HSTS_MAX_AGE_MAX_S:
         raise InvalidRoute(f"invalid HSTS lifetime of {route.hsts_max_age_s} s", hint="use at most ten years")
+    if not 0 <= (route.rate_limit_per_min or 0) <= RATE_LIMIT_MAX_PER_MIN:
+        hint = f"use 1 to {RATE_LIMIT_MAX_PER_MIN} requests per minute"
+        raise InvalidRoute(f"invalid rate limit {route.rate_limit_per_min}", hint=hint)
     if len(route.basic_auth) > BASIC_AUTH_USERS_MAX:
         raise InvalidRoute(f"too many users ({len(route.basic_auth)})", hint=f"use at most {BASIC_AUTH_USERS_MAX}")
     for user in route.basic_auth:

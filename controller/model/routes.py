@@ -1,4 +1,4 @@
-"""Routes, their certificates and maintenance mode."""
+"""Routes, their certificates, maintenance mode and an app's own pages."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from discovery.wire.limits import LineStr, NameList, NameStr, TextStr, max_entries
-from router.types import BackendProtocol, Balance, HttpsRedirect, ProxyProtocol, RouteKind, TlsMode
+from discovery.wire.limits import LineStr, NameList, NameStr, TextStr, max_chars, max_entries
+from router.types import PAGE_MAX_BYTES, BackendProtocol, Balance, HttpsRedirect, ProxyProtocol, RouteKind, TlsMode
 
 BASIC_AUTH_PASSWORD_LENGTH_MIN = 16
 """Routers use a fast hash and do not limit attempts, so a password must be too long to guess."""
@@ -40,6 +40,8 @@ class NewRoute(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     allowed_networks: NameList = ()
     proxy_protocol: ProxyProtocol = "off"
     tls_mode: TlsMode = "off"
+    is_compressed: bool = False
+    rate_limit_per_min: int = 0
 
 
 class RouteChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -62,6 +64,8 @@ class RouteChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     allowed_networks: NameList | None = None
     proxy_protocol: ProxyProtocol | None = None
     tls_mode: TlsMode | None = None
+    is_compressed: bool | None = None
+    rate_limit_per_min: int | None = None
 
 
 class RouteUrl(msgspec.Struct, frozen=True, kw_only=True):
@@ -162,3 +166,10 @@ class Maintenance(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the routers answer an app's HTTP requests with a maintenance page instead of forwarding them."""
 
     is_enabled: bool
+
+
+class PagesChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """New HTML for the fields of `router.types.AppPages`. An omitted page is kept, and an empty one is removed."""
+
+    error: Annotated[str, max_chars(PAGE_MAX_BYTES)] | None = None
+    maintenance: Annotated[str, max_chars(PAGE_MAX_BYTES)] | None = None

@@ -228,6 +228,8 @@ def copied_routes(app: App, sources: Iterable[Route], default_domain: str, domai
             backend_protocol=source.backend_protocol,
             proxy_protocol=source.proxy_protocol,
             https_redirect=source.https_redirect,
+            is_compressed=source.is_compressed,
+            rate_limit_per_min=source.rate_limit_per_min,
             basic_auth=source.basic_auth,
             inherited_salt=source.login_salt if source.basic_auth else "",
             allowed_networks=source.allowed_networks,

@@ -153,7 +153,8 @@ def error_from_response(status: int, raw: bytes, address: str) -> ServiceError:
     try:
         return ServiceError.from_body(msgspec.json.decode(raw, type=ErrorBody))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        text = raw[:200].decode("utf-8", "replace").strip()
+        title = raw.partition(b"<title>")[2].partition(b"</title>")[0]  # A router or a proxy sends a whole page.
+        text = (title or raw)[:200].decode("utf-8", "replace").strip()
         with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             text = msgspec.json.decode(raw, type=_EtcdError).message[:200]
         if status >= 500:

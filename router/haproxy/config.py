@@ -24,16 +24,16 @@ MAX_CONNS_PER_IP_UNDER_LOAD = 64
 CLIENT_KEY = "src,ipmask(32,64)"
 """The key that identifies a client. An IPv6 client can use any address in its /64."""
 
-UNAVAILABLE_RESPONSE = """HTTP/1.0 503 Service Unavailable\r
-Content-Type: text/plain\r
-Cache-Control: no-store\r
-Retry-After: 2\r
-Connection: close\r
-\r
-The app is routed here, but no instance of it is up.\r
-Check the app with `flynn ps` and `flynn log`. If the app was never scaled, run `flynn scale web=1`.\r
-"""
+RATE_WINDOW_S = 60
+"""The period of a route's rate limit."""
 
+COMPRESSED_TYPES = (
+    *("text/html", "text/css", "text/plain", "text/javascript", "text/xml", "text/csv", "text/markdown"),
+    *("application/javascript", "application/json", "application/xml", "application/wasm", "image/svg+xml"),
+    *(f"application/{name}+json" for name in ("ld", "manifest", "vnd.api", "graphql-response")),
+    *(f"application/{name}+xml" for name in ("xhtml", "rss", "atom")),
+)
+"""Prefixes of `Content-Type`. Server-sent events and gRPC are left out on purpose."""
 
 CIPHERS = ":".join(
     f"ECDHE-{key}-{cipher}"
@@ -128,10 +128,6 @@ class HaproxySettings:
     def ca_file(self) -> Path:
         return self.directory / "cluster-ca.crt"
 
-    @property
-    def unavailable_file(self) -> Path:
-        return self.directory / "503.http"
-
 
 def global_section(settings: HaproxySettings, descriptors: Descriptors) -> list[str]:
     """Render the `global` section."""
@@ -149,6 +145,10 @@ def global_section(settings: HaproxySettings, descriptors: Descriptors) -> list[
         "    .endif",
         "    tune.pattern.cache-size 0",  # Every pattern is in a tree or alone, so this cache would only cost time.
         f"    maxconn {settings.connections_max}",
+        "    maxcompcpuusage 80",  # Stop compressing before one app's responses delay the others'.
+        "    .if version_atleast(2.8)",
+        "    tune.stick-counters 4",
+        "    .endif",
         f"    ssl-default-bind-ciphers {CIPHERS}",
         f"    ssl-default-bind-ciphersuites {CIPHERSUITES}",
         "    .if openssl_version_atleast(3.5.0)",  # Older versions reject unknown curve names.
@@ -180,7 +180,7 @@ def http3_section() -> list[str]:
     ]
 
 
-def defaults_section(settings: HaproxySettings) -> list[str]:
+def defaults_section() -> list[str]:
     """Render the timeouts and options that all but the TCP routes' frontends inherit."""
     return [
         "defaults",
@@ -211,15 +211,17 @@ def defaults_section(settings: HaproxySettings) -> list[str]:
         "    option idle-close-on-response",
         "    timeout tunnel 1h",
         "    timeout queue 30s",
-        f"    errorfile 503 {settings.unavailable_file}",
         "",
     ]
 
 
 def source_tables() -> list[str]:
-    """Render the stick tables that count each address's connections across all ports."""
+    """Render the stick tables that count each address's connections across all ports, and its requests per route."""
     table = "    stick-table type ipv6 size 100k expire 1m store conn_cur"
-    return ["backend sources", table, "", "backend h2-sources", table, ""]
+    rates = (
+        f"    stick-table type string len 64 size 100k expire {RATE_WINDOW_S}s store http_req_rate({RATE_WINDOW_S}s)"
+    )
+    return ["backend sources", table, "", "backend h2-sources", table, "", "backend request-rates", rates, ""]
 
 
 def connection_limit_rules(settings: HaproxySettings, busy_threshold: int, stage: str = "connection") -> list[str]:
@@ -264,6 +266,13 @@ def backend_section(backend: Backend, settings: HaproxySettings) -> list[str]:
         lines += ["    no option abortonclose"]  # A TCP client that has finished sending may still expect a reply.
     if backend.mode == "tcp" or backend.protocol == "h2c":  # A gRPC stream may be quiet for a long time.
         lines += ["    timeout server 1h"]
+    if backend.is_compressed:  # HAProxy cannot decide this by a rule, without hiding `Accept-Encoding` from the app.
+        lines += [
+            "    compression algo gzip",
+            f"    compression type {' '.join(COMPRESSED_TYPES)}",
+            "    option http-no-delay",  # Otherwise the kernel holds each part of a streamed page for 200 ms.
+            "    http-response del-header Accept-Ranges if { res.comp }",  # A range counts uncompressed bytes.
+        ]
     if backend.is_sticky:
         # The cookie is derived from the server's address, so it is the same for all routes and routers.
         lines += [

@@ -20,18 +20,12 @@ from __future__ import annotations
 from discovery.wire.tls.services import HTTPS_SERVICES, server_name
 from router.haproxy.config import H2C_SERVER_OPTIONS, HaproxySettings, tls_options
 from router.haproxy.maps import RouteField
-from router.haproxy.options import has_flag, text_response
+from router.haproxy.options import has_flag
+from router.haproxy.pages import Refusal, refuse
 from router.rules import RouteFlag
 
 HOLD_TIMEOUT_S = 60
-REFUSALS = {
-    "failed": (
-        "The app failed to start, is suspended, or has no web process.\\n"
-        "Check it with `flynn problems`, `flynn ps` and `flynn log`."
-    ),
-    "busy": "The app is waking up, and too many requests are waiting for it. Please try again.",
-    "timeout": f"The app did not wake up in {HOLD_TIMEOUT_S} seconds.\\nCheck it with `flynn ps` and `flynn log`.",
-}
+_REFUSALS = {"failed": Refusal.WAKE_FAILED, "busy": Refusal.WAKE_BUSY, "timeout": Refusal.WAKE_TIMEOUT}
 
 _SCRIPT = """\
 core.register_action("hold", {"http-req"}, function(txn)
@@ -53,7 +47,7 @@ def render_script(settings: HaproxySettings) -> str:
     return _SCRIPT % {"socket": settings.hold_socket, "timeout_s": HOLD_TIMEOUT_S + 10}
 
 
-def hold_rules() -> list[str]:
+def hold_rules(settings: HaproxySettings) -> list[str]:
     """Render the frontend's last request rules. Requests that earlier rules refuse must not wake an app."""
     can_forward = "{ var(txn.backend),nbsrv gt 0 } !{ stopping }"
     route_id = f"var(txn.route),field({RouteField.HEX_ROUTE_ID},|)"
@@ -63,8 +57,8 @@ def hold_rules() -> list[str]:
         f'    http-request set-var-fmt(txn.hold_request) "%[{route_id}] %[var(txn.backend),nbsrv]"',
         "    http-request lua.hold",
         *(
-            f"{text_response(503, body, 'Retry-After 5')} if {{ var(txn.hold_reply) -m str {reply} }}"
-            for reply, body in REFUSALS.items()
+            f"{refuse(settings, refusal, 'Retry-After 5')} if {{ var(txn.hold_reply) -m str {reply} }}"
+            for reply, refusal in _REFUSALS.items()
         ),
         "    http-request allow if { var(txn.hold_reply) -m str pass }",
         f"    http-request allow if {can_forward}",

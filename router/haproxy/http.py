@@ -11,6 +11,7 @@ from hostd.types import NODE_HEALTH_PATH
 from router.haproxy import access_log, hold, latency, options
 from router.haproxy.config import CLIENT_KEY, HEADERS_MAX_BYTES, HaproxySettings, connection_limit_rules
 from router.haproxy.maps import REQUEST_DEADLINE_KEY, WITHDRAWN_KEY
+from router.haproxy.pages import Refusal, error_rules, refuse
 from router.haproxy.ports import Descriptors, bind_line
 from router.table import UNAVAILABLE_BACKEND, RoutingTable
 
@@ -41,8 +42,6 @@ RESERVED_LOCAL_CONNS = 20
 _UNMAP_IPV4 = "set-src src,ipmask(32)"
 """A proxy with a dual-stack socket may report an IPv4 client as ::ffff:a.b.c.d. `ipmask` converts that to IPv4."""
 
-NOT_FOUND_BODY = "No app is routed here.\\nAdd a route: flynn route add http DOMAIN\\n"
-
 
 def http_sections(table: RoutingTable, settings: HaproxySettings, descriptors: Descriptors) -> list[str]:
     """Render the HTTP frontend and its own backends."""
@@ -51,12 +50,13 @@ def http_sections(table: RoutingTable, settings: HaproxySettings, descriptors: D
         *_listeners(settings, descriptors),
         *(_http3_listener(settings, table.http3_hosts) if table.http3_hosts else ()),
         *_connection_rules(settings, table),
+        *error_rules(settings),
         *access_log.log_options(),
         f"    monitor-uri {NODE_HEALTH_PATH}",
         f"    monitor fail if {{ str({WITHDRAWN_KEY}),map_str({settings.map_file('settings')}) -m found }}",
         *_stopping_rules(settings),
         *(_proxied_client_rules(settings) if table.trusted_proxies else _direct_client_rules(settings)),
-        *_header_rules(has_proxies=bool(table.trusted_proxies)),
+        *_header_rules(settings, has_proxies=bool(table.trusted_proxies)),
         *options.shortcut_rules(settings),
         # Most requests have left the list by now. A rule above costs every request, so add new ones below.
         *_upgrade_rules(),
@@ -64,7 +64,7 @@ def http_sections(table: RoutingTable, settings: HaproxySettings, descriptors: D
         *options.lookup_rules(settings),
         *access_log.access_log_rules(),
         *options.option_rules(settings),
-        *hold.hold_rules(),
+        *hold.hold_rules(settings),
         "    use_backend %[var(txn.backend),word(1,|)]",  # The shortcut leaves the route's whole value there.
         "    default_backend unknown-host",
         *latency.response_rules(settings),
@@ -157,7 +157,8 @@ def _request_limit_rules(settings: HaproxySettings, condition: str) -> list[str]
     """Limit a client's concurrent requests where the limit on its connections does not."""
     return [
         f"    http-request track-sc1 {CLIENT_KEY} table h2-sources if {condition}",
-        f"    http-request deny deny_status 429 if {{ sc1_conn_cur gt {settings.source_connections_max} }}",
+        refuse(settings, Refusal.CONCURRENCY_LIMIT, "Retry-After 1")
+        + f" if {{ sc1_conn_cur gt {settings.source_connections_max} }}",
     ]
 
 
@@ -171,7 +172,7 @@ def _proxied_client_rules(settings: HaproxySettings) -> list[str]:
     is_proxied = "{ var(sess.is_proxy) -m found }"
     lines = [
         # With an unbalanced quote, a client could hide the address that the proxy appends.
-        options.text_response(400, "The X-Forwarded-For header is invalid.")
+        refuse(settings, Refusal.INVALID_FORWARDED_FOR)
         + f""" if {is_proxied} {{ req.fhdr(x-forwarded-for) -m sub '"' }}""",
         # HAProxy accepts a port after an IPv4 address, but not after an IPv6 address in brackets.
         rf"    http-request replace-value x-forwarded-for '^\[(.*)\](:[0-9]+)?$' '\1' if {is_proxied}",
@@ -194,17 +195,16 @@ def _proxied_client_rules(settings: HaproxySettings) -> list[str]:
     ]
 
 
-def _header_rules(*, has_proxies: bool) -> list[str]:
+def _header_rules(settings: HaproxySettings, *, has_proxies: bool) -> list[str]:
     client, scheme, port = (
         ("src", "var(txn.scheme)", "var(txn.port)")
         if has_proxies
         else ("var(sess.client)", "ssl_fc,iif(https,http)", "dst_port")
     )
-    message = f"The request headers exceed {HEADERS_MAX_BYTES // 1024} KiB. Try deleting the cookies of this site."
     # `req.hdrs` copies all headers. `req.len` is a counter, which omits only the four separator bytes of each header.
     is_large = f"{{ req.len gt {HEADERS_MAX_BYTES // 2} }}"
     return [
-        f"{options.text_response(431, message)} if {is_large} {{ req.hdrs,length gt {HEADERS_MAX_BYTES} }}",
+        f"{refuse(settings, Refusal.LARGE_HEADERS)} if {is_large} {{ req.hdrs,length gt {HEADERS_MAX_BYTES} }}",
         f"    http-request del-header '^({PROXY_HEADERS})' -m reg",
         f"    http-request add-header X-Forwarded-For %[{client}]",
         f"    http-request add-header X-Real-IP %[{client}]",
@@ -236,8 +236,7 @@ def _unknown_host_backend(settings: HaproxySettings) -> list[str]:
         # The health check is forwarded from the HTTP port to the TLS port, so it tests both ports.
         "    acl is_health_check path /ping",
         "    acl is_local fc_src,strcmp(sess.local_addr) eq 0",
-        f'    http-request return status 404 content-type text/plain string "{NOT_FOUND_BODY}" '
-        "unless is_health_check is_local",
+        f"{refuse(settings, Refusal.NO_ROUTE)} unless is_health_check is_local",
         "    http-request return status 200 if { ssl_fc }",
         f"    http-request set-header Host {address}",
         "    http-reuse never",

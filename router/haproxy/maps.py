@@ -4,6 +4,7 @@
     canonical   `HOST/PATH` with the canonical path in hexadecimal, to the key in `routes`. Only for guarded routes.
     networks    `LIST:DIGITS:PREFIX`, a prefix of an allowed address in hexadecimal. `DIGITS` is its full length.
     users       `ROUTE:DIGEST` for each login.
+    pages       `NAME:OFFSET` to a part of a page in base64. `NAME` is a refusal's reason, or `APP_ID:KIND`.
     certified   The names with a public certificate, if a wildcard route needs them.
     settings    `thumbprint` to the ACME account key's thumbprint, `REQUEST_DEADLINE_KEY` and `WITHDRAWN_KEY`.
     frontends   A TCP frontend's name to its port.
@@ -17,12 +18,14 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import operator
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from ipaddress import ip_network
 
+from router.haproxy import pages
 from router.haproxy.ports import tcp_frontend_name
 from router.rules import HttpRule, RouteFlag, canonical_path
 from router.table import RoutingTable
@@ -33,6 +36,7 @@ WITHDRAWN_KEY = "withdrawn"
 _NO_DEADLINE = str(2**62)
 SELECT_BY_SNI = "sni"
 TLS_TERMINATOR_BACKEND = "to-tls-terminator"
+_FLAGS_WITH_OWNER = frozenset((RouteFlag.ACCESS_LOG, RouteFlag.ERROR_PAGE, RouteFlag.MAINTENANCE_PAGE))
 
 
 class RouteField(IntEnum):
@@ -48,6 +52,8 @@ class RouteField(IntEnum):
     HEX_ROUTE_ID = 9
     OWNER = 10
     LOGIN_SALT = 11
+    RATE_COUNTER = 12
+    RATE_LIMIT = 13
 
 
 class TcpField(IntEnum):
@@ -83,8 +89,10 @@ def route_value(rule: HttpRule, backend: str) -> str:
         _network_list_id(rule.allowed_networks),
         rule.route_id if rule.digests else "",
         rule.route_id.encode().hex() if RouteFlag.CAN_SLEEP in rule.flags else "",
-        rule.owner if RouteFlag.ACCESS_LOG in rule.flags else "",
+        rule.owner if _FLAGS_WITH_OWNER.intersection(rule.flags) else "",
         rule.login_salt,
+        hashlib.sha256(rule.route_id.encode()).hexdigest()[:16] if rule.rate_limit_per_min else "",
+        str(rule.rate_limit_per_min or ""),
     )
     return "|" + "|".join(fields).rstrip("|")
 
@@ -122,6 +130,16 @@ def _tcp_maps(table: RoutingTable, backend_names: Mapping[str, str]) -> dict[str
     return {"tcp": routes, "terminated": terminated}
 
 
+def _page_map(table: RoutingTable, rules: Sequence[HttpRule]) -> dict[str, str]:
+    html_by_name = {refusal.reason: refusal.html for refusal in pages.Refusal}
+    for rule in rules:
+        if RouteFlag.ERROR_PAGE in rule.flags:
+            html_by_name[f"{rule.owner}:error"] = table.pages[rule.owner].error
+        if RouteFlag.MAINTENANCE_PAGE in rule.flags:
+            html_by_name[f"{rule.owner}:maintenance"] = table.pages[rule.owner].maintenance
+    return {key: part for name, html in html_by_name.items() for key, part in pages.page_entries(name, html).items()}
+
+
 def _other_maps(table: RoutingTable, backend_names: Mapping[str, str]) -> dict[str, dict[str, str]]:
     """Return the entries of all maps except `routes` and `frontends`. A map precedes those that it refers to."""
     maps = _tcp_maps(table, backend_names)
@@ -137,6 +155,7 @@ def _other_maps(table: RoutingTable, backend_names: Mapping[str, str]) -> dict[s
     maps["users"] = {f"{rule.route_id}:{digest.upper()}": "1" for rule in flagged_rules for digest in rule.digests}
     if any(RouteFlag.HTTPS_IF_CERTIFIED in rule.flags for rule in flagged_rules):
         maps["certified"] = dict.fromkeys(table.certified_names, "1")
+    maps[pages.MAP] = _page_map(table, flagged_rules)
     maps["settings"][REQUEST_DEADLINE_KEY] = _NO_DEADLINE
     if table.is_withdrawn:
         maps["settings"][WITHDRAWN_KEY] = "1"
@@ -164,13 +183,8 @@ def map_changes(current: RoutingTable, desired: RoutingTable, backend_names: Map
 
     `backend_names` maps the table's backend names to those in the running process.
     """
-    if (current.http, current.tcp, current.settings, current.certified_names, current.is_withdrawn) == (
-        desired.http,
-        desired.tcp,
-        desired.settings,
-        desired.certified_names,
-        desired.is_withdrawn,
-    ):
+    mapped_fields = operator.attrgetter("http", "tcp", "settings", "certified_names", "pages", "is_withdrawn")
+    if mapped_fields(current) == mapped_fields(desired):
         return []
     old_rules = {rule.key: rule for rule in current.http}
     written_rules = [rule for rule in desired.http if old_rules.get(rule.key) != rule]

@@ -7,9 +7,11 @@ Source: HAProxy configuration manual, sections 4.2 and 7; RFC 3986, section 6.2;
 
 from __future__ import annotations
 
-from router.haproxy.config import STICKY_COOKIE, HaproxySettings
+from router.haproxy.config import CLIENT_KEY, RATE_WINDOW_S, STICKY_COOKIE, HaproxySettings
 from router.haproxy.maps import RouteField
+from router.haproxy.pages import Refusal, refuse
 from router.rules import RouteFlag
+from router.types import PageKind
 
 WILDCARD_LABELS_MAX = 5
 CHALLENGE_PATH = "/.well-known/acme-challenge/"
@@ -24,12 +26,6 @@ _CANONICAL_PATH = r"""url_dec,lower,regsub('\x5c',/,g),regsub(';[^/]*',,g),regsu
 def has_flag(flag: RouteFlag) -> str:
     """Return an ACL that matches if the request's route has a flag."""
     return f"{{ var(txn.flags) -m sub ,{flag}, }}"
-
-
-def text_response(status: int, text: str, *headers: str) -> str:
-    """Return the action that answers a request with a line of text. Each header is a name and a value."""
-    fields = "".join(f" hdr {header}" for header in ("Cache-Control no-store", *headers))
-    return f'    http-request return status {status} content-type text/plain string "{text}\\n"{fields}'
 
 
 def _quote(text: str) -> str:
@@ -76,7 +72,7 @@ def lookup_rules(settings: HaproxySettings) -> list[str]:
         "    acl is_addressed_by_ip req.hdr(host),field(1,:),strcmp(sess.local_addr) eq 0",
         "    http-request allow if { path /ping } is_local is_addressed_by_ip",
         f"    http-request set-var(txn.host) {_quote(host)}",
-        text_response(400, "The Host header is invalid.")
+        refuse(settings, Refusal.INVALID_HOST)
         + f" if {{ req.fhdr(host) -m len gt 0 }} !{{ var(txn.host) -m reg '{_HOST_PATTERN}' }}",
         "    http-request set-var-fmt(txn.path) %[path]/",
         *_cascade("txn.route", settings, "routes", ""),
@@ -105,16 +101,39 @@ def option_rules(settings: HaproxySettings) -> list[str]:
         "    http-after-response set-header Strict-Transport-Security max-age=%[var(txn.hsts)] "
         "if { var(txn.hsts) -m found }",
         *_guard_rules(settings),
-        text_response(503, "The configuration of this site is unreadable. Its operator should run `hostd doctor`.")
-        + f" if {has_flag(RouteFlag.UNREADABLE)}",
+        refuse(settings, Refusal.UNREADABLE_ROUTE) + f" if {has_flag(RouteFlag.UNREADABLE)}",
         *_allow_list_rules(settings),
         *_redirect_rules(settings),
-        text_response(503, "This site is down for maintenance. Please try again later.", "Retry-After 60")
-        + f" if {has_flag(RouteFlag.MAINTENANCE)}",
+        _own_page_rule("maintenance", RouteFlag.MAINTENANCE_PAGE),
+        refuse(settings, Refusal.MAINTENANCE, "Retry-After 60") + f" if {has_flag(RouteFlag.MAINTENANCE)}",
+        *_rate_limit_rules(settings),  # Before the password, so that it also limits guessing.
         *_basic_auth_rules(settings),
+        _own_page_rule("error", RouteFlag.ERROR_PAGE),
         *_sticky_path_rules(),
         "    .if version_atleast(2.9)",  # The client of a gRPC stream may be quiet for a long time.
         f"    http-request set-timeout client 1h if {has_flag(RouteFlag.H2C)}",
+        "    .endif",
+    ]
+
+
+def _own_page_rule(kind: PageKind, flag: RouteFlag) -> str:
+    """Return the rule after which every refusal has the app's own page."""
+    return f"    http-request set-var-fmt(txn.page) %[{_field(RouteField.OWNER)}]:{kind} if {has_flag(flag)}"
+
+
+def _rate_limit_rules(settings: HaproxySettings) -> list[str]:
+    """Refused requests are not counted, so a client that keeps retrying still gets its share."""
+    has_limit = has_flag(RouteFlag.RATE_LIMIT)
+    is_reached = "{ var(txn.rate_key),table_http_req_rate(request-rates),sub(txn.rate_limit) ge 0 }"
+    key = f"%[{_field(RouteField.RATE_COUNTER)}]%[{CLIENT_KEY}]"
+    return [
+        f"    http-request set-var-fmt(txn.rate_key) {key} if {has_limit}",
+        f"    http-request set-var(txn.rate_limit) {_field(RouteField.RATE_LIMIT)} if {has_limit}",
+        f"{refuse(settings, Refusal.RATE_LIMIT, f'Retry-After {RATE_WINDOW_S}')} if {has_limit} {is_reached}",
+        "    .if version_atleast(2.8)",
+        f"    http-request track-sc3 var(txn.rate_key) table request-rates if {has_limit}",
+        "    .else",  # Older versions have three counters, so they do not measure the latency of such a route.
+        f"    http-request track-sc2 var(txn.rate_key) table request-rates if {has_limit}",
         "    .endif",
     ]
 
@@ -132,7 +151,7 @@ def _sticky_path_rules() -> list[str]:
 def _guard_rules(settings: HaproxySettings) -> list[str]:
     """Refuse a request if its app might read the path as that of another route. See `router.rules`."""
     is_guarded = has_flag(RouteFlag.GUARDED)
-    refusal = text_response(400, "The path is ambiguous. Check its case, escapes, dots and slashes.")
+    refusal = refuse(settings, Refusal.AMBIGUOUS_PATH)
     return [
         f"{refusal} if {is_guarded} !{{ url -m reg -i ^(/|https?://) }}",
         f"{refusal} if {is_guarded} {{ path -m reg -i '{_AMBIGUOUS_RAW_PATH_PATTERN}' }}",
@@ -150,7 +169,7 @@ def _allow_list_rules(settings: HaproxySettings) -> list[str]:
     key = f"%[{_field(RouteField.NETWORK_LIST)}]:%[src,hex,length]:%[src,hex]"
     return [
         f"    http-request set-var-fmt(txn.network_key) {key} if {has_list}",
-        text_response(403, "Your address is not allowed to access this site.")
+        refuse(settings, Refusal.ADDRESS_NOT_ALLOWED)
         + f" if {has_list} !{{ var(txn.network_key),map_beg({settings.map_file('networks')}) -m found }}",
     ]
 
@@ -180,9 +199,7 @@ def _basic_auth_rules(settings: HaproxySettings) -> list[str]:
     return [
         f"""    http-request set-var(txn.credentials) "req.fhdr(authorization),word(2,' ')" if {has_auth} {is_basic}""",
         f"    http-request set-var-fmt(txn.user_key) {key} if {{ var(txn.credentials) -m found }}",
-        text_response(
-            401, "This site requires a password.", """WWW-Authenticate 'Basic realm="Restricted", charset="UTF-8"'"""
-        )
+        refuse(settings, Refusal.PASSWORD_REQUIRED, """WWW-Authenticate 'Basic realm="Restricted", charset="UTF-8"'""")
         + f" if {has_auth} !{{ var(txn.user_key),map_str({settings.map_file('users')}) -m found }}",
         f"    http-request del-header Authorization if {has_auth}",
     ]

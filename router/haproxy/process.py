@@ -325,7 +325,6 @@ class Haproxy:
         for name, text in render_maps(table).items():
             write_private(settings.map_file(name), text)
         write_private(settings.map_file(latency.MAP), latency.render_map())
-        write_private(settings.unavailable_file, config.UNAVAILABLE_RESPONSE)
         write_private(settings.tcp_script, render_tcp_script(settings))
         write_private(settings.hold_script, render_script(settings))
         write_private(settings.config_file, render(table, settings, descriptors))

@@ -15,7 +15,7 @@ def render(table: RoutingTable, settings: config.HaproxySettings, descriptors: D
     lines = [
         *config.global_section(settings, descriptors),
         *(config.http3_section() if table.http3_hosts else ()),
-        *config.defaults_section(settings),
+        *config.defaults_section(),
         *config.source_tables(),
         *http_sections(table, settings, descriptors),
     ]

@@ -71,7 +71,7 @@ class RuntimeApi:
             commands.append(command.rstrip().replace(";", r"\;"))
         batch = ""
         for command in commands:
-            if len(batch) + len(command) > BATCH_MAX_BYTES:
+            if batch and len(batch) + len(command) > BATCH_MAX_BYTES:
                 await self.expect(batch, "")
                 batch = ""
             batch += f";{command}" if batch else command

@@ -15,6 +15,8 @@ DEFAULT_SPARE_COUNT = 128
 """The spares for routes with default options. A quarter of the number of routes is added to this."""
 TCP_SPARE_COUNT = 16
 """The spares for TCP routes with the default algorithm."""
+COMPRESSED_SPARE_COUNT = 16
+"""The spares for routes whose only option is compression."""
 OTHER_SPARE_COUNT = 4
 """The spares for each other combination of options."""
 REUSE_DELAY_S = 300.0
@@ -25,15 +27,22 @@ _DEFAULT_SPARE = Backend("", "", "http", False, ())
 
 def _options(backend: Backend) -> tuple[object, ...]:
     """Return the properties that a running backend cannot change."""
-    return backend.mode, backend.is_sticky, backend.balance, backend.protocol
+    return backend.mode, backend.is_sticky, backend.balance, backend.protocol, backend.is_compressed
 
 
 def spare_backends(backend_count: int) -> list[Backend]:
     """Return the spares of a process that starts with this many backends."""
     spares: list[Backend] = []
-    for is_sticky, balance, protocol in itertools.product((False, True), get_args(Balance), get_args(BackendProtocol)):
-        spare = replace(_DEFAULT_SPARE, is_sticky=is_sticky, balance=balance, protocol=protocol)
-        count = DEFAULT_SPARE_COUNT + backend_count // 4 if spare == _DEFAULT_SPARE else OTHER_SPARE_COUNT
+    counts = {
+        _DEFAULT_SPARE: DEFAULT_SPARE_COUNT + backend_count // 4,
+        replace(_DEFAULT_SPARE, is_compressed=True): COMPRESSED_SPARE_COUNT,
+    }
+    combinations = itertools.product((False, True), get_args(Balance), get_args(BackendProtocol), (False, True))
+    for is_sticky, balance, protocol, compresses in combinations:
+        spare = replace(
+            _DEFAULT_SPARE, is_sticky=is_sticky, balance=balance, protocol=protocol, is_compressed=compresses
+        )
+        count = counts.get(spare, OTHER_SPARE_COUNT)
         spares += [replace(spare, name=f"http-spare-{len(spares) + number}") for number in range(count)]
     for balance in get_args(Balance):
         spare = replace(_DEFAULT_SPARE, mode="tcp", balance=balance)

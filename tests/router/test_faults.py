@@ -221,7 +221,7 @@ async def test_new_router_closes_only_what_unreadable_records_could_restrict(rig
         assert await rig.statuses("blog.test", "idle.test") == [200, 200]
         assert await rig.statuses("blog.test/admin/x", "closed.test", "office.test") == [503] * 3
         for host in ("shop.c.test", "office.test"):
-            assert "configuration of this site is unreadable" in (await get(rig.settings, host))[1]
+            assert "unreadable-route" in (await get(rig.settings, host))[1]
         assert await rig.statuses("blog.test/%61dmin/") == [400]
         assert await rig.served("shop.c.test") == CERTIFICATE.certificate
         assert UNKNOWN_OWNER not in {stats.app_id for stats in await rig.router._metrics.report()}

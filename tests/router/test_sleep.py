@@ -341,9 +341,9 @@ async def test_held_requests_are_bounded_and_refused_once_the_app_is_known_to_fa
     responses = app.send(HELD_PER_APP_MAX)
     await app.wait_for_load(HELD_PER_APP_MAX)
     status, text = await get(app.settings, "a.test")
-    assert (status, "too many requests" in text) == (503, True)
+    assert (status, "wake-busy" in text) == (503, True)
     await app.set_phase("failing")
-    assert {(status, text[:23]) for status, text in await responses} == {(503, "The app failed to start")}
+    assert {(status, "wake-failed" in text) for status, text in await responses} == {(503, True)}
 
 
 async def test_other_apps_held_requests_do_not_take_an_apps_last_slots(app: SleepingApp) -> None:
@@ -382,7 +382,7 @@ async def test_connection_that_haproxy_resets_does_not_stop_the_router(app: Slee
 async def test_held_request_times_out(app: SleepingApp, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(holder, "HOLD_TIMEOUT_S", 0.2)
     status, text = await get(app.settings, "a.test")
-    assert (status, "did not wake up" in text) == (503, True)
+    assert (status, "wake-timeout" in text) == (503, True)
 
 
 @pytest.mark.needs(machine.HAPROXY_DETECTS_DISCONNECT)

@@ -165,6 +165,10 @@ BR_NETFILTER = MachineFact("needs br_netfilter", Path("/proc/sys/net/bridge/brid
 
 CARGO = MachineFact("needs cargo, which is too large for make deps", lambda: shutil.which("cargo") is not None)
 MICROMAMBA = MachineFact("needs micromamba, to download from conda-forge", lambda: bool(shutil.which("micromamba")))
+HAPROXY_FLUSHES_GZIP = MachineFact(
+    "needs a newer HAProxy than 2.6, which holds back the last bits of each compressed chunk; the router runs 3.0",
+    lambda: b"version 2.6." not in subprocess.check_output(["haproxy", "-v"]),
+)
 HAPROXY_DETECTS_DISCONNECT = MachineFact(
     "needs an HAProxy other than 3.0, which does not notice that an HTTP/1 client has closed while a Lua action waits",
     lambda: b"version 3.0." not in subprocess.check_output(["haproxy", "-v"]),

@@ -54,6 +54,8 @@ def _summarize_options(route: Route) -> str:
         "hsts": route.hsts_max_age_s,
         "basic-auth": route.basic_auth,
         "allow": route.allowed_networks,
+        f"rate-limit={route.rate_limit_per_min}": route.rate_limit_per_min,
+        "compress": route.is_compressed,
         "sticky": route.is_sticky,
         f"balance={route.balance.replace('_', '-')}": route.balance != "round_robin",
         "h2c": route.backend_protocol == "h2c",
@@ -92,6 +94,8 @@ def show(session: Session, name: str, is_json: bool) -> None:
             "HTTPS redirect": route.https_redirect,
             "HSTS": f"{route.hsts_max_age_s} s" if route.hsts_max_age_s else "off",
             "Basic auth": "\n".join(login.username for login in route.basic_auth) or "off",
+            "Rate limit": f"{route.rate_limit_per_min} per minute" if route.rate_limit_per_min else "off",
+            "Compression": "gzip" if route.is_compressed else "off",
             "Sticky": "yes" if route.is_sticky else "no",
             "App protocol": "h2c" if route.backend_protocol == "h2c" else "HTTP/1.1",
         }
@@ -168,6 +172,7 @@ def _print_generated_password(options: dict[str, Any], fields: dict[str, Any]) -
 @click.option("--no-redirect", is_flag=True, help="Stop redirecting to another host.")
 @click.option("--no-basic-auth", is_flag=True, help="Remove all users, so that no password is required.")
 @click.option("--remove-user", "removed_users", metavar="USER", multiple=True, help="Remove one basic auth user.")
+@click.option("--no-rate-limit", is_flag=True, help="Remove the rate limit.")
 @click.option("--allow-all", is_flag=True, help="Remove the list of allowed clients.")
 @with_app
 def update(session: Session, name: str, removed_users: tuple[str, ...], **options: Any) -> None:
@@ -181,6 +186,7 @@ def update(session: Session, name: str, removed_users: tuple[str, ...], **option
         "no_cert": {"certificate": "", "private_key": ""},
         "no_redirect": {"redirect_host": ""},
         "no_basic_auth": {"basic_auth": {}},
+        "no_rate_limit": {"rate_limit_per_min": 0},
         "allow_all": {"allowed_networks": ()},
     }
     removals = {flag: cleared for flag, cleared in removals.items() if options.pop(flag)}

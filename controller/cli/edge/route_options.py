@@ -19,7 +19,7 @@ from controller.cli.options import CommandCallback
 from controller.model.routes import BASIC_AUTH_PASSWORD_LENGTH_MIN
 from discovery.kit.cli import WholeNumber
 from discovery.wire.errors import Invalid, NotFound
-from router.types import Balance, HttpsRedirect, ProxyProtocol, TlsMode
+from router.types import RATE_LIMIT_MAX_PER_MIN, Balance, HttpsRedirect, ProxyProtocol, TlsMode
 
 OptionDecorator = Callable[[CommandCallback], CommandCallback]
 DEFAULT_HSTS_MAX_AGE_S = 365 * 86400
@@ -62,6 +62,14 @@ HTTP = (
         metavar="SECONDS",
         type=WholeNumber(1, 10 * DEFAULT_HSTS_MAX_AGE_S),
         help="Like --hsts, for this long.",
+    ),
+    click.option("--compress/--no-compress", "is_compressed", default=None, help="Compress text responses with gzip."),
+    click.option(
+        "--rate-limit",
+        "rate_limit_per_min",
+        metavar="COUNT",
+        type=WholeNumber(1, RATE_LIMIT_MAX_PER_MIN),
+        help="Admit this many requests per minute from one address, on each node. Others get status 429.",
     ),
     click.option("--redirect-to", "redirect_host", metavar="HOST", help="Redirect every request to this host."),
     click.option("--basic-auth", metavar="USER", help="Require a login. Generates a password and shows it once."),

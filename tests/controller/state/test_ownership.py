@@ -136,6 +136,7 @@ async def test_cluster_key_cannot_change_system_apps(
         ("DELETE", "/apps/{app}/schedules/{schedule}"): None,
         ("PUT", "/apps/{app}/sleep"): {"after_s": 60},
         ("PUT", "/apps/{app}/maintenance"): {"is_enabled": True},
+        ("PATCH", "/apps/{app}/pages"): {"error": "<h1>Sorry</h1>"},
         ("POST", "/apps/{app}/certificates"): {"certificate": ""},
         ("DELETE", "/apps/{app}/certificates/{name}"): None,
         ("POST", "/apps/{app}/routes"): NewRoute(domain="a.test"),

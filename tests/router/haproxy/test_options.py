@@ -344,6 +344,24 @@ async def test_limits_apply_to_the_clients_of_a_trusted_proxy(edge: EdgeUnderTes
     assert statuses == [429, 200]
 
 
+async def test_rate_limit_applies_per_visitor_and_route(edge: EdgeUnderTest) -> None:
+    settings = EdgeSettings(domain="c.test", alias_domains=("localhost",), trusted_proxies=("127.0.0.2/32",))
+    others = with_password("b.test", rate_limit_per_min=1), route("web", "open.test")
+    await edge.serve(route("web", "a.c.test"), *others, settings=settings)
+    pid = edge.haproxy.pid
+    await edge.serve(route("web", "a.c.test", rate_limit_per_min=2), *others, settings=settings)
+    hosts = "a.c.test", "a.localhost", "a.c.test", "b.test", "b.test", "open.test"
+    assert [await edge.status(host) for host in hosts] == [200, 200, 429, 401, 429, 200]
+    headers = (await edge.send("a.c.test", "/", "X-Forwarded-For: 192.0.2.1")).headers
+    assert (headers["retry-after"], headers["x-router-reason"]) == ("60", "rate-limit")
+    clients = "2001:db8::1", "2001:db8::2", "2001:db8::3", "2001:db8:0:1::1", "192.0.2.1", "127.0.0.1"
+    statuses = [await edge.status("a.c.test", "/", f"X-Forwarded-For: {c}", source="127.0.0.2") for c in clients]
+    assert statuses == [200, 200, 429, 200, 200, 429]
+    await edge.serve(route("web", "a.c.test", rate_limit_per_min=3), *others, settings=settings)
+    assert [await edge.status("a.c.test") for _ in range(2)] == [200, 429], "refused requests are not counted"
+    assert edge.haproxy.pid == pid
+
+
 async def test_large_headers_pass_up_to_the_limit(edge: EdgeUnderTest) -> None:
     await edge.serve(route("web", "a.test"))
     cookie = "x" * (HEADERS_MAX_BYTES - 100)
@@ -429,7 +447,8 @@ async def test_grpc_streams_and_trailers_pass_through_an_h2c_route(haproxy: Hapr
     await server.start()
     await haproxy.apply(build_table([], {}))
     pid = haproxy.pid
-    await haproxy.apply(build_table([route("web", "a.test", backend_protocol="h2c")], {"web": [instance]}))
+    grpc_route = route("web", "a.test", backend_protocol="h2c", is_compressed=True)
+    await haproxy.apply(build_table([grpc_route], {"web": [instance]}))
     options = [("grpc.default_authority", "a.test"), ("grpc.enable_http_proxy", 0)]
     try:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{settings.http_port}", options) as channel:

@@ -49,14 +49,6 @@ async def test_requests_are_routed_by_host_then_longest_path_then_wildcard(
         assert (await get(settings, "a.test.evil"))[0] == 404
 
 
-async def test_404_and_503_pages_suggest_a_next_step(haproxy: Haproxy, settings: HaproxySettings) -> None:
-    await haproxy.apply(build_table([route("none", "a.test")], {}))
-    status, text = await get(settings, "unknown.test")
-    assert (status, "flynn route add http" in text) == (404, True)
-    status, text = await get(settings, "a.test")
-    assert (status, "flynn ps" in text) == (503, True)
-
-
 async def test_instances_change_without_a_reload_and_without_a_failed_request(
     haproxy: Haproxy, settings: HaproxySettings
 ) -> None:

@@ -139,6 +139,8 @@ def route_config(snapshot: AppSnapshot, route: Route) -> NewRoute:
         basic_auth={login.username: "" for login in route.basic_auth},
         certificate="",
         private_key="",
+        is_compressed=bool(route.is_compressed),
+        rate_limit_per_min=route.rate_limit_per_min or 0,
     )
 
 

@@ -12,7 +12,7 @@ from controller.model.permissions import Permission
 from controller.model.routes import NewRoute
 from controller.web.pages import PageGroup, PageRequest, fill_path
 from discovery import clock
-from router.types import RouteKind
+from router.types import RATE_LIMIT_MAX_PER_MIN, RouteKind
 
 pages = PageGroup()
 
@@ -38,6 +38,10 @@ async def add_domain(request: PageRequest) -> Response:
         path=f"/{path.strip('/')}/" if path.strip("/") else "/",
         service=request.text("service"),
         redirect_host=request.text("redirect_host").lower(),
+        is_compressed=bool(request.text("is_compressed")),
+        rate_limit_per_min=request.integer("rate_limit", 1, RATE_LIMIT_MAX_PER_MIN)
+        if request.text("rate_limit")
+        else 0,
     )
     await request.api.send(ADD_ROUTE(request.app.id, body=new))
     return _back(request, "Route added.")

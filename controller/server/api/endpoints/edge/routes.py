@@ -26,6 +26,7 @@ from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.usage import check_route_ports
 from controller.state.store import ControllerStore, event_put
 from discovery.wire.errors import Forbidden
+from hostd import cluster_version
 from hostd.client import NodeRecords
 from router.errors import CertificateNotFound, InvalidRoute, RouteNotFound
 from router.names import cluster_suffix, normalize_host
@@ -110,6 +111,7 @@ async def admit_route(request: ApiRequest[NewRoute], forecast: PlanForecast | No
     request.check_stored_bytes(is_listed=True)
     backend, app, new = request.backend, request.app, request.body
     await backend.store.check_services(app, {new.service} - {""})
+    await _check_cluster_version(backend, new)
     ownership.check_route_port(new)
     if new.kind != "http" and (team_app_ids := await backend.admission.team_app_ids(app, forecast)):
         claims = await (backend.provisioner.predicted_routes(forecast) if forecast else backend.routes.claims())
@@ -128,6 +130,7 @@ async def update_route(request: ApiRequest[RouteChange]) -> Route:
     """Update a route."""
     backend, change = request.backend, request.body
     route = await _find_route(backend, request.app, request.http.path["route"])
+    await _check_cluster_version(backend, change)
     if change.certificate or change.allowed_networks or any((change.basic_auth or {}).values()):
         request.check_stored_bytes(is_listed=True, is_recovery=True)
     fields = {name: value for name, value in asdict(change).items() if value is not None}
@@ -160,6 +163,11 @@ async def remove_route(request: ApiRequest[None]) -> None:
     route = await _find_route(request.backend, request.app, request.http.path["route"])
     await request.backend.routes.remove(route.id)
     await _record_event(request.backend.store, "route_deleted", route)
+
+
+async def _check_cluster_version(backend: ApiBackend, options: NewRoute | RouteChange) -> None:
+    if options.is_compressed or options.rate_limit_per_min:
+        await cluster_version.require(backend.store.raw, cluster_version.RELEASE_1_1, "compression or a rate limit")
 
 
 async def _check_mesh_port(backend: ApiBackend, port: int) -> None:
