@@ -1,4 +1,4 @@
-"""Test the network paths that apps depend on, with sockets in the namespace of a running platform job.
+"""Test the network paths that apps depend on, with sockets in the namespace of a running controller job.
 
 A destination can be down for reasons of its own, which have their own problems. A path therefore counts as blocked only
 if it works from the host, and fails from the job both before and after that.
@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from hostd.jobs.context import HostContext
-from hostd.types import PLATFORM_SERVICES
 from netns.sockets import socket_in
 
 _TIMEOUT_S = 1.2
@@ -37,10 +36,13 @@ class NetworkPath:
 
 
 async def find_path_problems(context: HostContext) -> list[str]:
-    """Describe what jobs cannot reach. Nothing is tested while no platform job with its own network runs here."""
+    """Describe what jobs cannot reach. Nothing is tested while no controller runs here.
+
+    The other platform jobs would not do, because a connection wakes them when they are idle.
+    """
     config = context.config
     for job in (record.job for record in context.records.active()):
-        if job.status != "running" or job.spec.labels.get("app_name") not in PLATFORM_SERVICES or not job.ports:
+        if job.status != "running" or job.spec.labels.get("app_name") != "controller" or not job.ports:
             continue
         with context.launcher.network_namespace(job.spec.id) as netns_fd:
             if netns_fd is None:

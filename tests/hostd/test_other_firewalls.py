@@ -181,8 +181,8 @@ async def test_blocking_nftables_table_is_reported_with_a_fix(
         assert await node.path_problems() == [DEAD_NAME_SERVER]
 
 
-@pytest.mark.parametrize(("app_name", "problem_count"), [("controller", 1), ("shop", 0)])
-async def test_paths_are_tested_only_from_a_platform_job(
+@pytest.mark.parametrize(("app_name", "problem_count"), [("controller", 1), ("blobstore", 0), ("shop", 0)])
+async def test_paths_are_tested_only_from_the_controller(
     external_network: topology.ExternalNetwork, tmp_path: Path, app_name: str, problem_count: int
 ) -> None:
     firewalls.set_rules(firewalls.NFTABLES_CONF)

@@ -83,8 +83,11 @@ class InternalRouteForwarder:
         return {port: servers[0] for port, servers in self._servers().items() if servers}
 
     def ports_to_test(self) -> list[int]:
-        """Return one port of the gateway for each node with a primary. MariaDB would log each empty connection."""
-        routes = {port: route for port, route in self._routes.items() if not route.service.startswith("mysql-")}
+        """Return one port of the gateway for each node with a primary of PostgreSQL or Valkey.
+
+        MariaDB would log each empty connection, and an idle backup store would start.
+        """
+        routes = {port: r for port, r in self._routes.items() if r.service.startswith(("postgres-", "redis-"))}
         return list({route.primary.host: port for port, route in routes.items() if route.primary}.values())
 
     def leads_to(self, job_id: str) -> bool:
