@@ -14,7 +14,7 @@ import asyncio
 import itertools
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
 from errno import EIO, ETIMEDOUT
@@ -100,7 +100,7 @@ class Firewalls:
                     problems.append(_describe_blocked_ports(chain, protocol, sorted(blocked_ports)))
         return tuple(problems)
 
-    def fix_for_jobs(self, hooks: Iterable[str]) -> str:
+    def fix_for_jobs(self, hooks: Collection[str]) -> str:
         """Return the end of a problem, with a command that lets jobs pass these hooks (`input`, `forward`).
 
         The result is empty if no chain of theirs drops by default.

@@ -190,8 +190,8 @@ class Nat(Protocol):
     async def set_epochs(self, epochs: Iterable[int]) -> None:
         """Drop all packets from and to the bridge while its device group is neither 0 nor one of `epochs`.
 
-        Call this after all other rules are in place. It fails with EAGAIN if `watch` has seen a change of the node's
-        rules since `ensure_base_rules`.
+        Call this after all other rules are in place. It fails with EAGAIN if it notices that another program has
+        changed them since `ensure_base_rules`.
         """
 
     async def remove_all(self) -> None:

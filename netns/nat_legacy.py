@@ -13,6 +13,7 @@ import asyncio
 import fcntl
 import functools
 import importlib.util
+import secrets
 import subprocess
 import time
 import warnings
@@ -84,6 +85,7 @@ class LegacyNat:
     def __init__(self, config: NatConfig) -> None:
         self._config = config
         self._prefix = config.name.upper()
+        self._repair_id = ""
         self._worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="iptables")
         self._iptc = self._worker.submit(_import_iptc).result()
 
@@ -92,9 +94,11 @@ class LegacyNat:
 
     async def ensure_base_rules(self) -> None:
         """Rebuild the static chains and the jumps to them, preserving port mappings and members."""
-        await self._change_table("filter", self._base_installer(_filter_base(self._config)))
+        # iptables-save lists the table that was first used last. A saved epoch must load before its translations.
         await self._change_table("nat", self._base_installer(_nat_base(self._config)))
-        await self._change_table("mangle", self._base_installer(_mangle_base(self._config)))
+        await self._change_table("filter", self._base_installer(_filter_base(self._config)))
+        self._repair_id = secrets.token_hex(8)
+        await self._change_table("mangle", self._base_installer(_mangle_base(self._config, self._repair_id)))
 
     async def publish(self, mappings: Iterable[PortMapping]) -> None:
         """Append the rules for these port mappings. Filter rules are added before NAT rules."""
@@ -213,13 +217,24 @@ class LegacyNat:
         await self._replace_chains(("UPLINKS",), rules)
 
     async def set_epochs(self, epochs: Iterable[int]) -> None:
-        """Rebuild the chains that check the bridge's device group in one commit."""
+        """Rebuild the chains that check the bridge's device group in one commit.
+
+        `ensure_base_rules` leaves a random comment in the chain REPAIR. If that has changed, there was a reload.
+        """
         rules = []
         for chain, option in (("FROM-BRIDGE", "src-group"), ("TO-BRIDGE", "dst-group")):
             for group in sorted({0, *epochs}):
                 rules.append((chain, Rule(matches=(("devgroup", option, str(group)),), target="RETURN")))
             rules.append((chain, Rule(target="DROP")))
-        await self._replace_chains(("FROM-BRIDGE", "TO-BRIDGE"), rules, "mangle")
+
+        def change(table: Any) -> None:
+            if [_comment_of(rule) for rule in self._rules(table, "REPAIR")] != [self._repair_id]:
+                raise KernelError(EAGAIN, "iptables", "another program has changed the rules meanwhile")
+            for name in ("FROM-BRIDGE", "TO-BRIDGE"):
+                table.flush_entries(self._chain(name))
+            self._append(table, rules)
+
+        await self._change_table("mangle", change)
 
     async def remove_all(self) -> None:
         """Remove the node's chains, and the jumps to them, from all tables."""
@@ -412,11 +427,14 @@ def _nat_base(config: NatConfig) -> _BaseRuleset:
     )
 
 
-def _mangle_base(config: NatConfig) -> _BaseRuleset:
+def _mangle_base(config: NatConfig, repair_id: str = "") -> _BaseRuleset:
     syn, options = (("tcp", "tcp-flags", "SYN,RST SYN"),), {"clamp-mss-to-pmtu": ""}
     clamp = functools.partial(Rule, protocol="tcp", matches=syn, target="TCPMSS", target_options=options)
     return _BaseRuleset(
-        chains={"MSS": (clamp(in_interface=config.bridge), clamp(out_interface=config.bridge))},
+        chains={
+            "MSS": (clamp(in_interface=config.bridge), clamp(out_interface=config.bridge)),
+            "REPAIR": (Rule(target="RETURN", comment=repair_id),),
+        },
         dynamic_chains=("FROM-BRIDGE", "TO-BRIDGE"),
         hooks=(
             ("PREROUTING", Rule(in_interface=config.bridge, target="FROM-BRIDGE")),

@@ -17,7 +17,7 @@ import os
 import secrets
 import socket
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
@@ -656,7 +656,7 @@ class NetworkStep:
         self._logged_problems = problems
         return problems
 
-    def firewall_fix(self, hooks: Iterable[str]) -> str:
+    def firewall_fix(self, hooks: Collection[str]) -> str:
         """See `Firewalls.fix_for_jobs`."""
         assert self._firewalls is not None
         return self._firewalls.fix_for_jobs(hooks)

@@ -27,6 +27,7 @@ from discovery.kit.supervisor import supervise
 from hostd.runtime.network.manager import NetworkState, NetworkStep
 from hostd.types import NetworkPolicy, Port
 from netns import sysctls
+from netns.errors import KernelError
 from netns.links import device_mtu
 from tests.hostd.runtime.network.test_manager import attached_network
 from tests.netns import namespaces, topology
@@ -76,9 +77,12 @@ class TeamNode:
             subprocess.run(["iptables-legacy-restore", "--wait"], input=rules, text=True, check=True)
 
     async def reload(self, rules: str) -> None:
-        await asyncio.to_thread(self.load, rules)
-        if self.step.backend == "legacy":
-            self.step._wake_rules()  # in place of the timer
+        if self.step.backend == "nft":
+            await asyncio.to_thread(self.load, rules)
+            return
+        async with self.step._rules_lock:  # A load that spans a whole repair is a known gap (SECURITY.md).
+            await asyncio.to_thread(self.load, rules)
+        self.step._wake_rules()  # in place of the timer
 
     async def swap_addresses(self) -> str:
         """Restart both jobs, each with the other's address, and return the rules from before."""
@@ -193,6 +197,16 @@ async def test_rules_from_before_a_change_of_members_pass_nothing(node: TeamNode
         node.load(saved_rules)
         with pytest.raises(TimeoutError):
             topology.connect(topology.NODE_IP, PORTS["red"], timeout_s=0.3)
+
+
+@both_backends
+async def test_rules_that_are_loaded_during_a_repair_get_no_epoch(node: TeamNode) -> None:
+    async with node.step._rules_lock:
+        saved_rules, nat = node.saved_rules(), node.step._connections[1]
+        await nat.ensure_base_rules()
+        node.load(saved_rules)
+        with pytest.raises(KernelError, match="meanwhile"):
+            await nat.set_epochs([1])
 
 
 async def test_open_connection_survives_reloads(node: TeamNode) -> None:
