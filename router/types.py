@@ -31,7 +31,7 @@ Balance = Literal["round_robin", "least_connections", "random"]
 HttpsRedirect = Literal["auto", "on", "off"]
 ProxyProtocol = Literal["off", "v1", "v2"]
 TlsMode = Literal["off", "terminate", "passthrough"]
-PageKind = Literal["error", "maintenance"]
+AppPageKind = Literal["error", "maintenance"]
 CertificateSource = Literal["cluster_ca", "acme", "custom"]
 AcmeErrorKind = Literal["", "precheck", "unavailable", "refused"]
 """The name is not ready for an order, a CA or DNS server did not work, or a CA rejected the order."""

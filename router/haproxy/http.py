@@ -107,7 +107,13 @@ def _connection_rules(settings: HaproxySettings, table: RoutingTable) -> list[st
         f"    tcp-request connection reject if {{ fe_conn gt {remote_connections_max} }} !is_local",
     ]
     if table.proxy_protocol_senders:
-        lines += _proxy_protocol_rules(settings, table, busy_threshold)
+        # The header is never optional, or a visitor could send one through a balancer that adds none.
+        sends_header = "is_balancer !is_local !{ so_name -m str quic }"
+        lines += [
+            *(f"    acl is_balancer fc_src {network}" for network in table.proxy_protocol_senders),
+            f"    tcp-request connection expect-proxy layer4 if {sends_header}",
+            f"    tcp-request connection accept if {sends_header}",
+        ]
     for network in table.trusted_proxies:
         lines.append(f"    acl is_proxy fc_src {network}")
         lines += [f"    acl trusts_hop_{hop} {_hop(hop)} {network}" for hop in range(1, TRUSTED_HOPS_MAX)]
@@ -116,24 +122,24 @@ def _connection_rules(settings: HaproxySettings, table: RoutingTable) -> list[st
             "    tcp-request connection set-var(sess.is_proxy) bool(true) if is_proxy",
             "    tcp-request connection accept if is_proxy",
         ]
-    return [*lines, *connection_limit_rules(settings, busy_threshold)]
+    lines += connection_limit_rules(settings, busy_threshold)
+    if table.proxy_protocol_senders:
+        lines += _balanced_session_rules(settings, table.trusted_proxies, busy_threshold)
+    return lines
 
 
-def _proxy_protocol_rules(settings: HaproxySettings, table: RoutingTable, busy_threshold: int) -> list[str]:
+def _balanced_session_rules(
+    settings: HaproxySettings, trusted_proxies: Sequence[str], busy_threshold: int
+) -> list[str]:
     """Treat a load balancer's connection as if it came from the address in its PROXY header, which may be a proxy's.
 
-    The header is never optional, or a visitor could send one through a balancer that adds none. This host's health
-    check and QUIC have no header. Source: "The PROXY protocol", section 2.
+    `fc_src` remains the balancer's address, so no header makes a client local. Source: "The PROXY protocol", section 2.
     """
-    is_balanced = "is_balancer !is_local !{ so_name -m str quic }"
     return [
-        *(f"    acl is_balancer fc_src {network}" for network in table.proxy_protocol_senders),
-        f"    tcp-request connection expect-proxy layer4 if {is_balanced}",
-        f"    tcp-request connection accept if {is_balanced}",
         "    tcp-request session accept unless { fc_rcvd_proxy }",
         f"    tcp-request session {_UNMAP_IPV4} if {{ src ::ffff:0:0/96 }}",
         "    tcp-request session set-var-fmt(sess.client) %[src]",
-        *(f"    tcp-request session set-var(sess.is_proxy) bool(true) if {{ src {n} }}" for n in table.trusted_proxies),
+        *(f"    tcp-request session set-var(sess.is_proxy) bool(true) if {{ src {n} }}" for n in trusted_proxies),
         "    tcp-request session accept if { var(sess.is_proxy) -m found }",
         *connection_limit_rules(settings, busy_threshold, "session"),
     ]

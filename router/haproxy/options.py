@@ -11,7 +11,7 @@ from router.haproxy.config import CLIENT_KEY, RATE_WINDOW_S, STICKY_COOKIE, Hapr
 from router.haproxy.maps import RouteField
 from router.haproxy.pages import Refusal, refuse
 from router.rules import RouteFlag
-from router.types import PageKind
+from router.types import AppPageKind
 
 WILDCARD_LABELS_MAX = 5
 CHALLENGE_PATH = "/.well-known/acme-challenge/"
@@ -116,7 +116,7 @@ def option_rules(settings: HaproxySettings) -> list[str]:
     ]
 
 
-def _own_page_rule(kind: PageKind, flag: RouteFlag) -> str:
+def _own_page_rule(kind: AppPageKind, flag: RouteFlag) -> str:
     """Return the rule after which every refusal has the app's own page."""
     return f"    http-request set-var-fmt(txn.page) %[{_field(RouteField.OWNER)}]:{kind} if {has_flag(flag)}"
 

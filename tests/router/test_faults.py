@@ -31,7 +31,7 @@ from router.haproxy.config import HaproxySettings
 from router.routes import Routes, request_backend_ports
 from router.settings import update_policy, update_settings
 from router.sleep import load
-from router.types import UNKNOWN_OWNER, AppPolicy, EdgeSettings, SleepState
+from router.types import UNKNOWN_OWNER, AppPages, AppPolicy, EdgeSettings, SleepState
 from tests.router import test_udp
 from tests.router.certs.test_loader import CertificateRig, new_record
 from tests.router.helpers import backend, get, port_route, route, wait_for_status
@@ -78,6 +78,7 @@ class FaultRig(CertificateRig):
         await self.put(CERTIFICATE)
         await tables.POLICIES.put(store, "closed", AppPolicy(is_in_maintenance=True))
         await tables.POLICIES.put(store, "idle", AppPolicy(sleep_after_s=60))
+        await tables.PAGES.put(store, "closed", AppPages(maintenance="<p>Soon"))
         await tables.SLEEP_STATES.put(store, "idle", SleepState(phase="draining"))
         await request_backend_ports(store, "first")
 

@@ -15,9 +15,9 @@ from controller.model.endpoints.maintenance import GET_PAGES, UPDATE_PAGES
 from controller.model.routes import PagesChange
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
-from router.types import PAGE_MAX_BYTES, PageKind
+from router.types import PAGE_MAX_BYTES, AppPageKind
 
-_kind_argument = click.argument("kind", type=click.Choice(get_args(PageKind)), metavar="error|maintenance")
+_kind_argument = click.argument("kind", type=click.Choice(get_args(AppPageKind)), metavar="error|maintenance")
 
 group = CliGroup("page", help="Set an app's own error page and maintenance page.", default_command="list")
 
@@ -39,7 +39,7 @@ def list_pages(session: Session, is_json: bool) -> None:
 @_kind_argument
 @click.argument("file", type=click.Path(), help=f"An HTML file in UTF-8, of up to {PAGE_MAX_BYTES // 1024} KiB.")
 @with_app
-def set_page(session: Session, kind: PageKind, file: str) -> None:
+def set_page(session: Session, kind: AppPageKind, file: str) -> None:
     """Upload the page that visitors see while the app does not answer, or is in maintenance.
 
     The app cannot serve the page's styles and images then. Put them into the file, or on another site.
@@ -51,7 +51,7 @@ def set_page(session: Session, kind: PageKind, file: str) -> None:
 @group.command("remove", example="flynn page remove error")
 @_kind_argument
 @with_app
-def remove(session: Session, kind: PageKind) -> None:
+def remove(session: Session, kind: AppPageKind) -> None:
     """Return to the default page."""
     session.send(UPDATE_PAGES(session.app, body=PagesChange(**{kind: ""})))
     print(f"{session.app} now has the default {kind} page.")

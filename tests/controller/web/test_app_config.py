@@ -270,13 +270,14 @@ async def test_every_field_of_the_route_and_cron_forms_is_stored(
     web: PageClient, client: FullControllerClient, host: FakeHost, controller: ControllerDaemon
 ) -> None:
     await running_app(client, host, 1)
-    await web.post(
-        "/apps/example/routes", {"location": "http://a.test/", "service": "example--a", "redirect_host": "B.test"}
-    )
+    options = {"redirect_host": "B.test", "rate_limit": "60", "is_compressed": "1"}
+    await web.post("/apps/example/routes", {"location": "http://a.test/", "service": "example--a"} | options)
     await web.post("/apps/example/routes/ports", {"kind": "udp", "port": 3100, "service": "example--b"})
     routes = {route.service: route for route in await client.routes("example")}
     http, udp = routes["example--a"], routes["example--b"]
     assert (http.domain, http.path, http.redirect_host, udp.kind, udp.port) == ("a.test", "/", "b.test", "udp", 3100)
+    assert (http.rate_limit_per_min, http.is_compressed) == (60, True)
+    assert "60 per minute" in (await web.get("/apps/example/routes")).text
 
     path = "/apps/example/cron"
     for name, command, zone in (("a", "clean", "Europe/Berlin"), ("b", "echo hi", ""), ("c", " ", "")):
