@@ -84,7 +84,7 @@ async def _store_files(repository: ResticRepository, item: VolumeJobItem, outcom
     """Create a restic snapshot, and return its ID."""
     path, snapshots = Path(MOUNTS_DIR, item.name), await repository.snapshots()
     if outcome.is_instant:
-        tags = {"kind": "instant"}
+        tags = {"kind": "instant", "instant_at": str(outcome.started_at or clock.now_s())}
     else:
         tags = {"synced_at": str(clock.now_s() - _FILE_CLOCK_LAG_S)}
         await run_program(["sync", "--file-system", path], timeout_s=TRANSFER_TIMEOUT_S)

@@ -70,7 +70,8 @@ class RestorePart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     Attributes:
         name: The version of the release, or the name of the resource or the volume.
-        at: The time of the data that is restored.
+        at: The time that a replay ends at, or that a snapshot was finished at.
+        started_at: When that snapshot was started, if known. Later writes may be missing from it.
         source_id: The ID of the release or of the backup. It is empty for a replay, and for an empty volume.
         variable: The variable that referred to the database.
         problem: Why the part cannot be restored, or does not belong with the others.
@@ -80,6 +81,7 @@ class RestorePart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     kind: Literal["release", "database", "volume"]
     name: str
     at: float = 0
+    started_at: float = 0
     source_id: str = ""
     variable: str = ""
     repository: str = ""
@@ -91,6 +93,11 @@ class RestorePart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     def label(self) -> str:
         return "code and variables" if self.kind == "release" else f"{self.kind} {self.name}"
 
+    @property
+    def data_at(self) -> float:
+        """The time of the data that is restored."""
+        return self.started_at or self.at
+
     def job_target_at(self, target_at: float) -> float:
         """Return the time for the job that restores a database. It selects exactly the planned snapshot."""
         return self.at if self.source_id and target_at else target_at
@@ -100,7 +107,7 @@ class RestorePart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
             return f"{self.label}: LEFT OUT: {self.problem}"
         if self.kind == "database" and not self.at and self.is_confirmed:
             return f"{self.label}: {self.note}"
-        text = self.name if self.kind == "release" else format_time(self.at)
+        text = self.name if self.kind == "release" else format_time(self.data_at)
         return f"{self.label}: {text}" + (f" ({self.note})" if self.note else "")
 
 

@@ -526,7 +526,8 @@ class StoredBackup(msgspec.Struct, frozen=True, kw_only=True):
     """One backup. `size_bytes` is the size of the data, before compression and deduplication.
 
     A volume's backup has the kind `instant` if it was read from a snapshot of the volume. `snapshot_error` says why
-    an attempt to take one failed, and `pause_s` is how long the attempt paused writes.
+    an attempt to take one failed, and `pause_s` is how long the attempt paused writes. A snapshot or a dump has all
+    writes from before `started_at`. Records of release 1.0.0 lack that time.
     """
 
     id: str
@@ -535,6 +536,7 @@ class StoredBackup(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int = 0
     pause_s: float | msgspec.UnsetType = msgspec.UNSET
     snapshot_error: str | msgspec.UnsetType = msgspec.UNSET
+    started_at: float | msgspec.UnsetType = msgspec.UNSET
 
 
 class BackupHistory(msgspec.Struct, frozen=True, kw_only=True):

@@ -139,4 +139,5 @@ def _volume_effect(app: str, volume: AppVolume, report: VolumeBackupReport) -> L
 def _loss_since_backup(report: BackupReport | VolumeBackupReport) -> str:
     if report.shares_disk or not report.backups:
         return "all its data"
-    return f"the changes since {format_time(report.backups[-1].finished_at)}"
+    newest = report.backups[-1]
+    return f"the changes since {format_time(newest.started_at or newest.finished_at)}"

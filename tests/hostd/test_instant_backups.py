@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -165,7 +166,10 @@ def rig(file_system: str) -> Iterator[BackupRig]:
 
 
 def test_backups_of_sqlite_are_intact(rig: BackupRig) -> None:
-    assert [(backup.kind, faults) for backup, faults in rig.ledger_rounds(2, 60)] == [("instant", {})] * 2
+    (first, first_faults), (second, second_faults) = rig.ledger_rounds(2, 60)
+    assert [(first.kind, first_faults), (second.kind, second_faults)] == [("instant", {})] * 2
+    restic_started_at = datetime.fromisoformat(json.loads(rig.restic("snapshots", "--json"))[-1]["time"]).timestamp()
+    assert first.finished_at < (second.started_at or 0) < restic_started_at - (second.pause_s or 0)
 
 
 @pytest.mark.slow

@@ -62,13 +62,16 @@ class DataItem:
     label: str
     app_ids: Sequence[str] = ()
     restored_to_at: float = 0
+    started_at: float = 0
+    """See `RestorePart.started_at`."""
     error: str = ""
     warning: str = ""
 
     def __str__(self) -> str:
         if self.error:
             return f"{self.label}: NOT RESTORED: {self.error}"
-        return f"{self.label}: {format_time(self.restored_to_at)}" + (f" ({self.warning})" if self.warning else "")
+        data_at = self.started_at or self.restored_to_at
+        return f"{self.label}: {format_time(data_at)}" + (f" ({self.warning})" if self.warning else "")
 
 
 class KitPlan:
@@ -303,7 +306,7 @@ class KitPlan:
 
     def _plan_database(self, resource: Resource, part: RestorePart, target_at: float, *, is_seeded: bool) -> None:
         item = self.databases.get(resource.name) or DataItem(resource.name)
-        item.restored_to_at, filled_at = part.at, self._filled_at(resource)
+        item.restored_to_at, item.started_at, filled_at = part.at, part.started_at, self._filled_at(resource)
         if resource.source or part.problem:
             item.error = (
                 "it was an unfinished copy" if resource.source else _NO_BACKUP + " at that time" * bool(target_at)
@@ -340,7 +343,7 @@ class KitPlan:
         if policy and not (part.problem or part.source_id):
             self.exclusions.append(f"{label}: EXCLUDED. It was reset after its last backup. {reset}.")
             return
-        item = self.volumes[key] = DataItem(label, [volume.app_id], part.at)
+        item = self.volumes[key] = DataItem(label, [volume.app_id], part.at, part.started_at)
         self.edges_at.update(backup.finished_at for backup in usable[:1])
         if policy is None or part.problem:
             item.error = (part.problem if usable else _NO_BACKUP) if policy else "it had no backup policy yet"

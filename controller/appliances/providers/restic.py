@@ -84,9 +84,12 @@ class ResticSnapshot(msgspec.Struct, frozen=True):
     @property
     def backup(self) -> StoredBackup:
         """Its description for the API."""
-        finished_at, size_bytes = (self.summary.backup_end or self.time).timestamp(), self.summary.total_bytes_processed
         return StoredBackup(
-            id=self.id[:8], kind=self.tag("kind") or "snapshot", finished_at=finished_at, size_bytes=size_bytes
+            id=self.id[:8],
+            kind=self.tag("kind") or "snapshot",
+            started_at=float(self.tag("instant_at") or self.time.timestamp()),
+            finished_at=(self.summary.backup_end or self.time).timestamp(),
+            size_bytes=self.summary.total_bytes_processed,
         )
 
 

@@ -119,7 +119,7 @@ def plan_database(backups: DatabaseBackups, target_at: float) -> RestorePart:
             return replace(part, note=note, is_confirmed=False)
         return replace(part, problem=_NO_BACKUP)
     if snapshots := [item for item in backups.snapshots if window.first_at <= item.finished_at <= latest_at]:
-        return replace(part, at=snapshots[-1].finished_at, source_id=snapshots[-1].id, note="a snapshot")
+        return _from_snapshot(part, snapshots[-1])
     if is_last and backups.snapshots:
         return replace(part, problem=_NO_BACKUP)
     note = "or the last backup before that, from a former destination"
@@ -142,7 +142,12 @@ def plan_volume(
         backup = next((item for item in backups if item.id == replacement.value), None)
     if backup is None:
         return replace(part, problem=_NO_BACKUP if backups else "it has no backups")
-    return replace(part, at=backup.finished_at, source_id=backup.id)
+    return _from_snapshot(part, backup)
+
+
+def _from_snapshot(part: RestorePart, backup: StoredBackup) -> RestorePart:
+    started_at = backup.started_at or 0
+    return replace(part, at=backup.finished_at, started_at=started_at, source_id=backup.id, note="a snapshot")
 
 
 def plan_restore(app: AppBackups, target_at: float, database_id: str = "") -> RestorePlan:

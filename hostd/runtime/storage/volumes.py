@@ -33,6 +33,7 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 
+from discovery import clock
 from discovery.wire.errors import AlreadyExists, Conflict, NotFound
 from hostd.admission import check_volume_name, is_volume_name
 from hostd.errors import HostFull, PauseTooLong, ReflinkUnsupported, VolumeInUse, VolumeMissing
@@ -416,8 +417,9 @@ class VolumeStore:
             try:
                 self.snapshot_owners.add(reader_id)
                 target.parent.mkdir(mode=0o700, parents=True)
+                started_at = clock.now_s()
                 snapshots.copy_instant(self.path / name, target, pause, snapshots.disk_reserve_bytes(self.path))
-                return SnapshotOutcome(is_instant=True, pause_s=round(pause.duration_s, 3))
+                return SnapshotOutcome(is_instant=True, started_at=started_at, pause_s=round(pause.duration_s, 3))
             except TimeoutError:
                 error = f"a snapshot needs a pause of more than {pause_max_s:g} s"
             except HostFull as failure:

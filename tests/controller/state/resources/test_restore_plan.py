@@ -15,7 +15,15 @@ from controller.model.releases import ProcessType, Release
 from controller.model.resources import Inventory, RecoveryWindow, StoredBackup
 from controller.state import history_records
 from controller.state.resources import history_inference
-from controller.state.resources.restore_plan import AppBackups, DatabaseBackups, entries_until, plan_restore, serving
+from controller.state.resources.restore_plan import (
+    AppBackups,
+    DatabaseBackups,
+    entries_until,
+    plan_database,
+    plan_restore,
+    plan_volume,
+    serving,
+)
 from discovery.wire.errors import Invalid
 from hostd.types import VolumeMount
 
@@ -158,3 +166,11 @@ def test_releases_from_before_the_history_are_inferred_unless_one_is_missing() -
     assert served(StoredHistory(), first, last) == ["", "unknown", "unknown", "r3"]
     recorded = StoredHistory(entries=(HistoryEntry(330, EntryKind.RELEASE, value="r3", previous="r1"),))
     assert served(recorded, first, failed, last) == ["", "r1", "r3", "r3"]
+
+
+def test_snapshot_is_shown_with_its_start_and_selected_by_its_end() -> None:
+    backups = [StoredBackup(id="slow", kind="snapshot", started_at=60, finished_at=3600)]
+    database = DatabaseBackups(name="db", provider="redis", windows=[RecoveryWindow("a", 3600)], snapshots=backups)
+    for part in (plan_volume("files", backups, (), 4000), plan_database(database, 4000)):
+        assert str(part).endswith(": 1970-01-01T00:01:00Z (a snapshot)")
+        assert part.job_target_at(4000) == 3600
