@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Collection, Iterator
 
@@ -39,7 +40,8 @@ def check_step(history: ProductionHistory, state: ShopState) -> Iterator[BrokenP
     """Judge the last step, which has led to `state`."""
     rewinds = history.steps[-1].rewinds
     for store in STORES:
-        yield from check_items(history, store, state.items[store], rewinds.get(store, Rewind(state.at, state.at)))
+        rewind = rewinds.get(store, Rewind(state.at, state.at))
+        yield from check_items(history, store, state.items[store], rewind, read_at=state.at)
     if "page" in rewinds:
         yield from check_restored_page(history, state.page, rewinds["page"])
     else:
@@ -52,10 +54,13 @@ def check_step(history: ProductionHistory, state: ShopState) -> Iterator[BrokenP
 
 
 def check_items(
-    history: ProductionHistory, store: str, items: frozenset[str], rewind: Rewind
+    history: ProductionHistory, store: str, items: frozenset[str], rewind: Rewind, *, read_at: float = math.inf
 ) -> Iterator[BrokenPromise]:
-    """Nothing acknowledged is lost beyond the bound, and a restore gives a state that existed."""
-    writes = history.writes(store)
+    """Nothing acknowledged is lost beyond the bound, and a restore gives a state that existed.
+
+    The visitor continues to write after `items` were read at `read_at`.
+    """
+    writes = [write for write in history.writes(store) if write.started_at < read_at]
     acknowledged = [write for write in writes if not write.error]
     earliest = history.items_at(store, rewind.earliest_at)
     latest = history.items_at(store, rewind.latest_at, is_switched=True)

@@ -66,6 +66,12 @@ def test_unacknowledged_write_may_or_may_not_exist(history: ProductionHistory, i
     assert not names(checks.check_items(history, "orders", frozenset(items), Rewind(70, 70)))
 
 
+def test_write_after_the_data_was_read_is_not_lost(history: ProductionHistory) -> None:
+    rewind, items = Rewind(15, 15, 32, 35), frozenset("145")
+    assert not names(checks.check_items(history, "orders", items, rewind, read_at=55))
+    assert names(checks.check_items(history, "orders", items, rewind, read_at=65)) == ["data"]
+
+
 def test_data_that_a_restore_removed_must_not_return(history: ProductionHistory) -> None:
     history.states.append(ShopState(45, OLD_PAGE, {"orders": frozenset("1")}))
     assert not names(checks.check_items(history, "orders", frozenset("156"), Rewind(70, 70)))
