@@ -359,7 +359,7 @@ class InputSweep:
             case "edit_grants":
                 held = [grant["name"] for grant in await self._call("GET /apps/{app}/grants") if grant["is_granted"]]
                 self._choices["remove"] = itertools.cycle(held or ["none"])
-            case "create_fork":
+            case "create_fork" | "plan_fork":
                 variables = (await self._call("GET /apps/{app}/release"))["env"]
                 self._choices["omitted"] = itertools.cycle(variables or ["none"])
             case "ensure_review_app":
