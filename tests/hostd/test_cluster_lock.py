@@ -38,8 +38,8 @@ COMMANDS: dict[ClusterOperation, tuple[str, ...]] = {
     "domain": ("domain set new.test", "domain forget old.test", "domain dashboard --reset"),
     "blobstore": (f"blobstore s3 {BUCKET_URL}", "blobstore disks", f"kit setup {BUCKET_URL}"),
 }
-COMMANDS_WITHOUT_LOCK = {"backup", "feed", "router", "acme", "signin"}
-"""These only read, or write a setting that the running services apply."""
+COMMANDS_WITHOUT_LOCK = {"backup", "feed", "router", "acme", "signin", "recover"}
+"""These only read, or write a setting that the running services apply. A node may be lost during any operation."""
 OPERATIONS = {command: operation for operation, commands in COMMANDS.items() for command in commands}
 MODULES = {
     "restore": "backup.restore",

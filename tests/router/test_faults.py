@@ -22,7 +22,8 @@ from discovery.kit.informer import watch_name
 from discovery.kit.table import Table
 from discovery.types import Instance
 from hostd.problems import FALLBACK_REPORT_TASK, REPORT_TASK
-from hostd.tables import PROBLEMS
+from hostd.tables import INTERNAL_ROUTES, NODES, PROBLEMS, UPDATING_NODE
+from hostd.types import ROUTE_PORTS, Node
 from router import tables
 from router.certificates import Certificates
 from router.daemon import RouterDaemon
@@ -81,6 +82,9 @@ class FaultRig(CertificateRig):
         await tables.PAGES.put(store, "closed", AppPages(maintenance="<p>Soon"))
         await tables.SLEEP_STATES.put(store, "idle", SleepState(phase="draining"))
         await request_backend_ports(store, "first")
+        await NODES.put(store, "other", Node(id="other", address="192.0.2.2"))
+        await UPDATING_NODE.put(store, "", "other")
+        await INTERNAL_ROUTES.put(store, str(ROUTE_PORTS[0]), "postgres-a")
 
     async def statuses(self, *urls: str) -> list[int]:
         parts = (url.partition("/") for url in urls)
