@@ -27,7 +27,10 @@ MOVE_TIMEOUT_S = HOOK_TIMEOUT_S + 15
 _POLL_INTERVAL_S = 0.25
 _NAME_PATTERN = re.compile(r"(\*\.)?([a-z0-9][a-z0-9-]{0,62}\.){1,10}[a-z][a-z0-9-]{1,62}")
 
-address_group = CliGroup("address", help="Give the cluster a floating address.", default_command="show")
+
+@click.group("address", cls=CliGroup, default_command="show", example="hostd address set 192.168.1.100")
+def address_group() -> None:
+    """Give the cluster a floating address."""
 
 
 def _describe(settings: FloatingAddress | None, holder: AddressHolder | None) -> str:
