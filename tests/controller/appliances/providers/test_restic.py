@@ -155,7 +155,9 @@ async def test_volume_is_backed_up_only_without_symlinks_and_despite_a_failed_re
     programs.reply(" check ", ProgramExit(output='{"broken_packs": ["p1"]}'))
     result = await back_up(needs_repair=True)
     assert result == VolumeJobResult(
-        new_backup=StoredBackup(id="00000021", kind="snapshot", finished_at=21 * 86400, size_bytes=21),
+        new_backup=StoredBackup(
+            id="00000021", kind="snapshot", started_at=21 * 86400, finished_at=21 * 86400, size_bytes=21
+        ),
         remaining_ids=("00000001", "00000020", "00000021", "00000022"),
     )
     assert programs.find(" backup ")[0].cwd == tmp_path
