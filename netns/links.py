@@ -16,7 +16,7 @@ import asyncio
 import fcntl
 import socket
 import struct
-from collections.abc import AsyncIterator, Collection, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
 from errno import ENODEV, ENXIO
@@ -233,6 +233,24 @@ class Links:
 
         await asyncio.shield(asyncio.get_running_loop().run_in_executor(self._thread, connect_in_thread))
 
+    async def reattach(self, bridge: str, addresses: Mapping[str, IPv4Address]) -> list[str]:
+        """Attach the veths again whose static neighbour entry is gone, and return their names.
+
+        The kernel drops those entries when the bridge is deleted, goes down or loses its address. `addresses` has the
+        address of the namespace behind each veth.
+        """
+        with _kernel_errors("RTM_GETNEIGH", bridge):
+            entries = await self._dump("neigh", family=AF_INET, ifindex=link_index(bridge), state=NUD_PERMANENT)
+        static_addresses = {entry.get("dst") for entry in entries}
+        names = [name for name, address in addresses.items() if str(address) not in static_addresses]
+        for name in names:
+            try:
+                await asyncio.get_running_loop().run_in_executor(self._thread, _reattach, name, bridge, addresses[name])
+            except KernelError:
+                if link_index(name):  # Otherwise its job has just ended.
+                    raise
+        return names
+
     async def bridge_ports(self, bridge: str) -> frozenset[str]:
         """Return the names of the bridge's ports. The result is empty if the bridge does not exist."""
         if not (master := link_index(bridge)):
@@ -304,29 +322,44 @@ async def open_links() -> AsyncIterator[Links]:
 
 
 def _add_veth(name: str, bridge: str, netns_fd: int, address: IPv4Address, mtu: int) -> None:
-    """Create a veth pair between the bridge and a namespace.
-
-    Static FDB and neighbour entries tie the MAC and IP addresses to this port, so no other job can claim them.
-    """
+    """Create a veth pair between the bridge and a namespace."""
     if not (bridge_index := link_index(bridge)):
         raise KernelError(ENODEV, "RTM_NEWLINK", f"{name} on {bridge}")
     mac = mac_address(address)
     peer = [("IFLA_IFNAME", JOB_INTERFACE_NAME), ("IFLA_ADDRESS", mac), ("IFLA_MTU", mtu), ("IFLA_NET_NS_FD", netns_fd)]
     info = [("IFLA_INFO_KIND", "veth"), ("IFLA_INFO_DATA", {"attrs": [("VETH_INFO_PEER", {"attrs": peer})]})]
     link = [("IFLA_IFNAME", name), ("IFLA_MTU", mtu), ("IFLA_MASTER", bridge_index), ("IFLA_LINKINFO", {"attrs": info})]
-    port = [("IFLA_PROTINFO", {"attrs": _JOB_PORT_OPTIONS}, NLA_F_NESTED)]
-    fdb_entry = {"family": AF_BRIDGE, "state": NUD_NOARP, "flags": NTF_MASTER, "attrs": [("NDA_LLADDR", mac)]}
-    neighbour = {"family": AF_INET, "state": NUD_PERMANENT, "attrs": [("NDA_DST", str(address)), ("NDA_LLADDR", mac)]}
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, socket.NETLINK_ROUTE) as netlink:
         with _kernel_errors("RTM_NEWLINK", name):
             _send(netlink, _encode(ifinfmsg(), rtnl.RTM_NEWLINK, _CREATE, flags=IFF_UP, change=IFF_UP, attrs=link))
             # The port needs no link-local address, and a new one makes Chromium on this host abort its requests.
             _disable_ipv6(name)
             index = _query_device(netlink, _SIOCGIFINDEX, name)
-            _send(netlink, _encode(ifinfmsg(), rtnl.RTM_SETLINK, family=AF_BRIDGE, index=index, attrs=port))
-        with _kernel_errors("RTM_NEWNEIGH", f"{address} at {mac}"):
-            _send(netlink, _encode(ndmsg(), rtnl.RTM_NEWNEIGH, _REPLACE, ifindex=index, **fdb_entry))
-            _send(netlink, _encode(ndmsg(), rtnl.RTM_NEWNEIGH, _REPLACE, ifindex=bridge_index, **neighbour))
+        _configure_port(netlink, index, bridge_index, address)
+
+
+def _reattach(name: str, bridge: str, address: IPv4Address) -> None:
+    """Make a veth a port of the bridge. It is down meanwhile, because a new port is not isolated."""
+    index, bridge_index = link_index(name), link_index(bridge)
+    attrs = [("IFLA_IFNAME", name), ("IFLA_MASTER", bridge_index)]
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, socket.NETLINK_ROUTE) as netlink:
+        with _kernel_errors("RTM_SETLINK", name):
+            _send(netlink, _encode(ifinfmsg(), rtnl.RTM_SETLINK, flags=0, change=IFF_UP, attrs=attrs))
+            _configure_port(netlink, index, bridge_index, address)
+            _send(netlink, _encode(ifinfmsg(), rtnl.RTM_SETLINK, index=index, flags=IFF_UP, change=IFF_UP))
+
+
+def _configure_port(netlink: socket.socket, index: int, bridge_index: int, address: IPv4Address) -> None:
+    """Isolate a port. Static FDB and neighbour entries tie its addresses to it, so no other job can claim them."""
+    mac = mac_address(address)
+    port = [("IFLA_PROTINFO", {"attrs": _JOB_PORT_OPTIONS}, NLA_F_NESTED)]
+    fdb_entry = {"family": AF_BRIDGE, "state": NUD_NOARP, "flags": NTF_MASTER, "attrs": [("NDA_LLADDR", mac)]}
+    neighbour = {"family": AF_INET, "state": NUD_PERMANENT, "attrs": [("NDA_DST", str(address)), ("NDA_LLADDR", mac)]}
+    with _kernel_errors("RTM_SETLINK", f"the port of {address}"):
+        _send(netlink, _encode(ifinfmsg(), rtnl.RTM_SETLINK, family=AF_BRIDGE, index=index, attrs=port))
+    with _kernel_errors("RTM_NEWNEIGH", f"{address} at {mac}"):
+        _send(netlink, _encode(ndmsg(), rtnl.RTM_NEWNEIGH, _REPLACE, ifindex=index, **fdb_entry))
+        _send(netlink, _encode(ndmsg(), rtnl.RTM_NEWNEIGH, _REPLACE, ifindex=bridge_index, **neighbour))
 
 
 def _configure_namespace(netlink: socket.socket, address: IPv4Interface) -> None:

@@ -217,8 +217,12 @@ class NetworkStep:
             port_names = (name for _, name in socket.if_nameindex() if name.startswith(self._link_prefix))
             mtu_bytes = min([mtu_bytes, *filter(None, map(device_mtu, port_names))])
         await links.ensure_bridge(self._config.bridge, self._gateway, mtu_bytes)
+        addresses = {namespace.name: namespace.address for namespace in self._pool}
+        addresses |= {job.netns_name: IPv4Address(job.ip) for job in self._jobs.values() if job.netns_name}
+        if reattached_names := await links.reattach(self._config.bridge, addresses):
+            _log.warning("another program changed the bridge; attached %d ports again", len(reattached_names))
         uplinks = await self._find_uplinks(links)
-        if uplinks != self._uplinks:
+        if uplinks != self._uplinks or reattached_names:  # A new bridge has no epoch.
             self._uplinks = uplinks
             self._request_repair()
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import json
 import os
 import select
 import socket
@@ -111,6 +112,10 @@ async def node(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
             step.start(supervisor)
             yield TeamNode(step, spawner, outside)
         await step.teardown()
+
+
+def read_json(command: str) -> Any:
+    return json.loads(subprocess.check_output(command.split()))
 
 
 class Traffic:
@@ -233,6 +238,20 @@ async def test_foreign_elements_and_a_dormant_table_are_repaired(node: TeamNode)
         set_rules(command)
         await async_wait_until("the rules are as before", lambda: len(node.saved_rules()) <= len(rules))
     assert "dormant" not in node.saved_rules()
+
+
+@pytest.mark.parametrize("change", ["link delete tnet0", "link set tnet0 down", "address flush dev tnet0"])
+async def test_running_jobs_work_and_stay_isolated_after_their_bridge_is_changed(node: TeamNode, change: str) -> None:
+    await node.swap_addresses()
+    topology.ip(*change.split())
+    traffic = Traffic(node)
+    with traffic.running():
+        await async_wait_until("every path works again", lambda: traffic.connections >= ALLOWED, 10)
+    assert traffic.connections == ALLOWED
+    ports = read_json("bridge -json -details link")
+    assert {(port["isolated"], port["learning"]) for port in ports} == {(True, False)}
+    neighbours = read_json("ip -json neighbour show dev tnet0")
+    assert {state for entry in neighbours for state in entry["state"]} == {"PERMANENT"}, "ARP could be forged"
 
 
 async def test_only_foreign_changes_of_its_own_state_wake_the_step(
