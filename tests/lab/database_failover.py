@@ -21,6 +21,7 @@ import argparse
 import itertools
 import random
 import select
+import shutil
 import signal
 import statistics
 import subprocess
@@ -43,7 +44,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import member_jobs, signal_supervisors
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.releases import export_release
+from vagrant.lab.releases import cache_images, export_release
 
 APP, CLIENT_APP = "failover", "ledger-client"
 FAULTS = ("kill", "power", "power-all", "partition", "one-way", "freeze", "stall", "disk")
@@ -110,8 +111,10 @@ def has_three_healthy_members(machine: Machine) -> bool:
 
 def install_release(lab: Lab, version: str) -> Machine:
     """Create the first node with a release's own code. Nodes that join it get the same version."""
+    source_dir = export_release(version, lab.directory / "release")
+    cache_images(source_dir, "postgres")
     node = lab.add()
-    export_release(version, node.root / RELEASE_DIR.removeprefix("/"))
+    shutil.move(source_dir, node.root / RELEASE_DIR.removeprefix("/"))
     node.run("make", "up", cwd=RELEASE_DIR, timeout_s=BUILD_TIMEOUT_S)
     return node
 

@@ -27,7 +27,7 @@ from tests.production.operator import ClusterOperator, StepAborted
 from tests.production.restores import HISTORY_OPERATIONS
 from tests.support.checkout import PACKAGES
 from tests.support.waiting import wait_until
-from vagrant.lab.releases import export_release
+from vagrant.lab.releases import cache_images, export_release
 from vagrant.lab.sandbox import ROOT, sh
 
 CHECKOUT = "checkout"
@@ -167,7 +167,8 @@ def run_step(
 
 def _export_source(release: str, directory: Path) -> Path:
     if release != CHECKOUT:
-        return export_release(release, directory, *SOURCE_PATHS)
+        cache_images(export_release(release, directory, *SOURCE_PATHS), "postgres")
+        return directory
     directory.mkdir()
     sh("cp", "-a", *(str(ROOT / path) for path in SOURCE_PATHS), str(directory))
     return directory

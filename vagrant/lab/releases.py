@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 import subprocess
+import sys
+import tempfile
 import tomllib
 from pathlib import Path
 
 from vagrant.lab.sandbox import ROOT
 
 RELEASE_COMMITS: dict[str, str] = tomllib.loads((ROOT / "releases.toml").read_text())
+_BUILD_TIMEOUT_S = 3600
+_BUILD_IMAGES_CODE = """
+import pathlib, sys
+from rootfs.build.images import build_images
+build_images(pathlib.Path(sys.argv[1]), names=sys.argv[2:])
+"""
 
 
 class ReleaseNotInHistory(Exception):
@@ -26,3 +34,13 @@ def export_release(release: str, directory: Path, *paths: str) -> Path:
     directory.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
     return directory
+
+
+def cache_images(source_dir: Path, *names: str) -> None:
+    """Build images into the host's cache with the code and the recipes in `source_dir`.
+
+    A lab machine reads that cache. It cannot build a Debian layer on another one, because its root is an overlay.
+    """
+    with tempfile.TemporaryDirectory(prefix="hostd-images-", dir="/var/tmp") as store_dir:
+        command = (sys.executable, "-B", "-c", _BUILD_IMAGES_CODE, store_dir, *names)
+        subprocess.run(command, cwd=source_dir, stdout=sys.stderr, check=True, timeout=_BUILD_TIMEOUT_S)
