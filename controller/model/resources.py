@@ -538,6 +538,11 @@ class StoredBackup(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_error: str | msgspec.UnsetType = msgspec.UNSET
     started_at: float | msgspec.UnsetType = msgspec.UNSET
 
+    @property
+    def data_at(self) -> float:
+        """The time of its data, as far as it is known."""
+        return self.started_at or self.finished_at
+
 
 class BackupHistory(msgspec.Struct, frozen=True, kw_only=True):
     """The usable backups in a repository, oldest first.
@@ -565,6 +570,7 @@ class CopySet(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         term: Random for each time that a member starts to serve. Empty until `primary` has done so.
         outdated: The members that were once in sync, in the order in which they fell behind.
+        outdated_at: For Valkey, the Unix time at which each of those fell behind.
         sequence: Rises with each write of a member, so that a write that timed out cannot commit after a later one.
     """
 
@@ -572,6 +578,7 @@ class CopySet(msgspec.Struct, frozen=True, kw_only=True):
     in_sync: tuple[int, ...]
     term: str = ""
     outdated: tuple[int, ...] = ()
+    outdated_at: dict[int, float] | msgspec.UnsetType = msgspec.UNSET
     sequence: int = 0
 
 
@@ -701,6 +708,8 @@ class MemberInfo(msgspec.Struct, frozen=True, kw_only=True):
     host_id: str
     role: str
     volume_used_percent: int = 0
+    outdated_at: float | msgspec.UnsetType = msgspec.UNSET
+    """When a replica of Valkey that can still be promoted fell behind."""
 
 
 ResourceState = Literal["provisioning", "copying", "ready", "unavailable", "failed", "removed"]

@@ -17,6 +17,7 @@ import secrets
 from collections.abc import Callable, Collection
 from pathlib import Path
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
@@ -24,6 +25,7 @@ from controller.appliances import store_keys
 from controller.appliances.providers.base import LocalMember
 from controller.appliances.providers.commands import sync_path
 from controller.model.resources import CopySet
+from discovery import clock
 from discovery.client import compare_revision
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
@@ -45,6 +47,12 @@ def with_in_sync(copies: CopySet, in_sync: Collection[int], members: Collection[
     """Return the record with exactly these members in sync. The others that ever were become outdated."""
     outdated = [number for number in (*copies.outdated, *copies.in_sync) if number in members and number not in in_sync]
     return replace(copies, in_sync=tuple(sorted(in_sync)), outdated=tuple(outdated))
+
+
+def with_outdated_times(copies: CopySet, now_at: float) -> CopySet:
+    """Return the record with a time for each outdated member, which is `now_at` for the new ones."""
+    times_at = {number: (copies.outdated_at or {}).get(number, now_at) for number in copies.outdated}
+    return replace(copies, outdated_at=times_at or UNSET)
 
 
 def claimed(
@@ -131,7 +139,7 @@ class CopyElection:
             if (new := self._claimed(stored)) is None:
                 return stored
             if self._starts_alone and new.primary == member.number:
-                new = with_in_sync(new, [member.number], member.config.members)
+                new = with_outdated_times(with_in_sync(new, [member.number], member.config.members), clock.now_s())
             return replace(new, term=term if new.primary == member.number else "", sequence=new.sequence + 1)
 
         await self._record.synced.wait()
@@ -158,9 +166,14 @@ async def hand_over(member: LocalMember, term: str, number: int) -> None:
     )
 
 
-async def record_in_sync(member: LocalMember, term: str, in_sync: Collection[int]) -> None:
+async def record_in_sync(member: LocalMember, term: str, in_sync: Collection[int], *, has_times: bool = False) -> None:
     """Replace the members that are in sync. Raises `Conflict` if the term has ended, or another `ServiceError`."""
-    await _update(member, term, lambda copies: with_in_sync(copies, in_sync, member.config.members))
+
+    def change(copies: CopySet) -> CopySet:
+        copies = with_in_sync(copies, in_sync, member.config.members)
+        return with_outdated_times(copies, clock.now_s()) if has_times else copies
+
+    await _update(member, term, change)
 
 
 async def _update(member: LocalMember, term: str, change: Callable[[CopySet], CopySet]) -> None:

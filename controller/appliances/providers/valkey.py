@@ -48,6 +48,7 @@ from hostd.types import INTERNAL_ROUTER_HOST, MIB
 
 _APP_RULES = "~* &* +@all -@admin -migrate +client|list +config|get +slowlog|get +sync +replconf"
 """`valkey-cli --rdb` needs SYNC and REPLCONF. They only read the app's own data. MIGRATE opens connections."""
+_CACHE_SETTINGS = {"appendonly": "no", "maxmemory-policy": "allkeys-lru", "repl-diskless-load": "on-empty-db"}
 _MARKER_KEY, _MARKER_DATABASE = "flynn:backup-marker", 15
 _WRITE_MARKER = f"""#!lua flags=allow-oom
 redis.call('SELECT', {_MARKER_DATABASE}) return redis.call('SET', '{_MARKER_KEY}', ARGV[1])"""
@@ -109,6 +110,7 @@ class ValkeyProvider(SnapshotProvider):
         data_dir = member.data_dir / "valkey"
         await ensure_initialized(data_dir, _initialize)
         _prepare_aof(data_dir)
+        (data_dir / "dump.rdb").unlink(missing_ok=True)  # Replication can leave one, which a cache would load.
         settings = {
             "dir": data_dir,
             "port": 0,  # Only the primary listens.
@@ -118,7 +120,7 @@ class ValkeyProvider(SnapshotProvider):
             "appendfsync": "always",
             **_app_settings(member.memory_bytes),
             **replica_settings(member.number, server_memory_bytes(member.memory_bytes)),
-            **({"appendonly": "no", "maxmemory-policy": "allkeys-lru"} if member.config.is_cache else {}),
+            **(_CACHE_SETTINGS if member.config.is_cache else {}),
         }
         async with running_process(_server_args(settings), stop_signal=signal.SIGTERM) as server:
             await wait_until_ready(server, lambda: ValkeyCli.for_admin(member).call("DBSIZE"))

@@ -1,4 +1,4 @@
-"""Run commands on a Valkey server through `valkey-cli`. They raise `EngineFailed`."""
+"""Run commands on a Valkey server through `valkey-cli`, or in a lasting session. They raise `EngineFailed`."""
 
 from __future__ import annotations
 
@@ -10,8 +10,15 @@ from urllib.parse import unquote
 from controller.appliances.providers.base import LocalMember, wait_for_exit
 from controller.appliances.providers.commands import run_program, running_process
 from controller.appliances.providers.snapshots import split_url
+from controller.model.errors import EngineFailed
 
 _LAST_REPLICATION_FIELD = "repl_backlog_histlen"
+_COMMAND_TIMEOUT_S = 120.0
+
+
+def parse_info(text: str) -> dict[str, str]:
+    """Return the fields of a reply to INFO."""
+    return dict(line.partition(":")[::2] for line in text.splitlines())
 
 
 @dataclass(frozen=True)
@@ -37,14 +44,14 @@ class ValkeyCli:
         args = ("valkey-cli", "-s", str(member.run_dir / "valkey.sock"), "--user", "admin")
         return cls(args, {"REDISCLI_AUTH": member.admin_password})
 
-    async def call(self, *command: str, secret: str = "", timeout_s: float = 120.0) -> str:
+    async def call(self, *command: str, secret: str = "", timeout_s: float = _COMMAND_TIMEOUT_S) -> str:
         """Run a command and return its reply. `secret` is appended as an argument that `ps` does not show."""
         args = [*self.args, "-e", *(["-x"] if secret else []), *command]
         return (await run_program(args, env=self.env, input_text=secret, timeout_s=timeout_s)).strip()
 
     async def info(self, section: str) -> dict[str, str]:
         """Return the fields of a section of INFO."""
-        return dict(line.partition(":")[::2] for line in (await self.call("INFO", section)).splitlines())
+        return parse_info(await self.call("INFO", section))
 
     async def watch_info(self, on_sample: Callable[[dict[str, str]], Awaitable[bool]], interval_s: float) -> None:
         """Pass the sections `persistence` and `replication` of INFO to `on_sample`, until it returns false.
@@ -63,3 +70,49 @@ class ValkeyCli:
                         return
                     fields = {}
             await wait_for_exit(client, "valkey-cli")
+
+
+class AdminSession:
+    """The administrator's connection to the server in this job. It stays open, because an app can take all others.
+
+    Only commands whose reply is a string or a number work. Source: Valkey's protocol specification, RESP2.
+    """
+
+    def __init__(self, member: LocalMember) -> None:
+        self._member = member
+        self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
+        self._lock = asyncio.Lock()
+
+    async def call(self, *command: str) -> str:
+        """Run a command and return its reply. After a failure, the next call connects again."""
+        async with self._lock:
+            try:
+                async with asyncio.timeout(_COMMAND_TIMEOUT_S):
+                    if self._streams is None:
+                        self._streams = await asyncio.open_unix_connection(self._member.run_dir / "valkey.sock")
+                        await _exchange(*self._streams, "AUTH", "admin", self._member.admin_password)
+                    return await _exchange(*self._streams, *command)
+            except (OSError, EOFError) as error:
+                self.close()
+                raise EngineFailed(f"Valkey did not answer {command[0]}: {error!r}") from None
+            except BaseException:  # A reply may be pending.
+                self.close()
+                raise
+
+    def close(self) -> None:
+        """Close the connection, if it is open."""
+        if self._streams:
+            self._streams[1].close()
+        self._streams = None
+
+
+async def _exchange(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *command: str) -> str:
+    words = [word.encode() for word in command]
+    writer.write(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words))
+    line = await reader.readuntil(b"\r\n")
+    kind, reply = line[:1], line[1:]
+    if kind == b"$":
+        reply = await reader.readexactly(int(reply) + 2)
+    elif kind not in (b"+", b":"):
+        raise EngineFailed(f"Valkey refused {command[0]}: {reply.decode(errors='replace').strip()}")
+    return reply.decode(errors="replace").strip()

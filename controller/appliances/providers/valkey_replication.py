@@ -32,7 +32,7 @@ from typing import NoReturn
 from controller.appliances.providers import copy_set
 from controller.appliances.providers.base import URGENT_BACKOFF, LocalMember
 from controller.appliances.providers.copy_set import COMPLETE_MARKER, CopyElection
-from controller.appliances.providers.valkey_cli import ValkeyCli
+from controller.appliances.providers.valkey_cli import AdminSession, ValkeyCli, parse_info
 from controller.model.resources import CopySet
 from discovery import clock
 from discovery.kit.backoff import Backoff
@@ -85,9 +85,8 @@ class OffsetHistory:
 class ValkeyTerm:
     """The primary's part in one term. Its changes notify `member.notifier`."""
 
-    def __init__(self, member: LocalMember, election: CopyElection, term: str) -> None:
-        self._member, self._election, self._term = member, election, term
-        self._admin = ValkeyCli.for_admin(member)
+    def __init__(self, member: LocalMember, admin: AdminSession, election: CopyElection, term: str) -> None:
+        self._member, self._admin, self._election, self._term = member, admin, election, term
         self._listed: set[int] = set()
         """Every other member that the record may list as in sync, also after a write whose outcome is unknown."""
         self._recorded: set[int] | None = set()
@@ -111,7 +110,7 @@ class ValkeyTerm:
         self._is_handing_over, deadline_s = True, clock.monotonic_s() + HANDOVER_TIMEOUT_S
         await self._apply_pause()
         while clock.monotonic_s() < deadline_s:
-            info = await self._admin.info("replication")
+            info = parse_info(await self._admin.call("INFO", "replication"))
             if replica_offsets(info).get(number) == int(info["master_repl_offset"]):
                 return True
             await asyncio.sleep(SAMPLE_INTERVAL_S / 10)
@@ -130,7 +129,7 @@ class ValkeyTerm:
         while True:
             await member.notifier.wait_until(lambda: len(member.config.members) > 1, None)
             try:
-                await self._admin.watch_info(on_sample, SAMPLE_INTERVAL_S)
+                await ValkeyCli.for_admin(member).watch_info(on_sample, SAMPLE_INTERVAL_S)
             finally:
                 self._set_current(set())
 
@@ -152,7 +151,7 @@ class ValkeyTerm:
         in_sync = self._current & (self._listed | self._election.standbys()) & member.config.members.keys()
         if in_sync != self._recorded:
             self._listed, self._recorded = self._listed | in_sync, None
-            await copy_set.record_in_sync(member, self._term, {member.number, *in_sync})
+            await copy_set.record_in_sync(member, self._term, {member.number, *in_sync}, has_times=True)
             self._listed = self._recorded = in_sync
             log.info("replicas in sync: %s", sorted(in_sync))
             member.notifier.notify()
@@ -163,7 +162,7 @@ class ValkeyReplication:
 
     def __init__(self, member: LocalMember, load_logins: Callable[[str], Awaitable[None]]) -> None:
         self._member = member
-        self._admin = ValkeyCli.for_admin(member)
+        self._admin = AdminSession(member)
         self._load_logins = load_logins
         self._is_resuming = member.resumed_server is not None
         self._may_be_open = False
@@ -172,6 +171,7 @@ class ValkeyReplication:
         """Start the tasks. They leave the server as it is when they end, because its shutdown waits for its replica."""
         self._election = CopyElection(self._member, supervisor, starts_alone=True)
         self._election.awaits_primary = True
+        supervisor.on_cancel(self._admin.close)
         supervisor.start("primary wait", self._end_primary_wait)
         supervisor.start("copies", self._take_part, backoff=_RETRY_BACKOFF)
 
@@ -202,7 +202,7 @@ class ValkeyReplication:
 
     async def _lead(self, copies: CopySet) -> None:
         member, election = self._member, self._election
-        term, self._may_be_open = ValkeyTerm(member, election, copies.term), True
+        term, self._may_be_open = ValkeyTerm(member, self._admin, election, copies.term), True
         await self._admin.call("REPLICAOF", "NO", "ONE")
         await self._load_logins(copies.term)
         await self._admin.call("CONFIG", "SET", "port", str(member.ports[0]))
@@ -247,6 +247,6 @@ class ValkeyReplication:
                 member.set_role("standby")
             return True
 
-        await self._admin.call("CONFIG", "SET", "primaryauth", secret=term)
+        await self._admin.call("CONFIG", "SET", "primaryauth", term)
         await self._admin.call("REPLICAOF", INTERNAL_ROUTER_HOST, str(member.config.port))
-        await self._admin.watch_info(on_sample, SAMPLE_INTERVAL_S)
+        await ValkeyCli.for_admin(member).watch_info(on_sample, SAMPLE_INTERVAL_S)

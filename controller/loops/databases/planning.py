@@ -102,7 +102,8 @@ def _replication(appliance: Appliance, resources: Sequence[Resource], observed: 
 
 
 def _is_cache_lost(members: Sequence[ObservedMember]) -> bool:
-    running = [member for member in members if member.node_state == "up" and not member.is_lost]
+    # A member keeps its heartbeat while only its node's hostd restarts.
+    running = [item for item in members if (item.node_state == "up" or item.role != "down") and not item.is_lost]
     return len(running) < len(members) and not any(member.is_in_sync for member in running)
 
 

@@ -85,10 +85,14 @@ class ValkeyMembers:
         self.configure(members=member.config.members | {number: "127.0.0.1"})
         self.tasks[number] = asyncio.ensure_future(self.providers[number].serve(member))
 
-    async def kill(self, number: int) -> None:
-        os.kill(self.providers[number].server_pid, signal.SIGKILL)
-        with pytest.raises(EngineFailed, match="exited"):
-            await self.tasks.pop(number)
+    async def kill(self, *numbers: int) -> None:
+        """Kill members at once. Their heartbeats last until all have ended, so none takes over meanwhile."""
+        for number in numbers:
+            os.kill(self.providers[number].server_pid, signal.SIGKILL)
+        await asyncio.wait([self.tasks[number] for number in numbers])
+        for number in numbers:
+            with pytest.raises(EngineFailed, match="exited"):
+                self.tasks.pop(number).result()
         await self.send_heartbeats()
 
     async def record(self) -> CopySet:
@@ -188,8 +192,7 @@ async def test_replica_takes_over_from_a_killed_primary_that_returns_empty(pair:
     shutil.rmtree(pair.members[1].data_dir / "valkey")
     pair.start(1)
     await pair.settle(2, 1)
-    await pair.kill(2)
-    await pair.kill(1)
+    await pair.kill(1, 2)
     pair.start(1)
     pair.start(2)
     await pair.settle(2, 1)  # After a power cut, the replica waits for the primary.
@@ -213,6 +216,7 @@ async def test_stale_replica_never_takes_over_and_clients_see_no_error(pair: Val
         await pair.settle(1)
         count = len(times_s)
         await async_wait_until("writes continue", lambda: len(times_s) > count + 10)
+    assert clock.now_s() - 60 < ((await pair.record()).outdated_at or {})[2] < clock.now_s()
     await pair.kill(1)
     assert not await pair.members[2].notifier.wait_until(lambda: pair.members[2].role == "primary", 2)
     pair.is_cut = False
@@ -245,3 +249,35 @@ async def test_cache_evicts_keys_and_restarts_empty(single: ValkeyMembers) -> No
     single.start(1)
     await single.settle(1)
     assert await single.client(1).call("DBSIZE") == "0"
+
+
+async def test_cache_that_was_handed_over_restarts_empty(single: ValkeyMembers) -> None:
+    single.configure(is_cache=True)
+    single.start(1)
+    await single.settle(1)
+    await single.client(1).call("SET", "price", "old")
+    single.start(2)
+    await single.settle(1, 2)
+    single.configure(leaving_members=(1,))
+    await single.settle(2, 1)
+    assert not (single.members[2].data_dir / "valkey/dump.rdb").exists(), "the volume may be too small for it"
+    await ValkeyCli.for_admin(single.members[2]).call("SAVE")
+    await single.kill(1, 2)
+    single.configure(leaving_members=(), members={})
+    await tables.COPY_SETS.delete(single.store, "id/copies")
+    single.start(2)
+    await single.settle(2)
+    assert await single.client(2).call("DBSIZE") == "0"
+
+
+async def test_primary_without_a_free_connection_pauses_and_resumes(pair: ValkeyMembers) -> None:
+    member = pair.members[1]
+    await ValkeyCli.for_admin(member).call("CONFIG", "SET", "maxclients", "10")
+    async with pair.counting(1) as times_s, Store("http://127.0.0.1:1") as unreachable:
+        connections = [await asyncio.open_connection("127.0.0.1", member.ports[0]) for _ in range(10)]
+        member.store, pair.is_cut = unreachable, True
+        await async_wait_until("writes have stopped", lambda: clock.monotonic_s() > times_s[-1] + 2, 15)
+        member.store, count = pair.store, len(times_s)
+        await async_wait_until("writes continue", lambda: len(times_s) > count + 10)
+        for _, writer in connections:
+            writer.close()

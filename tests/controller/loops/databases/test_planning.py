@@ -417,4 +417,5 @@ def test_single_valkey_leaves_a_draining_node_through_a_temporary_replica(is_cac
 def test_only_a_cache_restarts_empty_when_its_node_is_down() -> None:
     down = [member(1, "down", node_state="down")]
     assert planned_valkey(down, {"is_cache": True}) == {2: "b"}
+    assert planned_valkey([member(1, "primary", node_state="down")], {"is_cache": True}) == {1: "a"}, "hostd restarts"
     assert planned_valkey(down, {"is_cache": True}, usable_hosts="") == planned_valkey(down, {}) == {1: "a"}
