@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -25,10 +25,12 @@ from controller.model.endpoints.volumes import LIST_VOLUME_BACKUPS, LIST_VOLUMES
 from controller.model.resources import NewRecovery
 from controller.model.survival import LossEffect
 from controller.model.volume_backups import NewVolumeRestore
+from discovery import clock
 from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Conflict, NotFound, ServiceError
 from hostd.client import NodeRecords
-from hostd.types import HOST_SERVICE
+from hostd.tables import VOLUMES
+from hostd.types import HOST_SERVICE, VolumeRecord
 
 _POLL_INTERVAL_S = 1.0
 _REMOVAL_TIMEOUT_S = 30.0
@@ -46,19 +48,33 @@ async def find_losses(client: RootControllerClient, apps: Sequence[App], node: s
     return list(losses.values())
 
 
-async def _recover_database(client: RootControllerClient, name: str) -> None:
-    resource = await client.send(GET_RESOURCE(name))
-    has_replica = any(member.role != "down" for member in resource.members)
-    with suppress(TimeoutError):
-        async with asyncio.timeout(_REMOVAL_TIMEOUT_S):
-            while has_replica and (await client.send(GET_RESOURCE(name))).state == "unavailable":
-                with suppress(Conflict):  # A replica has newer data than the backups.
-                    await client.send(PROMOTE_LAST_MEMBER(name))
-                    break
-                await asyncio.sleep(_POLL_INTERVAL_S)
-    promoted = await client.send(GET_RESOURCE(name))
-    if promoted.state == "unavailable" and len(promoted.members) == len(resource.members):
-        await client.send(RECOVER_RESOURCE(name, body=NewRecovery()))
+def find_abandoned(volumes: Sequence[VolumeRecord], node: str, recovered: Collection[tuple[str, str]]) -> list[str]:
+    """Describe the data on a node that has no other copy and is not in `recovered`.
+
+    That has the app's name and the volume's name, which is empty for a database server.
+    """
+    replicated = {volume.app_name for volume in volumes if volume.is_database_member and volume.host_id != node}
+    labels = []
+    for volume in (volume for volume in volumes if volume.host_id == node and volume.has_data):
+        if not volume.is_database_member and (volume.app_name, volume.name) not in recovered:
+            labels.append(f"volume {volume.name} of app {volume.app_name}")
+        elif volume.is_database_member and volume.app_name not in replicated and (volume.app_name, "") not in recovered:
+            labels.append(f"database server {volume.app_name}")
+    return labels
+
+
+async def _recover_database(client: RootControllerClient, effect: LossEffect) -> None:
+    """Use the source that the plan has shown. The controller refuses that until it has learned of the removal."""
+    name, deadline_s = effect.name, clock.monotonic_s() + _REMOVAL_TIMEOUT_S
+    request = PROMOTE_LAST_MEMBER(name) if effect.needs_promotion else RECOVER_RESOURCE(name, body=NewRecovery())
+    while (await client.send(GET_RESOURCE(name))).state != "ready":
+        try:
+            await client.send(request)
+            break
+        except Conflict:
+            if clock.monotonic_s() > deadline_s:
+                raise
+        await asyncio.sleep(_POLL_INTERVAL_S)
     if failures := await client.wait_until_ready([name]):
         raise CommandFailed(failures[name])
 
@@ -90,7 +106,7 @@ async def restore_losses(client: RootControllerClient, losses: Sequence[tuple[Ap
             if effect.kind == "volume":
                 await _recover_volume(client, app, effect.name, node)
             else:
-                await _recover_database(client, effect.name)
+                await _recover_database(client, effect)
         except (ServiceError, CommandFailed) as error:
             print_line(f"FAILED: {label}: {error.message}" + (f" ({error.hint})" if error.hint else ""))
             return False
@@ -111,7 +127,15 @@ async def _recover(clients: RootClients, node: str, *, is_confirmed: bool, is_dr
     print_line(f"Plan for the loss of node {node}:")
     for app, effect in losses:
         print_line(f"  {effect.kind} {effect.name} of app {app.name} loses {effect.data_loss or 'nothing'}")
-    print_line("  Forks lose the data that they had there. Whatever is not named here has a copy on another node.")
+    recovered = {(app.name, effect.name) for app, effect in losses if effect.kind == "volume"}
+    for name in (effect.name for _, effect in losses if effect.kind == "database"):
+        recovered.add(((await client.send(GET_RESOURCE(name))).appliance, ""))
+    system_ids = {app.id for app in apps if is_system(app)}
+    volumes = (await VOLUMES.list(clients.store)).readable.values()
+    data_volumes = [volume for volume in volumes if volume.is_database_member or volume.app_id not in system_ids]
+    for label in find_abandoned(data_volumes, node, recovered):
+        print_line(f"  {label} is not recovered. It is a cache, or belongs to a fork or to something deleted.")
+    print_line("  Whatever is not named here has a copy on another node.")
     try:
         if is_member:
             await evacuation.evacuate(clients, node)

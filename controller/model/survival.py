@@ -15,6 +15,7 @@ class LossEffect(msgspec.Struct, frozen=True, kw_only=True):
         downtime_s: How long it usually fails at most, or `None` if it fails until the node is back or recovered.
         data_loss: What is lost, such as "the changes since TIME". With `needs_recovery`, only if the node stays lost.
         needs_recovery: Whether `hostd recover` must restore it, if the node is lost for good.
+        needs_promotion: Whether that promotes the database's last member, instead of loading a backup.
         advice: A sentence with the command that would lessen the cost.
     """
 
@@ -23,6 +24,7 @@ class LossEffect(msgspec.Struct, frozen=True, kw_only=True):
     downtime_s: float | None
     data_loss: str = ""
     needs_recovery: bool = False
+    needs_promotion: bool = False
     advice: str = ""
 
     def __str__(self) -> str:

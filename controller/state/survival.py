@@ -39,6 +39,7 @@ class AppPlacement:
     """
 
     app: str
+    is_fork: bool = False
     hosts: Sequence[HostLoad]
     down_nodes: Sequence[str] = ()
     jobs: Sequence[ObservedJob] = ()
@@ -83,6 +84,8 @@ def _node_loss(placement: AppPlacement, node: str) -> NodeLoss:
         step = "If it is lost for good, see " + (
             '"Recover from quorum loss" in docs/backup-and-recovery.md.' if others else "docs/recovery-kit.md."
         )
+    elif placement.is_fork:  # It has no backups, and `hostd recover` skips it.
+        effects = [replace(effect, advice="") if effect.kind == "volume" else effect for effect in effects]
     elif any(effect.needs_recovery for effect in effects):
         step = f"If it is lost for good, run `hostd recover {node}` on another node."
     return NodeLoss(node=node, effects=tuple(effects), manual_step=step)
@@ -101,7 +104,8 @@ def _process_effects(placement: AppPlacement, node: str, others: Sequence[HostLo
             advice = f"No other node can run it: {others[0].id} {reasons[0]}." if others else ""
             yield replace(effect, downtime_s=None, advice=advice)
         elif len(jobs) == 1 and not job.is_singleton:
-            yield replace(effect, advice=f"For a second job, run `flynn -a {placement.app} scale {type}=2`.")
+            condition = "For a second job" if is_web(type) else "If two of its jobs can run at once"
+            yield replace(effect, advice=f"{condition}, run `flynn -a {placement.app} scale {type}=2`.")
         else:
             yield effect
 
@@ -116,15 +120,20 @@ def _database_effect(resource: ResourceInfo, report: BackupReport, node: str) ->
         return replace(effect, downtime_s=RESTART_S, data_loss="its keys")
     if resource.provider == "postgres" and len(resource.members) >= 3 and len(roles) == 1:
         advice = "Another of its members is not healthy. See `hostd doctor`."
-        return replace(effect, downtime_s=None, needs_recovery="primary" not in roles, advice=advice)
+        is_last = "primary" not in roles
+        return replace(effect, downtime_s=None, needs_recovery=is_last, needs_promotion=is_last, advice=advice)
     if roles:
         may_lose = resource.provider == "redis" and "primary" not in roles
         return replace(effect, data_loss=f"at most {VALKEY_LOSS_MAX_S} s of writes" if may_lose else "")
-    if any(member.role == "lagging" for member in others):
-        data_loss = "the writes that its replica lacks"
-    else:
-        data_loss = _LOG_LOSS if report.restorable_until_at else _loss_since_backup(report)
-    return replace(effect, downtime_s=None, data_loss=data_loss, needs_recovery=True)
+    effect = replace(effect, downtime_s=None, needs_recovery=True)
+    if resource.provider == "postgres" and any(member.role != "down" for member in others):
+        return replace(effect, data_loss="the commits that its standby lacks", needs_promotion=True)
+    replica_at = max((member.outdated_at or 0 for member in others), default=0)
+    if replica_at > (report.backups[-1].data_at if report.backups else 0):
+        return replace(effect, data_loss=_changes_since(replica_at - VALKEY_LOSS_MAX_S), needs_promotion=True)
+    if report.shares_disk or not report.restorable_until_at:
+        return replace(effect, data_loss=_loss_since_backup(report))
+    return replace(effect, data_loss=_changes_since(report.restorable_until_at) if report.error else _LOG_LOSS)
 
 
 def _volume_effect(app: str, volume: AppVolume, report: VolumeBackupReport) -> LossEffect:
@@ -139,5 +148,8 @@ def _volume_effect(app: str, volume: AppVolume, report: VolumeBackupReport) -> L
 def _loss_since_backup(report: BackupReport | VolumeBackupReport) -> str:
     if report.shares_disk or not report.backups:
         return "all its data"
-    newest = report.backups[-1]
-    return f"the changes since {format_time(newest.started_at or newest.finished_at)}"
+    return _changes_since(report.backups[-1].data_at)
+
+
+def _changes_since(at: float) -> str:
+    return f"the changes since {format_time(at)}"

@@ -11,7 +11,6 @@ import shlex
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -35,8 +34,7 @@ def guide_command(word: str, lost_name: str = "") -> list[str]:
     block = GUIDE.read_text().partition("## Recover from a lost node")[2].split("```")[1]
     commands = [shlex.split(line, comments=True) for line in block.splitlines()]
     (command,) = (args for args in commands if word in args)
-    names = {"node3": lost_name, "shop": "hello" if word == "volume" else "shop"}
-    return [names.get(arg, arg) for arg in command]
+    return [lost_name if arg == "node3" else arg for arg in command]
 
 
 @dataclass
@@ -89,7 +87,7 @@ class Estate:
         if 1 in Counter(blob for machine in self.lab.machines() for blob in blobs_on(machine)).values():
             return False  # Doctor does not report a blob that awaits its second copy.
         roles = sorted(member.role for resource in self.shop.resources() for member in resource.members)
-        return roles == ["primary"] * 3 + ["standby"] * 2 and all(map(is_settled, map(self.shop.backups, ENGINES)))
+        return roles == ["primary"] * 3 + ["standby"] * 3 and all(map(is_settled, map(self.shop.backups, ENGINES)))
 
     def wait(self, description: str, condition: Callable[[], object]) -> None:
         try:
@@ -113,10 +111,9 @@ class Estate:
         self.lab.remove(lost)
         self.node = self.lab.machines()[0]
         self.wait("the loss is noticed", lambda: re.search(rf"Node {lost.name} \S+ is down", self.doctor()))
-        self.node.run(*guide_command("remove", lost.name))
-        for command in map(guide_command, lost_kinds):
-            self.wait(f"doctor names {command}", partial(self.is_advised, command))
-            self.node.run(*command, "--yes", timeout_s=BUILD_TIMEOUT_S)
+        output = self.node.run(*guide_command("recover", lost.name), "--yes", timeout_s=BUILD_TIMEOUT_S)
+        print(output)
+        assert output.count("Recovered ") == len(lost_kinds)
         self.node.run(*guide_command("rotate"), timeout_s=1200)
         join_command = json.loads(self.node.run(*guide_command("token"), "--json"))["command"]
         self.lab.add(name={"a": "d", "b": "e", "c": "f"}[lost.name]).run("sh", "-c", join_command)
@@ -127,9 +124,6 @@ class Estate:
     def has_volume(self, machine: Machine) -> bool:
         volumes = json.loads(self.node.run("flynn", "-a", "hello", "volume", "list", "--json"))
         return any((volume["name"], volume["host_id"]) == ("data", machine.name) for volume in volumes)
-
-    def is_advised(self, command: list[str]) -> bool:
-        return shlex.join(command) in self.doctor()
 
 
 def is_settled(report: BackupReport) -> bool:
@@ -160,5 +154,5 @@ def test_backups_survive_the_loss_of_each_node(lab: Lab, node: Machine) -> None:
 
     for engine, variable in zip(ENGINES, ("DATABASE", "REDIS", "MYSQL"), strict=True):
         estate.shop.flynn(engine, "restore", "--at", first_time, "--as", f"OLD_{variable}")
-    estate.node.run(*guide_command("volume"), "--backup", first_volume_backup, "--yes")
+    estate.node.run("flynn", "-a", "hello", "volume", "restore", "data", "--backup", first_volume_backup, "--yes")
     assert estate.read("OLD_") == ["first"] * 4

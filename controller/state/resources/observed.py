@@ -43,6 +43,8 @@ class ObservedMember:
     is_in_sync: bool = True
     """False if the appliance's copy set says that this member lacks some of the data."""
     was_in_sync: bool = True
+    outdated_at: float = 0
+    """When a replica of Valkey fell behind, or 0."""
     write_failures: tuple[WriteFailure, ...] = ()
     start_error: str = ""
     """Why its job cannot be placed or started. Only problem reports have this."""
@@ -89,6 +91,7 @@ def observe_members(
                 node_state=hosts.node_state(host_id),
                 is_in_sync=copies is None or number in copies.in_sync,
                 was_in_sync=copies is None or number in (*copies.in_sync, *copies.outdated),
+                outdated_at=(copies.outdated_at or {}).get(number, 0) if copies else 0,
                 role=_confirmed_role(report.role, number, copies) if is_reporting else "down",
                 has_volume=volume is not None and volume.has_data,
                 is_volume_missing=volume is not None and volume.state == "missing",

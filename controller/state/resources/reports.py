@@ -292,6 +292,7 @@ def resource_info(
                 host_id=member.host_id,
                 role=_displayed_role(member, has_primary=has_primary),
                 volume_used_percent=member.volume_used_percent,
+                outdated_at=member.outdated_at if member.outdated_at and member.is_promotable else msgspec.UNSET,
             )
             for member in members
         ),

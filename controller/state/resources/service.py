@@ -327,12 +327,13 @@ class ResourceService:
 
             return await self.inventory.update(checked_change)
 
-    async def _is_lost(self, appliance: Appliance) -> bool:
+    async def _is_lost(self, appliance: Appliance, backup_at: float = 0) -> bool:
+        """Return whether no member has data, except for replicas that fell behind before `backup_at`."""
         try:
             members = await self._members(appliance)
         except RecordUnreadable:
             return False
-        return bool(members) and not any(member.has_data for member in members)
+        return bool(members) and all(not member.has_data or 0 < member.outdated_at < backup_at for member in members)
 
     async def _check_variable(self, app: App, variable: str) -> None:
         """Refuse to hide a variable that the user has set, because the app would silently switch databases."""
@@ -519,7 +520,8 @@ class ResourceService:
             if resource.source and not resource.withheld_logins:
                 hint = f"run `flynn resource remove {name} --purge`, and copy it again"
                 raise Conflict(f"the copy to {name} has not succeeded", hint=hint)
-            if not await self._is_lost(appliance) and not resource.copy_error:
+            backups = reports.current_history(appliance, await self.inventory.status(appliance.id)).backups
+            if not await self._is_lost(appliance, backups[-1].data_at if backups else 0) and not resource.copy_error:
                 if resource.withheld_logins:
                     return
                 hint = "if its node is lost, run `hostd remove --force NODE` first; for older data, use `restore --at`"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from controller.model.resources import BackupReport, MemberInfo, ResourceInfo, StoredBackup
 from controller.model.survival import NodeLoss
 from controller.model.volume_backups import VolumeBackupReport
@@ -69,3 +71,28 @@ def test_volume_fails_over_only_from_backups_on_another_disk() -> None:
     assert (loss().downtime_s, "enable data --failover" in loss().effects[0].advice) == (None, True)
     assert loss(has_failover=True).downtime_s == 300 + RESTART_S
     assert str(loss(has_failover=True, shares_disk=True).effects[0]).endswith("it loses all its data.")
+
+
+def test_archive_bounds_the_loss_only_while_it_works_on_another_disk() -> None:
+    def data_loss(**fields: Any) -> str:
+        ((resource, report),) = database("mysql", "primary")
+        report = replace(report, restorable_until_at=120, **fields)
+        return losses(databases=[(resource, report)])["a"].effects[0].data_loss
+
+    assert data_loss() == "up to 60 s of commits"
+    assert data_loss(error="the bucket is unreachable") == "the changes since 1970-01-01T00:02:00Z"
+    assert data_loss(shares_disk=True) == "all its data"
+
+
+def test_outdated_replica_is_promoted_only_if_it_is_newer_than_the_backup() -> None:
+    ((resource, report),) = database("redis", "down", "starting")
+    for outdated_at, expected in ((124, (True, "00:02:00Z")), (30, (False, "00:01:00Z")), (0, (False, "00:01:00Z"))):
+        members = (resource.members[0], replace(resource.members[1], outdated_at=outdated_at))
+        (effect,) = losses("bc", databases=[(replace(resource, members=members), report)])["a"].effects
+        assert (effect.needs_promotion, effect.data_loss.partition("T")[2]) == expected
+
+
+def test_fork_gets_no_command_that_would_refuse_it() -> None:
+    volumes = [(AppVolume(name="data", host_id="a"), VolumeBackupReport(name="data"))]
+    loss = losses(volumes=volumes, is_fork=True)["a"]
+    assert (loss.manual_step, loss.effects[0].advice) == ("", "")

@@ -25,6 +25,7 @@ async def get_survival(request: ApiRequest[None]) -> SurvivalReport:
     address, holder = await FLOATING_ADDRESS.get(store), await ADDRESS_HOLDER.get(store)
     placement = AppPlacement(
         app=app.name,
+        is_fork=bool(app.fork),
         hosts=list(backend.hosts.fleet.hosts_by_load()),
         down_nodes=backend.hosts.down_nodes(),
         jobs=[job for job in backend.hosts.fleet.jobs_of(app.id) if job.group.type and job.state == "up"],

@@ -229,6 +229,22 @@ async def test_stale_valkey_replica_takes_over_only_when_it_is_promoted(
     assert await tables.COPY_SETS.get(servers.store.raw, name) is None
 
 
+async def test_backup_replaces_a_valkey_replica_that_is_older(cluster: FakeCluster, servers: ManagedServers) -> None:
+    server, _ = await add_servers(servers, data_host="two", store_host="one")
+    await servers.change(server, members={1: "two", 2: "one"}, last_member=2)
+    backup_at = (await servers.client.send(GET_BACKUPS("shop-db"))).backups[-1].finished_at
+    copies = CopySet(primary=1, in_sync=(1,), outdated=(2,), outdated_at={2: backup_at - 0.5})
+    await tables.COPY_SETS.put(servers.store.raw, f"{server.id}/copies", copies)
+    await servers.report(server, 2, is_promotable=True)
+    await asyncio.sleep(5)
+    await stop_node(servers, cluster, server)
+    await cluster.nodes.remove("two")
+    assert await problems(servers, server)
+    await servers.client.send(RECOVER_RESOURCE("shop-db", body=NewRecovery()))
+    await asyncio.sleep(5)
+    assert list((await published_config(servers, server)).members) == [3]
+
+
 async def test_cache_has_no_backups_and_is_only_for_valkey(servers: ManagedServers) -> None:
     await servers.inventory.set_image("valkey", servers.image)
     await servers.client.create_app(NewApp(name="shop"))
