@@ -137,6 +137,7 @@ class HostDaemon:
         config, conditions = context.config, context.conditions
         self._recovery.start(supervisor)
         if context.retirement is not None:
+            supervisor.start("address removal", partial(ensure_floating, None))
             supervisor.start("retirement", self.stop_all)
             return
         conditions.publish(self._instance, context.registry.register_nowait)

@@ -32,6 +32,13 @@ async def host_addresses(excluded_devices: Collection[str]) -> dict[IPv4Interfac
         }
 
 
+async def gateways() -> set[str]:
+    """Return the addresses of the routers that this host's IPv4 routes lead through."""
+    async with AsyncIPRoute() as iproute:
+        routes = [route async for route in await iproute.route("dump", family=socket.AF_INET)]
+    return {gateway for route in routes if (gateway := route.get("gateway"))}
+
+
 async def ensure_floating(address: IPv4Address | None, device: str = "") -> None:
     """Give the host exactly this floating address, or none. Raises `pyroute2.NetlinkError` or `OSError`.
 

@@ -83,7 +83,8 @@ class IsolationRules:
     A connection that `Nat.set_forwards` translates needs only one of `forward_grants`, for the port that it dialed.
 
     The jobs at `internal_addresses` can open only granted connections, and those to `NatConfig.gateway_ports`.
-    Those at `outbound_addresses` also reach the Internet, but no other port of this node or of `members`.
+    Those at `outbound_addresses` also reach the Internet, but no other port of this node or of `members`, and not
+    the `floating_address`.
     For both, `AddressPolicy.allow_store_access` still decides about the store, which a database server needs.
 
     The client's node filters, but knows only one address of each member. A node therefore also refuses other members'
@@ -96,6 +97,12 @@ class IsolationRules:
     forward_grants: tuple[PortGrant, ...] = ()
     internal_addresses: tuple[IPv4Address, ...] = ()
     outbound_addresses: tuple[IPv4Address, ...] = ()
+    floating_address: IPv4Address | None = None
+
+    @property
+    def cluster_addresses(self) -> list[IPv4Address]:
+        """The addresses that lead to a node."""
+        return sorted(self.members.union(filter(None, [self.floating_address])))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -596,7 +596,8 @@ def _isolation_chains(config: NatConfig, rules: IsolationRules) -> dict[str, lis
         "ISO-OUTBOUND": [
             *gateway_rules,
             Rule(matches=_MATCH_LOCAL_DESTINATION, target="REFUSE"),
-            *(Rule(destination=network, target="REFUSE") for network in (*members, str(config.subnet))),
+            *(Rule(destination=f"{address}/32", target="REFUSE") for address in rules.cluster_addresses),
+            Rule(destination=str(config.subnet), target="REFUSE"),
         ],
         "ISO-GATEWAY": _port_rules("dports", gateway_ranges, "ISO-GRANTS"),
         "ISO-CLOSED": [

@@ -145,7 +145,7 @@ table ip {table} {{
     }}
     chain outbound {{
         fib daddr type local goto refuse
-        ip daddr {{ {members} }} goto refuse
+        ip daddr {{ {cluster_addresses} }} goto refuse
         ip daddr {subnet} goto refuse
     }}
     chain forwarding {{
@@ -381,6 +381,7 @@ class NftNat:
             forward_ports=_port_range(self._config.forward_ports),
             bridge=self._config.bridge,
             members=", ".join(map(str, rules.members)),
+            cluster_addresses=", ".join(map(str, rules.cluster_addresses)),
             job_ports=f"{JOB_SOURCE_PORTS[0]}-{JOB_SOURCE_PORTS[-1]}",
             closed_ports=_port_list(rules.closed_ports),
             gateway=self._config.subnet[1],

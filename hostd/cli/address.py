@@ -71,6 +71,8 @@ async def check_settings(config: HostdConfig, store: Store, settings: FloatingAd
     for node in (await NODES.list(store)).complete().values():
         if settings.address in (node.address, node.endpoint.partition(":")[0]):
             raise Conflict(f"{address} is the address of node {node.id}", hint="choose an unused address")
+    if settings.address in await floating.gateways():
+        raise Conflict(f"{address} is already in use as this node's gateway", hint="choose an unused address")
     current = await FLOATING_ADDRESS.get(store)
     # A provider's gateway may answer for every address.
     if not (settings.has_hook or (current and current.address == settings.address)):

@@ -23,7 +23,6 @@ from pathlib import Path
 from discovery import clock
 from discovery.client import Store
 from discovery.errors import LeaseNotFound, RecordUnreadable
-from discovery.kit.backoff import Backoff
 from discovery.kit.informer import Informers
 from discovery.kit.notifier import ChangeNotifier
 from discovery.kit.process import run_process
@@ -45,7 +44,8 @@ LEASE_TTL_S = 3
 HEALTH_INTERVAL_S, HEALTH_TIMEOUT_S, HEALTH_FAILURES_MAX = 1.0, 2.0, 3
 ANNOUNCE_INTERVAL_S = 5.0
 HOOK_TIMEOUT_S = 30.0
-HOOK_BACKOFF = Backoff(min_s=1.0, max_s=60.0)
+HOOK_ATTEMPTS, HOOK_RETRY_DELAY_S, HOOK_REST_S = 3, 1.0, 30.0
+"""A holder whose hook keeps failing leaves the lease to the other nodes for a while."""
 _HOOK_OUTPUT_CHARS_MAX = 2000
 
 
@@ -107,7 +107,7 @@ class AddressCandidate:
         self._failure_count = 0
         self._has_store = True
         self._lease = 0
-        self._lease_until_s = 0.0
+        self._lease_until_s = self._rest_until_s = 0.0
         self._is_holder = self._has_traffic = False
 
     def start(self, supervisor: Supervisor) -> None:
@@ -164,8 +164,9 @@ class AddressCandidate:
     async def _compete(self) -> bool:
         """Renew, take or give up the lease. Return whether this node is the holder."""
         node, holder, started_s = self._config.host_id, self._holder.last_known.get(""), clock.monotonic_s()
+        is_eligible = self._is_healthy and self._device is not None and started_s >= self._rest_until_s
         try:
-            if (holder and holder.node != node) or not self._is_healthy or self._device is None:
+            if (holder and holder.node != node) or not is_eligible:
                 await (self._store.lease_revoke(self._lease) if self._lease else ADDRESS_HOLDER.list(self._store))
                 self._lease = 0
                 return False
@@ -188,6 +189,8 @@ class AddressCandidate:
 
     async def _remove_if_replaced(self) -> None:
         holder, is_healthy = self._holder.last_known.get(""), self._is_healthy is not False
+        if holder and holder.has_traffic:
+            self._conditions.set("address-hook", None)
         if not keeps_address(self._config.host_id, holder, is_healthy=is_healthy, has_store=self._has_store):
             await floating.ensure_floating(None)
 
@@ -198,8 +201,7 @@ class AddressCandidate:
             await self._announce()
             async with supervise() as supervisor:
                 supervisor.every("address announcement", ANNOUNCE_INTERVAL_S, self._announce)
-                supervisor.start("address hook", self._attract_traffic, backoff=HOOK_BACKOFF)
-                supervisor.on_cancel(lambda: self._conditions.set("address-hook", None))
+                supervisor.start("address hook", self._attract_traffic)
                 await self._notifier.wait_until(lambda: not self._is_holder, None)
 
     async def _announce(self) -> None:
@@ -208,13 +210,17 @@ class AddressCandidate:
             floating.announce(self._address, self._device)
 
     async def _attract_traffic(self) -> None:
-        if self._settings.has_hook and (reason := await self._run_hook()):
+        for _ in range(HOOK_ATTEMPTS):
+            if not (reason := await self._run_hook() if self._settings.has_hook else ""):
+                self._conditions.set("address-hook", None)
+                self._has_traffic = self._is_holder
+                break
             message = f"The floating address {self._settings.address} has not moved to node {self._config.host_id}"
             hint = f"It is retried automatically. Fix {HOOK_FILE} there. hostd's log has its output."
             self._conditions.set("address-hook", Condition("address-hook", f"{message}: its hook {reason}.", hint))
-            raise Unavailable(f"the address hook {reason}")
-        self._conditions.set("address-hook", None)
-        self._has_traffic = self._is_holder
+            await asyncio.sleep(HOOK_RETRY_DELAY_S)
+        else:
+            self._rest_until_s = clock.monotonic_s() + HOOK_REST_S
         self._notifier.notify()
 
     async def _run_hook(self) -> str:
@@ -263,6 +269,7 @@ class FloatingAddressAgent:
                 AddressCandidate(self._config, self._store, self._conditions, settings).start(supervisor)
             await self._notifier.wait_until(lambda: self._settings.last_known.get("") != settings, None)
         self._conditions.set("address", None)
+        self._conditions.set("address-hook", None)
 
 
 async def check_left(store: Store, node: str) -> None:

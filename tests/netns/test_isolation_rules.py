@@ -124,6 +124,8 @@ async def test_outbound_job_reaches_the_internet_and_dns_but_no_router_or_public
         for target in (*allowed, *others):
             assert is_reachable(client, *target, protocol) == (target in allowed or not outbound), target
         assert is_reachable(client, None, GATEWAY_IP, DATABASE_PORT)
+    await nat.set_isolation(replace(OPEN, outbound_addresses=(CLIENT_IP,), floating_address=IPv4Address(NON_MEMBER_IP)))
+    assert not is_reachable(client, outside, NON_MEMBER_IP, 443, protocol)
 
 
 async def test_confined_job_reaches_the_store_only_with_permission(backend: NatBackend, jobs: BridgedJobs) -> None:

@@ -11,6 +11,7 @@ is disabled, as when the fork is deleted, the job reaches nothing for as long as
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
@@ -28,7 +29,7 @@ from discovery.kit.supervisor import Supervisor
 from discovery.types import INTERNAL_CLIENTS_DIR
 from discovery.wire.errors import Unavailable
 from hostd.config import HostdConfig
-from hostd.tables import APP_NETWORKS, NETWORK_POLICY
+from hostd.tables import APP_NETWORKS, FLOATING_ADDRESS, NETWORK_POLICY
 from hostd.types import (
     APP_PORTS,
     BACKUP_CLIENT,
@@ -58,6 +59,7 @@ class _CachedPolicy(NetworkPolicy, frozen=True, kw_only=True):
     """The combined policy, and the records that it was made of."""
 
     apps: dict[str, AppNetwork] = {}
+    floating_address: str = ""
 
 
 def network_app_id(labels: Mapping[str, str]) -> str:
@@ -200,6 +202,8 @@ class JobIsolation:
         if rules or self._may_have_rules:
             self._restrict_dns(rules.internal_addresses if rules else ())
         if rules:
+            with suppress(ValueError):  # It may be the name of a DNS record, which leads to a member.
+                rules = dataclasses.replace(rules, floating_address=IPv4Address(self._policy.floating_address))
             self._may_have_rules = True
             await nat.set_isolation(rules)
         elif self._may_have_rules:
@@ -221,15 +225,18 @@ class JobIsolation:
         loop = supervisor.loop("network policy", partial(self._apply, informers, install))
         informers.of(NETWORK_POLICY).subscribe(loop.wake)
         informers.of(APP_NETWORKS).subscribe(loop.wake)
+        informers.of(FLOATING_ADDRESS).subscribe(loop.wake)
 
     async def _apply(self, informers: Informers, install: Callable[[], Awaitable[None]]) -> None:
-        await informers.wait_synced(NETWORK_POLICY)
+        await informers.wait_synced(NETWORK_POLICY, FLOATING_ADDRESS)
         policy, records = informers.of(NETWORK_POLICY).get() or NetworkPolicy(), informers.of(APP_NETWORKS)
         apps: dict[str, AppNetwork] = {}
         if policy.has_app_records:
             apps = {id: app for id, app in self._policy.apps.items() if id in records.unreadable} | records.last_known
             policy = msgspec.structs.replace(NetworkPolicy.of_apps(apps), extra_ports=policy.extra_ports)
-        cached = _CachedPolicy(**msgspec.structs.asdict(policy), apps=apps)
+        floating = informers.of(FLOATING_ADDRESS).last_known.get("")
+        address = floating.address if floating else ""
+        cached = _CachedPolicy(**msgspec.structs.asdict(policy), apps=apps, floating_address=address)
         await asyncio.to_thread(self._save, msgspec.json.encode(cached, order="deterministic"))
         self._policy = cached
         self._has_policy.set()

@@ -127,6 +127,7 @@ async def test_missing_and_failing_hooks_are_reported_until_they_work(
         return condition.message if (condition := rig.conditions.get(kind)) else ""
 
     monkeypatch.setattr(floating_address, "HOOK_TIMEOUT_S", 2)
+    monkeypatch.setattr(floating_address, "HOOK_REST_S", 2)
     await save_settings(rig.store, FloatingAddress("203.0.113.5", has_hook=True))
     await async_wait_until("the hook is missed", lambda: "missing" in message("address"))
     assert await ADDRESS_HOLDER.get(rig.store) is None
@@ -134,6 +135,8 @@ async def test_missing_and_failing_hooks_are_reported_until_they_work(
         rig.write_hook(script)
         await async_wait_until(reason, lambda reason=reason: reason in message("address-hook"))  # type: ignore[misc]
         assert "token" not in message("address-hook")
+        await rig.wait_for_holder(has_traffic=None)  # Another node's hook may work.
+        assert message("address-hook")
     await rig.wait_for_holder(has_traffic=False)
     rig.write_hook('echo "$HOSTD_FLOATING_ADDRESS $HOSTD_NODE_ADDRESS" >"$0.out"')
     await rig.wait_for_holder(has_traffic=True)
@@ -155,6 +158,8 @@ async def test_unusable_settings_are_refused(rig: AddressRig) -> None:
         with pytest.raises((Invalid, Conflict), match=reason):
             await check_settings(rig.config, rig.store, settings)
     rig.write_hook("")
+    with pytest.raises(Conflict, match="gateway"):
+        await check_settings(rig.config, rig.store, FloatingAddress(topology.MEMBER_IP, has_hook=True))
     rig.hook.chmod(0o777)
     with pytest.raises(Invalid, match="another user"):
         await check_settings(rig.config, rig.store, FloatingAddress(ADDRESS, has_hook=True))

@@ -19,8 +19,8 @@ from discovery.registry.dns import DnsServer
 from discovery.types import CLIENT_HOSTS_DIR
 from discovery.wire.errors import Unavailable
 from hostd.runtime.network.isolation import JobIsolation, isolation_rules, network_app_id
-from hostd.tables import APP_NETWORKS, NETWORK_POLICY
-from hostd.types import BACKUP_CLIENT, CONFINED_BUILD, CONFINEMENT_LABEL, AppNetwork, NetworkPolicy
+from hostd.tables import APP_NETWORKS, FLOATING_ADDRESS, NETWORK_POLICY
+from hostd.types import BACKUP_CLIENT, CONFINED_BUILD, CONFINEMENT_LABEL, AppNetwork, FloatingAddress, NetworkPolicy
 from netns.nat import IsolationRules, Nat, PortGrant
 from netns.nat_backends import open_nat
 from tests.hostd.stand_in import StandInNode
@@ -123,6 +123,9 @@ async def test_dns_answers_only_the_links_of_an_internal_job(stand_in: StandInNo
     await NETWORK_POLICY.put(stand_in.store, "", NetworkPolicy(is_enabled=True, has_app_records=True))
     await asyncio.sleep(2)
     assert outcome("secret.example") == "forwarded"
+    await FLOATING_ADDRESS.put(stand_in.store, "", FloatingAddress("192.0.2.100"))
+    await asyncio.sleep(2)
+    assert IPv4Address("192.0.2.100") in nat.set_isolation.call_args.args[0].cluster_addresses
 
 
 def addresses_in_rules() -> set[IPv4Address]:
