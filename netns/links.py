@@ -37,7 +37,7 @@ from pyroute2.netlink import (
     nlmsgerr,
     rtnl,
 )
-from pyroute2.netlink.nfnetlink.nfctsocket import NFCTAttrTuple
+from pyroute2.netlink.nfnetlink.nfctsocket import IPS_NAT_MASK, IPS_SEEN_REPLY, NFCTAttrTuple
 from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
 from pyroute2.netlink.rtnl.ifinfmsg import IFF_UP, ifinfmsg
 from pyroute2.netlink.rtnl.ndmsg import NTF_MASTER, NUD_NOARP, NUD_PERMANENT, ndmsg
@@ -52,6 +52,7 @@ _CREATE, _REPLACE = NLM_F_CREATE | NLM_F_EXCL, NLM_F_CREATE | NLM_F_REPLACE
 _ACK_MAX_BYTES = 4096
 _MIN_PREFIX_LENGTH = 8
 _MAIN_TABLE = 254
+_REPLIED_OR_TRANSLATED = IPS_SEEN_REPLY | IPS_NAT_MASK
 _NF_CALL_IPTABLES = ("linkinfo", "data", "br_nf_call_iptables")
 _INTERNAL_LINK_KINDS = ("bridge", "veth", "tun", "wireguard")
 """Device kinds that other software uses for containers, virtual machines and VPN clients."""
@@ -211,6 +212,22 @@ class Links:
                         await conntrack.entry("del", tuple_orig=original)
                         deleted_count += 1
         return deleted_count
+
+    async def flush_untranslated_flows(self, subnet: IPv4Network) -> None:
+        """Delete the conntrack entries of flows that left `subnet` without NAT and got no reply.
+
+        The first packet of a flow decides its NAT. A connection that began while the rules were missing would
+        otherwise retransmit its SYN untranslated until it times out, after two minutes.
+        """
+        async with AsyncNFCTSocket() as conntrack:
+            with _kernel_errors("IPCTNL_MSG_CT_GET", str(subnet)):
+                flows = [flow async for flow in await conntrack.dump(status=0, status_mask=_REPLIED_OR_TRANSLATED)]
+            for flow in flows:
+                original = NFCTAttrTuple.from_netlink(AF_INET, flow.get_attr("CTA_TUPLE_ORIG"))
+                has_left = IPv4Address(original.saddr) in subnet and IPv4Address(original.daddr) not in subnet
+                if has_left and not flow.get_attr("CTA_STATUS") & _REPLIED_OR_TRANSLATED:  # for kernels before 5.15
+                    with suppress(NetlinkError):  # the entry has already expired
+                        await conntrack.entry("del", tuple_orig=original)
 
     async def connect(
         self, name: str, bridge: str, netns_fd: int, netlink_fd: int, address: IPv4Interface, mtu: int

@@ -18,7 +18,7 @@ import secrets
 import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
@@ -260,9 +260,12 @@ class NetworkStep:
         """Rewrite all rules, whatever the kernel has now."""
         async with self._rules_lock:
             for attempt in range(1, _REPAIR_ATTEMPTS + 1):
-                self._is_repair_due = False
+                may_have_had_gap, self._is_repair_due = self._is_repair_due or not is_new_epoch, False
                 try:
                     await self._write_rules(is_new_epoch)
+                    if may_have_had_gap:
+                        with suppress(KernelError):  # Jobs also work on a kernel without conntrack's netlink module.
+                            await self._connections[0].flush_untranslated_flows(self._subnet)
                     return
                 except BaseException as error:
                     self._request_repair()

@@ -231,6 +231,17 @@ async def test_open_connection_survives_reloads(node: TeamNode) -> None:
             assert await asyncio.to_thread(server.recv, 1) == b"x"
 
 
+async def test_connection_that_starts_before_the_repair_is_translated_after_it(node: TeamNode) -> None:
+    await node.start_job("red")
+    with topology.serve(7000, node.outside.netns_fd):
+        node.load(STOCK_RULES["nft"].replace("filter; }", "filter; ct state established accept; }"))
+        with namespaces.enter(node.netns_fd("red")):  # The event loop has not run yet, so this SYN is not masqueraded.
+            client = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        with client:
+            assert client.connect_ex((topology.NON_MEMBER_IP, 7000)) == errno.EINPROGRESS
+            await async_wait_until("a retransmission succeeds", client.getpeername, 10)
+
+
 async def test_foreign_elements_and_a_dormant_table_are_repaired(node: TeamNode) -> None:
     await node.start_job("red")
     rules = node.saved_rules()
