@@ -5,9 +5,14 @@ Lab machines share the host's kernel, so their `reboot` only creates a file. The
 
 from __future__ import annotations
 
+import errno
 import json
+import os
+import subprocess
 import time
-from contextlib import ExitStack
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from itertools import pairwise
 from typing import Any
 
@@ -15,6 +20,7 @@ import pytest
 
 from controller.loops.alerts.debounce import START_DELAY_S
 from hostd.silences import SETTLE_S
+from hostd.types import NODE_HEALTH_PATH
 from tests.lab import database_failover as failover
 from tests.lab.database_sessions import InsertWorkload
 from tests.lab.observers import http_load
@@ -54,6 +60,20 @@ printf 'Filename: ./lab.deb\nSize: %s\nSHA256: %s\n' "$(stat -c %s lab.deb)" "$(
 printf 'Suite: lab-security\nDate: %s\nSHA256:\n' "$(date -Ru)" >Release
 echo " $(digest Packages) $(stat -c %s Packages) Packages" >>Release
 """
+BALANCER_CONFIG = """
+global
+  maxconn 100
+defaults
+  timeout connect 3s
+  timeout client 1m
+  timeout server 1m
+  retries 0
+listen nodes
+  bind {address}:80
+  option httpchk GET {health_path}
+  default-server check send-proxy-v2 check-send-proxy
+"""
+"""It has no retries, which would hide a node that stops serving while it passes the check."""
 
 
 def publish(lab: Lab, version: str) -> None:
@@ -122,6 +142,49 @@ def test_three_reboots_fail_no_request_lose_no_commit_and_send_no_alert(cluster:
     for machine in machines:
         assert (installed(machine), machine.run("cat", "/etc/lab-package.conf")) == ("2 installed", "edited\n")
     assert node_states(a) == ["up"] * 3
+    expect_healthy(cluster)
+
+
+@contextmanager
+def load_balancer(lab: Lab) -> Iterator[str]:
+    config = BALANCER_CONFIG.format(address=lab.gateway, health_path=NODE_HEALTH_PATH)
+    config += "".join(f"  server {machine.name} {machine.address}:80\n" for machine in lab.machines())
+    (config_file := lab.directory / "balancer.cfg").write_text(config)
+    lab["a"].run("hostd", "router", "trust", "--proxy-protocol", lab.gateway)
+    with subprocess.Popen(["haproxy", "-db", "-f", config_file]) as process:
+        try:
+            yield lab.gateway
+        finally:
+            process.kill()
+    lab["a"].run("hostd", "router", "trust", "none")
+
+
+@contextmanager
+def floating_address(lab: Lab) -> Iterator[str]:
+    lab["a"].run("hostd", "address", "set", address := f"{lab.subnet_prefix}.100")
+    yield address
+    lab["a"].run("hostd", "address", "remove")
+
+
+@pytest.mark.parametrize("entrance", ["load_balancer", "floating_address"])
+def test_reboots_fail_no_new_connection_to_one_address(cluster: Lab, entrance: str) -> None:
+    a, b, c = cluster.machines()
+    with (load_balancer if entrance == "load_balancer" else floating_address)(cluster) as address:
+        with http_load("hello", [address]) as results:
+            wait_until("every node serves", lambda: results[20:] and not any(item.failure for item in results[-20:]))
+        with http_load("hello", [address]) as new, http_load("hello", [address] * 3, keep_alive=True) as reused:
+            a.run("hostd", "patch", "--no-images", "--reboot", "always", "--detach")
+            for machine in (b, c, a):
+                power_off_on_request(machine)
+                machine.power_on()
+            print(b.run("hostd", "patch", "status", "--follow", timeout_s=900))
+    for name, results in (("new", new), ("open", reused)):
+        failures, slowest_s = Counter(item.failure for item in results), max(item.duration_s for item in results)
+        print(f"{name} connections: {failures.pop('')} requests served, slowest {slowest_s:.1f} s, failed: {failures}")
+    failures = Counter(item.failure for item in new if item.failure)
+    if entrance == "floating_address":  # Each move can reset the one connection that has just been accepted.
+        failures -= Counter({repr(OSError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))): 3})
+    assert not failures
     expect_healthy(cluster)
 
 
