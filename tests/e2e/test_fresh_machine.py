@@ -70,31 +70,6 @@ def test_readme_commands_work_on_debian_13() -> None:
         assert not [path for path in cgroups() if sandbox.name in str(path)]
 
 
-@pytest.mark.timeout(4800)
-@pytest.mark.slow
-def test_node_serves_its_data_after_an_upgrade_from_debian_12_to_13() -> None:
-    """Each command is a boot without systemd: its processes are killed at its end, and /run is empty."""
-    install = """
-        make up; cp -r examples/flask ~/hello; cd ~/hello; git init -b main; git add .; git commit -m Hello
-        flynn key-add; flynn create hello; git push flynn main; flynn resource add postgres
-        flynn pg psql -- -c 'create table kept as select 42'
-    """
-    upgrade = """
-        sed -i s/bookworm/trixie/g /etc/apt/sources.list
-        apt-get update; DEBIAN_FRONTEND=noninteractive apt-get -y full-upgrade; apt-get -y autoremove
-        python3 --version | grep 3.13
-    """
-    check = """
-        hostd up; cd ~/hello
-        curl -fsS --retry 120 --retry-delay 1 --retry-all-errors http://hello.localhost/
-        timeout 300 sh -c 'until flynn pg psql -- -Atc "table kept" | grep -x 42; do sleep 1; done'
-        make -C "$0" down
-    """
-    with fresh_debian("bookworm") as sandbox:
-        for script in (USER_SETUP + install + upgrade, check):
-            sandbox.run(*debian_command(sandbox, "bash", "-ec", script, str(ROOT)), timeout_s=2300)
-
-
 @pytest.mark.slow
 def test_image_build_mounts_several_lower_trees_on_debian_13() -> None:
     """The README test shares the host's image cache, so it does not get here. These paths are as long as real ones."""

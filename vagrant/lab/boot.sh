@@ -14,7 +14,11 @@ mkdir -p base disk root
 mount -o loop,ro base.img base
 mount -o loop disk.img disk
 mkdir -p disk/files disk/work disk/state/images disk/state/layers
-mount -t overlay -o lowerdir=base/files:/,upperdir=disk/files,workdir=disk/work "$machine_name" root
+if [ -d disk/own-root ]; then
+    mount --bind disk/own-root root
+else
+    mount -t overlay -o lowerdir=base/files:/,upperdir=disk/files,workdir=disk/work "$machine_name" root
+fi
 mount --bind disk/state root/var/lib/hostd
 mkdir -p disk/images disk/images-work
 mount -t overlay -o lowerdir=base/images,upperdir=disk/images,workdir=disk/images-work "$machine_name" root/var/lib/hostd/images

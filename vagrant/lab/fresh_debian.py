@@ -16,6 +16,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from rootfs.build import sources
+from vagrant.lab.cluster import Lab, create_base_image
+from vagrant.lab.machine import MACHINE_NAMES, Machine
+from vagrant.lab.node import IMAGE_CACHE_DIR
 from vagrant.lab.sandbox import ROOT, Sandbox, cgroups, open_sandbox, sh
 
 SUITE = "trixie"
@@ -29,6 +32,7 @@ HOST_CONFIG_FILES = (
     "/root/.config/pip/pip.conf",
 )
 """Host files that configure access to package repositories."""
+LOCAL_CA_DIR = Path("/usr/local/share/ca-certificates")
 ENTER_SCRIPT = """
 set -eu
 directory=$1 cache=$2 checkout=$3
@@ -69,6 +73,33 @@ def rootfs_archive(packages: tuple[str, ...] = PACKAGES, suite: str = SUITE) -> 
     return archive
 
 
+def _unpack_rootfs(rootfs_dir: Path, suite: str, packages: tuple[str, ...]) -> None:
+    sh("tar", "-C", str(rootfs_dir), "-xpf", str(rootfs_archive(packages, suite)), timeout_s=300)
+    for name in HOST_CONFIG_FILES:
+        if Path(name).exists():
+            (rootfs_dir / name[1:]).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(name, rootfs_dir / name[1:])
+    for mount_point in (CACHE_DIR, ROOT):
+        (rootfs_dir / str(mount_point)[1:]).mkdir(parents=True)
+
+
+def add_debian_machine(lab: Lab, suite: str) -> Machine:
+    """Boot a lab machine whose disk has a minimal Debian with systemd, and a copy of the host's image cache."""
+    machine = next(item for item in map(lab.machine, MACHINE_NAMES) if not item.directory.exists())
+    with tempfile.TemporaryDirectory(dir=lab.directory) as directory:
+        (rootfs_dir := Path(directory, "own-root")).mkdir()
+        _unpack_rootfs(rootfs_dir, suite, (*PACKAGES, "systemd-sysv"))
+        (rootfs_dir / "var/lib/hostd").mkdir()
+        if LOCAL_CA_DIR.exists():  # An upgrade of ca-certificates regenerates the bundle from these.
+            shutil.copytree(LOCAL_CA_DIR, rootfs_dir / LOCAL_CA_DIR.relative_to("/"), dirs_exist_ok=True)
+        cache_dir = rootfs_dir / IMAGE_CACHE_DIR.relative_to("/")
+        shutil.copytree(IMAGE_CACHE_DIR, cache_dir, ignore=shutil.ignore_patterns("trees", "tmp"))
+        create_base_image(base_image := lab.directory / "empty.img")
+        machine.create_disk(base_image, has_systemd=True, files_dir=Path(directory))
+    machine.power_on()
+    return machine
+
+
 @contextlib.contextmanager
 def fresh_debian(suite: str = SUITE, packages: tuple[str, ...] = PACKAGES) -> Iterator[Sandbox]:
     """Create a sandbox with a minimal Debian root, and remove it on exit. Run commands in it with `debian_command`."""
@@ -83,13 +114,7 @@ def fresh_debian(suite: str = SUITE, packages: tuple[str, ...] = PACKAGES) -> It
             sandbox.directory / "venv",
         ):
             directory.mkdir()
-        sh("tar", "-C", str(rootfs_dir), "-xpf", str(rootfs_archive(packages, suite)), timeout_s=300)
-        for name in HOST_CONFIG_FILES:
-            if Path(name).exists():
-                (rootfs_dir / name[1:]).parent.mkdir(parents=True, exist_ok=True)
-                shutil.copyfile(name, rootfs_dir / name[1:])
-        for mount_point in (CACHE_DIR, ROOT):
-            (rootfs_dir / str(mount_point)[1:]).mkdir(parents=True)
+        _unpack_rootfs(rootfs_dir, suite, packages)
         inherited_environment = {
             name: value for name, value in sandbox.environment.items() if not name.startswith(("HOSTD_", "GIT_"))
         }

@@ -71,10 +71,13 @@ class Machine:
     def has_systemd(self) -> bool:
         return (self.directory / "systemd").exists()
 
-    def create_disk(self, base_image: Path, *, has_systemd: bool = False, memory_bytes: int = 0) -> None:
+    def create_disk(
+        self, base_image: Path, *, has_systemd: bool = False, memory_bytes: int = 0, files_dir: Path | None = None
+    ) -> None:
         """Create an empty disk that overlays `base_image`. With `has_systemd`, systemd is the machine's PID 1.
 
-        `memory_bytes` is the size of the server that the machine imitates, or 0 for no limit.
+        `memory_bytes` is the size of the server that the machine imitates, or 0 for no limit. The disk starts with the
+        content of `files_dir`. A directory `own-root` in it replaces the host's files as the machine's root.
         """
         self.directory.mkdir()
         if memory_bytes:
@@ -83,7 +86,8 @@ class Machine:
             (self.directory / "systemd").touch()
         _link_or_copy(base_image, self.directory / "base.img")  # unaffected if the cache is replaced later
         sh("truncate", "-s", "32G", str(self.directory / "disk.img"))
-        sh("mkfs.ext4", "-q", "-J", "size=64", str(self.directory / "disk.img"))
+        content_options = ("-d", str(files_dir)) if files_dir else ()
+        sh("mkfs.ext4", "-q", "-J", "size=64", *content_options, str(self.directory / "disk.img"), timeout_s=300)
 
     def has_base_image(self, base_image: Path) -> bool:
         """Return whether the disk overlays the current content of `base_image`."""

@@ -1,16 +1,21 @@
 # The end of boot.sh for a machine with systemd, inside the machine's root. See systemd's CONTAINER_INTERFACE.md.
 #
 # The machine shares the host's kernel and sees the host's programs. systemd therefore gets none of the distribution's
-# units, which would set the clock, load modules and start the host's servers. It gets only empty targets and nftables.
+# units, which would set the clock, load modules and start the host's servers. It gets empty targets and the units below.
 hostname >/etc/hostname
 units_dir=/run/lab-units
 mkdir -p $units_dir/service.d
-for target in sysinit basic shutdown network-pre network-online; do
+for target in sysinit basic network-pre network-online; do
     echo '[Unit]' >$units_dir/$target.target
+done
+for target in shutdown umount final; do
+    printf '[Unit]\nDefaultDependencies=no\n' >$units_dir/$target.target
 done
 printf '[Unit]\nRequires=sysinit.target basic.target\nAllowIsolate=yes\n' >$units_dir/multi-user.target
 printf '[Service]\nStandardOutput=append:/var/log/%%N.log\n' >$units_dir/service.d/log.conf
-ln -s /lib/systemd/system/nftables.service $units_dir
+for unit in nftables.service reboot.target systemd-reboot.service; do  # in a PID namespace, a reboot ends PID 1
+    ln -s /lib/systemd/system/$unit $units_dir
+done
 for directory in /proc/sys/fs /proc/sys/kernel; do  # PID 1 would raise the host's limits
     mount --rbind $directory $directory
     mount -o remount,bind,ro $directory
