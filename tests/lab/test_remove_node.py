@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from discovery.types import Instance
+from netns import floating
 from tests.lab.snapshots import start_empty_node
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
@@ -47,8 +48,10 @@ def test_apps_survive_removing_two_nodes_back_to_back(lab: Lab) -> None:
     a.run("hostd", "blobstore", "evacuate", a.name)
     a.run("hostd", "exec", job_id, "--", "sh", "-c", "rm -rf /data/blobs/sha256/*")
 
+    c.run("ip", "address", "add", "192.0.2.100/32", "dev", "eth0", "label", floating.LABEL)  # as its holder has it
     output = a.run("hostd", "remove", c.name) + a.run("hostd", "remove", b.name)
     assert "Copying" in output
+    wait_until("the floating address is gone", lambda: floating.LABEL not in c.run("ip", "address"))
     cut_power([b, c])
     # A clone may be served from git-receive's cache, but a backup fails if any slug or bundle is missing.
     wait_until("a backup is complete", lambda: a.try_run("sh", "-c", "hostd backup - >/dev/null").status == 0, 120)
