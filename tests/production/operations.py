@@ -14,17 +14,20 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Literal
+from urllib.parse import urlsplit
 
 import msgspec
 
 from controller.model.resources import VALKEY_LOSS_MAX_S
 from controller.model.survival import SurvivalReport
 from discovery import clock
+from tests.lab.snapshots import up_jobs
 from tests.production import checks, installation
-from tests.production.history import STORES, OperatorCommand, Rewind
+from tests.production.history import APPS, STORES, OperatorCommand, Rewind
 from tests.production.infrastructure import OPEN_FIREWALL
-from tests.production.operator import ClusterOperator
+from tests.production.operator import SETTLE_TIMEOUT_S, ClusterOperator
 from tests.production.shop_repository import ShopCommit
 from tests.production.visitor import DOMAIN, WebClient, read_state, write_item
 from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
@@ -36,6 +39,18 @@ NODE_TIMEOUT_S = 15
 """After this time, the cluster treats a silent node as down."""
 WAL_LOSS_MAX_S = 60
 """Twice the interval at which WAL is archived (docs/databases.md)."""
+FIREWALL_RELOAD_COUNT = 50
+PORT_PROBE = """
+const reached = new Set();
+setInterval(() => process.argv.slice(1).forEach((target) => {
+  const [host, port] = target.split(":"), socket = require("net").connect({ host, port, timeout: 200 });
+  socket.on("error", () => {}).on("timeout", () => socket.destroy()).on("connect", () => {
+    if (!reached.has(target)) console.log("connected to", target);
+    reached.add(target);
+    socket.destroy();
+  });
+}), 100);
+"""
 
 OperationFunction = Callable[[ClusterOperator, int], None]
 Overlap = Literal["never", "second", "any"]
@@ -353,6 +368,36 @@ def reload_saved_firewall(operator: ClusterOperator, choice: int) -> None:
     operator.settle()
     for node in operator.lab.machines():
         operator.run("systemctl reload nftables", node)
+
+
+def _start_port_probe(operator: ClusterOperator, team: str) -> str:
+    """Start a job that keeps connecting to the ports of the shop's jobs and of its Valkey, and return its ID."""
+    url = urlsplit(operator.query("flynn env")["REDIS_URL"])
+    targets = [f"{url.hostname}:{url.port}"]
+    for job in (job for node in operator.lab.machines() for job in up_jobs(node, "shop")):
+        targets += [f"{address}:{port}" for address in (job.host_ip, job.ip) for port in job.ports]
+    line = f'flynn run -d -- node -e "$PROBE" {" ".join(targets)}'
+    return operator.run(line, team, PROBE=PORT_PROBE).output.split()[-1]
+
+
+@operation(0)
+def reload_firewall_often(operator: ClusterOperator, _: int) -> None:
+    """Load stock, saved and stale rule sets on every node. The apps must recover each time, and stay isolated."""
+    save_line = "(echo flush ruleset; nft list ruleset) >{}.nft"
+    for node in operator.lab.machines():
+        operator.run(f"cat >stock.nft && {save_line.format('stale')}", node, OPEN_FIREWALL)
+    for team in APPS:
+        operator.run("flynn restart", team)
+    probe_ids = {team: _start_port_probe(operator, team) for team in APPS}
+    operator.begin_fault("the firewall is reloaded")  # An open connection may be reset (docs/networking.md).
+    for number in range(FIREWALL_RELOAD_COUNT):
+        name = ("stock", "saved", "stale")[number % 3]
+        for node in operator.lab.machines():
+            operator.run(f"{save_line.format('saved')} && nft -f {name}.nft", node)
+        operator.wait("firewall", partial(operator.failing_apps, clock.now_s()), SETTLE_TIMEOUT_S)
+    for team, job_id in probe_ids.items():
+        has_connected = "connected" in operator.run(f"flynn log --job {job_id} && flynn kill {job_id}", team).output
+        operator.require(has_connected == (team == "shop"), "isolation", f"the {team} has connected: {has_connected}")
 
 
 # Faults

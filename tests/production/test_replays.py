@@ -15,7 +15,7 @@ REGRESSIONS = {
     "broken-views-and-hung-jobs": "push_broken_views hang_process",
     "interruptions-are-announced": "restore_volume drain_node:1 drain_node:2 rotate_keys update",
     "nodes-fail": "migrate+cut_all_power isolate_node:2 fill_disk:2 lose_node:1 lose_node:0 lose_cluster",
-    "firewall-is-reloaded": "reload_firewall reload_saved_firewall",
+    "firewall-is-reloaded": "reload_firewall reload_saved_firewall reload_firewall_often",
     "kit-has-the-state-after-each-deploy": "set_variable " * 12 + "restore_earlier_cluster:5",
     "history-continues-across-a-rollback": "undo_migration restore_database:1 fork_earlier:2",
 }
