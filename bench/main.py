@@ -81,6 +81,7 @@ BENCHMARKS = {
     "largest_inputs": Benchmark(3, ("largest_inputs_p99", "largest_inputs_memory")),
     "cold_start": Benchmark(5, ("pg_cold_start",)),
     "databases": Benchmark(5, ("pg_failover_crash", "pg_failover_power", "resource_add")),
+    "node_loss": Benchmark(3, ("node_loss_order", "valkey_failover")),
     "fork": Benchmark(4, ("fork_xfs", "fork_disk_xfs", "fork_ext4")),
     "restore": Benchmark(3, ("restore_first_write",)),
     "restore_drill": Benchmark(1, ("drill_database", "drill_memory", "drill_disk")),

@@ -158,6 +158,8 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "pg_cold_start": RowSpec("time to the first commit after all three nodes lose power", 0.5),
         "pg_failover_crash": RowSpec("time to the next commit after `kill -9` of the PostgreSQL primary", 0.1),
         "pg_failover_power": RowSpec("time to the next commit after the primary's node loses power", 0.35),
+        "node_loss_order": RowSpec("time to the next order after the address and both primaries lose power", 1.5),
+        "valkey_failover": RowSpec("time to the next write after the node of Valkey's primary loses power", 0.33),
         "pgbench_url": RowSpec("pgbench's TPC-B-like script through the app's URL", 0.95, is_higher_better=True),
         "pgbench_select": RowSpec("the same with the select-only script", 0.95, is_higher_better=True),
         "resource_add": RowSpec("`flynn resource add postgres` on a running shared server", 1.0),

@@ -21,7 +21,7 @@ def first_write_s(lab: Lab, kit: ShopKit, release: str) -> float:
         print(f"restore: {release or 'this checkout'}", flush=True)
         started_s = time.monotonic()
         restore = pool.submit(kit.restore, node)
-        while not kit.customer.try_order(node, "after"):
+        while not kit.customer.try_order(node.address, "after"):
             raise_if_interrupted()
             if restore.done():
                 restore.result()

@@ -9,7 +9,6 @@ import re
 import secrets
 import shutil
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -21,7 +20,7 @@ from bench.support.interrupts import forward_interrupts
 from bench.support.s3 import S3Bucket, running_s3
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
-from vagrant.lab.releases import export_release
+from vagrant.lab.releases import cache_images, export_release
 from vagrant.lab.sandbox import ROOT
 from vagrant.lab.timeouts import wait_until
 
@@ -31,11 +30,6 @@ TIMEOUT_S = 3600.0
 _CSRF_TOKEN = "a" * 32
 _UPLOAD = ROOT / "LICENSE"
 _IS_ARCHIVED_SQL = "SELECT last_archived_wal >= '{segment}' FROM pg_stat_archiver"
-_CACHE_IMAGES_CODE = """
-import pathlib, sys
-from rootfs.build.images import build_images
-build_images(pathlib.Path(sys.argv[1]), names=["postgres", "restic", "valkey"])
-"""
 _DEPLOY_SCRIPT = f"""
 cd shop
 git init -q -b main && git add . && git -c user.name=Dev -c user.email=dev@example.test commit -qm Shop
@@ -43,10 +37,8 @@ ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519 && flynn key add
 flynn create shop
 flynn resource add postgres
 flynn resource add redis
-flynn env set SECRET_KEY=$(openssl rand -hex 32) ALLOWED_HOSTS=.{DOMAIN}
+flynn env set SECRET_KEY=$(openssl rand -hex 32) ALLOWED_HOSTS=.{DOMAIN},.sslip.io
 git push flynn main
-flynn volume add uploads:/data --type web --size 2G
-flynn scale web=1 worker=1
 """
 
 
@@ -56,32 +48,32 @@ class ShopCustomer:
 
     cookie_file: Path
 
-    def _request(self, node: Machine, path: str, *options: str) -> str:
-        connection = ("--insecure", "--max-time", "20", "--connect-to", f"::{node.address}", "--noproxy", "*")
+    def _request(self, address: str, path: str, *options: str) -> str:
+        connection = ("--insecure", "--max-time", "20", "--connect-to", f"::{address}", "--noproxy", "*")
         cookies = ("--cookie", str(self.cookie_file), "--cookie", f"csrftoken={_CSRF_TOKEN}")
         command = ("curl", "--silent", *connection, *cookies, *options, f"https://shop.{DOMAIN}{path}")
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
-    def post(self, node: Machine, path: str, *options: str, **fields: str) -> str:
+    def post(self, address: str, path: str, *options: str, **fields: str) -> str:
         """Submit a form, and return the path to which the shop redirects."""
         form = [f"-F{name}={value}" for name, value in (fields | {"csrfmiddlewaretoken": _CSRF_TOKEN}).items()]
         output = ("--output", os.devnull, "--write-out", "%header{location}")
-        return self._request(node, path, f"-HOrigin: https://shop.{DOMAIN}", *form, *output, *options)
+        return self._request(address, path, f"-HOrigin: https://shop.{DOMAIN}", *form, *output, *options)
 
-    def sign_up(self, node: Machine) -> None:
+    def sign_up(self, address: str) -> None:
         password = secrets.token_hex(16)
         account = {"username": "ada", "password1": password, "password2": password}
-        wait_until("the customer has an account", lambda: self.post(node, "/signup/", **account) == "/login/")
-        headers = self.post(node, "/login/", "--write-out", "%{header_json}", username="ada", password=password)
+        wait_until("the customer has an account", lambda: self.post(address, "/signup/", **account) == "/login/")
+        headers = self.post(address, "/login/", "--write-out", "%{header_json}", username="ada", password=password)
         session = re.findall(r"sessionid=\w+", headers)[0]
         self.cookie_file.write_text(f"Set-Cookie: {session}; domain=shop.{DOMAIN}\n")
 
-    def try_order(self, node: Machine, text: str) -> bool:
+    def try_order(self, address: str, text: str) -> bool:
         """Place an order, which reads the session, commits a row and queues a task. Return whether it was accepted."""
-        return self.post(node, "/orders/", product="1", text=text) == "/"
+        return self.post(address, "/orders/", product="1", text=text) == "/"
 
-    def export(self, node: Machine) -> object:
-        text = self._request(node, "/export/")
+    def export(self, address: str) -> object:
+        text = self._request(address, "/export/")
         assert text.startswith("{"), f"the shop answered {text[:200]!r}"
         return json.loads(text)
 
@@ -124,7 +116,7 @@ class ShopKit:
         }
 
         def compare() -> bool:
-            actual = self.customer.export(node)
+            actual = self.customer.export(node.address)
             assert actual == expected, actual
             return True
 
@@ -136,8 +128,7 @@ def kit_lab() -> Iterator[tuple[Lab, S3Bucket]]:
     """Open a lab without machines, and a bucket. The image cache gets the layers that a release file would have."""
     with tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-restore-", dir="/var/tmp") as directory:
         for source_dir in (ROOT, export_release(WRITER_RELEASE, Path(directory, "release"))):
-            command = (sys.executable, "-c", _CACHE_IMAGES_CODE, f"{directory}/images")
-            subprocess.run(command, cwd=source_dir, stdout=sys.stderr, check=True, timeout=TIMEOUT_S)
+            cache_images(source_dir, "postgres", "restic", "valkey")
         lab = Lab(Path(directory) / "lab", memory_bytes=2 * 2**30)
         try:
             lab.open()
@@ -165,6 +156,11 @@ def flynn(node: Machine, *args: str, stdin: str = "") -> str:
     return node.run("flynn", "-a", "shop", *args, stdin=stdin, timeout_s=TIMEOUT_S)
 
 
+def deploy_shop(node: Machine) -> None:
+    shutil.copytree(ROOT / "examples/shop", node.root / "root/shop", ignore=shutil.ignore_patterns("__pycache__"))
+    node.run("sh", "-ec", _DEPLOY_SCRIPT, timeout_s=TIMEOUT_S)
+
+
 def psql(node: Machine, sql: str) -> str:
     return flynn(node, "pg", "psql", "--", "-Atq", "-v", "ON_ERROR_STOP=1", stdin=sql).strip()
 
@@ -182,12 +178,13 @@ def write_kit(lab: Lab, bucket: S3Bucket, add_data: Callable[[Machine], None] = 
         output = subprocess.run(command, env=kit.environment, stdout=subprocess.PIPE, text=True, check=True).stdout
         kit.key = re.findall(r"AGE-SECRET-KEY-1\w+", output)[0]
         kit.prefix = re.findall(r"hostd-[0-9a-f]{16}", output)[0]
-        shutil.copytree(ROOT / "examples/shop", node.root / "root/shop", ignore=shutil.ignore_patterns("__pycache__"))
-        node.run("sh", "-ec", _DEPLOY_SCRIPT, timeout_s=TIMEOUT_S)
-        kit.customer.sign_up(node)
-        kit.customer.try_order(node, "before")
-        kit.customer.post(node, "/drafts/", product="1", text="draft")
-        kit.customer.post(node, "/uploads/", artwork=f"@{_UPLOAD}")
+        deploy_shop(node)
+        flynn(node, "volume", "add", "uploads:/data", "--type", "web", "--size", "2G")
+        flynn(node, "scale", "web=1", "worker=1")
+        kit.customer.sign_up(node.address)
+        kit.customer.try_order(node.address, "before")
+        kit.customer.post(node.address, "/drafts/", product="1", text="draft")
+        kit.customer.post(node.address, "/uploads/", artwork=f"@{_UPLOAD}")
         kit.check_data(node, printed_orders=["before"])
         add_data(node)
         flynn(node, "volume", "backups", "create", "uploads")
