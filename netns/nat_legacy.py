@@ -93,7 +93,20 @@ class LegacyNat:
         """Do nothing, because the kernel reports no changes of these tables."""
 
     async def ensure_base_rules(self) -> None:
-        """Rebuild the static chains and the jumps to them, preserving port mappings and members."""
+        """Rebuild the static chains and the jumps to them, preserving port mappings and members.
+
+        After a reload, this first closes the bridge until `set_epochs`. The rules masquerade, so a job would otherwise
+        reach the other nodes before its restrictions are back.
+        """
+
+        def close_bridge(table: Any) -> bool:
+            if is_reloaded := self._is_reloaded(table):
+                self._base_installer(_mangle_base(self._config))(table)
+                self._write_epochs(table, ())
+            return is_reloaded
+
+        if self._repair_id:
+            await self._change_table("mangle", close_bridge)
         # iptables-save lists the table that was first used last. A saved epoch must load before its translations.
         await self._change_table("nat", self._base_installer(_nat_base(self._config)))
         await self._change_table("filter", self._base_installer(_filter_base(self._config)))
@@ -217,24 +230,26 @@ class LegacyNat:
         await self._replace_chains(("UPLINKS",), rules)
 
     async def set_epochs(self, epochs: Iterable[int]) -> None:
-        """Rebuild the chains that check the bridge's device group in one commit.
-
-        `ensure_base_rules` leaves a random comment in the chain REPAIR. If that has changed, there was a reload.
-        """
-        rules = []
-        for chain, option in (("FROM-BRIDGE", "src-group"), ("TO-BRIDGE", "dst-group")):
-            for group in sorted({0, *epochs}):
-                rules.append((chain, Rule(matches=(("devgroup", option, str(group)),), target="RETURN")))
-            rules.append((chain, Rule(target="DROP")))
+        """Rebuild the chains that check the bridge's device group in one commit."""
+        groups = tuple(epochs)  # A commit may be repeated.
 
         def change(table: Any) -> None:
-            if [_comment_of(rule) for rule in self._rules(table, "REPAIR")] != [self._repair_id]:
+            if self._is_reloaded(table):
                 raise KernelError(EAGAIN, "iptables", "another program has changed the rules meanwhile")
-            for name in ("FROM-BRIDGE", "TO-BRIDGE"):
-                table.flush_entries(self._chain(name))
-            self._append(table, rules)
+            self._write_epochs(table, groups)
 
         await self._change_table("mangle", change)
+
+    def _is_reloaded(self, mangle_table: Any) -> bool:
+        """Return whether the chain REPAIR has lost the random comment that `ensure_base_rules` left in it."""
+        return [_comment_of(rule) for rule in self._rules(mangle_table, "REPAIR")] != [self._repair_id]
+
+    def _write_epochs(self, mangle_table: Any, epochs: Iterable[int]) -> None:
+        groups = sorted({0, *epochs})
+        for chain, option in (("FROM-BRIDGE", "src-group"), ("TO-BRIDGE", "dst-group")):
+            rules = [Rule(matches=(("devgroup", option, str(group)),), target="RETURN") for group in groups]
+            mangle_table.flush_entries(self._chain(chain))
+            self._append(mangle_table, ((chain, rule) for rule in (*rules, Rule(target="DROP"))))
 
     async def remove_all(self) -> None:
         """Remove the node's chains, and the jumps to them, from all tables."""

@@ -201,7 +201,7 @@ class NftNat:
         self._mappings_by_job: dict[str, tuple[PortMapping, ...]] = {}
         self._marker_table = f"{config.name}_marker"
         self._events: NftablesEvents | None = None
-        self._was_changed = False
+        self._was_changed = self._is_damaged = False
 
     def watch(self, on_change: Callable[[], None], on_iptables_change: Callable[[], None]) -> None:
         """Subscribe to nftables' notifications."""
@@ -209,7 +209,7 @@ class NftNat:
 
         def dispatch(tables: set[str]) -> None:
             if tables & {*own_tables, ANY_TABLE}:
-                self._was_changed = True
+                self._was_changed = self._is_damaged = True
                 on_change()
             if tables & {"filter", ANY_TABLE}:
                 on_iptables_change()
@@ -224,7 +224,11 @@ class NftNat:
         return was_changed
 
     async def ensure_base_rules(self) -> None:
-        """Rewrite the table's rules, preserving the elements of its sets."""
+        """Rewrite the table's rules, preserving the elements of its sets.
+
+        After another program's change, this closes the bridge until `set_epochs`. The rules masquerade, so a job would
+        otherwise reach the other nodes before its restrictions are back.
+        """
         name, store, ports_closed_to_jobs = self._config.name, self._config.store, self._config.ports_closed_to_jobs
         member_ports, tcp_ports = self._config.member_ports, self._config.gateway_tcp_ports
         ruleset = _BASE_RULESET.format(
@@ -257,6 +261,8 @@ class NftNat:
         )
         self._take_change()
         marker = _delete_table_commands(self._marker_table)
+        if self._is_damaged:
+            ruleset += self._epoch_commands(())
         try:
             self._nft.run(marker + ruleset)
         except KernelError as error:
@@ -402,9 +408,13 @@ class NftNat:
         """Replace the rules of the table `ip <name>_epoch` in one transaction."""
         if self._take_change():
             raise KernelError(EAGAIN, "nft", "another program has changed the rules meanwhile")
+        self._nft.run(self._epoch_commands(epochs))
+        self._is_damaged = False
+
+    def _epoch_commands(self, epochs: Iterable[int]) -> str:
         table, groups = f"{self._config.name}_epoch", ", ".join(map(str, sorted({0, *epochs})))
         ruleset = _EPOCH_RULESET.format(table=table, bridge=self._config.bridge, groups=groups)
-        self._nft.run(f"add table ip {table}\nflush table ip {table}\n{ruleset}")
+        return f"add table ip {table}\nflush table ip {table}\n{ruleset}"
 
     def _replace_sets(self, contents: dict[str, list[str]], kind: str = "set") -> None:
         commands = [f"flush {kind} ip {self._config.name} {name}" for name in contents]

@@ -214,6 +214,18 @@ async def test_rules_that_are_loaded_during_a_repair_get_no_epoch(node: TeamNode
             await nat.set_epochs([1])
 
 
+@both_backends
+async def test_job_reaches_no_other_node_before_its_restrictions_are_back(node: TeamNode) -> None:
+    await node.step.set_members([IPv4Address(topology.MEMBER_IP)])
+    await node.start_job("red")
+    with topology.serve(PORTS["blue"], node.outside.netns_fd):
+        async with node.step._rules_lock:
+            node.load(STOCK_RULES[node.step.backend])
+            await node.step._connections[1].ensure_base_rules()  # This first step of a repair masquerades.
+            with pytest.raises(TimeoutError):
+                topology.connect(topology.MEMBER_IP, PORTS["blue"], node.netns_fd("red"), timeout_s=0.3)
+
+
 async def test_open_connection_survives_reloads(node: TeamNode) -> None:
     stale_rules = await node.swap_addresses()
     netns_fd = node.netns_fd("red")
