@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import random
 import re
@@ -37,8 +38,9 @@ def ask(client: Machine, host: str, port: int, *commands: str) -> str:
     """Send inline commands from a machine in a new connection. Return the replies, or "" after a network error."""
     with suppress(OSError), entered_namespace(client.link):
         with socket.create_connection((host, port), WRITE_TIMEOUT_S) as connection:
-            connection.sendall("\r\n".join((*commands, "QUIT", "")).encode())
-            return b"".join(iter(partial(connection.recv, 65536), b"")).decode()
+            connection.sendall("\r\n".join((*commands, "PING", "")).encode())
+            with connection.makefile() as replies:
+                return "".join(itertools.takewhile(lambda line: line != "+PONG\n", replies))
     return ""
 
 
