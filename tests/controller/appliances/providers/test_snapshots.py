@@ -7,6 +7,7 @@ import os
 import signal
 import traceback
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -16,7 +17,7 @@ from controller.appliances.providers.base import COPY_STARTED, Provider
 from controller.appliances.providers.mariadb import MariadbCli, MariadbProvider
 from controller.appliances.providers.snapshots import ensure_initialized
 from controller.appliances.providers.valkey import ValkeyProvider
-from controller.appliances.providers.valkey_cli import ValkeyCli
+from controller.appliances.providers.valkey_cli import AdminSession, ValkeyCli
 from controller.model.errors import EngineFailed
 from controller.model.resources import Database, Login, TaskRequest
 from discovery.client import Store
@@ -192,8 +193,9 @@ async def test_mariadb_replaces_data_only_with_a_dump_that_passed_a_test_load(
 
 
 async def test_valkey_recovers_its_log_and_closes_sessions_only_when_a_password_is_revoked(
-    programs: ScriptedPrograms, tmp_path: Path, raw_store: Store
+    programs: ScriptedPrograms, tmp_path: Path, raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(AdminSession, "call", admin_call := AsyncMock())  # The scripted server has no socket.
     member, provider = local_member(tmp_path, raw_store, databases=(DATABASE,)), ValkeyProvider()
     (directory := tmp_path / "valkey/appendonlydir").mkdir(parents=True)
     with pytest.raises(EngineFailed, match="manifest is missing"):
@@ -202,7 +204,7 @@ async def test_valkey_recovers_its_log_and_closes_sessions_only_when_a_password_
     (directory / "1.incr.aof").write_bytes(b"a\0b\r\n" + bytes(MIB + 1))
     async with in_background(provider.serve(member)):
         assert await member.notifier.wait_until(lambda: member.role == "primary", 10)
-    assert programs.find("CONFIG SET port 5000")
+    admin_call.assert_any_await("CONFIG", "SET", "port", "5000")
     assert (directory / "1.incr.aof").read_bytes() == b"a\0b\r\n"
     settings = programs.take(r"--(port|append\w+|maxmemory\S*) \w+")
     assert " ".join(settings) == (
