@@ -30,6 +30,8 @@ class BuildChoices(msgspec.Struct, frozen=True, kw_only=True):
     """Whether nginx serves the app's whole directory."""
     has_other_python: bool
     """Whether the app runs on another Python than the stack's."""
+    node_major: int | msgspec.UnsetType = msgspec.UNSET
+    """The app's major version of Node.js, or 0 if it has none."""
 
 
 class BuildResult(msgspec.Struct, frozen=True, kw_only=True):

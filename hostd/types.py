@@ -525,6 +525,9 @@ class VolumeMount(msgspec.Struct, frozen=True, kw_only=True):
     default, so that a successor can start while its predecessor is still running.
 
     A name that contains an ID (`VolumeName`) is never created on first use: the launch fails with `VolumeMissing`.
+
+    `kept_paths` are files and directories elsewhere in an app's jobs that the controller links into the volume. A
+    directory ends with a slash. hostd ignores them.
     """
 
     name: NameStr
@@ -532,6 +535,7 @@ class VolumeMount(msgspec.Struct, frozen=True, kw_only=True):
     is_read_only: bool = False
     is_exclusive: bool = False
     size_bytes: int = 0
+    kept_paths: Annotated[tuple[NameStr, ...], max_items(16)] | msgspec.UnsetType = msgspec.UNSET
 
 
 SNAPSHOT_OUTCOMES_FILE = "volume-snapshots.json"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import string
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from urllib.parse import quote, urljoin, urlsplit
 
 import h11
@@ -38,6 +38,7 @@ class PageVisit:
     status: int = 0
     is_redirect_loop: bool = False
     host_setting: str = ""
+    page: bytes = field(default=b"", compare=False, repr=False)
 
     @property
     def is_error(self) -> bool:
@@ -75,6 +76,7 @@ async def visit(host: str, port: int, url: str, path: str, *, timeout_s: float) 
         status=response.status_code,
         is_redirect_loop=bool(next_url) and not has_cookie,  # A browser would send the cookie back.
         host_setting=next(settings, "") if response.status_code in (400, 403) else "",
+        page=page,
     )
 
 

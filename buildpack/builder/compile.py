@@ -33,6 +33,7 @@ import shlex
 import shutil
 import tempfile
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
@@ -69,6 +70,7 @@ _INHERITED_VARIABLES = ("PATH", "LANG", "TZ", "MEMORY_LIMIT_BYTES", "SWAP_LIMIT_
 _PROXY_VARIABLE = re.compile(r"(?:https?|no|all|ftp)_proxy", re.IGNORECASE)
 _RESERVED_VARIABLES = re.compile(r"PATH|HOME|SHELL|IFS|GIT_DIR|CPATH|CPPATH|(?:LD|BASH|DYLD)_.*|BASHOPTS|PYTHON[A-Z]*")
 _CRON_SCHEDULE_PATTERN = re.compile(r"([\d*/,-]+\s+){3}")
+_NPM_VARIABLES = re.compile(r"^npm_package_.* INIT_CWD=\S+ ")
 _ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
@@ -184,7 +186,7 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
     if detection.pack.name != "dockerfile" and not mounted and (packages := debian.read_aptfile(task.app_dir)):
         debian.install(packages, replace(root_ctx, app=task.app_dir), is_for_runtime=True)
     if detection.pack.name != "dockerfile":
-        source_fields["survey"] = survey.survey_slug(task.app_dir, task.subdirectory)
+        source_fields["survey"] = survey.survey_slug(task.app_dir, task.subdirectory, _script_runner(task.app_dir))
     is_first_guess = not (task.previous.builder or task.app_environment.get("BUILDPACK_URL"))
     alternatives = detect.other_languages(task.app_dir, detection.pack) if is_first_guess else []
     try:
@@ -202,6 +204,7 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
         "selection": detect.selection_digest(task.app_environment),
         "publishes_source": static.check_published_source(task.app_context(environment), processes),
         "has_other_python": (task.app_dir / context.CONDA_PYTHON_DIR).exists(),
+        "node_major": _node_major(task.app_dir),
     }
     if detection.pack == detect.Buildpack("dockerfile"):
         image_fields = json.loads((task.app_dir / context.IMAGE_RESULT_FILE).read_bytes())
@@ -212,6 +215,19 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
         source_fields |= {"needs_secret_key": True, "secret_key": key}
     launcher.install(task.root_dir, processes, task.subdirectory)
     upload_result(task, detection.display_name, processes, {**source_fields, **upload_slug(task, dependencies)})
+
+
+def _script_runner(app: Path) -> str:
+    with suppress(BuildError):  # The app has no package.json, or only an invalid one that its buildpack ignores.
+        return (
+            detect.Buildpack("nodejs").module().package_manager(app).name if (app / "package.json").exists() else "npm"
+        )
+    return "npm"
+
+
+def _node_major(app: Path) -> int:
+    version = re.search(r'"node": "(\d{1,3})\.', context.read_optional(app / context.NODE_TOOLS_FILE))
+    return int(version[1]) if version else 0
 
 
 def previous_secret_key(task: BuildTask, key_layer: str, ctx: context.BuildContext) -> str:
@@ -326,9 +342,6 @@ def process_types(
     detection: detect.Detection, procfile_types: Mapping[str, str], task: BuildTask, environment: Mapping[str, str]
 ) -> dict[str, str]:
     """Return the Procfile's process types, plus the buildpack's defaults that it does not override."""
-    output.step("Discovering process types")
-    if procfile_types:
-        output.detail(f"Procfile declares types -> {', '.join(procfile_types)}")
     for name in [name for name, command in procfile_types.items() if _CRON_SCHEDULE_PATTERN.match(command)]:
         output.warn(
             f"The command of {name} starts with a cron schedule, which a Procfile does not support.\n"
@@ -345,9 +358,12 @@ def process_types(
     if detection.pack.name == "python" and previous.builder and previous.has_own_commands and not previous.has_web:
         if command := default_processes.pop("web", ""):  # A guess must not make a private app public.
             output.detail(f"The app still has no web. To add it: {context.set_command('PROCFILE_WEB', command)}")
-    if default_processes:
-        output.detail(f"Default types for {detection.display_name} -> {', '.join(default_processes)}")
-    return {**procfile_types, **default_processes}
+    processes = {**procfile_types, **default_processes}
+    for name, command in processes.items():
+        variable = f"PROCFILE_{name.upper()}"  # Viewers can read the log, so a variable appears only by its name.
+        shown = f"${variable}" if task.app_environment.get(variable) else _NPM_VARIABLES.sub("", command)
+        output.step(f"Process {name}: {shown or 'the command of the image'}")
+    return processes
 
 
 def release_defaults(pack: detect.Buildpack, app: Path, environment: Mapping[str, str]) -> dict[str, str]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 import shlex
 import subprocess
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -24,6 +24,8 @@ IMAGE_RESULT_FILE = Path(".hostd/image.json")
 COMPOSE_ARGS_VARIABLE = "DOCKERFILE_COMPOSE_ARGS"
 """See `controller.model.builds`. As in Docker, a build with this variable ignores the Procfile and `.slugignore`."""
 CONDA_PYTHON_DIR = Path(".hostd/conda-python")
+NODE_TOOLS_FILE = Path(".hostd/node/tools.json")
+"""Records the versions of Node.js and the package manager that the app was built with."""
 GIT_NO_PROMPT = {"GIT_TERMINAL_PROMPT": "0", "GIT_SSH_COMMAND": "ssh -oBatchMode=yes"}
 NGINX_TEMP_PATHS = """\
 client_body_temp_path @RUN@/body;
@@ -32,23 +34,17 @@ client_body_temp_path @RUN@/body;
     uwsgi_temp_path @RUN@/uwsgi;
     scgi_temp_path @RUN@/scgi;"""
 """nginx directives that put temporary files in a directory that the app can write to."""
-Pruner = Callable[[], None]
-"""A function that removes the development dependencies."""
 
 
 class DependencyInstaller:
     """Runs the step of a buildpack that installs dependencies. This base class keeps nothing for later builds."""
 
-    def install(self, install: Callable[[], Pruner | None]) -> None:
+    def install(self, install: Callable[[], None]) -> None:
         """Provide the files that `install` creates. It may depend only on the buildpack's `install_inputs`."""
         install()
 
-    def omit_development(self, state_files: Collection[Path] = ()) -> bool:
-        """Try to release only what the `Pruner` keeps, without running it again. Return whether that is possible.
-
-        It is not if one of the package manager's `state_files` has changed since the install.
-        """
-        return False
+    def omit(self) -> None:
+        """Release the remaining files in the slug alone, because the build has deleted most of the dependencies."""
 
 
 @dataclass(frozen=True)
@@ -65,6 +61,7 @@ class PreviousBuild:
     selection: str | None = None
     publishes_source: bool | None = None
     has_other_python: bool | None = None
+    node_major: int | None = None
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,7 @@
 """Print build output in the format of Heroku's buildpacks.
 
-Steps start with an arrow. Details are indented by seven spaces. Warnings and errors start with `!`.
+Steps start with an arrow. Details are indented by seven spaces. Warnings and errors start with `!`. The output of
+other programs starts with `|`, and git-receive folds it.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from buildpack.builder.errors import BuildError
 STEP_PREFIX = "-----> "
 DETAIL_PREFIX = "       "
 WARNING_PREFIX = " !     "
+TOOL_PREFIX = "     | "
 failure_lines: deque[str] = deque(maxlen=80)
 """The last lines of output of the most recent program, if it failed."""
 
@@ -53,7 +55,7 @@ def run(
     *,
     cwd: Path,
     environment: Mapping[str, str],
-    prefix: str = DETAIL_PREFIX,
+    prefix: str = TOOL_PREFIX,
     silent: bool = False,
     captured_lines: list[str] | None = None,
     on_line: Callable[[str], None] | None = None,

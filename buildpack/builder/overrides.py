@@ -23,7 +23,6 @@ def process_types(app: Path, variables: Mapping[str, str]) -> dict[str, str]:
     for type in ("web", "release"):
         name = f"PROCFILE_{type.upper()}"
         if command := variables.get(name, "").strip():
-            output.detail(f"The command of {type} comes from {name}")
             types[type] = command if len(command.splitlines()) == 1 else f'eval "${name}"'
     for file in () if (app / "Procfile").exists() else app.iterdir():
         if file.name.lower() in ("procfile", "procfile.txt"):

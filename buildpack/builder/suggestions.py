@@ -8,6 +8,7 @@ from pathlib import Path
 
 from buildpack.builder import context
 from buildpack.builder.context import set_command
+from buildpack.builder.packs import pythondeps
 from buildpack.builder.packs.node import workspace
 
 _DIRECTORIES_MAX = 5000
@@ -23,7 +24,11 @@ _DOCKERFILE = re.compile(r"(\w+\.)?(docker|container)file([.-](?!dockerignore)\w
 
 def in_root(app: Path) -> list[str]:
     """Return a line for each other way to deploy the app's own directory."""
-    files = [path for path in (*app.iterdir(), *app.glob("docker/*")) if _DOCKERFILE.fullmatch(path.name)]
+    files = [
+        path
+        for path in (*app.iterdir(), *app.glob("docker/*"), *app.glob("deploy*/*"))
+        if _DOCKERFILE.fullmatch(path.name)
+    ]
     names = sorted((str(file.relative_to(app)) for file in files), key=lambda name: ("dev" in name, len(name), name))
     lines = [f"To build {name}: {set_command('DOCKERFILE_PATH', name)}" for name in names[:_SUGGESTIONS_MAX]]
     for name in ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"):
@@ -42,6 +47,8 @@ def in_subdirectories(app: Path, base: str) -> list[str]:
     for directory in islice(workspace.directories(app), 1, _DIRECTORIES_MAX):
         path = directory.relative_to(app)
         name = next((name for name in _APP_FILES if (directory / name).is_file()), "")
+        if name in ("mkdocs.yml", "requirements.txt") and path.name == "docs" and pythondeps.has_dependency_file(app):
+            continue  # The manual of a Python project needs that project.
         if not name or len(path.parts) > 3 or _AUXILIARY_DIRS.intersection(path.parts) or path == Path("docker"):
             continue
         text = context.read_optional(directory / name) if name == "package.json" else '"start"'

@@ -39,6 +39,7 @@ _MIGRATION_SCRIPTS = (
 )
 _SCHEMA_SCRIPTS = ("db:push", "db:init", "db:setup", "db:schema", "init-db", "initdb", "setup-db", "populate")
 _POSTGRES_CLIENT = re.compile(r"""psycopg|asyncpg|pg8000|["'](?:pg|pg-promise|postgres)["']""")
+_DJANGO_SQLITE_FILE = re.compile(r"""\bBASE_DIR(?: /|,) ?["']([\w-]{1,30}\.(?:sqlite3?|db))["']""", re.ASCII)
 _SETTINGS_MODULE = re.compile(r"""DJANGO_SETTINGS_MODULE["'],\s*["']([\w.]+)["']""")
 _MIGRATIONS_BY_FILE = {
     "migrations/alembic.ini": "flask db upgrade",
@@ -52,9 +53,15 @@ _MIGRATIONS_BY_FILE = {
 }
 
 
-def survey_slug(app_dir: Path, subdirectory: str) -> str:
-    """Survey the source of an app that runs in `subdirectory` of /app."""
-    return _survey(_list_files([app_dir]), posixpath.normpath(f"/app/{subdirectory}"), is_slug=True)
+def survey_slug(app_dir: Path, subdirectory: str, package_manager: str = "npm") -> str:
+    """Survey the source of an app that runs in `subdirectory` of /app, and whose scripts `package_manager` runs."""
+    return _survey(_list_files([app_dir]), posixpath.normpath(f"/app/{subdirectory}"), package_manager, is_slug=True)
+
+
+def can_create_tables(app_dir: Path) -> bool:
+    """Return whether a survey would name a command for that."""
+    files = _list_files([app_dir])
+    return bool(_migration_command(files, "npm") or _safe_script(files, _SCHEMA_SCRIPTS))
 
 
 def survey_image(layer_dirs: Iterable[Path], working_dir: str, context_dir: Path) -> str:
@@ -96,7 +103,7 @@ def _read(path: Path) -> str:
     return ""
 
 
-def _survey(files: Mapping[str, Path], code_dir: str, *, is_slug: bool = False) -> str:
+def _survey(files: Mapping[str, Path], code_dir: str, package_manager: str = "npm", *, is_slug: bool = False) -> str:
     programs = [name for name in files if name.endswith(_CODE_SUFFIXES) and _PLAIN_PATH.fullmatch(name)]
     programs.sort(key=lambda name: "settings" not in name and "config" not in name)
     variables: set[str] = set()
@@ -111,12 +118,15 @@ def _survey(files: Mapping[str, Path], code_dir: str, *, is_slug: bool = False) 
             hosts_file, hosts_variable = name, _hosts_variable(text, names)
     directories = {name.partition("/")[0] for name in programs if "/" in name}
     manifests = [path for path in files.values() if path.name == "package.json"][:READ_FILES_MAX]
+    schema_script = _safe_script(files, _SCHEMA_SCRIPTS)
+    if schema_script == "db:push" and "drizzle-kit push" in _read(files["package.json"]):  # It would ask for consent.
+        schema_script += " -- --force" if package_manager == "npm" else " --force"
     return json.dumps(
         {
             "code_dir": code_dir if _PLAIN_PATH.fullmatch(code_dir[1:]) else "",
             "directories": sorted(directories)[:NAMES_MAX],
             "variables": sorted(variables)[:NAMES_MAX],
-            "migration": _migration_command(files) or _flask_schema_command(texts.values()),
+            "migration": _migration_command(files, package_manager) or _flask_schema_command(texts.values()),
             "postgres_scheme": _postgres_scheme("".join(text for name, text in texts.items() if name.endswith(".py"))),
             "omits_dev_dependencies": is_slug and any('"devDependencies"' in _read(path) for path in manifests),
             "has_unused_dockerfile": is_slug and ("Dockerfile" in files or "dockerfile" in files),
@@ -124,7 +134,9 @@ def _survey(files: Mapping[str, Path], code_dir: str, *, is_slug: bool = False) 
             "hosts_variable": hosts_variable,
             "settings_file": _settings_file(texts),
             "schema_file": _schema_file(files, texts.values(), code_dir) if is_slug else "",
-            "schema_script": _safe_script(files, _SCHEMA_SCRIPTS),
+            "schema_script": schema_script,
+            "package_manager": package_manager,
+            "sqlite_file": _sqlite_file(files, texts, code_dir),
         }
     )
 
@@ -174,13 +186,27 @@ def _hosts_variable(settings: str, variables: list[str]) -> str:
     return next((name for name in candidates if "HOST" in name or "DOMAIN" in name), "")
 
 
-def _migration_command(files: Mapping[str, Path]) -> str:
-    for name, path in files.items():
-        if path.name == "manage.py" and _PLAIN_PATH.fullmatch(name) and "django" in _read(path).lower():
-            return f"python {name} migrate"
-    if script := _safe_script(files, _MIGRATION_SCRIPTS):
-        return f"npm run {script}"
-    return next((command for name, command in _MIGRATIONS_BY_FILE.items() if name in files), "")
+def _manage_file(files: Mapping[str, Path]) -> str:
+    names = (name for name, path in files.items() if path.name == "manage.py" and _PLAIN_PATH.fullmatch(name))
+    return next((name for name in names if "django" in _read(files[name]).lower()), "")
+
+
+def _sqlite_file(files: Mapping[str, Path], texts: Mapping[str, str], code_dir: str) -> str:
+    """Return the path of the database in the settings that Django generates. It exists only after the first query."""
+    matches = (_DJANGO_SQLITE_FILE.search(text) for name, text in texts.items() if "settings" in name)
+    manage, match = _manage_file(files), next(filter(None, matches), None)
+    return posixpath.join(code_dir, posixpath.dirname(manage), match[1]) if manage and match and code_dir else ""
+
+
+def _migration_command(files: Mapping[str, Path], package_manager: str) -> str:
+    if manage := _manage_file(files):
+        return f"python {manage} migrate"
+    # Without generated files, a migration succeeds and does nothing. Such a project pushes its schema instead.
+    pushes_schema = _safe_script(files, ["db:push"]) and not any("migrat" in n or n.endswith(".sql") for n in files)
+    if (script := _safe_script(files, _MIGRATION_SCRIPTS)) and not pushes_schema:
+        return f"{package_manager} run {script}"
+    command = next((command for name, command in _MIGRATIONS_BY_FILE.items() if name in files), "")
+    return command if package_manager == "npm" else command.removeprefix("npx ")  # A slug has them on its PATH.
 
 
 def _flask_schema_command(sources: Iterable[str]) -> str:

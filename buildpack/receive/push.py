@@ -23,7 +23,7 @@ from buildpack.receive import hook
 from buildpack.receive.bundles import BundleStore, GitLock, StoredChain
 from buildpack.receive.fair_queue import BuildQueue
 from buildpack.receive.pipeline.build import Builder
-from buildpack.receive.pipeline.progress import with_heartbeat
+from buildpack.receive.pipeline.progress import deploy_progress
 from buildpack.receive.pipeline.types import REHEARSE_OPTION, BuildOutput, BuildSource, ProgressCallback
 from buildpack.receive.repositories import QUARANTINE_VARIABLES, Repositories
 from buildpack.receive.review_resources import wait_for_resources
@@ -299,7 +299,7 @@ class HookServer:
 
     async def _deploy(self, push: Push, env: Mapping[str, str], lines: str, channel: _HookChannel) -> int:
         try:
-            async with with_heartbeat(channel.send_line) as report:
+            async with deploy_progress(channel.send_line) as report:
                 await self._process_push(push, HookRequest.parse(env, lines, push.repository), report)
         except ServiceError as error:
             push.access.error = error.code

@@ -23,6 +23,7 @@ from discovery.wire.errors import Invalid, Unavailable
 from hostd.types import VolumeMount
 
 _INODES_SHOWN_PERCENT = 50
+_KEPT_VOLUME, _KEPT_VOLUME_PATH = "files", "/mnt/files"
 
 group = CliGroup("volume", help="Manage an app's persistent volumes.", default_command="list")
 
@@ -52,6 +53,9 @@ def list_volumes(session: Session, is_json: bool) -> None:
     mounted_names = {row[0] for row in rows}
     rows += [(volume.name, "", "none", *_columns(volume, 0)) for volume in volumes if volume.name not in mounted_names]
     output.print_table(("NAME", "PATH", "TYPE", "SIZE", "USED", "NODE", "STATE"), rows)
+    mounts = [mount for process in release.processes.values() for mount in process.volumes] if release else []
+    for mount in dict.fromkeys(mount for mount in mounts if mount.kept_paths):
+        print(f"{mount.path} keeps {', '.join(mount.kept_paths or ())}")
     for volume in volumes:
         if volume.problem:
             print(volume.problem)
@@ -92,6 +96,19 @@ def add(session: Session, volume: str, size: str | None, process_type: str | Non
         raise Invalid(f"{volume!r} is not NAME:PATH", hint="for example: flynn volume add data:/data")
     size_bytes = parse_size_bytes(size) if size else 0
     edit = VolumeEdit(name=name, path=path, size_bytes=size_bytes, process_type=process_type or "")
+    patch_config(session, ConfigPatch(volume=edit))
+
+
+@group.command("keep", example="flynn volume keep /app/db.sqlite3 /app/uploads/")
+@click.argument("paths", metavar="PATH...", nargs=-1, required=True, help="A file, or a directory with a final slash.")
+@with_app
+def keep(session: Session, paths: tuple[str, ...]) -> None:
+    """Move files that the app writes among its code to a volume, with their current content.
+
+    The volume is named `files`, and each path becomes a link into it. The job that has the data is paused from the
+    start of the copy until its successor serves. If that fails, it continues with its own files.
+    """
+    edit = VolumeEdit(name=_KEPT_VOLUME, path=_KEPT_VOLUME_PATH, kept_paths=paths)
     patch_config(session, ConfigPatch(volume=edit))
 
 

@@ -77,6 +77,8 @@ class VolumeEdit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     size_bytes: int = 0
     process_type: NameStr = ""
     removes: bool = False
+    kept_paths: Annotated[tuple[NameStr, ...], max_items(16)] | msgspec.UnsetType = msgspec.UNSET
+    """Added to those of the volume, which may already be mounted at `path`."""
 
 
 class VolumeSizeEdit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -130,6 +130,12 @@ class RehearsalFailed(ChangeFailed):
     code = "rehearsal_failed"
 
 
+class DataAtRisk(ChangeFailed):
+    """A deploy would replace a job that has data outside its volumes."""
+
+    code = "data_at_risk"
+
+
 class UnknownProcessType(Invalid):
     code = "unknown_process_type"
 

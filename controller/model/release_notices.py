@@ -1,16 +1,41 @@
-"""Lines for the output of a deploy, about what a release's image and volumes mean for it. All functions are pure."""
+"""Lines for the output of a deploy, about what an image, volumes and variables mean for it. All functions are pure."""
 
 from __future__ import annotations
 
 import posixpath
 import re
 import shlex
+from collections.abc import Mapping
 
 from controller.model.releases import RELEASE_PROCESS, Release
 from controller.model.survey import covering_mounts, survey_of
 from hostd.types import ImageDefaults
 
 _VOLUME_WARNINGS_MAX = 20
+_BUILD_VARIABLE = re.compile(
+    r"PROCFILE_(?:WEB|RELEASE)|BUILD_(?:NODE|PYTHON)_VERSION|BUILDPACK_URL|APP_BASE|APTFILE_PACKAGES|SLUGIGNORE"
+    r"|STATICFILE_ROOT|DOCKERFILE_(?:PATH|CONTEXT|TARGET)|(?:NEXT_PUBLIC|VITE|REACT_APP)_\w+"
+)
+_FOREIGN_VARIABLE = re.compile(r"(?:DOKKU|NIXPACKS|RAILPACK|PROCFILE)_\w+|(?:NODE|PYTHON)_VERSION")
+_LOCAL_DATABASE_URL = re.compile(
+    r"(?:postgres|mysql|mariadb|redis|mongodb|amqp)[\w+]{0,20}://(?:[^@/]*@)?(?:localhost|127\.0\.0\.1)[:/]"
+)
+
+
+def variable_notices(app_name: str, variables: Mapping[str, str]) -> list[str]:
+    """Return a line for each kind of variable that was just set, and has no effect yet, none at all, or cannot work."""
+    for_builds = [name for name in variables if _BUILD_VARIABLE.fullmatch(name)]
+    foreign = [name for name in variables if _FOREIGN_VARIABLE.fullmatch(name) and name not in for_builds]
+    local_urls = [name for name, value in variables.items() if _LOCAL_DATABASE_URL.match(value)]
+    notices = (
+        (for_builds, "Applied from the next build on: {}"),
+        (foreign, "Warning: hostd ignores {}. docs/builds.md lists its build settings."),
+        (
+            local_urls,
+            f"Warning: localhost in {{}} is the job itself. To add a database: flynn -a {app_name} resource add",
+        ),
+    )
+    return [text.format(", ".join(sorted(names)[:10])) for names, text in notices if names]
 
 
 def image_notices(app_name: str, release: Release, image: ImageDefaults) -> list[str]:

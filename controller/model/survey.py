@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import PurePosixPath
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -24,12 +24,14 @@ class CodeSurvey(msgspec.Struct, frozen=True, kw_only=True):
         variables: The variables for databases and secrets that the code reads.
         migration: The command that creates the database's tables.
         postgres_scheme: The URL scheme that the app needs instead of `postgres`.
-        omits_dev_dependencies: Whether the app has `devDependencies`, and its builder leaves them out by default.
+        omits_dev_dependencies: Whether the app has `devDependencies`, which its build may have left out.
         has_unused_dockerfile: Whether the app has a Dockerfile, but was built by a buildpack.
         hosts_file, hosts_variable: Where Django's ALLOWED_HOSTS is set, and the variable that it comes from.
         settings_file: The module that Django loads, if the code names only one.
-        schema_file, schema_script: A PostgreSQL file in the repository, or an npm script, that creates the tables.
-            Unlike a migration, it may be safe to run only once.
+        schema_file, schema_script: A PostgreSQL file in the repository, or a script with its options, that creates the
+            tables. Unlike a migration, it may be safe to run only once.
+        package_manager: The program that runs the scripts of package.json.
+        sqlite_file: The absolute path of the SQLite database in Django's settings.
     """
 
     code_dir: _Word = ""
@@ -43,12 +45,14 @@ class CodeSurvey(msgspec.Struct, frozen=True, kw_only=True):
     hosts_variable: _Word = ""
     settings_file: _Word = ""
     schema_file: _Word = ""
-    schema_script: Annotated[str, msgspec.Meta(pattern=r"\A[a-z:-]*\Z")] = ""
+    schema_script: Annotated[str, msgspec.Meta(pattern=r"\A[a-z: -]*\Z")] = ""
+    package_manager: Literal["npm", "pnpm", "yarn", "bun"] = "npm"
+    sqlite_file: _Word = ""
 
     def schema_arguments(self, process_type: str) -> str:
         """Return the arguments of `flynn` that fill an empty database, or an empty string."""
         if self.schema_script:
-            return f"exec {process_type} -- npm run {self.schema_script}"
+            return f"exec {process_type} -- {self.package_manager} run {self.schema_script}"
         return self.schema_file and f"pg psql < {self.schema_file}"
 
 

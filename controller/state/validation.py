@@ -39,6 +39,7 @@ from controller.model.releases import (
 )
 from controller.model.routes import BASIC_AUTH_PASSWORD_LENGTH_MIN, NewRoute
 from controller.model.ssh_keys import SshKey
+from controller.state.fleet import kept_paths
 from controller.state.ownership import JOB_PORT_MIN, SYSTEM_PORTS, qualify_volumes
 from discovery.wire.errors import Invalid
 from discovery.wire.limits import check_maxima
@@ -222,7 +223,8 @@ def _check_overrides(name: str, process: ProcessType) -> None:
         raise Invalid(f"invalid count {name}={process.initial_count}", hint=f"use 0 to {PROCESS_COUNT_MAX}")
 
 
-def _check_volume_names(owner: App, mounts: Sequence[VolumeMount]) -> None:
+def _check_volumes(owner: App, mounts: Sequence[VolumeMount]) -> None:
+    kept_paths.check(mounts)
     # The build cache is not backed up, may be discarded, and counts against no quota.
     if any(mount.name == f"{owner.id}.{BUILD_CACHE_VOLUME}" for mount in qualify_volumes(owner.id, mounts)):
         raise Invalid(
@@ -237,7 +239,7 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
     check_env(process.env)
     if process.files:  # Unlike the secrets of other jobs, they need absolute paths that no volume uses.
         check_mounts(process.volumes, [BindMount(source="", path=file.path) for file in process.files])
-    _check_volume_names(owner, process.volumes)
+    _check_volumes(owner, process.volumes)
     uses_host_namespace = process.has_host_network or process.user_namespace == "host"
     is_privileged = process.grants or process.store_prefixes or process.capabilities_add or uses_host_namespace
     if is_privileged and not is_system(owner):
@@ -368,7 +370,7 @@ def check_job(new: NewJob, owner: App) -> None:
     """Validate a one-off job."""
     check_env(new.env)
     if new.args not in (BUILD_COMMAND, PULL_COMMAND):
-        _check_volume_names(owner, new.volumes)
+        _check_volumes(owner, new.volumes)
     if new.process_type and (new.args or new.artifact_ids or not new.inherits_env):
         raise Invalid("a job that runs a process type has that type's command, artifacts and variables")
     if not new.args and not new.artifact_ids and not new.process_type:

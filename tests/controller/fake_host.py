@@ -71,6 +71,7 @@ from hostd.types import (
     CloneSpace,
     ClusterReport,
     Condition,
+    ExecSpec,
     HostImage,
     HostStatus,
     Job,
@@ -115,6 +116,7 @@ class FakeHost:
         self.starts: list[JobSpec] = []
         self.stops: list[str] = []
         self.attach_delay_s = 0.0
+        self.found_files = b""
         self.memory_bytes_per_job = 0
         self.anon_memory_bytes_per_job = 0
         self.memory_available_bytes = 3 * 2**29
@@ -515,7 +517,11 @@ class FakeHost:
         if (status := self._job(request).status) != "running":
             raise JobNotRunning(f"job {request.path['id']} is {status}")
         async with open_websocket(request) as websocket:
-            await websocket.receive()
+            spec = msgspec.json.decode((await websocket.receive())["text"], type=ExecSpec)
+            if spec.args[:2] == ("/bin/sh", "-c") and spec.working_dir == "/":  # The controller looks for files.
+                await websocket.send_bytes(frames.encode(frames.DataFrame(frames.STDOUT, self.found_files)))
+                await websocket.send_bytes(frames.encode(frames.ExitFrame(0)))
+                return RESPONSE_SENT
             async for frame in iter_frames(websocket):
                 output = frame.payload.upper() if isinstance(frame, frames.DataFrame) else f"\r\n{frame}".encode()
                 if output in (b"\x04", b""):

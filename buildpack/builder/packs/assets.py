@@ -10,7 +10,6 @@ from typing import Any
 from buildpack.builder import context, output
 from buildpack.builder.inputs import InstallInputs
 from buildpack.builder.packs import nodejs
-from buildpack.builder.packs.node.packages import NodeDependencies
 
 _SKIP_HINT = "To skip this step: flynn env set DISABLE_ASSET_BUILD=1"
 _BUILD_SCRIPTS = ("heroku-postbuild", "build", "production")  # Laravel Mix uses the last one
@@ -24,13 +23,9 @@ def _scripts(ctx: context.BuildContext, *, needs_modules: bool) -> dict[str, Any
     return scripts if scripts.keys() & _BUILD_SCRIPTS or (package and needs_modules) else None
 
 
-def _ensure_tools(ctx: context.BuildContext) -> NodeDependencies:
+def _with_own_cache(ctx: context.BuildContext) -> context.BuildContext:
     (ctx.cache / "assets").mkdir(exist_ok=True)
-    return nodejs.ensure_tools(replace(ctx, cache=ctx.cache / "assets"))
-
-
-def _should_prune(packages: NodeDependencies) -> bool:
-    return not nodejs.dev_dependency_policy(packages.ctx.environment, has_build_scripts=True)[1]
+    return replace(ctx, cache=ctx.cache / "assets")
 
 
 def install_inputs(ctx: context.BuildContext, *, needs_modules: bool = False) -> InstallInputs:
@@ -38,29 +33,26 @@ def install_inputs(ctx: context.BuildContext, *, needs_modules: bool = False) ->
     return InstallInputs() if _scripts(ctx, needs_modules=needs_modules) is None else nodejs.install_inputs(ctx)
 
 
-def install(ctx: context.BuildContext, *, needs_modules: bool = False) -> context.Pruner | None:
-    """Install Node.js and the packages that `built` needs, as part of the dependency layers. Raises `BuildError`."""
-    if _scripts(ctx, needs_modules=needs_modules) is None:
-        return None
-    output.step("Installing the tools for front-end assets")
-    output.detail(_SKIP_HINT)
-    packages = _ensure_tools(ctx)
-    return packages.install_early(with_dev_dependencies=True, will_prune=_should_prune(packages))
+def install(ctx: context.BuildContext, *, needs_modules: bool = False) -> None:
+    """Install Node.js and the packages that `built` needs, as part of the dependency layer. Raises `BuildError`."""
+    if _scripts(ctx, needs_modules=needs_modules) is not None:
+        output.step("Installing the tools for front-end assets")
+        output.detail(_SKIP_HINT)
+        nodejs.install_modules(_with_own_cache(ctx), with_dev_dependencies=True)
 
 
 @contextmanager
 def built(ctx: context.BuildContext, *, needs_modules: bool = False) -> Iterator[context.BuildContext]:
     """Run the build script, if there is one, and yield a context with Node.js for the framework's own asset step.
 
-    With `needs_modules`, dependencies are installed even without a build script. devDependencies are pruned on exit.
+    With `needs_modules`, dependencies are installed even without a build script.
     Install the language's dependencies first, because scripts read `vendor/` or call the app. Raises `BuildError`.
     """
     if (scripts := _scripts(ctx, needs_modules=needs_modules)) is None:
         yield ctx
         return
     output.step("Building front-end assets from package.json")
-    output.detail(_SKIP_HINT)
-    packages = _ensure_tools(ctx)
+    packages = nodejs.ensure_tools(_with_own_cache(ctx))
     if "heroku-prebuild" in scripts:
         packages.run("heroku-prebuild", ctx.app)
     packages.finish_install(with_dev_dependencies=True)
@@ -69,6 +61,4 @@ def built(ctx: context.BuildContext, *, needs_modules: bool = False) -> Iterator
     # Rails installs again, and NODE_ENV=production would make that remove the build tools.
     variables = {name: value for name, value in packages.ctx.environment.items() if name != "NODE_ENV"}
     yield replace(ctx, environment=variables)
-    if _should_prune(packages):
-        nodejs.prune_unless_needed(packages, {})
     nodejs.write_profile(packages)

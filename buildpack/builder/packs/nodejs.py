@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from buildpack.builder import context, output, procfile
+from buildpack.builder import context, debian, output, procfile, survey
 from buildpack.builder.errors import BuildError
 from buildpack.builder.inputs import InstallInputs
 from buildpack.builder.packs import pythondeps, static
@@ -24,8 +24,8 @@ from buildpack.builder.packs.node import manager, runtime, servers, start, works
 from buildpack.builder.packs.node.packages import (
     INSTALL_SCRIPTS,
     NodeDependencies,
-    dev_dependencies_used_by,
     module_inputs,
+    runs_dev_dependency,
 )
 
 _PROFILE_SCRIPT = """\
@@ -48,9 +48,9 @@ _SITE_GENERATORS = frozenset(
 )
 """Tools whose `start` script runs a development server. Their build output is static or needs a different server."""
 _DEVELOPMENT_SERVERS = _SITE_GENERATORS | {"nest", "nodemon", "react-router", "remix", "ts-node-dev", "vinxi"}
-_TOOLS_FILE = runtime.NODE_DIR / "tools.json"
 _BUILD_SCRIPTS = ("heroku-postbuild", "build")
 _SITE_BUILD = re.compile(r"eleventy|(?:astro|docusaurus|gatsby|vite|vitepress|vuepress) build")
+_BUILDS_OTHER_MEMBERS = re.compile(r"\b(?:turbo|nx|lerna|workspaces?)\b|--filter|--prefix| -w |\bcd ")
 _PYTHON_SERVER = re.compile(r"\b(?:python3?|gunicorn|uvicorn|daphne|hypercorn|granian|waitress-serve|uwsgi|flask)\b")
 
 
@@ -93,102 +93,128 @@ def start_advice(app: Path) -> tuple[str, list[str]]:
     reason = f"package.json has no start script. Its scripts: {', '.join(scripts) or 'none'}."
     if ("workspaces" in package or (app / "pnpm-workspace.yaml").is_file()) and len(workspace.manifests(app)) > 1:
         return f"It is the root of a workspace, and {reason}", []
-    return reason, start.likely_commands(scripts)
+    return reason, start.likely_commands(scripts, package_manager(app))
 
 
 def install_inputs(ctx: context.BuildContext) -> InstallInputs:
     """Return what the install of Node, the package manager and the dependencies reads. Raises `BuildError`."""
     root = workspace.root_of(ctx.app) or ctx.app
-    facts = [_node_range(ctx.app, root), str(_starts_dev_dependency(ctx.app))]
-    facts.append(_build_script(ctx.app, context.section(read_package(ctx.app), "scripts")))
+    facts = [_node_range(ctx.app, root), str(_needs_dev_dependencies(ctx.app))]
     return module_inputs(ctx, root) + InstallInputs([ctx.app / "package.json"], facts)
 
 
-def _starts_dev_dependency(app: Path) -> bool:
-    package, types = read_package(app), procfile.read(app)
-    return bool(dev_dependencies_used_by(list({"web": "npm start", **types}.values()), package, ()))
+def _needs_dev_dependencies(app: Path) -> bool:
+    """Return whether a script of the build, a process or a migration may run one of them."""
+    package, root = read_package(app), workspace.root_of(app) or app
+    scripts = context.section(package, "scripts")
+    hooks = {*scripts, *context.section(read_package(root), "scripts")} & {*INSTALL_SCRIPTS, "heroku-cleanup"}
+    commands = list({"web": "npm start", **procfile.read(app)}.values())
+    return bool(
+        _build_script(app, scripts)
+        or hooks
+        or runs_dev_dependency(commands, package)
+        or survey.can_create_tables(app)
+        or (root != app and workspace.unbuilt_members(root, app))
+    )
 
 
 def _node_range(app: Path, root: Path) -> str:
     return runtime.requested_range(app, read_package(app)) or runtime.requested_range(root, read_package(root))
 
 
-def ensure_tools(ctx: context.BuildContext) -> NodeDependencies:
+def package_manager(app: Path) -> manager.PackageManager:
+    """Return the package manager that an app or its workspace requests. Raises `BuildError`."""
+    root = workspace.root_of(app) or app
+    return manager.requested_manager(root, read_package(root))
+
+
+def ensure_tools(ctx: context.BuildContext, node_range: str = "") -> NodeDependencies:
     """Install Node and the package manager unless the app has them. Return its dependencies. Raises `BuildError`."""
-    root = workspace.root_of(ctx.app) or ctx.app
-    package, project = read_package(ctx.app), read_package(root)
-    if not (ctx.app / _TOOLS_FILE).exists():
-        version_range = ctx.app_environment.get("BUILD_NODE_VERSION") or _node_range(ctx.app, root)
-        node = runtime.ensure_node_runtime(ctx, version_range)
-        tool = manager.ensure_package_manager(ctx, root, manager.requested_manager(root, project))
+    root, file = workspace.root_of(ctx.app) or ctx.app, ctx.app / context.NODE_TOOLS_FILE
+    if not file.exists():
+        node = runtime.ensure_node_runtime(ctx, node_range or _requested_node_range(ctx, root))
+        tool = manager.ensure_package_manager(ctx, root, package_manager(ctx.app), node.version)
         record = {"node": node.version, "prefix": str(node.prefix), "manager": [tool.name, tool.package, tool.version]}
-        context.write(ctx.app / _TOOLS_FILE, json.dumps(record))
-    tools = json.loads((ctx.app / _TOOLS_FILE).read_bytes())
-    node = runtime.NodeRuntime(tools["node"], Path(tools["prefix"]))
-    package_manager = manager.PackageManager(*tools["manager"])
-    environment = runtime.environment(ctx, node, root) | manager.environment(package_manager, root, ctx)
-    if "@sveltejs/adapter-auto" in context.section(package, "devDependencies"):
+        context.write(file, json.dumps(record))
+    tools = json.loads(file.read_bytes())
+    node, tool = runtime.NodeRuntime(tools["node"], Path(tools["prefix"])), manager.PackageManager(*tools["manager"])
+    environment = runtime.environment(ctx, node, root) | manager.environment(tool, root, ctx)
+    if "@sveltejs/adapter-auto" in context.section(read_package(ctx.app), "devDependencies"):
         # SvelteKit's default adapter builds nothing on an unknown platform. On this one, it installs adapter-node.
         environment["GCP_BUILDPACKS"] = "true"
-        if package_manager.name == "pnpm":
+        if tool.name == "pnpm":
             environment |= dict.fromkeys(("npm_config_store_dir", "pnpm_config_store_dir"), str(ctx.cache / "pnpm"))
-    return NodeDependencies(replace(ctx, environment=environment), root, project, package_manager)
+    return NodeDependencies(replace(ctx, environment=environment), root, read_package(root), tool, node.version)
 
 
-def _install(ctx: context.BuildContext, scripts: Mapping[str, Any]) -> context.Pruner | None:
+def _requested_node_range(ctx: context.BuildContext, root: Path) -> str:
+    return ctx.app_environment.get("BUILD_NODE_VERSION") or _node_range(ctx.app, root)
+
+
+def install_modules(ctx: context.BuildContext, *, with_dev_dependencies: bool) -> None:
+    """Install what the dependency layer holds. Repeat that if the packages need another Node. Raises `BuildError`.
+
+    Only the installed packages show their requirements, because most kinds of lock files omit them.
+    """
     packages = ensure_tools(ctx)
-    if not (policy := _install_policy(packages, scripts)):
-        return None
-    with_dev_dependencies, will_prune = policy
-    will_prune = will_prune and "heroku-cleanup" not in scripts  # That script must see the pruned files.
-    return packages.install_early(with_dev_dependencies=with_dev_dependencies, will_prune=will_prune)
+    packages.install_early(with_dev_dependencies=with_dev_dependencies)
+    ranges = packages.required_node_ranges()
+    if not (ranges and (choice := runtime.major_for_dependencies(ctx, packages.node_version, ranges))):
+        return
+    major, name = choice
+    reason = f"{name} needs Node.js {ranges[name][:60]}"
+    (allowed,) = runtime.matching_versions([f"{major}.999.0"], [_requested_node_range(ctx, packages.root)], ctx)
+    if ctx.previous.builder or not allowed:  # A running app keeps its major version.
+        output.warn(f"{reason}. To use it: {context.set_command('BUILD_NODE_VERSION', str(major))}")
+        return
+    output.step(f"Changing the version, because {reason}")
+    for directory in (ctx.app / runtime.NODE_DIR, ctx.app / "node_modules", packages.root / "node_modules"):
+        shutil.rmtree(directory, ignore_errors=True)
+    ensure_tools(ctx, str(major)).install_early(with_dev_dependencies=with_dev_dependencies)
+
+
+def _install(ctx: context.BuildContext) -> None:
+    packages = ensure_tools(ctx)
+    with_dev_dependencies = _installs_dev_dependencies(packages)
+    if with_dev_dependencies or packages.needs_install:
+        install_modules(ctx, with_dev_dependencies=with_dev_dependencies)
 
 
 def compile(ctx: context.BuildContext) -> None:
     """Install Node, the package manager and dependencies, and run the app's scripts in Heroku's order."""
     app = ctx.app
     scripts = context.section(read_package(app), "scripts")
-    ctx.dependencies.install(partial(_install, ctx, scripts))
+    ctx.dependencies.install(partial(_install, ctx))
     packages = ensure_tools(ctx)
     start.create_env_files(app, scripts)
+    servers.allow_astro_hosts(app)
     old_page_mtimes_ns = _page_mtimes_ns(app)
-    should_prune = build(packages, scripts)
+    build(packages, scripts)
     built_pages = [page for page, mtime_ns in _page_mtimes_ns(app).items() if old_page_mtimes_ns.get(page) != mtime_ns]
     site = min(built_pages, key=lambda page: (len(page.parts), page)).parent if built_pages else None
     procfile_types = procfile.read(app)
     is_static_site = "web" not in procfile_types and is_served_by_nginx(app, scripts, site)
-    is_nginx_only = is_static_site and site is not None and not procfile_types
-    if should_prune and not is_nginx_only:
-        prune_unless_needed(packages, {} if is_static_site else release(app))
     if "heroku-cleanup" in scripts:
         packages.run("heroku-cleanup", app)
-    output.step("Building runtime environment")
     write_profile(packages)
-    if not is_static_site and (server := servers.find(app)):
-        output.detail(f"Found the server that {server.framework} built")
-        servers.add_standalone_assets(app)
-        ctx.write_profile("nodejs-server", server.profile)
     if is_static_site:
         static.serve(app, site)
-    if is_nginx_only:  # Node.js is not needed at run time
-        ctx.dependencies.omit_development()
-        for directory in (app / "node_modules", packages.root / "node_modules", app / runtime.NODE_DIR):
+    elif server := servers.find(app):
+        servers.prepare(ctx, server)
+    if is_static_site and site is not None and not procfile_types:  # Node.js is not needed at run time
+        if not debian.read_aptfile(app):
+            ctx.dependencies.omit()
+        unused = (app / runtime.NODE_DIR / "bin", app / runtime.NODE_DIR / "lib")
+        for directory in (app / "node_modules", packages.root / "node_modules", *unused):
             shutil.rmtree(directory, ignore_errors=True)
-
-
-def prune_unless_needed(packages: NodeDependencies, default_processes: Mapping[str, str]) -> None:
-    """Remove devDependencies, unless a process type runs one of them."""
-    app = packages.ctx.app
-    commands = list({**default_processes, **procfile.read(app)}.values())
-    if names := dev_dependencies_used_by(commands, read_package(app), (app, packages.root)):
-        output.step(f"Keeping devDependencies, because the app runs {', '.join(names)}")
-    else:
-        packages.prune()
 
 
 def write_profile(packages: NodeDependencies) -> None:
     """Make Node, the package manager and the dependencies available to the app's processes."""
     profile = _PROFILE_SCRIPT % os.path.relpath(packages.root, packages.ctx.app)
+    profile += "".join(
+        f"export {name}={value}\n" for name, value in manager.runtime_variables(packages.manager).items()
+    )
     packages.ctx.write_profile("nodejs", profile + (_MODERN_YARN_PROFILE if packages.manager.is_modern_yarn else ""))
 
 
@@ -198,20 +224,22 @@ def release(app: Path) -> Mapping[str, str]:
         return static.release(app)
     package = read_package(app)
     scripts = context.section(package, "scripts")
-    has_modules = not ((workspace.root_of(app) or app) / ".pnp.cjs").is_file()
+    tool = package_manager(app)
     if not _has_production_start(app, scripts):
-        run, server = "npm run" if has_modules else "yarn", servers.find(app)
-        prestart = f"{run} prestart && " if "prestart" in scripts else ""
+        server = servers.find(app)
+        prestart = f"{tool.script_command('prestart')} && " if "prestart" in scripts else ""
         if "start:prod" in scripts and not (server and _runs_missing_file(app, str(scripts["start:prod"]).split())):
-            return {"web": f"{run} start:prod"}
+            return {"web": tool.script_command("start:prod")}
         if server:
             return {"web": prestart + server.command}
     if "start" in scripts:
-        return {"web": _npm_start(app, package) if has_modules else "yarn start"}
-    if (app / "server.js").is_file():
+        return {"web": _direct_start(app, package) or tool.script_command("start")}
+    if (app / "server.js").is_file() and tool.name != "bun":
         return {"web": "node server.js"}
-    main = "" if procfile.has_processes(app) else start.listening_module(app, package)
-    return {"web": f"node {shlex.quote(main)}"} if main else {}
+    command = "" if procfile.has_processes(app) else start.main_command(app, package, tool.name)
+    if not command and (app / "server.js").is_file():
+        command = "node server.js"
+    return {"web": command} if command else {}
 
 
 def _has_production_start(app: Path, scripts: Mapping[str, Any]) -> bool:
@@ -229,8 +257,8 @@ def _runs_missing_file(app: Path, argv: list[str]) -> bool:
     return len(argv) == 2 and argv[0] == "node" and not any((app / f"{argv[1]}{end}").exists() for end in ("", ".js"))
 
 
-def _npm_start(app: Path, package: dict[str, Any]) -> str:
-    """Return `npm start`, or the script itself if npm would only add its `npm_package_*` variables.
+def _direct_start(app: Path, package: dict[str, Any]) -> str:
+    """Return the `start` script if a package manager would only add its `npm_package_*` variables, or an empty string.
 
     npm is a second Node.js process. It takes longer to start than most apps, and uses memory for as long as they run.
     """
@@ -240,8 +268,9 @@ def _npm_start(app: Path, package: dict[str, Any]) -> str:
     if not is_declared and not has_hooks and re.fullmatch(r"nodemon [\w./][\w./-]*", str(scripts["start"])):
         return str(scripts["start"]).replace("nodemon", "node", 1)  # The app's author has installed it globally.
     is_plain_node_command = re.fullmatch(r"node [\w ./=-]+", str(scripts["start"])) and not has_hooks
-    if not is_plain_node_command or "config" in package or ((workspace.root_of(app) or app) / ".npmrc").exists():
-        return "npm start"
+    root = workspace.root_of(app) or app
+    if not is_plain_node_command or "config" in package or (root / ".npmrc").exists() or (root / ".pnp.cjs").exists():
+        return ""
     variables = {f"npm_package_{name}": package[name] for name in ("name", "version") if name in package}
     variables |= {"npm_package_json": app / "package.json", "npm_lifecycle_event": "start", "INIT_CWD": app}
     return " ".join([*(f"{name}={shlex.quote(str(value))}" for name, value in variables.items()), scripts["start"]])
@@ -258,20 +287,21 @@ def read_package(app: Path) -> dict[str, Any]:
     return package
 
 
-def build(packages: NodeDependencies, scripts: dict[str, Any]) -> bool:
-    """Install dependencies and build the app. Return whether to prune devDependencies. Raises `BuildError`."""
+def build(packages: NodeDependencies, scripts: dict[str, Any]) -> None:
+    """Complete the install, and build the app after the workspace members that it needs. Raises `BuildError`."""
     app = packages.ctx.app
     if "heroku-prebuild" in scripts:
         packages.run("heroku-prebuild", app)
-    if not (policy := _install_policy(packages, scripts)):
-        output.step("No dependencies to install")
-        return False
-    with_dev_dependencies, should_prune = policy
-    packages.finish_install(with_dev_dependencies=with_dev_dependencies)
-    if script := _build_script(app, scripts):
+    with_dev_dependencies = _installs_dev_dependencies(packages)
+    if with_dev_dependencies or packages.needs_install:
+        packages.finish_install(with_dev_dependencies=with_dev_dependencies)
+    script = _build_script(app, scripts)
+    if packages.root != app and not _BUILDS_OTHER_MEMBERS.search(str(scripts.get(script, ""))):
+        for member in workspace.unbuilt_members(packages.root, app):
+            packages.run("build", member)
+    if script:
         with packages.cached_directories():
             packages.run(script, app)
-    return should_prune
 
 
 def _build_script(app: Path, scripts: Mapping[str, Any]) -> str:
@@ -290,28 +320,15 @@ def _build_script(app: Path, scripts: Mapping[str, Any]) -> str:
     return ""
 
 
-def _install_policy(packages: NodeDependencies, scripts: Mapping[str, Any]) -> tuple[bool, bool] | None:
-    """Return whether to install devDependencies and whether to prune them, or None if there is nothing to install."""
-    hooks = {*scripts, *context.section(packages.package, "scripts")}
-    has_build_scripts = bool(_build_script(packages.ctx.app, scripts) or hooks & {*INSTALL_SCRIPTS, "heroku-cleanup"})
-    has_build_scripts = has_build_scripts or _starts_dev_dependency(packages.ctx.app)
-    with_dev_dependencies, keep_dev_dependencies = dev_dependency_policy(
-        packages.ctx.environment, has_build_scripts=has_build_scripts
-    )
-    # Yarn 2 and later always installs devDependencies.
-    with_dev_dependencies = with_dev_dependencies or packages.manager.is_modern_yarn
-    has_kept_packages = keep_dev_dependencies and context.section(packages.package, "devDependencies")
-    if not (has_build_scripts or has_kept_packages or packages.needs_install):
-        return None
-    return with_dev_dependencies, with_dev_dependencies and not keep_dev_dependencies
-
-
-def dev_dependency_policy(environment: Mapping[str, str], *, has_build_scripts: bool) -> tuple[bool, bool]:
-    """Return whether to install devDependencies and whether to keep them, based on Heroku's variables."""
+def _installs_dev_dependencies(packages: NodeDependencies) -> bool:
+    """Return whether to install devDependencies, based on the app's needs and on Heroku's variables."""
+    environment = packages.ctx.environment
     production = {environment.get(name, "") for name in ("NPM_CONFIG_PRODUCTION", "YARN_PRODUCTION")}
-    skip_pruning = {environment.get(name, "") for name in ("YARN2_SKIP_PRUNING", "PNPM_SKIP_PRUNING")}
-    keep_dev_dependencies = "false" in production or "true" in skip_pruning or environment["NODE_ENV"] != "production"
-    return (has_build_scripts or keep_dev_dependencies) and "true" not in production, keep_dev_dependencies
+    if "true" in production:
+        return False
+    is_requested = "false" in production or environment["NODE_ENV"] != "production"
+    has_any = bool(context.section(packages.package, "devDependencies"))
+    return (is_requested and has_any) or _needs_dev_dependencies(packages.ctx.app)
 
 
 def is_served_by_nginx(app: Path, scripts: Mapping[str, Any], build_output: Path | None) -> bool:

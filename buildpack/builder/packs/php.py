@@ -124,7 +124,7 @@ def install_inputs(ctx: context.BuildContext) -> InstallInputs:
     return InstallInputs(paths) + assets.install_inputs(ctx)
 
 
-def _install(ctx: context.BuildContext) -> context.Pruner | None:
+def _install(ctx: context.BuildContext) -> None:
     packages = ["php-fpm", *(f"php-{name}" for name in (*DEFAULT_EXTENSIONS, *extra_extensions(ctx.app)))]
     debian.install(packages, ctx, is_for_runtime=True)
     if (ctx.app / "composer.json").is_file():
@@ -137,7 +137,7 @@ def _install(ctx: context.BuildContext) -> context.Pruner | None:
             output.detail(f"Every build installs vendor/, because composer.json has a {min(scripts)} script")
             return None
         _run_composer(ctx, "--no-scripts", "--no-autoloader")
-    return assets.install(_with_php_path(ctx))
+    assets.install(_with_php_path(ctx))
 
 
 def _with_php_path(ctx: context.BuildContext) -> context.BuildContext:

@@ -48,6 +48,8 @@ _DEFAULT_SERVERS = (
     ("flask", "gunicorn"),
     ("bottle.py", "gunicorn"),
 )
+_ASYNC_SERVER = re.compile(r"(?i)uvicorn|hypercorn|granian|daphne|fastapi|litestar|eventlet|gevent|\bpython3? \w+\.py")
+_STATIC_FILE_SERVERS = ("whitenoise", "servestatic", "storages", "dj_static.py")
 _STATIC_FILES_UNCONFIGURED = re.compile("without having set the STATIC_ROOT|Unknown command: 'collectstatic'")
 _PROFILE_SCRIPT = """\
 export VIRTUAL_ENV="$HOME/.hostd/python"
@@ -56,7 +58,7 @@ export UV_PROJECT_ENVIRONMENT="$VIRTUAL_ENV" UV_PYTHON="$VIRTUAL_ENV/bin/python"
 export PYTHONPATH="${PYTHONPATH:+$PYTHONPATH:}$HOME"
 export PYTHONUNBUFFERED="${PYTHONUNBUFFERED:-1}"
 export LANG="${LANG:-C.UTF-8}"
-export WEB_CONCURRENCY="${WEB_CONCURRENCY:-2}"
+export WEB_CONCURRENCY="${WEB_CONCURRENCY:-%d}"
 # Trust the router's X-Forwarded-Proto header.
 export FORWARDED_ALLOW_IPS="${FORWARDED_ALLOW_IPS:-*}"
 """
@@ -78,7 +80,7 @@ def start_advice(app: Path) -> tuple[str, list[str]]:
     reason = "It has no Procfile with a process, no Django project and no application object, such as `app` in app.py."
     if servers := pythonweb.commands_by_server(app):
         reason = f"Its requirements include neither a known web framework nor {' or '.join(servers)}."
-    return reason, [f"python {name}" for name in pythonweb.scripts(app)]
+    return reason, pythonweb.likely_commands(app)
 
 
 def install_inputs(ctx: context.BuildContext) -> InstallInputs | None:
@@ -88,18 +90,25 @@ def install_inputs(ctx: context.BuildContext) -> InstallInputs | None:
         return None
     has_processes = procfile.has_processes(ctx.app)
     servers = _procfile_servers(ctx.app) if has_processes else list(pythonweb.commands_by_server(ctx.app))
-    facts = [requested_version(ctx.app)[0], str(has_processes), *servers, *pythondeps.procfile_tools(ctx.app)]
+    facts = [
+        requested_version(ctx.app)[0],
+        str(has_processes),
+        str(pythonweb.django_dir(ctx.app)),
+        *servers,
+        *pythondeps.procfile_tools(ctx.app),
+    ]
     return InstallInputs(paths, facts + pythonpins.site_requirements(ctx)) + assets.install_inputs(ctx)
 
 
-def _install(ctx: context.BuildContext) -> context.Pruner | None:
+def _install(ctx: context.BuildContext) -> None:
     install_requirements(ctx, ensure_python(ctx))
     ctx = _with_python_env(ctx)
     pythondeps.install_procfile_tools(ctx)
     install_default_server(ctx)
+    _add_static_file_server(ctx)
     _restore_pkg_resources(ctx)
     _add_sqlalchemy_driver(ctx)
-    return assets.install(ctx)
+    assets.install(ctx)
 
 
 def compile(ctx: context.BuildContext) -> None:
@@ -112,8 +121,15 @@ def compile(ctx: context.BuildContext) -> None:
     config = mkdocs.config_file(ctx.app)
     if config and not (procfile.has_processes(ctx.app) or ctx.previous.has_own_commands or release(ctx.app)):
         mkdocs.build(ctx, config)
-    output.step("Building runtime environment")
-    ctx.write_profile("python", _PROFILE_SCRIPT)
+    ctx.write_profile("python", _PROFILE_SCRIPT % _default_worker_count(ctx.app))
+
+
+def _default_worker_count(app: Path) -> int:
+    """Return 2 only for an app that is written for several processes. Others may keep their state in memory."""
+    own_command = procfile.read(app).get("web", "")
+    command = own_command or release(app).get("web", "")
+    is_wsgi = (app / VENV_DIR / "bin/gunicorn").exists() and not _ASYNC_SERVER.search(command)
+    return 2 if is_wsgi and (own_command or pythonweb.django_dir(app)) else 1
 
 
 def release(app: Path) -> Mapping[str, str]:
@@ -193,12 +209,8 @@ def ensure_python(ctx: context.BuildContext) -> str:
     constraint, source = requested_version(ctx.app)
     if interpreter := _python_for_pins(ctx, constraint, stack_version):
         return interpreter
-    if not constraint:
-        output.step(f"No Python version was specified. Using the default: Python {stack_version}")
-        return STACK_PYTHON
-    output.step(f"Python {constraint} specified in {source}")
-    if satisfies(stack_version, constraint):
-        output.step(f"Using Python {stack_version}")
+    if not constraint or satisfies(stack_version, constraint):
+        output.step(f"Using Python {stack_version}" + (f", for {constraint} in {source}" if constraint else ""))
         return STACK_PYTHON
     if not (versions := matching_versions(constraint, stack_version)):
         raise BuildError(
@@ -206,6 +218,7 @@ def ensure_python(ctx: context.BuildContext) -> str:
             f"The default version is {stack_version}, and the oldest supported one is 3.{_MINOR_VERSION_MIN}.\n"
             f"To use that one: flynn env set BUILD_PYTHON_VERSION=3.{_MINOR_VERSION_MIN}",
         )
+    output.step(f"Python {constraint} specified in {source}")
     return _conda_python(ctx, versions)
 
 
@@ -347,6 +360,18 @@ def install_default_server(ctx: context.BuildContext) -> None:
         ctx.run(["uv", "pip", "install", "--quiet", "--compile-bytecode", server], f"Failed to install {server}")
 
 
+def _add_static_file_server(ctx: context.BuildContext) -> None:
+    """Install WhiteNoise for the default command of a Django project. It is kept apart from the app's own packages."""
+    has_default_command = not procfile.has_processes(ctx.app) and pythonweb.django_dir(ctx.app)
+    if has_default_command and _is_installed(ctx.app, "django") and not _serves_static_files(ctx.app):
+        command = ["uv", "pip", "install", "--quiet", f"--target={ctx.app / pythonweb.WHITENOISE_DIR}", "whitenoise<7"]
+        ctx.run(command, "Failed to install WhiteNoise")
+
+
+def _serves_static_files(app: Path) -> bool:
+    return any(_is_installed(app, name) for name in _STATIC_FILE_SERVERS)
+
+
 @contextmanager
 def keep_static_manifests(app: Path) -> Iterator[None]:
     """Restore the entries that `collectstatic` drops from a committed `staticfiles.json`.
@@ -382,7 +407,5 @@ def collect_static(ctx: context.BuildContext) -> None:
         if not _STATIC_FILES_UNCONFIGURED.search("".join(output.failure_lines)):
             raise
         output.warn("Static files were not collected. That needs STATIC_ROOT and django.contrib.staticfiles.")
-    if not any(_is_installed(ctx.app, name) for name in ("whitenoise", "servestatic", "storages", "dj_static.py")):
+    if not _serves_static_files(ctx.app) and not (directory and pythonweb.add_static_files(ctx.app)):
         output.warn("Django does not serve static files in production. If pages lack their styles, add WhiteNoise.")
-        if directory:
-            pythonweb.add_debug_static_files(ctx.app)

@@ -12,6 +12,8 @@ from pathlib import Path
 from buildpack.builder import context
 
 _WSGI_SERVERS = {"gunicorn": "gunicorn {}"}
+_THREADED_GUNICORN = "gunicorn --threads 8 {}"
+"""One process with threads, like Flask's own server. Bottle's has no threads, so its apps may not expect any."""
 _ASGI_SERVERS = {
     "uvicorn": "uvicorn {} --host 0.0.0.0 --port $PORT",
     "daphne": "daphne --bind 0.0.0.0 --port $PORT {}",
@@ -25,16 +27,28 @@ _ENTRY_FILES = ("wsgi.py", "asgi.py", "application.py", "server.py", "run.py", "
 _PACKAGE_FILES = (*_ENTRY_FILES, "api.py", "index.py", "__init__.py")
 _OTHER_FILES = (*_ENTRY_FILES, "*.py", *(f"{parent}/{name}" for parent in ("*", "src/*") for name in _PACKAGE_FILES))
 _AUXILIARY_NAME = re.compile(r"tests?|test_.*|conftest|setup|docs?|examples?|venv|node_modules")
-_SERVER_START = re.compile(r"\bserve\(|\b(?:app|uvicorn|socketio)\.run\(|\.(?:launch|listen|run_app|serve_forever)\(")
-_DEBUG_MODULE = "hostd_wsgi"
-_DEBUG_MODULE_TEXT = """\
-# Written by the build. While DEBUG is set, serve static files as runserver does.
+_SERVER_START = re.compile(
+    r"\bserve\(|\b(?:app|ui|uvicorn|socketio)\.run\(|\.(?:launch|listen|run_app|serve_forever)\("
+)
+WHITENOISE_DIR = Path(".hostd/whitenoise")
+_WRAPPER_MODULE = "hostd_wsgi"
+_WRAPPER_TEXT = """\
+# Written by the build, because the app has nothing that serves its static files.
+import os
+import sys
+
 from {module} import application
 from django.conf import settings
 from django.contrib.staticfiles.handlers import StaticFilesHandler
 
-if settings.DEBUG and "django.contrib.staticfiles" in settings.INSTALLED_APPS and settings.STATIC_URL:
-    application = StaticFilesHandler(application)
+if "django.contrib.staticfiles" in settings.INSTALLED_APPS and settings.STATIC_URL:
+    if settings.DEBUG or not (settings.STATIC_ROOT and os.path.isdir(settings.STATIC_ROOT)):
+        application = StaticFilesHandler(application)  # as runserver does
+    elif settings.STATIC_URL.startswith("/"):
+        sys.path.append({whitenoise_dir!r})
+        from whitenoise import WhiteNoise
+
+        application = WhiteNoise(application, root=settings.STATIC_ROOT, prefix=settings.STATIC_URL)
 """
 
 
@@ -49,6 +63,8 @@ def commands_by_server(app: Path) -> dict[str, str]:
             commands.setdefault("streamlit", f"streamlit run {script} --server.port $PORT --server.headless true")
         elif re.search(r"(?m)^(import|from) gradio\b", text) and ".launch(" in text and "FastAPI(" not in text:
             commands.setdefault("gradio", f"GRADIO_SERVER_NAME=0.0.0.0 GRADIO_SERVER_PORT=$PORT python {script}")
+        elif re.search(r"(?m)^from nicegui\b", text) and "ui.run(" in text:
+            commands.setdefault("python", f"python {script}")
     return commands | {server: command for server, command in objects.items() if server not in commands}
 
 
@@ -58,20 +74,25 @@ def django_dir(app: Path) -> Path | None:
     return files[0].parent if len(files) == 1 else None
 
 
-def add_debug_static_files(app: Path) -> None:
-    """Make the default command of a Django project on WSGI serve its static files while `DEBUG` is set."""
+def add_static_files(app: Path) -> bool:
+    """Make the default command of a Django project on WSGI serve its static files. Return whether it does."""
     module, directory = _django_commands(app).get("gunicorn", "").rpartition(" ")[2], django_dir(app)
-    if directory and module != _DEBUG_MODULE and all(map(str.isidentifier, module.split("."))):
-        context.write(app / directory / f"{_DEBUG_MODULE}.py", _DEBUG_MODULE_TEXT.format(module=module))
+    if not (directory and module != _WRAPPER_MODULE and all(map(str.isidentifier, module.split(".")))):
+        return False
+    text = _WRAPPER_TEXT.format(module=module, whitenoise_dir=str(app / WHITENOISE_DIR))
+    context.write(app / directory / f"{_WRAPPER_MODULE}.py", text)
+    return True
 
 
-def scripts(app: Path) -> list[str]:
-    """Return the top-level files that are meant to be run: those that start a server, if any do."""
+def likely_commands(app: Path) -> list[str]:
+    """Return the commands for the files and packages that are meant to be run: those that start a server, if any do."""
     sources = _sources(app, *_ENTRY_FILES, "*.py")
     texts = {file.name: text for file, text in sources.items() if file.name != "manage.py"}
     names = [name for name, text in texts.items() if "__main__" in text or name in _ENTRY_FILES]
     names.sort(key=lambda name: "__main__" not in texts[name])
-    return [name for name in names if _SERVER_START.search(texts[name])] or names
+    servers = [f"python {name}" for name in names if _SERVER_START.search(texts[name])]
+    packages = [f"python -m {file.parent.name}" for file in _sources(app, "*/__main__.py", "src/*/__main__.py")]
+    return servers or [*packages, *(f"python {name}" for name in names)]
 
 
 def _sources(app: Path, *patterns: str) -> dict[Path, str]:
@@ -93,7 +114,7 @@ def _django_commands(app: Path) -> dict[str, str]:
         return {}
     manage, prefix = context.read_optional(app / directory / "manage.py"), f"cd {directory} && " * bool(directory.name)
     for name, servers, suffix in (("wsgi.py", _WSGI_SERVERS, ""), ("asgi.py", _ASGI_SERVERS, ":application")):
-        files = list(_sources(app / directory, f"{_DEBUG_MODULE}.py") or _sources(app / directory, f"*/{name}"))
+        files = list(_sources(app / directory, f"{_WRAPPER_MODULE}.py") or _sources(app / directory, f"*/{name}"))
         if not files and "django" in manage:
             files = list(_sources(app / directory, name, f"*/*/{name}"))
         if len(files) > 1:
@@ -128,6 +149,8 @@ def _server_commands(app: Path, file: Path, text: str, name: str) -> dict[str, s
         servers = _ASGI_SERVERS
     elif (re.search(_WSGI_CALL, text) and "asgi" not in text.lower()) or file.name == "wsgi.py":
         servers = _WSGI_SERVERS
+    if "gunicorn" in servers and not re.search(r"\bBottle\(", text) and not (app / "gunicorn.conf.py").exists():
+        servers = servers | {"gunicorn": _THREADED_GUNICORN}
     prefix, top = "", file.parts[0]
     if len(file.parts) > 1 and str(file) not in _CONVENTIONAL_FILES and not (app / top / "__init__.py").exists():
         prefix = f"PYTHONPATH=$PYTHONPATH:{top} "  # Its modules may import each other without the directory's name.

@@ -71,7 +71,7 @@ def _with_ruby_env(ctx: context.BuildContext) -> context.BuildContext:
     )
 
 
-def _install(ctx: context.BuildContext) -> context.Pruner | None:
+def _install(ctx: context.BuildContext) -> None:
     gems, cached_gems = ctx.app / GEMS_DIR, ctx.cache / f"gems-{ensure_ruby(ctx)}"
     is_restored = cached_gems.is_dir() and (ctx.app / "Gemfile.lock").is_file()  # The cache must not choose versions.
     if is_restored:
@@ -91,7 +91,7 @@ def _install(ctx: context.BuildContext) -> context.Pruner | None:
     if gems.is_dir():
         shutil.copytree(gems, cached_gems, symlinks=True)
     shutil.rmtree(gems / "cache/bundler/git", ignore_errors=True)  # The URLs of these clones include their passwords.
-    return assets.install(ruby_ctx, needs_modules=(ctx.app / "bin/rails").is_file())
+    assets.install(ruby_ctx, needs_modules=(ctx.app / "bin/rails").is_file())
 
 
 def compile(ctx: context.BuildContext) -> None:

@@ -7,19 +7,21 @@ The `Staticfile` settings are `root: DIRECTORY`, `pushstate: enabled` (serve ind
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from itertools import islice
 from pathlib import Path
 
 from buildpack.builder import context, output
 from buildpack.builder.errors import BuildError
+from buildpack.builder.packs.node import start, workspace
 
 START_SCRIPT = Path(".hostd/static/serve")
 _STATICFILE_KEYS = ("root", "pushstate", "directory")
 _COMMON_OUTPUT_DIRS = ("public", "dist", "_site")
-_PRIVATE_FILES = (
-    "app.py main.py manage.py server.py wsgi.py server.js server.ts *.php *.env *.key *.pem *.sqlite *.sqlite3 id_rsa"
-).split()
-"""Signs that a directory is more than a website."""
+_PRIVATE_FILE = re.compile(
+    r"server\.[cm]?js|id_rsa|.*\.(?:env|key|pem|sqlite3?|py|rb|php|go|rs|java|kt|cs|exs?|[cm]ts|tsx|(?<!\.d\.)ts)"
+)
+"""Keys, databases, and the source of programs that no browser runs."""
 _DEPLOYMENT_FILES = r"Dockerfile[^/]*|(?:docker-)?compose[^/]*\.ya?ml|flynn\.yaml|app\.json|Aptfile"
 
 _ASSET_EXTENSIONS = (
@@ -134,8 +136,7 @@ def check_published_source(ctx: context.BuildContext, processes: Mapping[str, st
         return False
     if read_staticfile(app).get("root") or ctx.app_environment.get("BUILDPACK_URL") in ("static", "heroku/static"):
         return True
-    files = (file.relative_to(app) for name in _PRIVATE_FILES for file in (*app.glob(name), *app.glob(f"*/{name}")))
-    private = ", ".join([str(file) for file in files if "/." not in f"/{file}"][:5])
+    private = ", ".join(str(file.relative_to(app)) for file in islice(_private_files(app), 5))
     subject = "every file of the app except dotfiles" + (f", including {private}" if private else "")
     roots = [str(root.relative_to(app)) for root in _candidate_roots(app)[1:] if (root / "index.html").is_file()]
     hint = f"To publish only one directory: flynn env set STATICFILE_ROOT={roots[0] if roots else 'DIRECTORY'}"
@@ -145,8 +146,19 @@ def check_published_source(ctx: context.BuildContext, processes: Mapping[str, st
             f"This release would publish {subject}" + (". The current release does not" if was_private else ""),
             f"If that is intended: flynn env set STATICFILE_ROOT=.\n{hint}",
         )
-    (output.warn if private else output.detail)(f"Publishing {subject}.\n{hint}")
+    (output.warn if private or not previous.builder else output.detail)(f"Publishing {subject}.\n{hint}")
     return True
+
+
+def _private_files(app: Path) -> Iterator[Path]:
+    """Yield the signs that a directory is more than a website. Libraries further down often bundle server code."""
+    for directory in workspace.directories(app):
+        for file in sorted(path for path in directory.iterdir() if not path.name.startswith(".") and path.is_file()):
+            is_own_script = file.suffix in (".js", ".mjs", ".cjs") and directory in (app, app / "src")
+            if _PRIVATE_FILE.fullmatch(file.name) or (
+                is_own_script and start.SERVER_CODE.search(context.read_optional(file))
+            ):
+                yield file
 
 
 def release(app: Path) -> Mapping[str, str]:

@@ -9,9 +9,7 @@ import asyncio
 import contextlib
 import hashlib
 import json
-import re
 import secrets
-from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,6 +18,7 @@ import msgspec
 
 from buildpack.errors import AppBuildFailed
 from buildpack.receive.pipeline import images, previous
+from buildpack.receive.pipeline.build_log import BuildLogRelay
 from buildpack.receive.pipeline.jobs import CLEANUP_TIMEOUT_S, JobRunner
 from buildpack.receive.pipeline.layers import DependencyRecord, commit_layers, slug_of, stored_layers
 from buildpack.receive.pipeline.release import Releaser
@@ -36,18 +35,16 @@ from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.artifacts import CREATE_ARTIFACT
 from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.generated_secrets import generated_variables, has_secret_key, may_hold_secret_key
-from controller.model.jobs import AppJob, NewJob
+from controller.model.jobs import NewJob
 from controller.model.releases import APP_ENV_MAX_BYTES, Artifact, NewArtifact, Release
 from discovery.wire.errors import ServiceError
-from hostd.errors import SHORTAGE_HINT, JobEvicted, JobEvictedForDisk, MemoryShortage
+from hostd.errors import MemoryShortage
 from hostd.types import ImageDefaults, LayerRef, Resources, VolumeMount
 
 SLUG_MAX_BYTES = 1024**3
 IMAGE_MAX_BYTES = 8 * 1024**3
 RESULT_MAX_BYTES = 1024**2
 ENVIRONMENT_MAX_BYTES = 100 * 1024  # Linux limits one environment variable to 128 KiB
-_ERROR_PREFIX = " !     "  # as in `buildpack.builder.output`
-_SUGGESTED_COMMAND = re.compile(r"^(?!> ).*: flynn (?:env set|limit set|resource add) ")  # not in quoted output
 
 
 @dataclass(frozen=True)
@@ -67,44 +64,6 @@ class _TemporaryBlobs:
     lfs_instances: Sequence[str]
     known_layers: Mapping[str, LayerRef]
     key_layer: LayerRef | None
-
-
-class _BuildOutputRelay:
-    """Relays a build job's output, but holds back the error at its end, so that it is printed once and last."""
-
-    def __init__(self, source: BuildSource, report: ProgressCallback) -> None:
-        self._push_command = source.push_command
-        self._report = report
-        self._error_lines: deque[str] = deque()
-
-    async def __call__(self, line: str) -> None:
-        if line.startswith(_ERROR_PREFIX):
-            self._error_lines.append(line.removeprefix(_ERROR_PREFIX))
-            await self._flush(keep=20)
-            return
-        if not line.startswith("hostd: "):
-            await self._flush()
-        await self._report(line)
-
-    async def _flush(self, keep: int = 0) -> None:
-        while len(self._error_lines) > keep:
-            await self._report(_ERROR_PREFIX + self._error_lines.popleft())
-
-    async def check(self, job: AppJob) -> None:
-        """Raise the error of a failed job, and report the lines that it does not contain."""
-        try:
-            _check_build_job(job, self)
-        finally:
-            await self._flush()
-
-    def hint(self) -> str:
-        """Take the error, and complete each command in it with the push."""
-        push = self._push_command
-        lines = [
-            f"{line} && {push}" if push and _SUGGESTED_COMMAND.search(line) else line for line in self._error_lines
-        ]
-        self._error_lines.clear()
-        return "\n".join(["nothing was released", *lines]) if lines else "see the output above; nothing was released"
 
 
 class Builder:
@@ -253,7 +212,7 @@ class Builder:
             artifact_ids=(*request.artifact_ids, artifact.id),
             env={**request.env, "DEPENDENCY_LAYERS": msgspec.json.encode(described).decode()},
         )
-        output = _BuildOutputRelay(source, report)
+        output = BuildLogRelay(source, report)
         job = await self.jobs.run(source.app, request, output)
         if job.state == "failed" and job.error_code != MemoryShortage.code:
             await report(f"-----> Not reusing the dependencies, because the build could not start: {job.error}")
@@ -270,7 +229,7 @@ class Builder:
     ) -> None:
         """Run the build job. If it asks for images that need a registry login, pull them and run it again."""
         request = await self._job_request(source, env, blobs)
-        output = _BuildOutputRelay(source, report)
+        output = BuildLogRelay(source, report)
         await output.check(await self.jobs.run(source.app, request, output))
         references: tuple[str, ...] = ()
         if source.has_dockerfile:
@@ -418,21 +377,3 @@ def _source_variables(source: BuildSource, env: Mapping[str, str]) -> dict[str, 
         "SUBMODULES": source.submodules,
         "IS_REBUILD": json.dumps(source.is_rebuild),
     }
-
-
-def _check_build_job(job: AppJob, output: _BuildOutputRelay) -> None:
-    if job.state == "failed":
-        hint = SHORTAGE_HINT if job.error_code == MemoryShortage.code else "deploy again"
-        raise AppBuildFailed(f"the build job could not be started: {job.error}", hint=hint)
-    if job.error_code == JobEvicted.code:
-        raise AppBuildFailed(f"the build was {job.error}", hint=f"nothing was released; {SHORTAGE_HINT}")
-    if job.error_code == JobEvictedForDisk.code:
-        hint = "nothing was released; as root on that node, `hostd df` shows what uses the disk"
-        raise AppBuildFailed(f"the build was {job.error}", hint=hint)
-    if job.exit_status == 137 and job.error_code == MemoryShortage.code:
-        raise AppBuildFailed(f"the build ran {job.error}", hint=f"nothing was released; {SHORTAGE_HINT}")
-    if job.exit_status == 137:
-        hint = "if the output above says that it ran out of memory: flynn limit set build memory=SIZE"
-        raise AppBuildFailed("the build was killed", hint=hint)
-    if job.exit_status != 0:
-        raise AppBuildFailed("the build failed", hint=output.hint())

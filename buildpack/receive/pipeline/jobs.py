@@ -27,7 +27,6 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 RECONNECT_TIMEOUT_S = 60.0
 RETRY_DELAY_S = 0.5
-SLOW_START_NOTICE_S = 2.0
 CLEANUP_TIMEOUT_S = 10.0
 _TERMINAL_JOB_STATES = frozenset({"down", "crashed", "failed"})
 
@@ -87,17 +86,11 @@ class JobRunner:
                     await relay(is_following=True)
                 await asyncio.sleep(RETRY_DELAY_S)
 
-        async def report_slow_start() -> None:
-            await asyncio.sleep(SLOW_START_NOTICE_S)
-            if last_sequence < 0:
-                await report("-----> Waiting for the job to start (the first one on a host takes longer)...")
-
         try:
             async with asyncio.TaskGroup() as tasks:
-                relay_tasks = [tasks.create_task(relay_live()), tasks.create_task(report_slow_start())]
+                relay_task = tasks.create_task(relay_live())
                 finished_job = await self._wait_for_job(app, job)
-                for task in relay_tasks:
-                    task.cancel()
+                relay_task.cancel()
         except ExceptionGroup as group:  # not `except*`, which before Python 3.11.4 wraps the exception raised in it
             raise group.exceptions[0] from None
         await relay(is_following=False)

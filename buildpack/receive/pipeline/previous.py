@@ -40,7 +40,7 @@ def describe(release: Release | None, slug: Artifact | None, settings: Release |
         elif meta.get("buildpack", "").lower() == "dockerfile" or (slug is None and "git.commit" in release.meta):
             fields["builder"] = "Dockerfile"
         with suppress(msgspec.DecodeError):  # Version 0.3.0 recorded none.
-            fields |= msgspec.structs.asdict(msgspec.json.decode(meta.get(_CHOICES_META_KEY, ""), type=BuildChoices))
+            fields |= msgspec.to_builtins(msgspec.json.decode(meta.get(_CHOICES_META_KEY, ""), type=BuildChoices))
     is_web_staged = settings is not None and STAGED_ON_META_KEY in settings.meta and "web" in processes
     fields["has_web"] = is_web_staged or bool(release and release.artifact_ids and "web" in release.processes)
     return json.dumps(fields)

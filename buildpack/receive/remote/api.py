@@ -22,7 +22,7 @@ from typing import IO
 from starlette.requests import HTTPConnection
 from starlette.responses import Response
 
-from buildpack.receive.pipeline.progress import with_heartbeat
+from buildpack.receive.pipeline.progress import deploy_progress
 from buildpack.receive.pipeline.types import ProgressCallback
 from buildpack.receive.remote.deploys import BuildOrder, RemoteDeploys, file_chunks
 from buildpack.receive.repositories import Repositories
@@ -165,7 +165,7 @@ async def _events(
         changed.set()
 
     async def run() -> BuildOutcome:
-        async with with_heartbeat(report) as relay:
+        async with deploy_progress(report) as relay:
             return await deploy(relay)
 
     # A TaskGroup must not span a `yield` (PEP 789).

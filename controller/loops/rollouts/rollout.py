@@ -24,6 +24,7 @@ from controller.loops.rollouts.room import find_shortfall, has_room_for_copy
 from controller.model.apps import DEFAULT_DEPLOY_TIMEOUT_S, is_system
 from controller.model.deployments import Deployment
 from controller.model.errors import ArtifactNotFound
+from controller.model.log_excerpts import without_library_frames
 from controller.model.names import is_web
 from controller.model.releases import Release, initial_counts
 from controller.state.deployments import DeploymentStore
@@ -56,7 +57,7 @@ ROLLBACK_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.25
 PROGRESS_EVENTS_MAX = 2500
 """Enough to replace the most jobs that an app may have. A tenant can cause any number of changes in a rollout."""
-LOG_TAIL_LINES = 50
+LOG_TAIL_LINES, SHOWN_LOG_LINES = 200, 20
 USUAL_HTTP_PORTS = frozenset(
     {80, 1337, 3000, 3001, 3333, 4000, 4173, 4200, 4321, 5000, 5001, 5173, 7860, 8000, 8080, 8501, 8888}
 )
@@ -522,7 +523,8 @@ class Rollout:
         )
 
     async def _log_tail(self, job: Job) -> str:
-        lines = await mask_lines(self._store, job, await read_tail(self._hosts, job, LOG_TAIL_LINES))
+        excerpt = without_library_frames(await read_tail(self._hosts, job, LOG_TAIL_LINES))
+        lines = await mask_lines(self._store, job, excerpt[-SHOWN_LOG_LINES:])
         return "its last lines:" + "".join(f"\n  {line}" for line in lines) if lines else "it wrote no output"
 
     async def _describe_timeout(self, release_id: str, type: str) -> str:

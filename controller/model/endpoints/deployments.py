@@ -30,5 +30,9 @@ DIAGNOSE_RELEASE = JsonEndpoint(
     UrlPath[str]("/apps/{app}/diagnosis"),
     Permission.DEPLOYMENT_WATCH,
     response=ReleaseDiagnosis,
-    query={"release": "The release's ID. The default is the current one.", "status": "The HTTP status of its probe."},
+    query={
+        "release": "The release's ID. The default is the current one.",
+        "status": "The HTTP status of its probe.",
+        "has_schema": "Whether something other than a release command creates its tables.",
+    },
 )

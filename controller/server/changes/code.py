@@ -17,20 +17,25 @@ from controller.model.endpoints.apps import GET_APP, SET_UP_APP
 from controller.model.endpoints.builds import CREATE_BUILD
 from controller.model.endpoints.jobs import LIST_JOBS
 from controller.model.endpoints.releases import GET_CURRENT_RELEASE
-from controller.model.errors import AppNotServing, ChangeFailed, DeploymentFailed, DeploymentRolledBack, RehearsalFailed
+from controller.model.errors import (
+    AppNotServing,
+    ChangeFailed,
+    DataAtRisk,
+    DeploymentFailed,
+    DeploymentRolledBack,
+    RehearsalFailed,
+)
 from controller.model.jobs import POSTDEPLOY_PURPOSE, NewJob
 from controller.model.release_history import process_notices, processes_for_code
 from controller.model.releases import (
     DETECTED_PORT_META_KEY,
     RELEASE_PROCESS,
-    RESOURCE_REFERENCE,
     STAGED_ON_META_KEY,
     NewRelease,
     Release,
     initial_counts,
 )
 from controller.model.routes import AppProbe
-from controller.model.survey import survey_of
 from controller.server.changes import operations
 from controller.server.changes.caller import CallerApi
 from controller.server.changes.pipeline import DeployPipeline
@@ -105,6 +110,9 @@ class _CodeDeploy:
             pipeline, deployment = await self._roll_out(pipeline)
         except RehearsalFailed as error:
             raise DeploymentFailed(error.message, hint=error.hint) from error
+        except DataAtRisk as error:
+            push = self._code.push_command
+            raise DeploymentFailed(error.message, hint=error.hint + (f" && {push}" if push else "")) from error
         except ChangeFailed as error:
             raise await self._with_remedy(error, pipeline.release) from error
         try:
@@ -114,8 +122,12 @@ class _CodeDeploy:
         except ChangeFailed as error:
             raise AppNotServing(error.message, hint=error.hint) from error
         is_serving = await _report_status(self._run, pipeline.app, probe, "Application deployed")
-        if is_serving and "web" in initial_counts(pipeline.release, pipeline.base):
-            await self._print_database_steps(pipeline.app, pipeline.release)
+        is_compose_app = COMPOSE_PROJECT_META_KEY in pipeline.app.meta  # Its other services may not run yet.
+        if is_serving and not pipeline.was_serving and not is_compose_app:  # Its home page need not use its data.
+            has_schema = bool(self._code.postdeploy or self._code.migrates_at_start)
+            diagnosis = await operations.diagnose(self._api, self._app_id, status=200, has_schema=has_schema)
+            for line in diagnosis.advice().splitlines():
+                self._run.print(f" !     {line}")
         return BuildOutcome(release_number=pipeline.release.number, is_running=is_serving)
 
     async def _begin(self, detected_port: int = 0) -> DeployPipeline:
@@ -176,7 +188,7 @@ class _CodeDeploy:
             )
             self._run.print("       Later deploys keep it. To choose another one: flynn env set PORT=NUMBER")
             return await self._roll_out(await self._begin(port))
-        state = "the old release keeps serving" if base and base.artifact_ids else "fix the error and deploy again"
+        state = "the old release keeps serving" if base and base.artifact_ids else ""
         hint = "\n".join(filter(None, [state, await pipeline.migration_notice()]))
         raise ChangeFailed(f"the new release failed to start: {deployment.error}", hint=hint)
 
@@ -202,20 +214,6 @@ class _CodeDeploy:
             diagnosis = replace(diagnosis, command=f"{diagnosis.command} && {push}")
         hint = diagnosis.advice(error.hint) + ("\nThen deploy again." if diagnosis.command and not push else "")
         return DeploymentFailed(error.message, hint=hint)
-
-    async def _print_database_steps(self, app: App, release: Release) -> None:
-        """Name what a new app may still lack, because its home page need not use the database."""
-        run, survey = self._run, survey_of(release)
-        if any(map(RESOURCE_REFERENCE.fullmatch, release.env.values())):
-            for line in (await operations.diagnose(self._api, app.id, status=200)).advice().splitlines():
-                run.print(f" !     {line}")
-        if RELEASE_PROCESS in release.processes or self._code.postdeploy:
-            return
-        if survey.migration and not self._code.migrates_at_start:
-            run.print(f"       If its database needs tables: flynn -a {app.name} exec web -- {survey.migration}")
-            run.print(f"       To migrate at each deploy, add this line to the Procfile: `release: {survey.migration}`")
-        elif not survey.migration and (arguments := survey.schema_arguments("web")):
-            run.print(f"       If its database needs tables: flynn -a {app.name} {arguments}")
 
 
 async def _report_status(run: ChangeRun, app: App, probe: AppProbe, headline: str) -> bool:

@@ -22,6 +22,7 @@ from controller.model.config_patch import (
 )
 from controller.model.envfile import check_value
 from controller.model.names import is_port, is_web, parse_process_type, service_name
+from controller.model.release_notices import variable_notices
 from controller.model.releases import (
     NewRelease,
     ProcessType,
@@ -96,6 +97,8 @@ def edited_links(app: App, edit: LinkEdit) -> tuple[Link, ...]:
 
 def closing_lines(app: App, patch: ConfigPatch) -> list[str]:
     """Return the next steps for the user, once the patch has been applied."""
+    if patch.env:
+        return variable_notices(app.name, {name: value for name, value in patch.env.items() if value})
     if patch.port and not patch.port.removes:
         command = f"flynn route add {patch.port.protocol} --service {_port_service(app, patch.port)}"
         return [f"To make the port public, run: {command}"]
@@ -234,11 +237,15 @@ def _with_volume_size(app: App, release: NewRelease, edit: VolumeSizeEdit) -> Ne
 
 def _with_volume(app: App, release: NewRelease, edit: VolumeEdit) -> NewRelease:
     size_bytes = edit.size_bytes or max((item.size_bytes for item in _mounts_of(app, release, edit.name)), default=0)
-    mount = VolumeMount(name=edit.name, path=edit.path, size_bytes=size_bytes)
+    old_paths = [path for item in _mounts_of(app, release, edit.name) for path in item.kept_paths or ()]
+    kept_paths = tuple(dict.fromkeys([*old_paths, *edit.kept_paths])) if edit.kept_paths else UNSET
+    mount = VolumeMount(name=edit.name, path=edit.path, size_bytes=size_bytes, kept_paths=kept_paths)
     for type in [edit.process_type] if edit.process_type else sorted(release.processes) or ["web"]:
         volumes = _process(release, type).volumes
         others = tuple(other for other in volumes if other.path != edit.path)
-        if others != volumes and type in release.processes:  # A new type's own volume replaces an inherited one.
+        is_extended = edit.kept_paths and set(volumes) - set(others) <= set(_mounts_of(app, release, edit.name))
+        # A new type's own volume replaces an inherited one.
+        if others != volumes and type in release.processes and not is_extended:
             raise AlreadyExists(
                 f"{type} already has a volume at {edit.path}",
                 hint=f"{_VOLUMES_HINT}, and `flynn volume resize` enlarges one",

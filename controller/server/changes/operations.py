@@ -27,6 +27,7 @@ from controller.model.endpoints.routes import PROBE_APP
 from controller.model.errors import ChangeFailed, ResourceNotReady
 from controller.model.formations import Scale
 from controller.model.jobs import AppJob, NewJob, release_command_job
+from controller.model.log_excerpts import without_library_frames
 from controller.model.masking import shorten_output
 from controller.model.quotas import format_amount
 from controller.model.releases import RELEASE_PROCESS, NewRelease, Release
@@ -117,7 +118,7 @@ async def run_script(run: ChangeRun, app_id: str, new: NewJob, name: str, *, key
     elif job_id == _STARTING:
         job_id = await _find_script(run, app_id, new, name)
     await run.remember(key, job_id)
-    last_lines: deque[str] = deque(maxlen=_QUOTED_LINES_MAX)
+    last_lines: deque[str] = deque(maxlen=10 * _QUOTED_LINES_MAX)
     try:
         async with asyncio.timeout(DEPLOY_JOB_TIMEOUT_S):
             job = await follow_job(run, app_id, job_id, last_lines.append)
@@ -126,7 +127,8 @@ async def run_script(run: ChangeRun, app_id: str, new: NewJob, name: str, *, key
         message = f"the {name} timed out after {DEPLOY_JOB_TIMEOUT_S:g} s and was stopped"
         raise ChangeFailed(message, hint=_NOT_DEPLOYED) from None
     if job.exit_status != 0:
-        output = "".join(f"\n  {shorten_output(line, _QUOTED_CHARS_MAX)}" for line in last_lines)
+        lines = without_library_frames(list(last_lines))[-_QUOTED_LINES_MAX:]
+        output = "".join(f"\n  {shorten_output(line, _QUOTED_CHARS_MAX)}" for line in lines)
         raise ChangeFailed(f"the {name} {job_failure(job)}{output}", hint=_NOT_DEPLOYED)
     await run.remember(key, _SUCCEEDED)
 
@@ -299,10 +301,13 @@ async def probe_app(run: ChangeRun, app: str, route_id: str = "", *, backend_tim
         await asyncio.sleep(1)
 
 
-async def diagnose(api: CallerApi, app: str, *, release_id: str = "", status: int = 0) -> ReleaseDiagnosis:
+async def diagnose(
+    api: CallerApi, app: str, *, release_id: str = "", status: int = 0, has_schema: bool = False
+) -> ReleaseDiagnosis:
     """Return a release's diagnosis. It is empty if there is none, so that the original error is shown."""
     try:
-        return await api.send(DIAGNOSE_RELEASE(app, query={"release": release_id, "status": str(status)}))
+        query = {"release": release_id, "status": str(status), "has_schema": str(has_schema)}
+        return await api.send(DIAGNOSE_RELEASE(app, query=query))
     except ServiceError:
         return ReleaseDiagnosis()
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.model import progress
-from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, is_system
 from controller.model.deployments import Deployment, DeploymentEvent, NewDeployment
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, GET_DEPLOYMENT, LIST_DEPLOYMENTS, WATCH_DEPLOYMENT
@@ -27,7 +27,7 @@ from controller.model.errors import ChangeFailed, DeploymentRolledBack
 from controller.model.names import is_web
 from controller.model.releases import RELEASE_PROCESS, NewRelease, Release, ReleaseRef, initial_counts
 from controller.model.routes import AppProbe
-from controller.server.changes import operations
+from controller.server.changes import local_data, operations
 from controller.server.changes.records import HAS_EFFECTS_KEY
 from controller.server.changes.run import ChangeRun
 from controller.state.deployments import DeploymentStore
@@ -46,6 +46,7 @@ class _DeployRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     Attributes:
         was_serving: Whether the base release passed the probe before anything had changed.
         earlier_ids: The deployments from the base release that already existed.
+        paused_job_ids: The jobs whose files have been copied to a volume, once that is done.
         failure: Set once the release has failed after the switch, and the return to the base release has begun.
     """
 
@@ -54,6 +55,7 @@ class _DeployRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     was_serving: bool = False
     is_migrated: bool = False
     earlier_ids: tuple[str, ...] = ()
+    paused_job_ids: tuple[str, ...] = ()
     failure: str = ""
     advice: str = ""
 
@@ -144,6 +146,8 @@ class DeployPipeline:
         """Rehearse new code, if that is requested or required, and run its release command. Raises `ChangeFailed`."""
         run, release, base = self.run, self.release, self.base
         is_new_code = base is None or (release.number > base.number and bool(code_ids(release) - code_ids(base)))
+        if not run.recall(HAS_EFFECTS_KEY) or not run.is_resumed:
+            await self._check_local_data(is_new_code=is_new_code)
         if is_new_code and (is_rehearsed or await needs_rehearsal(run.api.store, self.app, release)):
             from controller.server.changes.rehearsal import rehearse  # Most clusters never load it.
 
@@ -157,13 +161,42 @@ class DeployPipeline:
             await record_migration_end(run.api.store, self.app, release.id)
             await self._save(is_migrated=True)
 
+    async def _check_local_data(self, *, is_new_code: bool) -> None:
+        """Refuse to replace jobs whose data would be lost, unless the deploy may be needed to repair the app."""
+        app, release, base = self.app, self.release, self.base
+        if base is None or is_system(app) or app.fork:  # A fork's data is a copy.
+            return
+        if is_new_code and (paths := await local_data.find_holders(self.run, base, release)):
+            message = f"the data in {', '.join(paths)} must move to its volume before new code can migrate it"
+            raise ChangeFailed(message, hint="first make this change without new code")
+        is_own_choice = release.number > base.number and self._differs_from_base()
+        refuses = self._record.was_serving and is_own_choice and COMPOSE_PROJECT_META_KEY not in app.meta
+        await local_data.check(self.run, app, base, release, refuses=refuses)
+
+    @property
+    def was_serving(self) -> bool:
+        """Whether the app passed the probe before this deploy."""
+        return self._record.was_serving
+
     async def roll_out(self) -> Deployment:
         """Replace the jobs, and return the finished deployment. If it has failed, the base release is still current."""
         is_rollback = self.base is not None and self.release.number < self.base.number
         counts = {} if is_rollback else initial_counts(self.release, self.base)
         new = NewDeployment(release_id=self.release.id, base_id=self._record.base_id, processes=counts)
         await self._wake_base()
-        return await self._deploy_once(new, self.on_start)
+        if self.base and not is_rollback and not self._record.paused_job_ids:
+            if holders := await local_data.find_holders(self.run, self.base, self.release):
+                await local_data.move(self.run, self.app, self.base, self.release, holders)
+                await self._save(paused_job_ids=tuple({job.spec.id for job in holders.values()}))
+        try:
+            deployment = await self._deploy_once(new, self.on_start)
+        except ServiceError as error:
+            if not error.retry:  # Otherwise the next attempt continues with the copy.
+                await local_data.resume(self.run, self._record.paused_job_ids)
+            raise
+        end_pause = local_data.kill if deployment.status == "complete" else local_data.resume
+        await end_pause(self.run, self._record.paused_job_ids)
+        return deployment
 
     async def _wake_base(self) -> None:
         """Start a sleeping app, because the health check of a new job compares it with the running ones."""

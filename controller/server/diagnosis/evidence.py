@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from urllib.parse import urlsplit
 
 from msgspec.structs import replace
@@ -12,10 +13,13 @@ from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META
 from controller.model.builds import SOURCE_META_KEY
 from controller.model.deployments import ReleaseDiagnosis
 from controller.model.jobs import POSTDEPLOY_PURPOSE
+from controller.model.log_excerpts import last_exception, without_library_frames
 from controller.model.masking import shorten_output
 from controller.model.releases import RELEASE_PROCESS, RESOURCE_REFERENCE, Release
 from controller.model.routes import RouteUrl
 from controller.model.survey import CodeSurvey, survey_of
+from controller.server import job_files
+from controller.server.diagnosis.pages import PageFindings, inspect_pages
 from controller.server.diagnosis.remedies import (
     STANDARD_PORTS,
     FailureEvidence,
@@ -28,6 +32,7 @@ from controller.state.fleet.log_tail import LINE_CHARS_MAX, mask_lines, read_tai
 from controller.state.fleet.translate import state_of
 from controller.state.store import ControllerStore
 from discovery import clock
+from discovery.wire.errors import Unavailable
 from hostd.types import Job
 
 READ_LINES, SHOWN_LINES = 200, 20
@@ -90,7 +95,14 @@ def _pushed_branch(release: Release) -> str:
 
 
 async def diagnose_job(
-    store: ControllerStore, hosts: HostTracker, app: App, job: Job, *, urls: Sequence[RouteUrl], status: int
+    store: ControllerStore,
+    hosts: HostTracker,
+    app: App,
+    job: Job,
+    *,
+    urls: Sequence[RouteUrl],
+    status: int,
+    has_schema: bool = False,
 ) -> ReleaseDiagnosis:
     """Explain a job's failure, and quote its masked log."""
     release, resource_env = await store.release(app.id, job.spec.labels["release"]), await store.resource_env(app.id)
@@ -98,6 +110,14 @@ async def diagnose_job(
     history = await store.history(app.id, skips_unreadable=True)
     is_first = all(item.outcome != "served" or item.artifact_ids in ((), release.artifact_ids) for item in history)
     lines = await read_tail(hosts, job, READ_LINES)
+    is_running, local_data, pages = release.id == app.release_id and state_of(job) == "up", list[str](), PageFindings()
+    if is_running and status and not app.fork:
+        with suppress(Unavailable):
+            local_data = await job_files.find_data(hosts, job, release)
+        if url := next((url for url in urls if not url.is_wildcard), None):
+            pages = await inspect_pages(job, url)
+    mounts = release.processes[type].volumes if type in release.processes else ()
+    exception = await mask_lines(store, job, [*filter(None, [last_exception(lines)])])
     evidence = FailureEvidence(
         app=app.name,
         output="\n".join(shorten_output(line, LINE_CHARS_MAX) for line in lines),
@@ -108,7 +128,12 @@ async def diagnose_job(
         portless_hosts=tuple(_portless_hosts(release, job, resource_env, "\n".join(lines))),
         host_names=tuple(urlsplit(url.url).hostname or "" for url in urls if not url.is_wildcard),
         status=status,
-        is_running=release.id == app.release_id and state_of(job) == "up",
+        is_running=is_running,
+        local_data=tuple(local_data),
+        persistent_paths=tuple(path for mount in mounts for path in (mount.path, *(mount.kept_paths or ()))),
+        pages=pages,
+        exception="".join(exception),
+        has_schema=has_schema,
         is_loopback_only=bool(job.loopback_ports) and job.is_stop_requested,
         is_first=is_first,
         is_compose_app=COMPOSE_PROJECT_META_KEY in app.meta,
@@ -119,6 +144,6 @@ async def diagnose_job(
         has_finished=_has_finished(job),
         exhausted_memory_bytes=job.spec.resources.memory_bytes if job.end_reason == "oom" else 0,
     )
-    relevant_lines = _without_refusal_noise(lines) if status == 400 else lines
+    relevant_lines = _without_refusal_noise(lines) if status == 400 else without_library_frames(lines)
     shown_lines = await mask_lines(store, job, relevant_lines[-SHOWN_LINES:])
     return replace(diagnose(evidence), lines=shown_lines, can_roll_back=not is_first)

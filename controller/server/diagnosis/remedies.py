@@ -15,6 +15,8 @@ from dataclasses import dataclass, field, replace
 from controller.model.compose import COMPOSE_EDIT_PREFIX
 from controller.model.deployments import ComposeFix, ReleaseDiagnosis
 from controller.model.survey import CodeSurvey
+from controller.server.diagnosis.pages import PageFindings
+from controller.server.job_files import is_below
 from hostd.types import INTERNAL_ROUTER_HOST, MIB
 
 _NAME = r"\b([A-Z][A-Z0-9]{0,30}(?:_[A-Z0-9]{1,30}){1,6}|SECRET|DB[A-Z]{4,8})\b"
@@ -69,6 +71,7 @@ _REFUSED_HOST = re.compile(r"DisallowedHost|Invalid HTTP_HOST|Blocked hosts?:")
 _SERVER_THAT_READS_HOST = re.compile(r"(?m)^[>$] .*\b(?:sirv|nuxt|server/entry\.mjs)\b")
 _SETTINGS_FILE = re.compile(r"(?:\w[\w-]*/)*settings\.py")
 _PYTHON_FILE = re.compile(r"(?:\w[\w-]*/)*\w+\.py")
+_HOSTS_LINE = 'ALLOWED_HOSTS = ["*"]  # The router of hostd passes on only the routed host names.'
 _MIGRATION_OUTPUT = re.compile(r"Running migrations|alembic\.runtime\.migration|migrations? found in prisma")
 _VITE_HOST_VARIABLE = "__VITE_ADDITIONAL_SERVER_ALLOWED_HOSTS"
 _FAILED_CONNECTION = re.compile(
@@ -135,6 +138,10 @@ class FailureEvidence:
         debian_packages: The words of APTFILE_PACKAGES, or None for an image, to which that variable does not apply.
         has_finished: Whether a job that should keep running has ended by itself with status 0.
         exhausted_memory_bytes: The job's limit, if it was killed for exceeding that.
+        local_data: The databases and upload directories that the job has written outside its volumes.
+        persistent_paths: The paths that its volumes keep.
+        exception: The last one in its log, without secrets.
+        has_schema: Whether its start command or a postdeploy script creates the tables.
     """
 
     app: str
@@ -156,6 +163,11 @@ class FailureEvidence:
     debian_packages: tuple[str, ...] | None = None
     has_finished: bool = False
     exhausted_memory_bytes: int = 0
+    local_data: tuple[str, ...] = ()
+    persistent_paths: tuple[str, ...] = ()
+    pages: PageFindings = field(default_factory=PageFindings)
+    exception: str = ""
+    has_schema: bool = False
 
 
 @dataclass(frozen=True)
@@ -177,19 +189,48 @@ class _Remedy:
 
 
 def diagnose(evidence: FailureEvidence) -> ReleaseDiagnosis:
-    """Return the likely cause and the command that fixes it. Both are empty if no rule matches."""
-    if 0 < evidence.status < 400 and not evidence.is_compose_app:  # The home page works, but may not use the database.
-        return _describe(_standard_ports(evidence), evidence) if evidence.portless_hosts else ReleaseDiagnosis()
-    is_refusal = 400 <= evidence.status < 500
-    remedy = _refused_host(evidence) if is_refusal else next(filter(None, (rule(evidence) for rule in _RULES)), None)
-    remedy = _with_dockerfile(remedy, evidence)
+    """Return the likely cause and the command that fixes it. Both are empty if no rule matches.
+
+    With a status below 400, return what is wrong although the home page works.
+    """
+    is_serving = 0 < evidence.status < 400 and not evidence.is_compose_app
+    rules = _SERVING_RULES if is_serving else (_refused_host,) if 400 <= evidence.status < 500 else _RULES
+    remedy = _with_dockerfile(next(filter(None, (rule(evidence) for rule in rules)), None), evidence)
+    if remedy is None and rules != (_refused_host,):
+        remedy = _Remedy("")
     if remedy is None:
         return ReleaseDiagnosis()
     if evidence.is_compose_app and (remedy.commands or remedy.env or remedy.service_keys or remedy.settings_file):
         return _describe_for_compose(remedy, evidence)
-    if evidence.is_first and (remedy.commands or remedy.env or remedy.edit):
+    if evidence.is_first and not is_serving and (remedy.commands or remedy.env or remedy.edit):
         remedy = replace(_with_next_steps(remedy, evidence), edit=remedy.edit)
-    return _describe(remedy, evidence)
+    return _describe(_with_observations(remedy, evidence), evidence)
+
+
+def _with_observations(remedy: _Remedy, evidence: FailureEvidence) -> _Remedy:
+    """Add what was seen of the job. Its data moves to a volume first, because other commands replace the job."""
+    lines, pages, commands = [remedy.cause], evidence.pages, remedy.commands
+    if evidence.exception and not 400 <= evidence.status < 500:
+        lines.insert(0, f"The app has logged an error:\n> {evidence.exception}")  # It must not look like our advice.
+    if pages.debug_setting:
+        lines.append(f"Visitors can see the app's internals, because {pages.debug_setting} is on. Turn it off.")
+    if pages.missing_asset:
+        lines.append(f"The home page needs {pages.missing_asset[:200]!r}, which the app does not serve.")
+    paths = dict.fromkeys([*evidence.local_data, *_planned_database(evidence)])
+    if remedy.adds_database:  # The server replaces a file.
+        paths = dict.fromkeys(path for path in paths if path.endswith("/"))
+    if paths and not evidence.is_compose_app:
+        lines.append(f"The app stores data in {', '.join(paths)}, which a restart loses unless a volume keeps it.")
+        if evidence.is_running or commands or remedy.env or remedy.migrates:  # Otherwise it would pass for the fix.
+            commands = (f"volume keep {' '.join(paths)}", *commands)
+    return replace(remedy, cause="\n".join(filter(None, lines)), commands=commands)
+
+
+def _planned_database(evidence: FailureEvidence) -> list[str]:
+    """Return the SQLite file of a new app's settings, which may not exist yet, unless a volume has it."""
+    file = evidence.survey.sqlite_file
+    is_used = file and evidence.is_first and _uses_file_database(evidence) and evidence.process_type == "web"
+    return [file] if is_used and not is_below(file, evidence.persistent_paths) else []
 
 
 def _with_dockerfile(remedy: _Remedy | None, evidence: FailureEvidence) -> _Remedy | None:
@@ -208,7 +249,7 @@ def _describe_for_compose(remedy: _Remedy, evidence: FailureEvidence) -> Release
     """Name a change of the file, because the next `compose up` would undo a command. No secret belongs in that file."""
     service, fix = evidence.compose_service, _compose_migration(evidence)
     if remedy.settings_file:
-        line = _hosts_line(evidence.host_names[0])
+        line = _HOSTS_LINE
         fix = ComposeFix(service=service, file=remedy.settings_file, line=line, before=fix.before, after=fix.after)
         return ReleaseDiagnosis(hint=remedy.cause, compose_fix=fix)
     is_literal = all(re.fullmatch(r"[a-z0-9.-]+", value) for value in remedy.env.values())
@@ -252,7 +293,7 @@ def _describe(remedy: _Remedy, evidence: FailureEvidence) -> ReleaseDiagnosis:
     migration = evidence.survey.migration if remedy.migrates else ""
     if migration and evidence.is_compose_app:
         lines.append(f"To migrate at each deploy, add a service named migrate with `command: {migration}`.")
-    elif migration and not evidence.has_release_command and (remedy.adds_database or not _uses_file_database(evidence)):
+    elif migration and not evidence.has_release_command and _is_database_persistent(remedy, evidence):
         lines.append(f"To migrate at each deploy, add this line to the Procfile: `release: {migration}`")
         if is_pushed_again:
             env["PROCFILE_RELEASE"] = shlex.quote(migration)
@@ -266,15 +307,24 @@ def _describe(remedy: _Remedy, evidence: FailureEvidence) -> ReleaseDiagnosis:
     return ReleaseDiagnosis(hint="\n".join(lines), command=" && ".join(steps))
 
 
+def _is_database_persistent(remedy: _Remedy, evidence: FailureEvidence) -> bool:
+    """Return whether a release command would reach the database, once the remedy has been applied."""
+    has_volume = bool(evidence.persistent_paths or evidence.local_data or _planned_database(evidence))
+    return remedy.adds_database or has_volume or not _uses_file_database(evidence)
+
+
 def _secret_env(evidence: FailureEvidence) -> dict[str, str]:
     names = filter(_OWN_SECRET.fullmatch, evidence.survey.variables)
     return {name: _RANDOM_VALUE for name in names if name not in evidence.variables}
 
 
 def _hosts_env(evidence: FailureEvidence) -> dict[str, str]:
-    """Name one host, because apps split a list at different separators."""
+    """The router passes on only the app's own names, so a list may allow all. That also covers later routes."""
     name = evidence.survey.hosts_variable
-    return {name: shlex.quote(evidence.host_names[0])} if name and evidence.host_names else {}
+    if not (name and evidence.host_names):
+        return {}
+    is_list = "ALLOWED_HOST" in name and not evidence.is_compose_app
+    return {name: shlex.quote("*" if is_list else evidence.host_names[0])}
 
 
 def _uses_file_database(evidence: FailureEvidence) -> bool:
@@ -397,6 +447,19 @@ def _tables(evidence: FailureEvidence) -> _Remedy | None:
     return _migration("The database lacks a table.", evidence) if _MISSING_TABLE.search(evidence.output) else None
 
 
+def _missing_port(evidence: FailureEvidence) -> _Remedy | None:
+    return _standard_ports(evidence) if evidence.portless_hosts else None
+
+
+def _unmigrated(evidence: FailureEvidence) -> _Remedy | None:
+    """A home page often needs no table, so the first form would be the first thing to fail."""
+    survey = evidence.survey
+    is_migrated = evidence.has_release_command or evidence.has_schema or _MIGRATION_OUTPUT.search(evidence.output)
+    if is_migrated or not evidence.is_first or not (survey.migration or survey.schema_arguments(evidence.process_type)):
+        return None
+    return _migration("Nothing has created the app's tables, unless it does that itself.", evidence)
+
+
 def _silent_error(evidence: FailureEvidence) -> _Remedy | None:
     """Django logs no exception unless DEBUG is set."""
     if evidence.status != 500 or not evidence.survey.migration or re.search(r"Traceback|\wError\b", evidence.output):
@@ -416,6 +479,8 @@ def _migration(cause: str, evidence: FailureEvidence) -> _Remedy:
             return _Remedy(f"{cause} The command creates the app's schema. Run it only once.", (arguments,))
         if evidence.has_release_command:
             return _Remedy(f"{cause} Check that the app's release command creates it.")
+        if _uses_file_database(evidence) and not _is_database_persistent(_Remedy(cause), evidence):
+            return _Remedy(f"{cause} Create it when the app starts, and keep its file: flynn volume keep PATH")
         place = "a service named migrate" if evidence.is_compose_app else "the Procfile: `release: COMMAND`"
         return _Remedy(f"{cause} Run the app's migrations in {place}")
     if not _uses_file_database(evidence):
@@ -424,9 +489,10 @@ def _migration(cause: str, evidence: FailureEvidence) -> _Remedy:
         return _database(f"{cause} The app reads DATABASE_URL, which is not set.", "postgres", evidence)
     if "DATABASE_URL" in evidence.variables:
         cause += " The error is SQLite's, although DATABASE_URL is set. Check which configuration the app selects."
-    cause += "\nA SQLite file is lost at each restart, unless it is on a volume: see `flynn volume add --help`."
-    cause += f"\nTo create its tables at each start, put `{evidence.survey.migration} &&` before the app's command."
-    return _Remedy(cause, migrates=True)
+    remedy = _Remedy(cause, migrates=True)
+    if _is_database_persistent(remedy, evidence):
+        return remedy
+    return replace(remedy, cause=f"{cause}\nA SQLite file is lost at each restart, until: flynn volume keep PATH")
 
 
 def _refused_host(evidence: FailureEvidence) -> _Remedy | None:
@@ -450,8 +516,8 @@ def _refused_host(evidence: FailureEvidence) -> _Remedy | None:
     file = _settings_file(evidence)
     if not (file and evidence.pushed_branch) or evidence.is_compose_app:
         return _Remedy(cause, settings_file=file)
-    append = f"printf '\\n%s\\n' {shlex.quote(_hosts_line(evidence.host_names[0]))} >> {file}"
-    return _Remedy(cause, edit=f"{append} && git commit -m 'Allow the host name' {file}")
+    append = f"printf '\\n%s\\n' {shlex.quote(_HOSTS_LINE)} >> {file}"
+    return _Remedy(cause, edit=f"{append} && git commit -m 'Allow the host names' {file}")
 
 
 def _settings_file(evidence: FailureEvidence) -> str:
@@ -462,11 +528,6 @@ def _settings_file(evidence: FailureEvidence) -> str:
     if _PYTHON_FILE.fullmatch(survey.settings_file) and "DJANGO_SETTINGS_MODULE" not in evidence.variables:
         return survey.settings_file
     return survey.hosts_file if _SETTINGS_FILE.fullmatch(survey.hosts_file) else ""
-
-
-def _hosts_line(name: str) -> str:
-    """An empty list allows the local names while DEBUG is set. Health checks and developers still need them."""
-    return f'ALLOWED_HOSTS = [*(globals().get("ALLOWED_HOSTS") or [".localhost", "127.0.0.1"]), "{name}"]'
 
 
 def _address(evidence: FailureEvidence) -> _Remedy | None:
@@ -496,7 +557,7 @@ def _packages(evidence: FailureEvidence) -> _Remedy | None:
     if not is_pruned or not _MISSING_NODE_PACKAGE.search(evidence.output):
         return None
     cause = "The app needs a package that is not installed, probably one of its devDependencies."
-    advice = "Move it to dependencies, or keep all of them from the next push on."
+    advice = "Move it to dependencies, or install all of them from the next push on."
     return _build_setting(f"{cause}\n{advice}", {"NPM_CONFIG_PRODUCTION": "false"}, evidence)
 
 
@@ -548,6 +609,7 @@ def _known_error(evidence: FailureEvidence) -> _Remedy | None:
     return next(map(_Remedy, causes), None)
 
 
+_SERVING_RULES = (_missing_port, _url_scheme, _connection, _tables, _unmigrated)
 _RULES = (
     _memory,
     _check_program,

@@ -110,6 +110,8 @@ class AppAdmission:
         await grants.check_release(self._store, app, release)
         if any(release.processes[type].stop_signal for type in types):
             await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_1, "a process type's stop signal")
+        if any(mount.kept_paths for type in types for mount in release.processes[type].volumes):
+            await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_1, "a volume that keeps paths")
         release = with_resource_env(release, await self._store.resource_env(app.id))
         for type in types:
             specs.check_process(app, release, type, await self._store.artifacts(release.artifact_ids_of(type)))

@@ -30,6 +30,7 @@ from controller.model.releases import (
     check_expansion,
     expand_references,
 )
+from controller.state.fleet import kept_paths
 from controller.state.fleet.observed import fixed_ports
 from discovery.types import Instance
 from discovery.wire.tls.services import SERVICES_DIR
@@ -337,7 +338,7 @@ def job_spec(
         if not own_port:
             env.pop("PORT", None)
     detected_port = release.meta.get(DETECTED_PORT_META_KEY, "") if type == "web" else ""
-    return JobSpec(
+    spec = JobSpec(
         id=id,
         layers=layers_of(artifacts),
         args=_process_args(type, process, artifacts),
@@ -364,6 +365,7 @@ def job_spec(
         drain_timeout_s=_drain_timeout_s(app, process),
         labels=labels | ({"origin": origin} if origin else {}),
     )
+    return kept_paths.with_links(spec)
 
 
 def _drain_timeout_s(app: App, process: ProcessType) -> float:
@@ -399,7 +401,7 @@ def one_off_spec(
     if release and (type := _named_type(app, release, new)):
         args = _process_args(type, release.processes[type], artifacts)
         inherited_env |= release.processes[type].env
-    return JobSpec(
+    spec = JobSpec(
         id=id,
         layers=layers_of(artifacts),
         secrets=_common_files(release) if release and new.inherits_env and not new.artifact_ids else (),
@@ -426,6 +428,7 @@ def one_off_spec(
         inherits_proxy=new.inherits_proxy,
         labels=labels | job_labels(app, release_id, ""),
     )
+    return kept_paths.with_links(spec)
 
 
 def _named_type(app: App, release: Release, new: NewJob) -> str:
@@ -477,7 +480,7 @@ def app_job_of(job: Job) -> AppJob:
         type=labels.get("type", ""),
         host_id=job.host_id,
         state=state_of(job),
-        args=job.spec.args,
+        args=kept_paths.own_args(job.spec.args),
         host_ip=job.host_ip,
         ports=job.ports,
         created_at=job.created_at,

@@ -1,7 +1,8 @@
 """Select the app's package manager and install it in the app, for use at build time and run time.
 
-The `packageManager` field of package.json selects it, or else the lock file. `yarnPath` in `.yarnrc.yml` selects a Yarn
-release committed to the repository. The npm registry has every supported manager, so corepack is not needed.
+`packageManager` or `devEngines.packageManager` in package.json selects it, or else the lock file. `yarnPath` in
+`.yarnrc.yml` selects a Yarn release committed to the repository. The npm registry has every supported manager, so
+corepack is not needed.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import hashlib
 import json
 import os
 import re
+import shlex
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -24,6 +26,9 @@ from buildpack.builder.packs.node.workspace import MANAGER_BY_LOCK_FILE
 MODERN_YARN = "@yarnpkg/cli-dist"
 """Yarn 2 and later. The npm package `yarn` stops at version 1."""
 _EXACT_VERSION = re.compile(r"\d+\.\d+\.\d+\S*")
+_VERSION_RANGE = re.compile(r"[\d~^<>=*][\w .|~^<>=*-]*")
+_LOCKED_PNPM = re.compile(r"packageManagerDependencies:\n(?: {6}.*\n)*? {6}pnpm:\n.*\n +version: (\d[\w.-]*)")
+_FIRST_NODE_WITH_NPM_11 = 24
 _PACKAGE_MANAGER_FIELD = re.compile(r"(npm|yarn|pnpm|bun)@(\d[\w.-]*)(?:\+(sha(?:1|224|256|384|512))\.([0-9a-f]+))?")
 
 
@@ -31,7 +36,7 @@ _PACKAGE_MANAGER_FIELD = re.compile(r"(npm|yarn|pnpm|bun)@(\d[\w.-]*)(?:\+(sha(?
 class PackageManager:
     """A package manager: its command name, the npm package that provides it, and a version or range.
 
-    An empty version means the stack's npm. `checksum` is a hash algorithm and the expected hex digest.
+    An empty version means the npm that fits the app's Node. `checksum` is a hash algorithm and the expected hex digest.
     """
 
     name: str
@@ -42,6 +47,13 @@ class PackageManager:
     @property
     def is_modern_yarn(self) -> bool:
         return self.package == MODERN_YARN
+
+    def script_command(self, script: str, arguments: str = "") -> str:
+        """Return the shell command that runs a script of package.json."""
+        if script == "start" and not arguments:
+            return f"{self.name} start"
+        separator = " --" if self.name == "npm" and arguments else ""
+        return f"{self.name} run {shlex.quote(script)}{separator} {arguments}".rstrip()
 
 
 def requested_manager(root: Path, package: Mapping[str, Any]) -> PackageManager:
@@ -58,6 +70,12 @@ def requested_manager(root: Path, package: Mapping[str, Any]) -> PackageManager:
         return PackageManager(
             name, MODERN_YARN if is_modern else name, version, (algorithm, digest) if algorithm else None
         )
+    for name, version_range in runtime.dev_engines(package, "packageManager").items():
+        if name in MANAGER_BY_LOCK_FILE.values() and _VERSION_RANGE.fullmatch(version_range):
+            # pnpm locks its own version, and would download that one at each start.
+            locked = _LOCKED_PNPM.search(context.read_optional(root / "pnpm-lock.yaml")) if name == "pnpm" else None
+            is_modern = name == "yarn" and not re.match(r"[~^=]*[01]\b", version_range)
+            return PackageManager(name, MODERN_YARN if is_modern else name, locked[1] if locked else version_range)
     lock_files = [name for name in MANAGER_BY_LOCK_FILE if (root / name).exists()]
     if len({MANAGER_BY_LOCK_FILE[name] for name in lock_files}) > 1:
         raise BuildError(
@@ -66,6 +84,8 @@ def requested_manager(root: Path, package: Mapping[str, Any]) -> PackageManager:
             f"To use {lock_files[0]}: {context.ignore_command({}, *lock_files[1:])}",
         )
     name = MANAGER_BY_LOCK_FILE[lock_files[0]] if lock_files else "npm"
+    if not lock_files and "@types/bun" in context.section(package, "devDependencies"):
+        name = "bun"
     engine = context.section(package, "engines").get(name)
     engine_range = engine.strip() if isinstance(engine, str) else ""
     if name in ("npm", "bun"):
@@ -79,39 +99,51 @@ def _compatible_versions(name: str, lock: str) -> tuple[str, str]:
     match = re.search(r"^(?:lockfileVersion:|__metadata:\n  version:) *'?(\d+)", lock, re.MULTILINE)
     lock_version = int(match[1]) if match else 0
     if name == "pnpm":
-        return name, "7.x" if lock_version == 5 else "8.x" if lock_version == 6 else ">=9 <11"
+        current_range = ">=11" if lock.startswith("---") else ">=9 <11"  # Only later versions write two documents.
+        return name, {5: "7.x", 6: "8.x"}.get(lock_version, current_range)
     if not lock_version:
         return name, "1.x"
     return MODERN_YARN, "2.x" if lock_version < 5 else "3.x" if lock_version < 8 else "4.x"
 
 
-def ensure_package_manager(ctx: context.BuildContext, root: Path, manager: PackageManager) -> PackageManager:
+def ensure_package_manager(
+    ctx: context.BuildContext, root: Path, manager: PackageManager, node_version: str
+) -> PackageManager:
     """Install the package manager in the app and return it with its exact version. Raises `BuildError`."""
-    home = ctx.app / runtime.NODE_DIR
     if manager.name == "yarn" and (script := yarn_setting(root, "yarnPath")):
-        return _link_committed_yarn(root / script, home)
+        return _link_committed_yarn(root / script, ctx.app / runtime.NODE_DIR)
     if manager.name == "npm":
+        if not manager.version and runtime.major_of(node_version) >= _FIRST_NODE_WITH_NPM_11:
+            manager = replace(manager, version="11.x")  # npm 10 finds many lock files of later versions out of date.
         stack_version = runtime.npm_version(ctx)
-        if not manager.version or runtime.pick_version([stack_version], manager.version, ctx):
+        if not manager.version or runtime.matching_versions([stack_version], [manager.version], ctx)[0]:
             output.step(f"Using npm {stack_version}")
             return replace(manager, version=stack_version)
-    key = hashlib.sha256(repr(manager).encode()).hexdigest()[:32]
+    version = install_tool(ctx, manager)
+    output.step(f"Using {manager.name} {version}")
+    return replace(manager, version=version)
+
+
+def install_tool(ctx: context.BuildContext, tool: PackageManager) -> str:
+    """Install a program from the npm registry on the app's `PATH`, and return its version. Raises `BuildError`."""
+    home, key = ctx.app / runtime.NODE_DIR, hashlib.sha256(repr(tool).encode()).hexdigest()[:32]
     cache_entry = ctx.cache / "managers" / key
     if not (
-        cache_entry.is_dir() if _EXACT_VERSION.fullmatch(manager.version) else debian.is_cache_entry_fresh(cache_entry)
+        cache_entry.is_dir() if _EXACT_VERSION.fullmatch(tool.version) else debian.is_cache_entry_fresh(cache_entry)
     ):
-        _download_manager(ctx, manager, cache_entry)
-    ctx.copy(cache_entry, home, "Failed to copy the package manager")
-    manifest = json.loads((home / "lib" / "node_modules" / manager.package / "package.json").read_text("utf-8"))
-    output.step(f"Using {manager.name} {manifest['version']}")
-    return replace(manager, version=manifest["version"])
+        _download_manager(ctx, tool, cache_entry)
+    ctx.copy(cache_entry, home, f"Failed to copy {tool.name}")
+    return str(
+        json.loads((home / "lib" / "node_modules" / tool.package / "package.json").read_text("utf-8"))["version"]
+    )
 
 
 def environment(manager: PackageManager, root: Path, ctx: context.BuildContext) -> dict[str, str]:
     """Return the variables that point a package manager at the build cache and the proxy."""
     yarn_cache = str(ctx.cache / "yarn")
     if not manager.is_modern_yarn:
-        return {"YARN_CACHE_FOLDER": yarn_cache, "BUN_INSTALL_CACHE_DIR": str(ctx.cache / "bun")}
+        caches = {"YARN_CACHE_FOLDER": yarn_cache, "BUN_INSTALL_CACHE_DIR": str(ctx.cache / "bun")}
+        return caches | runtime_variables(manager)
     variables = {name.lower(): value for name, value in ctx.environment.items()}
     proxies = {f"YARN_{name.upper()}": variables[name] for name in ("http_proxy", "https_proxy") if variables.get(name)}
     # Without node_modules, the app loads packages from Yarn's cache at run time, so the cache must be in the app.
@@ -122,6 +154,13 @@ def environment(manager: PackageManager, root: Path, ctx: context.BuildContext) 
         "YARN_ENABLE_GLOBAL_CACHE": str(not is_cache_in_app).lower(),
         "YARN_ENABLE_TELEMETRY": "false",
     }
+
+
+def runtime_variables(manager: PackageManager) -> dict[str, str]:
+    """Return the variables with which a package manager runs a script without checking or repeating the install."""
+    if manager.name == "pnpm":
+        return {"pnpm_config_verify_deps_before_run": "false"}
+    return {"YARN_IGNORE_ENGINES": "true"} if manager.package == "yarn" else {}
 
 
 def yarn_setting(root: Path, name: str) -> str:
@@ -158,7 +197,6 @@ def _download_manager(ctx: context.BuildContext, manager: PackageManager, cache_
             command, message, "See npm's output above.", cwd=staging_dir, silent=True
         )
 
-    output.step(f"Downloading {manager.name} {manager.version}")
     npm("pack", f"{manager.package}@{manager.version}")
     (archive,) = staging_dir.glob("*.tgz")
     _verify_checksum(manager, archive)

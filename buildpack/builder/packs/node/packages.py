@@ -1,4 +1,4 @@
-"""Install a Node.js app's dependencies from its lock file, run its scripts, and prune development dependencies."""
+"""Install a Node.js app's dependencies from its lock file, and run its scripts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,6 @@ _INPUT_FILES = {
     "bunfig.toml",
     *MANAGER_BY_LOCK_FILE,
 }
-_PRUNE_FAILED_MESSAGE = "Failed to prune devDependencies"
 _CACHE_FAILED_MESSAGE = "Failed to access the build cache"
 _OUTDATED_LOCK_PATTERN = (
     "are in sync|from lock file|lock file's|lockfile needs to be updated|YN0028|OUTDATED_LOCKFILE|lockfile had changes"
@@ -56,12 +55,6 @@ _EARLY_SCRIPTS = (
 """Scripts that cannot be postponed until after the install."""
 _DEPENDENCY_SETTINGS = ("dependencies", "devDependencies", "optionalDependencies", "overrides", "resolutions", "pnpm")
 _LOCAL_REFERENCE = re.compile(r"""(?:\bfile:|\bportal:|yarnPath: *["']?|yarn-offline-mirror +"?)([^\s"'#:,(){}]+)""")
-_STATE_FILES = (
-    "package.json",
-    ".pnp.cjs",
-    *(f"node_modules/.{name}" for name in ("package-lock.json", "yarn-integrity", "yarn-state.yml", "modules.yaml")),
-)
-"""A change to one of these shows that a build script has installed or removed packages."""
 _LEGACY_OPENSSL_OPTION = "--openssl-legacy-provider"
 _POSTPONED_SCRIPTS_FILE = Path(".hostd/node/postponed-scripts")
 """Exists only if `install_early` has installed the dependencies."""
@@ -75,6 +68,7 @@ class NodeDependencies:
     root: Path
     package: Mapping[str, Any]
     manager: PackageManager
+    node_version: str
 
     @property
     def _lock_file_name(self) -> str:
@@ -90,7 +84,8 @@ class NodeDependencies:
 
     def run(self, script: str, directory: Path) -> None:
         """Run a script from the package.json in `directory`. Raises `BuildError`."""
-        output.step(f"Running {script}")
+        is_other_member = directory not in (self.ctx.app, self.root)
+        output.step(f"Running {script}" + (f" in {directory.relative_to(self.root)}" if is_other_member else ""))
         # With CI=true, Create React App fails on lint warnings.
         default_ci = str("react-scripts" not in context.section(self.package, "dependencies")).lower()
         ctx = self.ctx.with_env(CI=self.ctx.app_environment.get("CI", default_ci))
@@ -106,11 +101,11 @@ class NodeDependencies:
             return False
         return self.ctx.with_env(NODE_OPTIONS=_LEGACY_OPENSSL_OPTION).capture("node", "-e", "0").returncode == 0
 
-    def install_early(self, *, with_dev_dependencies: bool, will_prune: bool) -> context.Pruner | None:
+    def install_early(self, *, with_dev_dependencies: bool) -> None:
         """Install the dependencies without running the app's own scripts, if possible. Raises `BuildError`."""
         if reason := _reuse_obstacle(self.ctx, self.root):
             output.detail(f"Every build installs node_modules, because {reason}")
-            return None
+            return
         manifest, scripts = self.root / "package.json", context.section(self.package, "scripts")
         original = manifest.read_bytes()
         record = self.ctx.app / _POSTPONED_SCRIPTS_FILE
@@ -122,7 +117,6 @@ class NodeDependencies:
             manifest.write_text(json.dumps({**self.package, "scripts": scripts | recorders}, indent=2) + "\n")
         self.install(with_dev_dependencies=with_dev_dependencies)
         manifest.write_bytes(original)
-        return self._remove_dev_dependencies if will_prune and self._has_dev_dependencies() else None
 
     def finish_install(self, *, with_dev_dependencies: bool) -> None:
         """Do what `install_early` has left: run the app's install scripts, or else the whole install."""
@@ -172,69 +166,39 @@ class NodeDependencies:
             if (source / name).is_dir():
                 self.ctx.copy(source / name, target / name, _CACHE_FAILED_MESSAGE)
 
-    def prune(self) -> None:
-        """Remove devDependencies from the release. They may remain visible to this job."""
-        if self.ctx.dependencies.omit_development([self.root / name for name in _STATE_FILES]):
-            output.step("Leaving devDependencies out of the release")
-        elif self._has_dev_dependencies():
-            self._remove_dev_dependencies()
+    def required_node_ranges(self) -> dict[str, str]:
+        """Return `engines.node` of each installed package that the app depends on directly, by its name."""
+        ranges = {}
+        declared = workspace.read_manifest(self.ctx.app)
+        for name in [*context.section(declared, "dependencies"), *context.section(declared, "devDependencies")]:
+            manifests = (workspace.read_manifest(root / "node_modules" / name) for root in (self.ctx.app, self.root))
+            engine = context.section(next(filter(None, manifests), {}), "engines").get("node")
+            if isinstance(engine, str):
+                ranges[name] = engine
+        return ranges
 
-    def _has_dev_dependencies(self) -> bool:
-        return any(content.get("devDependencies") for content in workspace.manifests(self.root).values())
-
-    def _remove_dev_dependencies(self) -> None:
-        output.step("Pruning devDependencies")
-        if self.manager.is_modern_yarn or self.manager.name == "bun":
-            self._prune_by_manifest(workspace.manifests(self.root))
-        else:
-            command = self._install_command(with_dev_dependencies=False, is_pruning=True)
-            self.ctx.run(command, _PRUNE_FAILED_MESSAGE, cwd=self.root, silent=True)
-
-    def _install_command(self, *, with_dev_dependencies: bool, is_pruning: bool = False) -> list[str]:
-        cache = self.ctx.cache
+    def _install_command(self, *, with_dev_dependencies: bool) -> list[str]:
         match self.manager.name:
             case "npm":
                 is_before_npm_7 = int(self.manager.version.split(".")[0]) < 7
                 omit = f"--production={str(not with_dev_dependencies).lower()}" if is_before_npm_7 else "--omit=dev"
                 dev = "--include=dev" if with_dev_dependencies and not is_before_npm_7 else omit
-                if is_pruning:
-                    return ["npm", "prune", dev, "--ignore-scripts"]
                 return ["npm", "ci", dev] if self._lock_file_name else ["npm", "install", dev, "--no-package-lock"]
             case "pnpm":
-                prune_options = ["--ignore-scripts", "--config.modules-cache-max-age=0"] if is_pruning else []
                 lock = "--frozen-lockfile" if self._lock_file_name else "--no-frozen-lockfile"
                 prod = f"--prod={str(not with_dev_dependencies).lower()}"
-                return ["pnpm", "install", lock, prod, f"--store-dir={cache / 'pnpm'}", *prune_options]
+                return ["pnpm", "install", lock, prod, f"--store-dir={self.ctx.cache / 'pnpm'}"]
             case "bun":
                 lock = "--frozen-lockfile" if self._lock_file_name else "--no-save"
                 return ["bun", "install", lock, *([] if with_dev_dependencies else ["--production"])]
         if self.manager.is_modern_yarn:
             return ["yarn", "install", "--immutable" if self._lock_file_name else "--no-immutable"]
-        prune_options = ["--ignore-scripts", "--prefer-offline"] if is_pruning else []
         lock = "--frozen-lockfile" if self._lock_file_name else "--no-lockfile"
-        production = f"--production={str(not with_dev_dependencies).lower()}"
-        return ["yarn", "install", lock, production, "--ignore-engines", "--non-interactive", *prune_options]
-
-    def _prune_by_manifest(self, manifests: Mapping[Path, Mapping[str, Any]]) -> None:
-        """Prune by reinstalling from manifests without devDependencies, the only way with Yarn 2 to 4 and Bun.
-
-        The manifests stay modified, because Yarn refuses to run an app whose manifest lists missing packages. Scripts
-        are removed during the reinstall, so that they do not run again.
-        """
-
-        def write(*omitted_keys: str) -> None:
-            for directory, content in manifests.items():
-                manifest = {name: value for name, value in content.items() if name not in omitted_keys}
-                (directory / "package.json").write_text(json.dumps(manifest, indent=2) + "\n", encoding="utf-8")
-
-        write("devDependencies", "scripts")
-        ctx = self.ctx.with_env(YARN_ENABLE_IMMUTABLE_INSTALLS="false")
-        ctx.run([self.manager.name, "install"], _PRUNE_FAILED_MESSAGE, cwd=self.root, silent=True)
-        write("devDependencies")
+        return ["yarn", "install", lock, f"--production={str(not with_dev_dependencies).lower()}", "--non-interactive"]
 
 
-def dev_dependencies_used_by(commands: Sequence[str], package: Mapping[str, Any], roots: Sequence[Path]) -> list[str]:
-    """Return the devDependencies that the commands run, directly or through scripts. `roots` have `node_modules`."""
+def runs_dev_dependency(commands: Sequence[str], package: Mapping[str, Any]) -> bool:
+    """Return whether one of the commands names a devDependency, directly or through scripts."""
     scripts = context.section(package, "scripts").copy()
     words, pending = set[str](), list(commands)
     while pending:
@@ -243,14 +207,7 @@ def dev_dependencies_used_by(commands: Sequence[str], package: Mapping[str, Any]
         for name in re.findall(r"\b(?:npm|yarn|pnpm|bun)(?: run)? ([\w:-]+)", command):
             pending += [str(scripts.pop(key)) for key in (f"pre{name}", name, f"post{name}") if key in scripts]
     names = context.section(package, "devDependencies").keys() - context.section(package, "dependencies").keys()
-    return sorted(name for name in names if words & _programs_of(name, roots))
-
-
-def _programs_of(name: str, roots: Sequence[Path]) -> set[str]:
-    """Return the words by which a command can refer to a package: its name and its executables."""
-    files = [directory / "node_modules" / name / "package.json" for directory in roots]
-    manifest: dict[str, Any] = next((json.loads(file.read_bytes()) for file in files if file.is_file()), {})
-    return {name, name.removesuffix("-cli"), *context.section(manifest, "bin")}
+    return any(words & {name, name.removesuffix("-cli")} for name in names)
 
 
 def module_inputs(ctx: context.BuildContext, root: Path) -> InstallInputs:

@@ -1,6 +1,7 @@
 """Select the app's Node.js version, and install it in the app if the stack's version does not match.
 
-The version comes from `engines.node`, `.nvmrc` or `.node-version`. Binaries are downloaded from the npm registry.
+The allowed versions come from `engines.node`, `devEngines.runtime`, `.nvmrc` or `.node-version`. The app gets the
+newest patch release of one major version. Binaries are downloaded from the npm registry.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import platform
+import re
 import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -15,7 +17,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from buildpack.builder import context, debian, output
+from buildpack.builder import context, output
 from buildpack.builder.errors import BuildError
 from buildpack.builder.memory import BuildMemory
 
@@ -23,6 +25,7 @@ NODE_DIR = Path(".hostd/node")
 """The directory for the app's Node and package manager. Its `bin` is on the app's `PATH`."""
 _NPM_NODE_MAJOR_MIN = 18
 _LTS_MAJORS = {"erbium": 12, "fermium": 14, "gallium": 16, "hydrogen": 18, "iron": 20, "jod": 22, "krypton": 24}
+_RELEASE = re.compile(r"\d+\.\d+\.\d+")
 _SETTING_PREFIXES = ("NODE_OPTIONS", "NPM_CONFIG_", "npm_config_", "YARN_")
 
 
@@ -39,6 +42,8 @@ def requested_range(app: Path, package: Mapping[str, Any]) -> str:
     engine = context.section(package, "engines").get("node")
     if isinstance(engine, str) and engine.strip():
         return engine.strip()
+    if version_range := dev_engines(package, "runtime").get("node"):
+        return version_range
     for name in (".nvmrc", ".node-version"):
         file = app / name
         if file.is_file():
@@ -49,32 +54,81 @@ def requested_range(app: Path, package: Mapping[str, Any]) -> str:
     return ""
 
 
+def dev_engines(package: Mapping[str, Any], kind: str) -> dict[str, str]:
+    """Return the version range of each tool in a field of `devEngines`, by name. Source: npm's package-json(5)."""
+    field = context.section(package, "devEngines").get(kind)
+    entries = [entry for entry in (field if isinstance(field, list) else [field]) if isinstance(entry, dict)]
+    return {str(entry.get("name")): str(entry.get("version", "")).strip() for entry in entries}
+
+
+def major_of(version: str) -> int:
+    """Return the first number of an exact version."""
+    return int(version.partition(".")[0])
+
+
 def ensure_node_runtime(ctx: context.BuildContext, version_range: str) -> NodeRuntime:
-    """Return the stack's Node if it is in the range, or else install one in the app. Raises `BuildError`."""
-    program = _stack_program(ctx, "node")
-    stack_version = subprocess.check_output([program, "--version"], text=True).strip().removeprefix("v")
-    output.step(
-        f"Requested node range: {version_range}" if version_range else "No node version specified, using the default"
+    """Choose a Node in the range, and install it in the app unless the stack has it. Raises `BuildError`."""
+    program, stack_version = _stack_program(ctx, "node"), _stack_version(ctx)
+    available = _available_versions(ctx)
+    (allowed,) = matching_versions(available, [version_range], ctx)
+    if allowed is None:
+        raise BuildError(f"{version_range!r} is not a version range", "Examples: 22.x, >=20")
+    if not allowed:
+        raise _version_not_found_error(version_range, available)
+    newest_by_major = _newest_by_major(allowed)
+    default_major, kept_major = _default_major(available), ctx.previous.node_major
+    if ctx.previous.builder and kept_major is None:  # Version 1.0.0 recorded none, and chose by this rule.
+        kept_major = major_of(stack_version if stack_version in allowed else allowed[-1])
+    major = min(newest_by_major, key=lambda major: (major != kept_major, major % 2, abs(major - default_major), -major))
+    version = newest_by_major[major]
+    output.step(f"Using Node.js {version}" + (f", for {version_range}" if version_range else ""))
+    return NodeRuntime(version, program.parent.parent if version == stack_version else _install_node(ctx, version))
+
+
+def major_for_dependencies(
+    ctx: context.BuildContext, version: str, ranges: Mapping[str, str]
+) -> tuple[int, str] | None:
+    """Return a major version that more packages accept than `version`, and one package that needs it.
+
+    `ranges` are by package name. Only recent LTS releases qualify, because many ranges were just never updated.
+    """
+    if [] not in matching_versions([version], list(ranges.values()), ctx):
+        return None
+    available = _available_versions(ctx)
+    default_major = _default_major(available)
+    (stable,) = matching_versions(available, [f">={default_major - 2}"], ctx)
+    candidates = [version, *(newest for major, newest in _newest_by_major(stable or []).items() if major % 2 == 0)]
+    accepted = dict(zip(ranges, matching_versions(candidates, list(ranges.values()), ctx), strict=True))
+
+    def supporters(candidate: str) -> set[str]:
+        return {name for name, versions in accepted.items() if candidate in (versions or ())}
+
+    best = max(
+        candidates, key=lambda other: (len(supporters(other)), other == version, -abs(major_of(other) - default_major))
     )
-    if not version_range or pick_version([stack_version], version_range, ctx):
-        output.step(f"Resolved node version: {stack_version}")
-        return NodeRuntime(stack_version, program.parent.parent)
-    version = pick_version(
-        [
-            cache_entry.name
-            for cache_entry in (ctx.cache / "node").glob("*")
-            if debian.is_cache_entry_fresh(cache_entry)
-        ],
-        version_range,
-        ctx,
-    )
-    if not version:
-        published_versions = _published_versions(ctx)
-        version = pick_version(published_versions, version_range, ctx)
-        if not version:
-            raise _version_not_found_error(version_range, stack_version, published_versions)
-    output.step(f"Resolved node version: {version}")
-    return NodeRuntime(version, _install_node(ctx, version))
+    return None if best == version else (major_of(best), min(supporters(best) - supporters(version)))
+
+
+def _newest_by_major(ascending_versions: Sequence[str]) -> dict[int, str]:
+    return {major_of(version): version for version in ascending_versions}
+
+
+def _default_major(versions: Sequence[str]) -> int:
+    """Return the newest even major version that has a successor. It is an LTS release, and needs no table that ages."""
+    return (max(map(major_of, versions)) - 1) // 2 * 2
+
+
+def _stack_version(ctx: context.BuildContext) -> str:
+    return subprocess.check_output([_stack_program(ctx, "node"), "--version"], text=True).strip().removeprefix("v")
+
+
+def _available_versions(ctx: context.BuildContext) -> list[str]:
+    """Return the versions of the registry, the stack and the build cache."""
+    published_versions = _published_versions(ctx)
+    if not published_versions:
+        output.warn("The npm registry did not list the Node.js versions, so this build may not use the newest one.")
+    cached_versions = [file.parent.parent.name for file in ctx.cache.glob("node/*/bin/node")]
+    return [*published_versions, *cached_versions, _stack_version(ctx)]
 
 
 def _stack_program(ctx: context.BuildContext, name: str) -> Path:
@@ -98,21 +152,21 @@ def npm_version(ctx: context.BuildContext) -> str:
     return str(json.loads((_npm_script(ctx).parent.parent / "package.json").read_text("utf-8"))["version"])
 
 
-def pick_version(versions: Sequence[str], version_range: str, ctx: context.BuildContext) -> str:
-    """Return the highest version in the range according to npm's semver, or an empty string. Raises `BuildError`."""
+def matching_versions(
+    versions: Sequence[str], ranges: Sequence[str], ctx: context.BuildContext
+) -> list[list[str] | None]:
+    """Return the versions in each range in ascending order, or None for an invalid range. Raises `BuildError`."""
     semver = _npm_script(ctx).parent.parent / "node_modules" / "semver"
     script = (
-        "const s=require(process.argv[1]);const i=JSON.parse(require('fs').readFileSync(0,'utf8'));"
-        "if(s.validRange(i.range)===null){process.exit(3)}"
-        "console.log(s.maxSatisfying(i.versions,i.range)||'')"
+        "const s=require(process.argv[1]),i=JSON.parse(require('fs').readFileSync(0,'utf8'));"
+        "const matches=r=>s.validRange(r)===null?null:s.sort(i.versions.filter(v=>s.satisfies(v,r)));"
+        "console.log(JSON.stringify(i.ranges.map(matches)))"
     )
-    query = json.dumps({"range": version_range, "versions": list(versions)})
+    query = json.dumps({"ranges": list(ranges), "versions": list(versions)})
     result = ctx.capture(str(_stack_program(ctx, "node")), "-e", script, str(semver), input=query)
-    if result.returncode == 3:
-        raise BuildError(f"{version_range!r} is not a version range", "Examples: 22.x, >=20")
     if result.returncode != 0:
         raise BuildError(f"Failed to compare versions: {result.stderr.strip()[-300:]}")
-    return result.stdout.strip()
+    return list(json.loads(result.stdout))
 
 
 def with_registry_settings(ctx: context.BuildContext) -> context.BuildContext:
@@ -146,26 +200,20 @@ def _published_versions(ctx: context.BuildContext) -> list[str]:
         versions = json.loads(result.stdout) if result.returncode == 0 else []
     except ValueError:
         versions = []
-    return [version for version in versions if isinstance(version, str)] if isinstance(versions, list) else []
+    return list(filter(_RELEASE.fullmatch, map(str, versions))) if isinstance(versions, list) else []
 
 
-def _version_not_found_error(version_range: str, stack_version: str, published_versions: Sequence[str]) -> BuildError:
-    newest_by_major = {version.split(".")[0]: version for version in published_versions if "-" not in version}
-    if newest_by_major:
-        alternatives = f"The npm registry has versions up to {', '.join(newest_by_major.values())}."
-    else:
-        alternatives = "Other versions come from the npm registry, which is unreachable."
-    alternatives += f"\nTo use the default: flynn env set BUILD_NODE_VERSION={stack_version.partition('.')[0]}"
-    return BuildError(
-        f"No Node.js version satisfies {version_range!r}", f"The default version is {stack_version}. {alternatives}"
-    )
+def _version_not_found_error(version_range: str, available: Sequence[str]) -> BuildError:
+    newest = max(available, key=lambda version: [int(part) for part in version.split(".")])
+    major = min(set(map(major_of, available)), key=lambda major: abs(major - _default_major(available)))
+    hint = f"The newest available one is {newest}.\nTo use the default: flynn env set BUILD_NODE_VERSION={major}"
+    return BuildError(f"No Node.js version satisfies {version_range!r}", hint)
 
 
 def _install_node(ctx: context.BuildContext, version: str) -> Path:
     """Install a Node version in the app. Return its cache directory, which also contains the headers."""
     cache_entry = ctx.cache / "node" / version
     if not (cache_entry / "bin" / "node").is_file():
-        output.step("Downloading and installing node")
         shutil.rmtree(ctx.cache / "node", ignore_errors=True)
         staging_dir = ctx.cache / "node-new"
         shutil.rmtree(staging_dir, ignore_errors=True)
@@ -186,12 +234,10 @@ def _install_node(ctx: context.BuildContext, version: str) -> Path:
         shutil.copy2(package / "bin" / "node", cache_entry / "bin" / "node.new")
         (cache_entry / "bin" / "node.new").rename(cache_entry / "bin" / "node")
         shutil.rmtree(staging_dir)
-    else:
-        output.step(f"Using node {version} from the build cache")
     target = ctx.app / NODE_DIR / "bin"
     target.mkdir(parents=True, exist_ok=True)
     shutil.copy2(cache_entry / "bin" / "node", target / "node")
-    if int(version.split(".")[0]) < _NPM_NODE_MAJOR_MIN:
+    if major_of(version) < _NPM_NODE_MAJOR_MIN:
         _write_npm(ctx, target)
     return cache_entry
 

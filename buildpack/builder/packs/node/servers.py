@@ -13,7 +13,27 @@ import shutil
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from buildpack.builder import context, output
+from buildpack.builder.packs.node import manager, runtime
+
 _LISTEN_ON_ALL = 'export HOST="${HOST:-0.0.0.0}"\n'
+_SCHEME_MODULE = runtime.NODE_DIR / "forwarded-proto.cjs"
+_SCHEME_MODULE_TEXT = """\
+// Written by the build. This app's server has no setting for trusting a proxy, and takes the scheme from the socket.
+// Its origin check would refuse every form that is sent over HTTPS.
+process.getBuiltinModule?.("diagnostics_channel").subscribe("http.server.request.start", ({ request }) => {
+  request.socket.encrypted = request.headers["x-forwarded-proto"] === "https" || undefined;
+});
+"""
+_TRUST_ROUTER = f'export NODE_OPTIONS="--require $HOME/{_SCHEME_MODULE} $NODE_OPTIONS"\n'
+_ASTRO_CONFIG_TEXT = """\
+// Written by the build. Without allowedDomains, Astro takes its own host to be localhost and refuses forms.
+// The router passes on only this app's host names.
+import config from "./%s";
+export default { ...config, security: { allowedDomains: [{}], ...config.security } };
+"""
+_SRVX = manager.PackageManager("srvx", "srvx", "1.0.11")
+"""Serves a module that exports a fetch handler."""
 _NEXT_STANDALONE_DIR = Path(".next/standalone")
 
 
@@ -39,11 +59,24 @@ _SERVERS = (
         profile='export PROTOCOL_HEADER="${PROTOCOL_HEADER:-x-forwarded-proto}"\n',  # for the origin check of forms
     ),
     BuiltServer("Nitro", ".output/server/index.mjs"),  # Nuxt, SolidStart and TanStack Start
+    BuiltServer(
+        "TanStack Start",
+        "dist/server/server.js",
+        "node_modules/@tanstack/*-start",
+        f"{_SRVX.name} --prod --static ../client {{}}",
+        _TRUST_ROUTER,
+    ),
     BuiltServer("Analog", "dist/analog/server/index.mjs"),
-    BuiltServer("Astro", "dist/server/entry.mjs", profile=_LISTEN_ON_ALL),
-    BuiltServer("React Router", "build/server/index.js", "node_modules/@react-router/serve", "react-router-serve {}"),
-    BuiltServer("Remix", "build/server/index.js", "node_modules/@remix-run/serve", "remix-serve {}"),
-    BuiltServer("Remix", "build/index.js", "node_modules/@remix-run/serve", "remix-serve {}"),
+    BuiltServer("Astro", "dist/server/entry.mjs", profile=_LISTEN_ON_ALL + _TRUST_ROUTER),
+    BuiltServer(
+        "React Router",
+        "build/server/index.js",
+        "node_modules/@react-router/serve",
+        "react-router-serve {}",
+        _TRUST_ROUTER,
+    ),
+    BuiltServer("Remix", "build/server/index.js", "node_modules/@remix-run/serve", "remix-serve {}", _TRUST_ROUTER),
+    BuiltServer("Remix", "build/index.js", "node_modules/@remix-run/serve", "remix-serve {}", _TRUST_ROUTER),
     BuiltServer("NestJS", "dist/main.js", "node_modules/@nestjs/core"),
     BuiltServer("NestJS", "dist/src/main.js", "node_modules/@nestjs/core"),
     BuiltServer("Next.js", f"{_NEXT_STANDALONE_DIR}/server.js", profile="export HOSTNAME=0.0.0.0\n"),
@@ -69,7 +102,27 @@ def find(app: Path) -> BuiltServer | None:
     return None
 
 
-def add_standalone_assets(app: Path) -> None:
+def allow_astro_hosts(app: Path) -> None:
+    """Let a server that Astro is about to build accept the app's host names, unless its configuration lists some."""
+    config = min(app.glob("astro.config.*[jt]s"), default=None)
+    text = context.read_optional(config) if config else ""
+    if config and "@astrojs/node" in text and "allowedDomains" not in text and "export default" in text:
+        output.detail(f"Adding security.allowedDomains to {config.name}, so that forms work")
+        own_config = config.rename(config.with_stem("astro.config.app"))
+        context.write(config, _ASTRO_CONFIG_TEXT % own_config.name)
+
+
+def prepare(ctx: context.BuildContext, server: BuiltServer) -> None:
+    """Add what a built server needs to run behind the router. Raises `BuildError`."""
+    if server.command.startswith(_SRVX.name):
+        manager.install_tool(ctx, _SRVX)
+    if _TRUST_ROUTER in server.profile:
+        context.write(ctx.app / _SCHEME_MODULE, _SCHEME_MODULE_TEXT)
+    _add_standalone_assets(ctx.app)
+    ctx.write_profile("nodejs-server", server.profile)
+
+
+def _add_standalone_assets(app: Path) -> None:
     """Copy the static files that Next.js omits from its standalone server, which expects a CDN to serve them."""
     for name in ("public", ".next/static"):
         target = app / _NEXT_STANDALONE_DIR / name

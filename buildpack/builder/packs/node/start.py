@@ -10,8 +10,16 @@ from pathlib import Path
 from typing import Any
 
 from buildpack.builder import context, output, procfile
+from buildpack.builder.packs.node.manager import PackageManager
 
 _MODULES = [f"{parent}{name}.js" for parent in ("", "dist/", "src/") for name in ("index", "app", "server", "main")]
+SERVER_CODE = re.compile(
+    r"""\b(?:Bun|Deno)\.serve\(|(?:require\(|from )["'](?:express|fastify|koa|hono|elysia|bun|(?:node:)?https?)["']"""
+)
+_TYPESCRIPT_MODULES = [name.replace(".js", ".ts") for name in _MODULES if not name.startswith("dist/")]
+_BUN_DEV_SCRIPT = re.compile(r"bun (?:run )?(?:--hot |--watch )?(?:run )?([\w./-]+\.[jt]sx?)")
+_BUN_SERVER = re.compile(r"\bserve\(|\.listen\(|(?m:^)export default (?:app\b|\{)")
+"""Bun serves a default export that has a `fetch` method."""
 _SCRIPT_PATTERNS = (r"(start|serve|server).prod\w*|prod\w*", r"serve|server", r"start.*|.*start", r"preview", r"dev.*")
 """The names of scripts that probably start a server, best first."""
 _LOCALHOST_SERVER = re.compile(r"vite(?: dev| serve| preview)?|astro (?:dev|preview)|ng serve")
@@ -21,16 +29,28 @@ _HOSTING_ADAPTER = re.compile(r"(@sveltejs/adapter-|@astrojs/)(vercel|netlify|cl
 _ENV_FILE_OPTION = re.compile(r"--env-file[= ](?:\./)?([\w.-]{1,60})(?![\w./-])")
 
 
-def listening_module(app: Path, package: Mapping[str, Any]) -> str:
-    """Return the main module if it starts a server, or an empty string."""
+def main_command(app: Path, package: Mapping[str, Any], manager_name: str) -> str:
+    """Return the command that runs the app's main module if that starts a server, or else an empty string."""
+    if manager_name == "bun":
+        watched = _BUN_DEV_SCRIPT.fullmatch(str(context.section(package, "scripts").get("dev", "")))
+        names = (watched[1] if watched else "", str(package.get("module", "")), *_MODULES, *_TYPESCRIPT_MODULES)
+        if name := next((name for name in names if _BUN_SERVER.search(context.read_optional(app / name))), ""):
+            return f"bun {shlex.quote(name)}"
+    name = _listening_module(app, package)
+    return name and f"node {shlex.quote(name)}"
+
+
+def _listening_module(app: Path, package: Mapping[str, Any]) -> str:
     names = (str(package.get("main", "")), *_MODULES, "bin/www")
     return next((name for name in names if ".listen(" in context.read_optional(app / name)), "")
 
 
 def has_web_server(app: Path) -> bool:
-    """Return whether the listening module is certainly a server, and not a script for browsers."""
-    text = context.read_optional(app / listening_module(app, {}))
-    return bool(re.search(r"""(require\(|from )["'](express|fastify|koa|(node:)?https?)["']""", text))
+    """Return whether a main module is certainly a server, and not a script for browsers."""
+    texts = (
+        context.read_optional(app / name) for name in (_listening_module(app, {}), *_MODULES, *_TYPESCRIPT_MODULES)
+    )
+    return any(map(SERVER_CODE.search, texts))
 
 
 def starts_only_preview(app: Path, script: str) -> bool:
@@ -43,14 +63,14 @@ def starts_only_preview(app: Path, script: str) -> bool:
     return bool(_PREVIEW_SERVER.search(text)) and not _BACKEND_SIGN.search(text + manifest)
 
 
-def likely_commands(scripts: Mapping[str, Any]) -> list[str]:
+def likely_commands(scripts: Mapping[str, Any], manager: PackageManager) -> list[str]:
     """Return the commands for the scripts that probably start a server, best first."""
     names = [name for pattern in _SCRIPT_PATTERNS for name in scripts if re.fullmatch(pattern, name)]
-    return [f"npm run {shlex.quote(name)}{_listen_options(str(scripts[name]))}" for name in dict.fromkeys(names)]
+    return [manager.script_command(name, _listen_options(str(scripts[name]))) for name in dict.fromkeys(names)]
 
 
 def _listen_options(script: str) -> str:
-    return " -- --host 0.0.0.0 --port $PORT" if _LOCALHOST_SERVER.fullmatch(script) else ""
+    return "--host 0.0.0.0 --port $PORT" if _LOCALHOST_SERVER.fullmatch(script) else ""
 
 
 def adapter_problem(package: Mapping[str, Any]) -> str:

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+
+from buildpack.builder import context
+from buildpack.builder.inputs import strings_in
 
 MANAGER_BY_LOCK_FILE = {
     "package-lock.json": "npm",
@@ -43,30 +46,54 @@ def directories(root: Path) -> Iterator[Path]:
         yield Path(path)
 
 
+def read_manifest(directory: Path) -> dict[str, Any]:
+    """Return a directory's package.json, or an empty object if it is missing, or invalid like some test fixtures."""
+    with suppress(OSError, ValueError):
+        content = json.loads((directory / "package.json").read_text("utf-8-sig"))
+        if isinstance(content, dict):
+            return content
+    return {}
+
+
 def manifests(root: Path) -> dict[Path, dict[str, Any]]:
     """Return the parsed package.json of every directory that has one."""
-    by_directory = {}
-    for directory in directories(root):
-        with suppress(OSError, ValueError):  # missing, or invalid like some test fixtures
-            content = json.loads((directory / "package.json").read_text("utf-8-sig"))
-            if isinstance(content, dict):
-                by_directory[directory] = content
-    return by_directory
+    return {path: read_manifest(path) for path in directories(root) if (path / "package.json").is_file()}
+
+
+def _needed_members(by_directory: Mapping[Path, Mapping[str, Any]], *members: Path) -> list[Path]:
+    """Return the members and those that they depend on, each after its own dependencies."""
+    by_name = {str(content.get("name")): directory for directory, content in by_directory.items()}
+    visited, ordered = set[Path](), list[Path]()
+
+    def visit(directory: Path) -> None:
+        visited.add(directory)
+        for kind in _DEPENDENCY_FIELDS:
+            for name in by_directory.get(directory, {}).get(kind) or ():
+                if name in by_name and by_name[name] not in visited:
+                    visit(by_name[name])
+        ordered.append(directory)
+
+    for member in members:
+        visit(member)
+    return ordered
+
+
+def unbuilt_members(root: Path, app: Path) -> list[Path]:
+    """Return the members that the app needs and whose `build` script has yet to create an entry point, in order."""
+    by_directory = manifests(root)
+
+    def is_unbuilt(directory: Path) -> bool:
+        manifest = by_directory[directory]
+        entries = [name for name in strings_in([manifest.get("main"), manifest.get("exports")]) if "*" not in name]
+        return "build" in context.section(manifest, "scripts") and not all((directory / n).exists() for n in entries)
+
+    return [member for member in _needed_members(by_directory, app) if member not in (root, app) and is_unbuilt(member)]
 
 
 def unrelated_members(root: Path, app: Path) -> list[Path]:
     """Return the workspace members that neither the root nor the app depends on, directly or transitively."""
     by_directory = manifests(root)
-    by_name = {str(content.get("name")): directory for directory, content in by_directory.items()}
-    needed_dirs, pending_dirs = set[Path](), [root, app]
-    while pending_dirs:
-        directory = pending_dirs.pop()
-        if directory not in needed_dirs:
-            needed_dirs.add(directory)
-            dependencies = [
-                name for kind in _DEPENDENCY_FIELDS for name in by_directory.get(directory, {}).get(kind) or ()
-            ]
-            pending_dirs += [by_name[name] for name in dependencies if name in by_name]
+    needed_dirs = _needed_members(by_directory, root, app)
     return [
         directory for directory in by_directory if not any(other.is_relative_to(directory) for other in needed_dirs)
     ]

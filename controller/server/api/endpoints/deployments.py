@@ -110,4 +110,12 @@ async def diagnose_release(request: ApiRequest[None]) -> ReleaseDiagnosis:
         return ReleaseDiagnosis()
     urls = await urls_of(request, await backend.routes.list(app.id))
     with request.flow.log_buffer(1) if request.flow else nullcontext():
-        return await diagnose_job(backend.store, backend.hosts, app, job, urls=urls, status=status)
+        return await diagnose_job(
+            backend.store,
+            backend.hosts,
+            app,
+            job,
+            urls=urls,
+            status=status,
+            has_schema=request.http.query_flag("has_schema"),
+        )

@@ -21,7 +21,7 @@ from controller.model.names import is_web, service_name
 from controller.model.releases import HIDDEN_VALUE, RELEASE_PROCESS
 from controller.model.routes import NewRoute
 from discovery.wire.errors import Invalid
-from hostd.types import Port, SecretFile
+from hostd.types import Port, SecretFile, VolumeMount
 
 T = TypeVar("T")
 _PUBLIC_VARIABLES = ("PORT", "APP_BASE", "APP_JSON_PATH", "DOCKERFILE_PATH", "DOCKERFILE_CONTEXT", "DOCKERFILE_TARGET")
@@ -153,8 +153,8 @@ def _resolve_process(old: ProcessConfig | None, wanted: AppConfig, type: str, *,
         count = min(max(old.count or 0, new.autoscale.min_count), new.autoscale.max_count)
     elif new.count is None and count and (new.is_singleton or new.is_global):
         count = 1
-    sizes = {mount.name: mount.size_bytes for mount in old.volumes}
-    volumes = [replace(mount, size_bytes=mount.size_bytes or sizes.get(mount.name, 0)) for mount in new.volumes]
+    old_mounts = {mount.name: mount for mount in old.volumes}
+    volumes = [_resolve_volume(old_mounts.get(mount.name, mount), mount) for mount in new.volumes]
     files = [_resolve_file(_by_path(old.files).get(file.path), file) for file in new.files]
     runs_image_default = type not in ("web", RELEASE_PROCESS) and wanted.source is not None and wanted.source.image
     return replace(
@@ -166,6 +166,11 @@ def _resolve_process(old: ProcessConfig | None, wanted: AppConfig, type: str, *,
         volumes=_merge(_by_path(old.volumes), _by_path(volumes), prunes=prunes),
         files=_merge(_by_path(old.files), _by_path(files), prunes=prunes),
     )
+
+
+def _resolve_volume(old: VolumeMount, new: VolumeMount) -> VolumeMount:
+    kept_paths = old.kept_paths if new.kept_paths is UNSET else new.kept_paths or UNSET
+    return replace(new, size_bytes=new.size_bytes or old.size_bytes, kept_paths=kept_paths)
 
 
 def _resolve_file(old: SecretFile | None, new: SecretFile) -> SecretFile:

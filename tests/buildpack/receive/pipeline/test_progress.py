@@ -8,7 +8,7 @@ import pytest
 
 from buildpack.errors import AppBuildFailed
 from buildpack.receive.pipeline.jobs import JobRunner
-from buildpack.receive.pipeline.progress import with_heartbeat
+from buildpack.receive.pipeline.progress import deploy_progress
 from buildpack.receive.pipeline.types import BuildSettings, ProgressCallback
 from buildpack.receive.remote.api import _events
 from controller.model.apps import App
@@ -22,7 +22,7 @@ from tests.controller.fake_host import FakeHost
 
 async def test_each_silence_names_its_step_until_the_deploy_ends(report: ProgressLines) -> None:
     script = {"-----> Installing...": 7, "a": 7, "b": 17, "       [1/2] STEP 2/3: RUN make": 9}
-    async with with_heartbeat(report) as relay:
+    async with deploy_progress(report) as relay:
         for line, silence_s in script.items():
             await relay(line)
             await asyncio.sleep(silence_s)
