@@ -6,6 +6,7 @@ this package can import only the standard library and `packaging`.
 
 Environment:
     APP_NAME, APP_ENV: the app's name, and its environment as JSON.
+    APP_JSON: the `buildpacks` and the `predeploy` script of the app's app.json, as a JSON object.
     MEMORY_LIMIT_BYTES, SWAP_LIMIT_BYTES: what hostd has granted.
     PLACEHOLDER_ENV: see `controller.state.jobs.builds`. APP_ENV overrides the placeholders.
     PREVIOUS_BUILD: a `context.PreviousBuild` as JSON.
@@ -32,17 +33,19 @@ import re
 import shlex
 import shutil
 import tempfile
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 from buildpack.builder import (
+    chain,
     context,
     debian,
     detect,
     diagnosis,
     fetch,
     launcher,
+    other_platforms,
     output,
     overrides,
     procfile,
@@ -91,6 +94,8 @@ class BuildTask:
     work_dir: Path
     unpacked_max_bytes: int
     previous: context.PreviousBuild = field(default_factory=context.PreviousBuild)
+    buildpacks: Sequence[str] = ()
+    predeploy: str = ""
 
     @property
     def is_compose_service(self) -> bool:
@@ -123,6 +128,7 @@ class BuildTask:
             work_dir=Path(tempfile.mkdtemp(prefix="build-", dir=environment.get("WORK_DIR", "/tmp"))),
             unpacked_max_bytes=int(environment["SLUG_UNPACKED_MAX_BYTES"]),
             previous=context.PreviousBuild(**json.loads(environment.get("PREVIOUS_BUILD", "{}"))),
+            **json.loads(environment.get("APP_JSON", "{}")),
         )
 
     def app_context(self, environment: Mapping[str, str]) -> context.BuildContext:
@@ -167,15 +173,17 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
     # Detection, `.slugignore` and the key must see only the source, and not the mounted layers.
     staged = replace(task, root_dir=task.work_dir / "source") if mounted else task
     source_fields: dict[str, object] = {**fetch_source(staged, environment)}
-    detection = detect.choose_builder(staged.app_context(environment), task.work_dir)
-    procfile_types = {} if task.is_compose_service else overrides.process_types(staged.app_dir, task.app_environment)
+    detection = chain.choose_builder(staged.app_context(environment), task.work_dir, task.buildpacks)
+    procfile_types = declared_types(staged)
     if detection.pack.name != "dockerfile":
         overrides.write_files(staged.app_dir, task.app_environment, procfile_types)
-    dependencies.prepare(staged.root_dir, install_inputs(detection.pack, staged))
+    dependencies.prepare(staged.root_dir, None if detection.preceding else install_inputs(detection.pack, staged))
     output.step(f"{detection.display_name} app detected")
     if detection.explanation and not task.is_compose_service:
         output.detail(detection.explanation)
-    if detection.pack.has_function("may_start") and not _has_work(task, procfile_types):
+    if not (task.previous.builder or task.is_compose_service):
+        other_platforms.warn_of_ignored_files(task.app_dir)
+    if detection.pack.has_function("may_start") and not detection.preceding and not _has_work(task, procfile_types):
         if not detection.pack.module().may_start(task.app_context(environment)):
             raise nothing_to_run(detection.pack, task)
     if detection.pack.name != "dockerfile":  # which has a larger cache, and limits it itself
@@ -188,7 +196,10 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
     is_first_guess = not (task.previous.builder or task.app_environment.get("BUILDPACK_URL"))
     alternatives = detect.other_languages(task.app_dir, detection.pack) if is_first_guess else []
     try:
-        run_buildpack(detection.pack, task, environment, dependencies)
+        if detection.preceding:
+            procfile_types = run_buildpacks(detection, task, environment, procfile_types)
+        else:
+            run_buildpack(detection.pack, task, environment, dependencies)
     except BuildError as error:
         if detection.pack.name != "dockerfile":
             error.hint = buildpack_failure_hint(error.hint, task.app_dir, task.app_environment)
@@ -207,7 +218,7 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
         image_fields = json.loads((task.app_dir / context.IMAGE_RESULT_FILE).read_bytes())
         upload_result(task, detection.display_name, processes, {**source_fields, **image_fields})
         return
-    if detection.pack == detect.Buildpack("ruby") and ruby.has_rails(task.app_dir):
+    if detect.Buildpack("ruby") in detection.packs and ruby.has_rails(task.app_dir):
         key = previous_secret_key(task, job_environment.get("KEY_LAYER", ""), root_ctx)
         source_fields |= {"needs_secret_key": True, "secret_key": key}
     launcher.install(task.root_dir, processes, task.subdirectory)
@@ -285,6 +296,26 @@ def fetch_source(task: BuildTask, environment: Mapping[str, str]) -> dict[str, l
         source.apply_slugignore(task.app_dir, patterns)
     source.fetch_lfs_objects(pointers, task.blobstore_urls, task.lfs_ticket)
     return {"lfs_digests": sorted({f"sha256:{sha256}" for sha256, _ in pointers.values()}), "paths": paths}
+
+
+def declared_types(task: BuildTask) -> dict[str, str]:
+    """Return the process types of the Procfile, the variables and app.json. Raises `BuildError`."""
+    return (
+        {} if task.is_compose_service else overrides.process_types(task.app_dir, task.app_environment, task.predeploy)
+    )
+
+
+def run_buildpacks(
+    detection: detect.Detection, task: BuildTask, environment: Mapping[str, str], types: dict[str, str]
+) -> dict[str, str]:
+    """Run a list of buildpacks, without dependency layers. Return `types`, unless one has replaced the Procfile."""
+
+    def compile(pack: detect.Buildpack, variables: Mapping[str, str], exported: Mapping[str, str]) -> None:
+        run_buildpack(pack, replace(task, app_environment=variables), exported, context.DependencyInstaller())
+
+    before = procfile.read(task.app_dir)
+    chain.run(detection, task.app_context(environment), compile)
+    return types if procfile.read(task.app_dir) == before else declared_types(task)
 
 
 def run_buildpack(

@@ -3,6 +3,8 @@
 The order is `BUILDPACK_URL`, `DOCKERFILE_PATH`, the builder of the current release, a Dockerfile without a Procfile,
 and then the first built-in buildpack that detects the app.
 
+`buildpack.builder.chain` puts the app's own list of buildpacks after the variables.
+
 `BUILDPACK_URL` is a git URL, a directory in the app, or the name of a built-in buildpack (`python`, `heroku/python`).
 
 Custom buildpacks implement Heroku's API. `bin/detect BUILD` prints a name and exits 0. `bin/compile BUILD CACHE ENV`
@@ -81,11 +83,18 @@ class Detection:
     """The buildpack that detected the app, and the name that it reported.
 
     `explanation` tells the user why it was selected and how to select another, if there was a choice.
+    `preceding` are the buildpacks that run before it.
     """
 
     pack: Buildpack
     display_name: str
     explanation: str = ""
+    preceding: tuple[Buildpack, ...] = ()
+
+    @property
+    def packs(self) -> tuple[Buildpack, ...]:
+        """All buildpacks, in the order in which they run."""
+        return (*self.preceding, self.pack)
 
 
 _DOCKERFILE = Detection(Buildpack("dockerfile"), "Dockerfile")
@@ -97,10 +106,15 @@ def selection_digest(variables: Mapping[str, str]) -> str:
     return hashlib.sha256("\0".join(values).encode()).hexdigest()
 
 
+def selecting_variable(variables: Mapping[str, str]) -> str:
+    """Return the name of the variable with which the operator has chosen the builder, if any."""
+    return next(filter(variables.get, _SELECTING_VARIABLES), "")
+
+
 def choose_builder(ctx: context.BuildContext, work_dir: Path) -> Detection:
     """Choose the builder. Only a change of variables replaces that of the current release. Raises `BuildError`."""
     variables = ctx.app_environment
-    if name := next(filter(variables.get, _SELECTING_VARIABLES), ""):
+    if name := selecting_variable(variables):
         url = variables.get("BUILDPACK_URL", "")
         detection = select_buildpack(ctx.app, work_dir, url, ctx.environment) if url else _DOCKERFILE
         return replace(detection, explanation=f"Selected by {name}. To undo this: flynn env unset {name}")
@@ -146,8 +160,7 @@ def _keep_builder(ctx: context.BuildContext) -> Detection:
         return detected
     reason = f"current release was built as a {kept.display_name} app"
     change = f"To build a {detected.display_name} app instead: {_use(detected)}"
-    # The detection of Node.js yields to Python's files, which must not matter here.
-    if not ((ctx.app / "package.json").is_file() if name == "nodejs" else _detect(kept.pack, ctx.app, {})):
+    if not listed_name(kept.pack, ctx.app, {}):
         raise BuildError(f"The {reason}, but this source lacks the files of one", change)
     return replace(kept, explanation=f"Keeping the builder, because the {reason}.\n{change}")
 
@@ -158,7 +171,7 @@ def select_buildpack(app: Path, work_dir: Path, url: str, environment: Mapping[s
         return Detection(Buildpack(name), _detect(Buildpack(name), app, environment) or name)
     if not url:
         return _detect_built_in(app)
-    pack = _load_custom_buildpack(app, work_dir, url, environment)
+    pack = load_custom_buildpack(app, work_dir, url, environment)
     display_name = _detect(pack, app, environment)
     if display_name is None:
         raise BuildError(f"App not compatible with buildpack: {_redact(url)}", "See its bin/detect.")
@@ -169,13 +182,21 @@ def other_languages(app: Path, pack: Buildpack) -> list[str]:
     """Return a line with the selecting command for each other language that detects the app."""
     lines = []
     with suppress(BuildError):  # a malformed manifest
-        for other in _matches(app):
+        for other in built_in_matches(app):
             if other.pack != pack and other.pack.name not in _LANGUAGE_NEUTRAL_BUILDPACKS:
                 lines.append(f"To build a {other.display_name} app instead: {_use(other)}")
     return lines
 
 
-def _matches(app: Path) -> Iterator[Detection]:
+def listed_name(pack: Buildpack, app: Path, environment: Mapping[str, str]) -> str | None:
+    """Return the name that a chosen buildpack reports, or None if the app lacks its files. Raises `BuildError`."""
+    if pack == Buildpack("nodejs"):  # Its detection yields to Python's files, which must not matter here.
+        return "Node.js" if (app / "package.json").is_file() else None
+    return _detect(pack, app, environment)
+
+
+def built_in_matches(app: Path) -> Iterator[Detection]:
+    """Yield each built-in buildpack that detects the app. Raises `BuildError`."""
     for name in BUILT_IN_BUILDPACKS:
         if display_name := _detect(Buildpack(name), app, {}):
             yield Detection(Buildpack(name), display_name)
@@ -189,7 +210,7 @@ def _lacks_source(app: Path, pack: Buildpack) -> bool:
 
 def _detect_built_in(app: Path, base: str = "") -> Detection:
     without_source = None
-    for detection in _matches(app):
+    for detection in built_in_matches(app):
         if _lacks_source(app, detection.pack):
             without_source = without_source or detection
         elif without_source and detection.pack.name in _LANGUAGE_NEUTRAL_BUILDPACKS:
@@ -222,7 +243,8 @@ def _detect(pack: Buildpack, app: Path, environment: Mapping[str, str]) -> str |
     return lines[-1].strip() if lines else pack.name
 
 
-def _load_custom_buildpack(app: Path, work_dir: Path, url: str, environment: Mapping[str, str]) -> Buildpack:
+def load_custom_buildpack(app: Path, work_dir: Path, url: str, environment: Mapping[str, str]) -> Buildpack:
+    """Clone a buildpack into `work_dir`, or find it in the app. Raises `BuildError`."""
     directory = _clone(work_dir, url, environment) if _GIT_URL.fullmatch(url) else _app_directory(app, url)
     pack = Buildpack(directory.name, directory)
     for script in ("detect", "compile"):
@@ -248,12 +270,18 @@ def _clone(work_dir: Path, url: str, environment: Mapping[str, str]) -> Path:
     address, _, reference = url.partition("#")
     output.step(f"Fetching buildpack {_redact(url)}")
     directory = work_dir / "buildpack"
-    branch = ["--branch", reference] if reference else []
-    context.BuildContext(work_dir, work_dir, {}, environment).with_env(**context.GIT_NO_PROMPT).run(
-        ["git", "clone", "--quiet", "--depth", "1", "--recurse-submodules", *branch, "--", address, str(directory)],
+    is_commit = re.fullmatch(r"[0-9a-f]{7,40}", reference)  # A shallow clone can only select a branch or a tag.
+    depth = [] if is_commit else ["--depth", "1"]
+    branch = ["--branch", reference] if reference and not is_commit else []
+    git = context.BuildContext(work_dir, work_dir, {}, environment).with_env(**context.GIT_NO_PROMPT)
+    git.run(
+        ["git", "clone", "--quiet", *depth, "--recurse-submodules", *branch, "--", address, str(directory)],
         f"BUILDPACK_URL: failed to clone {_redact(url)}",
         "Check that the cluster can reach the URL, or commit the buildpack to a directory in the repository.",
     )
+    if is_commit:
+        message = f"BUILDPACK_URL: {_redact(address)} has no commit {reference}"
+        git.run(["git", "checkout", "--quiet", "--recurse-submodules", reference], message, cwd=directory)
     return directory
 
 

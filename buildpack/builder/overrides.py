@@ -5,6 +5,7 @@ They are written into the build's copy of those files, where custom buildpacks a
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -17,9 +18,15 @@ _FILE_BY_VARIABLE = {
 }
 
 
-def process_types(app: Path, variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the Procfile's process types with `PROCFILE_WEB` and `PROCFILE_RELEASE` applied. Raises `BuildError`."""
+def process_types(app: Path, variables: Mapping[str, str], predeploy: str = "") -> dict[str, str]:
+    """Return the Procfile's process types with `PROCFILE_WEB` and `PROCFILE_RELEASE` applied. Raises `BuildError`.
+
+    `predeploy` is Dokku's script of that name. It becomes the first part of `release`.
+    """
     types = procfile.read(app)
+    if predeploy and (release := types.get("release")) != predeploy:
+        script = f"set -e; {predeploy}"
+        types["release"] = f"set -e; (eval {shlex.quote(predeploy)}); set +e; {release}" if release else script
     for type in ("web", "release"):
         name = f"PROCFILE_{type.upper()}"
         if command := variables.get(name, "").strip():
