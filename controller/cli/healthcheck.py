@@ -35,9 +35,9 @@ def list_checks(session: Session, is_json: bool) -> None:
     image = session.send(GET_IMAGE_DEFAULTS(session.app))
     checks = {}
     for name, process in sorted(processes.items()):
-        if process.ports:
+        if release and process.ports:
             defaults = session.send(GET_IMAGE_DEFAULTS(session.app, query={"type": name})) if process.image else image
-            checks[name] = defaults.check_for(process.ports[0])
+            checks[name] = release.with_declared_check(name, defaults).check_for(process.ports[0])
     if is_json:
         output.print_json(checks)
     else:

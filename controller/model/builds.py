@@ -40,6 +40,7 @@ SOURCE_KIND = "source"
 CODE_KIND = "code"
 """The kind of the change of a `NewCodeDeploy`."""
 UPLOAD_MAX_BYTES = 1024**3
+DECLARED_SCHEDULES_MAX = 50
 COMMIT_PATTERN = r"^([0-9a-f]{7,64})?\Z"
 SOURCE_META_KEY, SOURCE_DIGEST_META_KEY = "source", "source.digest"
 """Metadata keys of a release that was not pushed: `upload`, `image` or `git`, and an upload's `UploadInfo.digest`."""
@@ -131,6 +132,13 @@ class SourceRequest(msgspec.Struct, frozen=True, kw_only=True):
     request_id: NameStr = ""
 
 
+class DeclaredSchedule(msgspec.Struct, frozen=True, kw_only=True):
+    """An entry of app.json's `cron`. `command` is a shell command, or the name of a process type."""
+
+    cron_expression: LineStr
+    command: LineStr
+
+
 class BuiltCode(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a build or a pull, from which the controller makes a release.
 
@@ -139,6 +147,8 @@ class BuiltCode(msgspec.Struct, frozen=True, kw_only=True):
         process_args: By process type. They are empty for an image's default command.
         secret_key: The app's `SECRET_KEY_BASE`, if that was in the slug which this code replaces.
         postdeploy: The shell command of app.json's `postdeploy` script, if it has yet to succeed.
+        dokku_postdeploy: That of `scripts.dokku.postdeploy`, which runs after every deploy.
+        schedules: Those of app.json, or None if the source has no say in the app's schedules.
         migrates_at_start: Whether a start command seems to migrate the database.
         push_command: The command that pushes the commit again, for hints.
         staged_release_id, is_rehearsed: See `UploadInfo`.
@@ -149,6 +159,8 @@ class BuiltCode(msgspec.Struct, frozen=True, kw_only=True):
     meta: Metadata = {}
     secret_key: LineStr = ""
     postdeploy: TextStr = ""
+    dokku_postdeploy: LineStr = ""
+    schedules: Annotated[tuple[DeclaredSchedule, ...], max_items(DECLARED_SCHEDULES_MAX)] | None = None
     migrates_at_start: bool = False
     push_command: LineStr = ""
     staged_release_id: NameStr = ""

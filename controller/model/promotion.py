@@ -10,6 +10,7 @@ from controller.model.apps import App
 from controller.model.builds import SOURCE_META_KEY
 from controller.model.release_history import PROMOTED_FROM_META_KEY, processes_for_code
 from controller.model.releases import (
+    CHECKS_META_KEY,
     DETECTED_PORT_META_KEY,
     HIDDEN_VALUE,
     IMAGE_DIGEST_META_KEY,
@@ -24,7 +25,7 @@ from discovery.wire.limits import NameStr
 PROMOTION_KIND = "promotion"
 _CODE_META_KEYS = (
     *("git", "git.commit", "git.branch", "git.pusher", IMAGE_REFERENCE_META_KEY, IMAGE_DIGEST_META_KEY),
-    *(DETECTED_PORT_META_KEY, PROCFILE_META_KEY, SURVEY_META_KEY),
+    *(CHECKS_META_KEY, DETECTED_PORT_META_KEY, PROCFILE_META_KEY, SURVEY_META_KEY),
 )
 """The metadata that describes code. Without the digest of the build's inputs, the next push always builds."""
 

@@ -20,6 +20,7 @@ def image_notices(app_name: str, release: Release, image: ImageDefaults) -> list
         f"       {type} uses the image's HEALTHCHECK. To replace it: flynn healthcheck set {type} --path PATH"
         for type, process in processes.items()
         if process.ports and image.check_for(process.ports[0]) != process.ports[0].check
+        if release.with_declared_check(type, image) == image
     ]
     if "PORT" not in release.env and f"{image.env.get('PORT')}/tcp" in image.exposed_ports:
         advice = "To route to another port: flynn env set PORT=NUMBER"
@@ -40,6 +41,16 @@ def image_notices(app_name: str, release: Release, image: ImageDefaults) -> list
             f" !     To keep it: flynn -a {app_name} volume add {shlex.quote(f'{name}:{path}')}",
         ]
     return lines
+
+
+def replaced_check_notices(release: Release) -> list[str]:
+    """Return a line for each process type whose own health check replaces that of app.json."""
+    return [
+        f" !     {type} keeps its own health check. To use that of app.json: flynn healthcheck set {type} --path ''"
+        for type, process in release.processes.items()
+        if process.ports and not process.ports[0].check.is_default
+        if release.with_declared_check(type, ImageDefaults()).health_check
+    ]
 
 
 def hidden_code_notices(release: Release, image: ImageDefaults) -> list[str]:

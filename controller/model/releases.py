@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from itertools import islice
 from typing import Annotated, Literal
 from urllib.parse import SplitResult, urlsplit
@@ -18,6 +19,7 @@ from hostd.types import (
     JOB_PORTS_MAX,
     READ_PORT_OFFSET,
     ArgumentList,
+    HealthCheck,
     ImageDefaults,
     LayerRef,
     Port,
@@ -62,6 +64,8 @@ IMAGE_REFERENCE_META_KEY, IMAGE_DIGEST_META_KEY = "image.reference", "image.dige
 """Metadata keys of a release from a registry: the reference as it was given, and the digest that it resolved to."""
 PROCFILE_META_KEY = "build.procfile"
 """Metadata key of a built release: a line `TYPE: COMMAND` for each process type. It is only for display."""
+CHECKS_META_KEY = "build.checks"
+"""Metadata key of a built release: the `HealthCheck` that its app.json gives each process type, as a JSON object."""
 PLACEHOLDER_PROCESS = "not_started"
 """The only process type of an app whose code is fetched. No compose service's type has an underscore."""
 RELEASE_PROCESS = "release"
@@ -192,6 +196,14 @@ class NewRelease(msgspec.Struct, frozen=True, kw_only=True):
         """Return the artifacts that a process type runs. Any other name selects those of the release."""
         process = self.processes.get(type)
         return (process.image.artifact_id,) if process and process.image else self.artifact_ids
+
+    def with_declared_check(self, type: str, image: ImageDefaults) -> ImageDefaults:
+        """Return the defaults of a process type, in which a check from app.json replaces the image's HEALTHCHECK."""
+        if CHECKS_META_KEY in self.meta and self.artifact_ids_of(type) == self.artifact_ids:
+            with suppress(msgspec.DecodeError, RecursionError):  # Clients choose a release's metadata.
+                checks = msgspec.json.decode(self.meta[CHECKS_META_KEY], type=dict[str, HealthCheck])
+                return msgspec.structs.replace(image, health_check=checks.get(type, image.health_check))
+        return image
 
 
 class Release(NewRelease, frozen=True, kw_only=True):

@@ -291,6 +291,24 @@ async def test_custom_buildpack_runs_with_heroku_api(
     )
 
 
+async def test_list_of_buildpacks_gives_an_app_two_runtimes(
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
+) -> None:
+    both = "node -p 1 && python -c 'import six; print(2)'"
+    files = {
+        "app.json": '{"buildpacks": [{"url": "heroku/nodejs"}, {"url": "heroku/python"}, {"url": "./pack"}]}',
+        "package.json": "{}",
+        "requirements.txt": "six\n",
+        "pack/bin/detect": "#!/bin/sh\necho Custom\n",
+        "pack/bin/compile": f'#!/bin/sh\n({both}) > "$1/built"\n',
+        "Procfile": "worker: sleep 1\n",
+    }
+    status, text = await push(image_server, files)
+    assert status == 0, text
+    slug = unpack_slug(image_server, tmp_path / "slug")
+    assert await run_in_slug(image_chroot, slug, "sh", "-c", f"cat built && {both}") == (0, "1\n2\n1\n2\n")
+
+
 async def test_stack_has_tools_that_buildpacks_need(image_chroot: ImageChroot) -> None:
     tools = "autoconf automake bzip2 curl envsubst file gcc git gpg jq lsb_release make patch rsync unzip wget xz zip"
     command = image_chroot.command(["sh", "-c", f"which {tools} | wc -l"], {"PATH": "/usr/local/bin:/usr/bin:/bin"})

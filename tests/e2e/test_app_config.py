@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from buildpack.builder.context import write
 from tests.e2e.apps import sample_app
 from vagrant.lab.apps import commit
 from vagrant.lab.registry import LabRegistry
@@ -60,6 +61,43 @@ def test_app_json_is_applied_once_across_failed_first_pushes(sandbox: Sandbox) -
         assert app.flynn("run cat /data/seeded") == key
         assert app.flynn("scale").split() == ["web=2", "worker=1"]
         assert "100M" in app.flynn("limit")
+
+
+@pytest.mark.usefixtures("registered_key")
+def test_dokku_app_gets_its_schedule_check_scripts_and_buildpacks(sandbox: Sandbox) -> None:
+    with sample_app(sandbox, "static") as app:
+
+        def push(**keys: object) -> str:
+            (app.directory / "app.json").write_text(json.dumps({"buildpacks": ["./first", "static"], **keys}))
+            commit(sandbox, app.directory, "Change app.json")
+            return sandbox.try_run("git", "push", "flynn", "main", cwd=app.directory).text
+
+        def schedules() -> list[str]:
+            return [schedule["name"] for schedule in json.loads(app.flynn("cron --json"))]
+
+        write(app.directory / "first/bin/detect", "#!/bin/sh\necho First")
+        write(app.directory / "first/bin/compile", '#!/bin/sh\necho ok > "$1/ready.txt"')
+        write(app.directory / "Procfile", "release: echo release >> /data/log\n")
+        write(app.directory / "CHECKS", "/")
+        app.flynn("volume add data:/data")
+        app.flynn("env set STATICFILE_ROOT=.")
+        output = push(
+            cron=[{"command": "echo cron >> /data/log", "schedule": "@yearly"}],
+            healthchecks={"web": [{"type": "startup", "path": "/ready.txt"}]},
+            scripts={"dokku": {name: f"echo {name} >> /data/log" for name in ("predeploy", "postdeploy")}},
+        )
+        assert "Application deployed" in output, output
+        assert "Ignoring CHECKS" in output
+        assert "/ready.txt" in app.flynn("healthcheck")
+        (name,) = schedules()
+        app.flynn(f"cron run {name}")
+        assert app.flynn("run cat /data/log").split() == ["predeploy", "release", "postdeploy", "cron"]
+
+        app.flynn("deployment timeout 20")
+        assert "failed to start" in push(healthchecks={"web": [{"path": "/missing.txt"}]})
+        assert (schedules(), "/ready.txt" in app.flynn("healthcheck")) == ([name], True)
+        assert "Application deployed" in push()
+        assert (schedules(), "/ready.txt" in app.flynn("healthcheck")) == ([], False)
 
 
 def test_image_starts_with_its_configuration_in_one_deployment(sandbox: Sandbox, registry: LabRegistry) -> None:

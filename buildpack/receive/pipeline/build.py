@@ -24,13 +24,13 @@ from buildpack.receive.pipeline.jobs import CLEANUP_TIMEOUT_S, JobRunner
 from buildpack.receive.pipeline.layers import DependencyRecord, commit_layers, slug_of, stored_layers
 from buildpack.receive.pipeline.release import Releaser
 from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource, ProgressCallback
-from buildpack.receive.setup.first_deploy import app_json_path, set_up_app, upload_and_read
+from buildpack.receive.setup.apply import app_json_path, apply_app_json, upload_and_read
 from buildpack.types import DEPENDENCY_LAYERS_MAX, LAYERS_MAX, BuildResult, BuiltLayer
 from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobMalformed, BlobNotFound
 from controller.blobstore.types import part_name
 from controller.client.asynchronous import ControllerClient
-from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, REVIEW_TEMPLATE_META_KEY, App
 from controller.model.builds import BUILD_COMMAND, build_variables
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.artifacts import CREATE_ARTIFACT
@@ -126,7 +126,7 @@ class Builder:
         """Build a slug from the source. Raises `AppBuildFailed`."""
         await report(f"-----> {'Deploying' if source.image_reference else 'Building'} {source.app.name}...")
         current_release = await self.releaser.current_release(source.app)
-        env, postdeploy = await self.releaser.app_env(source), ""
+        env = await self.releaser.app_env(source)
         if env.get("DOCKERFILE_PATH") and not source.image_reference:  # the file can have any name
             source = replace(source, has_dockerfile=True)
         await self._report_missing_variables(source, env, report)
@@ -156,26 +156,27 @@ class Builder:
                 request = images.image_pull_job(await self._job_request(source, {}, blobs), source.image_reference)
                 await self._pull(source.app, request, report)
             else:
-                postdeploy = await self._upload_and_set_up(source, current_release, blobs, report)
+                source = await self._upload_and_set_up(source, current_release, blobs, report)
                 env = await self.releaser.app_env(source)
                 mounted = await self._reusable_dependencies(source, env, DependencyRecord.of(current_slug), report)
                 if mounted and await self._compile_on(tuple(mounted.values()), source, env, blobs, report):
                     blobs = replace(blobs, known_layers=mounted)
                 else:
                     await self._compile(source, env, blobs, report)
-            return BuildOutput(*await self._collect_result(source, env, blobs), env, postdeploy)
+            return BuildOutput(*await self._collect_result(source, env, blobs), env, source.app_json)
         finally:
             await self._clean_up(blobs)
 
     async def _upload_and_set_up(
         self, source: BuildSource, release: Release | None, blobs: _TemporaryBlobs, report: ProgressCallback
-    ) -> str:
-        """Upload the source. At the first deploy, apply its app.json and return `BuildOutput.postdeploy`."""
-        is_configured = source.staged_release_id or (release and release.artifact_ids)
-        path = "" if is_configured else app_json_path(release.env if release else {})
+    ) -> BuildSource:
+        """Upload the source, and return it with its app.json."""
+        is_compose_app = COMPOSE_PROJECT_META_KEY in source.app.meta
+        path = "" if is_compose_app else app_json_path(await self.releaser.app_env(source))
         upload = partial(self._blobstore.put_temp, blobs.instance, blobs.source)
-        content = await upload_and_read(source.content, upload, path)
-        return await set_up_app(self._controller, source.app, content, report)
+        content, is_staged = await upload_and_read(source.content, upload, path), bool(source.staged_release_id)
+        app_json = await apply_app_json(self._controller, source.app, content, release, report, is_staged=is_staged)
+        return replace(source, app_json=app_json)
 
     async def _clean_up(self, blobs: _TemporaryBlobs) -> None:
         """Delete the temporary blobs and revoke the tickets. They expire anyway, so errors are ignored."""
@@ -414,6 +415,9 @@ def _source_variables(source: BuildSource, env: Mapping[str, str]) -> dict[str, 
     return {
         "APP_NAME": source.app.name,
         "APP_ENV": app_environment,
+        "APP_JSON": json.dumps(
+            {"buildpacks": source.app_json.buildpacks, "predeploy": source.app_json.dokku_predeploy}
+        ),
         "SOURCE_VERSION": source.commit,
         "SUBMODULES": source.submodules,
         "IS_REBUILD": json.dumps(source.is_rebuild),

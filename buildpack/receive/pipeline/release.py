@@ -16,6 +16,7 @@ from buildpack.receive.pipeline.jobs import CLEANUP_TIMEOUT_S, reconnecting
 from buildpack.receive.pipeline.layers import slug_of
 from buildpack.receive.pipeline.previous import describe
 from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource, ProgressCallback
+from buildpack.receive.setup.apply import release_meta
 from buildpack.types import BuildResult
 from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App
@@ -106,6 +107,7 @@ class Releaser:
                 **source.meta,
                 PROCFILE_META_KEY: _procfile_text(result.processes, output.env),
                 **({SURVEY_META_KEY: result.survey} if result.survey else {}),
+                **release_meta(output.app_json, is_slug=not result.image),
                 "git": "true",
                 "git.commit": source.commit,
                 "git.branch": source.branch,
@@ -115,7 +117,9 @@ class Releaser:
                 _PATHS_META_KEY: paths if len(paths) <= PATHS_CHARS_MAX else "",
             },
             secret_key=result.secret_key or "",
-            postdeploy=output.postdeploy,
+            postdeploy=output.app_json.postdeploy,
+            dokku_postdeploy=output.app_json.dokku_postdeploy,
+            schedules=output.app_json.schedules,
             migrates_at_start="migrat" in commands or "upgrade" in commands,
             push_command=source.push_command,
             staged_release_id=source.staged_release_id,

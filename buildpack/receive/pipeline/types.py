@@ -6,6 +6,7 @@ import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 
+from buildpack.receive.setup.app_json import AppJson
 from buildpack.types import BuildResult
 from controller.model.apps import App
 from controller.model.builds import DEPLOY_JOB_TIMEOUT_S, SOURCE_META_KEY
@@ -63,6 +64,8 @@ class BuildSource:
     """Whether to ignore the dependency layers and the buildpack's cache."""
     is_rehearsed: bool = False
     """Whether to rehearse the release even if the app does not require that."""
+    app_json: AppJson = field(default_factory=AppJson)
+    """Set by the build, once it has read `content`."""
 
     @property
     def push_command(self) -> str:
@@ -84,5 +87,4 @@ class BuildOutput:
     result: BuildResult
     slug: Artifact
     env: Mapping[str, str]
-    postdeploy: str = ""
-    """The shell command of app.json's `postdeploy` script, if it has yet to succeed."""
+    app_json: AppJson = field(default_factory=AppJson)

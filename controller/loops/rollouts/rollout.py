@@ -138,7 +138,8 @@ class Rollout:
             artifacts = {}
         self._global_types = {type: process.tags for type, process in new.processes.items() if process.is_global}
         for type, process in new.processes.items():
-            ports = translate.with_image_check(process, translate.config_of(artifacts.get(type, ()))).ports
+            defaults = new.with_declared_check(type, translate.config_of(artifacts.get(type, ())))
+            ports = translate.with_image_check(process, defaults).ports
             custom_timeouts_s = [port.check.start_timeout_s or 0.0 for port in ports]
             self._start_timeouts_s[type] = max([self._deployment.timeout_s, *custom_timeouts_s])
 

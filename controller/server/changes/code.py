@@ -33,6 +33,7 @@ from controller.model.routes import AppProbe
 from controller.model.survey import survey_of
 from controller.server.changes import operations
 from controller.server.changes.caller import CallerApi
+from controller.server.changes.declared_schedules import apply_schedules
 from controller.server.changes.pipeline import DeployPipeline
 from controller.server.changes.records import NewChange
 from controller.server.changes.run import ChangeRun, ChangeStep
@@ -113,6 +114,10 @@ class _CodeDeploy:
             raise DeploymentFailed(error.message, hint=error.hint) from error
         except ChangeFailed as error:
             raise AppNotServing(error.message, hint=error.hint) from error
+        await apply_schedules(self._run, self._app_id, self._code)
+        if self._code.dokku_postdeploy:
+            await self._run_dokku_postdeploy(pipeline.release)
+            probe = await operations.probe_app(self._run, pipeline.app.name)  # Some apps migrate in that script.
         is_serving = await _report_status(self._run, pipeline.app, probe, "Application deployed")
         if is_serving and "web" in initial_counts(pipeline.release, pipeline.base):
             await self._print_database_steps(pipeline.app, pipeline.release)
@@ -147,6 +152,7 @@ class _CodeDeploy:
         if COMPOSE_PROJECT_META_KEY not in app.meta:  # `flynn compose up` adds the volumes itself.
             lines += [] if self._code.staged_release_id else process_notices(app.name, release, pipeline.base)
             lines += release_notices.image_notices(app.name, release, image)
+            lines += release_notices.replaced_check_notices(release)
         for line in lines + release_notices.hidden_code_notices(release, image):
             self._run.print(line)
 
@@ -155,14 +161,24 @@ class _CodeDeploy:
         code, app_id = self._code, self._app_id
         if not code.postdeploy or await self._api.store.is_deployed(pipeline.app):
             return
-        job = NewJob(
-            args=("/bin/sh" if code.is_image else "/bin/bash", "-c", code.postdeploy),
-            release_id=pipeline.release.id,
-            is_detached=True,
-            labels={"purpose": POSTDEPLOY_PURPOSE},
-        )
+        job = self._script_job(pipeline.release, code.postdeploy)
         await operations.run_script(self._run, app_id, job, "postdeploy script", key=f"postdeploy {app_id}")
         await self._api.send(SET_UP_APP(app_id, body=AppSetup(is_postdeploy_done=True)))
+
+    async def _run_dokku_postdeploy(self, release: Release) -> None:
+        """As in Dokku, a failure does not affect the release, which already has the traffic."""
+        job, key = self._script_job(release, self._code.dokku_postdeploy), f"dokku postdeploy {release.id}"
+        try:
+            await operations.run_script(self._run, self._app_id, job, "dokku.postdeploy script", key=key)
+        except ServiceError as error:
+            if error.retry:
+                raise
+            reason = error.message.splitlines()[0]
+            self._run.print(f" !     v{release.number} stays current, but {reason}. To repeat it, use `flynn run`.")
+
+    def _script_job(self, release: Release, command: str) -> NewJob:
+        args = ("/bin/sh" if self._code.is_image else "/bin/bash", "-c", command)
+        return NewJob(args=args, release_id=release.id, is_detached=True, labels={"purpose": POSTDEPLOY_PURPOSE})
 
     async def _roll_out(self, pipeline: DeployPipeline) -> tuple[DeployPipeline, Deployment]:
         """If a first `web` job ignores `PORT`, try once more with the port that it listens on."""
@@ -209,7 +225,7 @@ class _CodeDeploy:
         if any(map(RESOURCE_REFERENCE.fullmatch, release.env.values())):
             for line in (await operations.diagnose(self._api, app.id, status=200)).advice().splitlines():
                 run.print(f" !     {line}")
-        if RELEASE_PROCESS in release.processes or self._code.postdeploy:
+        if RELEASE_PROCESS in release.processes or self._code.postdeploy or self._code.dokku_postdeploy:
             return
         if survey.migration and not self._code.migrates_at_start:
             run.print(f"       If its database needs tables: flynn -a {app.name} exec web -- {survey.migration}")

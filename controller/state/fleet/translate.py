@@ -327,7 +327,8 @@ def job_spec(
         labels["scope"] = "global"
     env = {"PATH": DEFAULT_PATH} | config.env | _commit_env(release) | release.env | process.env
     env.pop(COMPOSE_ARGS_VARIABLE, None)
-    ports = ports_of(app.name, type, with_image_check(process, config), tcp_services=tcp_services)
+    checked = with_image_check(process, release.with_declared_check(type, config))
+    ports = ports_of(app.name, type, checked, tcp_services=tcp_services)
     if is_healed(app, type):  # hostd would kill all jobs at once if their database is down.
         ports = tuple(map(_without_down_timeout, ports))
     is_compose_server = COMPOSE_PROJECT_META_KEY in app.meta and ports and ports[0].target

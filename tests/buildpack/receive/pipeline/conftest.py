@@ -9,6 +9,7 @@ import pytest
 
 from buildpack.receive.pipeline.release import Releaser
 from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource, ProgressCallback
+from buildpack.receive.setup.app_json import AppJson
 from buildpack.types import BuildResult
 from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
@@ -85,7 +86,7 @@ async def built_image(
     image = ImageDefaults(entrypoint=("up-after", str(boot_s)), cmd=("default",), volumes=("/data",))
     result = BuildResult(buildpack="", processes=processes, image=image, image_digest=DIGEST)
     artifact = await api.send(CREATE_ARTIFACT(body=NewArtifact(kind="slug", layers=LAYERS, config=image)))
-    return BuildOutput(result, artifact, {}, postdeploy)
+    return BuildOutput(result, artifact, {}, AppJson(postdeploy=postdeploy))
 
 
 async def deploy_code(

@@ -101,8 +101,8 @@ async def test_app_json_is_applied_before_the_first_build(
         builder.build(new_source(app, app_json), report), finish_job(host, **SLUG_FIELDS, lfs_digests=[DIGEST])
     )
     assert output.env == json.loads(spec.env["APP_ENV"]) == {"MODE": "live"}
-    assert (output.postdeploy, output.result.lfs_digests) == ("seed", ())
-    assert [line.split()[1] for line in report[:4]] == ["Building", "Setting", "the", "values:"]
+    assert (output.app_json.postdeploy, output.result.lfs_digests) == ("seed", ())
+    assert [line.split()[1] for line in report[:3]] == ["Building", "app.json:", "Using"]
     assert (spec.env["SOURCE_VERSION"], "DEPENDENCY_LAYERS" in spec.env) == ("a" * 40, False)
     assert [volume.size_bytes for volume in spec.volumes] == [4 * 2**30]
     (layer,) = output.slug.layers
@@ -112,7 +112,7 @@ async def test_app_json_is_applied_before_the_first_build(
 
     await client.set_up_app(app.id, AppSetup(is_postdeploy_done=True))
     output, _ = await asyncio.gather(builder.build(new_source(app, app_json), report), finish_job(host, **SLUG_FIELDS))
-    assert output.postdeploy == ""
+    assert output.app_json.postdeploy == ""
 
 
 async def test_unusable_outcome_of_a_job_fails_the_build(
@@ -248,7 +248,7 @@ async def test_dockerfile_build_restarts_after_its_private_images_are_pulled(
     release = await new_release(client, app, env={"DOCKERFILE_PATH": "web.docker"})
     await client.create_deployment(app.id, NewDeployment(release_id=release.id))
     await asyncio.sleep(1)
-    source = new_source(app, "an app.json is not read after the first deploy")
+    source = new_source(app, '{"env": {"REQUIRED_ONLY_AT_THE_FIRST_DEPLOY": null}}')
     output, (first, pull, second) = await asyncio.gather(builder.build(source, report), run_jobs())
     assert [first.args, pull.args, second.args] == [BUILD_COMMAND, PULL_COMMAND, BUILD_COMMAND]
     assert (pull.env["PULL_BASES"], pull.volumes) == ('["private.test/base"]', first.volumes)
@@ -377,7 +377,7 @@ async def test_app_in_maintenance_is_not_reported_as_deployed(
     assert (bool(host.up_jobs()), outcome.is_running) == (True, False)
 
 
-async def test_upload_with_staged_settings_ignores_app_json_and_a_one_off_job_is_not_a_running_app(
+async def test_upload_with_staged_settings_skips_the_setup_and_a_one_off_job_is_not_a_running_app(
     deploys: RemoteDeploys,
     probes: ScriptedProbes,
     client: FullControllerClient,
@@ -396,7 +396,7 @@ async def test_upload_with_staged_settings_ignores_app_json_and_a_one_off_job_is
         app.id, NewRelease(artifact_ids=(), env={"A": "1"}, meta={STAGED_ON_META_KEY: ""})
     )
     info = UploadInfo(commit="c" * 40, digest="d1", staged_release_id=staged.id)
-    archive = io.BytesIO(tar_of(file("app.json", b"malformed")))
+    archive = io.BytesIO(tar_of(file("app.json", b'{"env": {"B": "2"}}')))
     outcome, spec = await asyncio.gather(
         deploys.deploy_upload(BuildOrder(app.id, "alice"), info, archive, report), build_beside_a_one_off_job()
     )

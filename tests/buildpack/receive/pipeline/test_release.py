@@ -17,7 +17,7 @@ from buildpack.receive.pipeline.jobs import reconnecting
 from buildpack.receive.pipeline.release import Releaser, _procfile_text
 from buildpack.receive.pipeline.types import BuildSettings
 from buildpack.receive.review_resources import wait_for_resources
-from buildpack.receive.setup.first_deploy import set_up_app
+from buildpack.receive.setup.apply import apply_app_json
 from controller.client.asynchronous import ControllerClient
 from controller.model import masking, release_notices
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, AppChange, NewApp, ReviewResource
@@ -281,7 +281,7 @@ async def test_any_single_section_of_app_json_starts_the_setup(
         (b'{"env": {"A": "1"}}', ""),
     ):
         report.clear()
-        assert await set_up_app(push_client, app, content, report) == script
+        assert (await apply_app_json(push_client, app, content, None, report)).postdeploy == script
         assert bool(report) == (content != b"{}")
 
 

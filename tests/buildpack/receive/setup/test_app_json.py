@@ -10,9 +10,11 @@ from collections.abc import AsyncIterator
 import pytest
 
 from buildpack.errors import PushRefused
-from buildpack.receive.setup.app_json import parse_app_json
-from buildpack.receive.setup.first_deploy import APP_JSON_MAX_BYTES, app_json_path, upload_and_read
+from buildpack.receive.setup.app_json import AppJson, parse_app_json
+from buildpack.receive.setup.apply import APP_JSON_MAX_BYTES, app_json_path, upload_and_read
 from controller.model.apps import LEGACY_PARENT_META_KEY, App, AppSetup
+from controller.model.builds import DeclaredSchedule
+from hostd.types import HealthCheck
 
 APP = App(id="1", name="shop")
 
@@ -46,6 +48,53 @@ def test_every_spelling_of_the_schema_is_read() -> None:
     assert [warning.split("'")[1] for warning in result.warnings] == ["papertrail:choklad", "worker"]
 
 
+def test_keys_of_dokku_are_translated_and_the_others_are_named() -> None:
+    content = b"""{
+      "name": "shop", "image": "herokuish", "stack": "heroku-20", // a comment
+      "buildpacks": [{"url": "https://a.test//b"}, "heroku/python",],
+      "env": {"A": {"value": {"nested": [{"x": 1}]}, "sync": true}},
+      "formation": {"web": {"size": "basic"}},
+      "scripts": {"dokku": {"predeploy": "migrate /* all */", "postdeploy": "notify"}, "pr-predestroy": "x"},
+      "cron": [
+        {"command": "report", "schedule": "@daily", "concurrency_policy": "replace"},
+        {"command": "paused", "schedule": "@daily", "maintenance": true}
+      ],
+      "healthchecks": {
+        "web": [
+          {"type": "startup", "listening": true},
+          {"name": "up", "path": "up", "port": 8000, "attempts": 5, "initialDelay": 30, "timeout": 60, "wait": 0,
+           "content": "ok", "httpHeaders": [{"name": "Host", "value": "a.test"}]},
+          {"type": "liveness", "path": "/other"}
+        ],
+        "admin-web": [{"command": ["check"]}],
+        "worker": [{"command": ["ping"]}]
+      }
+    }"""
+    result = parse_app_json(content, APP)
+    assert result.buildpacks == ("https://a.test//b", "heroku/python")
+    assert (result.dokku_predeploy, result.dokku_postdeploy) == ("migrate /* all */", "notify")
+    assert result.schedules == (DeclaredSchedule(cron_expression="@daily", command="report"),)
+    assert result.checks == {
+        "web": HealthCheck(
+            kind="http",
+            path="/up",
+            host="a.test",
+            interval_s=5,
+            timeout_s=60,
+            failures_until_down=5,
+            start_timeout_s=355,
+        ),
+        "admin-web": HealthCheck(
+            kind="command", command=("check",), interval_s=5, timeout_s=5, requires_connection=True
+        ),
+    }
+    assert {key.split()[0] for key in result.ignored} == {
+        *("image", "stack", "env.sync", "formation.size", "scripts.pr-predestroy", "cron.concurrency_policy"),
+        *("healthchecks.web", "healthchecks.worker", "healthchecks.port", "healthchecks.content"),
+    }
+    assert not parse_app_json(b'{"stack": "container", "buildpacks": ["heroku/go"]}', APP).buildpacks
+
+
 def test_review_environment_applies_only_to_review_apps() -> None:
     content = b'{"addons": "jawsdb", "environments": {"review": {"addons": [], "scripts": {"postdeploy": "seed"}}}}'
     review = parse_app_json(content, App(id="2", name="review", meta={LEGACY_PARENT_META_KEY: "1"}))
@@ -56,7 +105,7 @@ def test_review_environment_applies_only_to_review_apps() -> None:
 
 @pytest.mark.parametrize("content", [b"", b"[1]", b'{"expo": {"name": "x"}}', b'{"env": [], "addons": null}'])
 def test_unrelated_or_empty_file_asks_for_nothing(content: bytes) -> None:
-    assert parse_app_json(content, APP).setup == AppSetup()
+    assert parse_app_json(content, APP) == AppJson(schedules=())
 
 
 @pytest.mark.parametrize(
@@ -66,6 +115,17 @@ def test_unrelated_or_empty_file_asks_for_nothing(content: bytes) -> None:
         (b'{"addons": [3]}', r"addons\[0\]"),
         (b'{"env": {"A": "\\ud800"}}', "invalid"),
         pytest.param(b"[" * 100_000, "app.json", id="deep"),
+        pytest.param(b'"' + b'\\"' * 100_000, "app.json:1", id="open string"),
+        pytest.param(b"{" + b"/* " * 80_000, "app.json:1", id="open comment"),
+        (b'{ /* a\nb */ "env" 1}', "app.json:2:12"),
+        (b'{"cron": {"command": "x"}}', r"\$.cron"),
+        (b'{"cron": [{"command": " ", "schedule": "@daily"}]}', r"cron\[0\].command"),
+        pytest.param(json.dumps({"cron": [{"command": "x", "schedule": "@daily"}] * 51}).encode(), "<= 50", id="many"),
+        (b'{"buildpacks": [{"name": "x"}]}', "url"),
+        (b'{"healthchecks": {"web": {"readiness": {}}}}', "healthchecks"),
+        (b'{"healthchecks": {"web": [{"path": "/", "wait": -1}]}}', "wait"),
+        (b'{"healthchecks": {"web": [{"path": "/a\\r\\nb"}]}}', "malformed path"),
+        (b'{"scripts": {"dokku": {"predeploy": "a\\nweb: b"}}}', "one line"),
     ],
 )
 def test_malformed_file_is_refused(content: bytes, message: str) -> None:

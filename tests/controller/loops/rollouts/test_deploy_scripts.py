@@ -10,6 +10,7 @@ import pytest
 
 from buildpack.receive.pipeline.release import Releaser
 from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource
+from buildpack.receive.setup.app_json import AppJson
 from buildpack.types import BuildResult
 from controller.model.apps import App, AppSetup, NewApp
 from controller.model.errors import DeploymentFailed, NoRelease
@@ -47,7 +48,7 @@ async def deploy(client: FullControllerClient, app: App, script: str) -> Release
         BuildResult(buildpack="", processes=processes),
         await client.create_artifact(NewArtifact(kind="slug", layers=LAYERS)),
         env={},
-        postdeploy="seed" if script == POSTDEPLOY_SCRIPT else "",
+        app_json=AppJson(postdeploy="seed" if script == POSTDEPLOY_SCRIPT else ""),
     )
     source = BuildSource(app=app, commit="a" * 40, branch="main", pusher="", content=empty_archive())
     async with FullControllerClient(client.address, PUSH_KEY) as push_client:
