@@ -5,7 +5,7 @@ VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
 TIER := $(VENV)/bin/python -m tests.tiers
 
-.PHONY: help images up down purge release deps check test test-cluster test-production test-all test-vm test-vagrant lab database-failover-test hostile-deployer-test wake-test soak-test partition-test fuzz properties simulation growth scale crash-recovery-test crash-test corruption-test hostile-clients bench failover apps
+.PHONY: help images up down purge release deps check test test-cluster test-production test-all test-vm test-vagrant lab database-failover-test hostile-deployer-test wake-test soak-test partition-test fuzz properties simulation growth scale crash-recovery-test crash-test corruption-test hostile-clients bench failover apps scaffolds
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-22s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -56,6 +56,9 @@ test-all: images ## Run all other tests, and resume after an interruption (root,
 
 apps: images ## Deploy about thirty sample apps and check that each serves (root, an hour; APP="flask next" or BROKEN=50)
 	@$(VENV)/bin/python -m tests.e2e.apps $(APP) --broken $(or $(BROKEN),0)
+
+scaffolds: images ## Push twenty projects of the newest scaffolders, and use them in a browser (root, micromamba; APP="astro django")
+	@$(VENV)/bin/python -m tests.scaffolds $(APP) $(ARGS)
 
 lab: images ## Start a multi-node cluster in namespaces, for fault injection (root; N=3)
 	@$(VENV)/bin/python -m vagrant.lab up $(or $(N),3)

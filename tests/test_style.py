@@ -29,7 +29,7 @@ def test_class_names_are_unique() -> None:
     modules_by_name = defaultdict(list)
     for package in (*PACKAGES, "bench", "tests", "vagrant"):
         for path in (ROOT / package).rglob("*.py"):
-            if not path.is_relative_to(ROOT / "tests/apps"):
+            if not any(path.is_relative_to(ROOT / samples) for samples in ("tests/apps", "tests/scaffolds/forms")):
                 for name in type_names(path):
                     modules_by_name[name].append(str(path.relative_to(ROOT)))
     assert not {name: modules for name, modules in modules_by_name.items() if len(modules) > 1}

@@ -1,0 +1,1 @@
+export function saved(text: unknown): string;

@@ -1,0 +1,1 @@
+export const saved = (text) => `Saved ${text}`;

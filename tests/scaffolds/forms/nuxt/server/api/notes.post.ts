@@ -1,0 +1,1 @@
+export default defineEventHandler(async (event) => `Saved ${(await readBody(event)).text}`);
