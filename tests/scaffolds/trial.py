@@ -25,6 +25,8 @@ from vagrant.lab.sandbox import Sandbox
 PUSH = "git push flynn main"
 PUSH_TIMEOUT_S = 1800.0
 PRINTED_COMMAND = re.compile(r"To fix it, run: (.*\S)")
+BUILD_COMMAND = re.compile(r"! .*: (flynn .* && git push .*\S)")
+"""A failed build can offer several commands, the most likely one first."""
 DEPLOYING_COMMAND = re.compile(r"git push|flynn (-a \S+ )?(rebuild|deploy)")
 DEPLOYED = "Application deployed"
 WARNING = re.compile(r"^(?:remote:)? +! +(?!\[remote rejected)(\S.*?) *$", re.MULTILINE)
@@ -173,8 +175,8 @@ class ProjectTrial:
         wait_until("the domain has a certificate", lambda: float(self._sandbox.try_run(*command).out), 60)
 
     def _printed_command(self) -> str:
-        commands = PRINTED_COMMAND.findall(self._outputs[-1])
-        return commands[-1] if commands else ""
+        commands = PRINTED_COMMAND.findall(self._outputs[-1])[-1:] or BUILD_COMMAND.findall(self._outputs[-1])
+        return str(commands[0]) if commands else ""
 
     def _printed_url(self) -> str:
         text = "".join(self._outputs) + self._flynn("info")  # A rejected push prints no URL.

@@ -98,7 +98,7 @@ def edited_links(app: App, edit: LinkEdit) -> tuple[Link, ...]:
 def closing_lines(app: App, patch: ConfigPatch) -> list[str]:
     """Return the next steps for the user, once the patch has been applied."""
     if patch.env:
-        return variable_notices(app.name, {name: value for name, value in patch.env.items() if value})
+        return variable_notices(app.name, patch.env.values)
     if patch.port and not patch.port.removes:
         command = f"flynn route add {patch.port.protocol} --service {_port_service(app, patch.port)}"
         return [f"To make the port public, run: {command}"]
