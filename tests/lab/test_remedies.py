@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-from urllib.parse import urlsplit
 
 import pytest
 
+from tests.lab.pushed_app import PushedApp
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 from vagrant.lab.registry import open_registry
-from vagrant.lab.sandbox import ProcessResult
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(900)]
 DJANGO_APP = {
@@ -47,29 +46,6 @@ SQLALCHEMY_APP = {
     "app.py": "import os, sqlalchemy\nsqlalchemy.create_engine(os.environ['DATABASE_URL']).connect()\n",
     "index.html": "connected",
 }
-
-
-class PushedApp:
-    """A new app and its repository."""
-
-    def __init__(self, node: Machine, name: str, files: dict[str, str]) -> None:
-        self._node, self._directory, self._host = node, f"/root/{name}", ""
-        for path, text in files.items():
-            node.run("install", "-Dm644", "/dev/stdin", f"{self._directory}/{path}", stdin=text)
-        self.shell(f"git init -q -b main && git add . && git commit -q -m Hello && flynn create {name}")
-
-    def shell(self, command: str, status: int = 0) -> ProcessResult:
-        result = self._node.try_run("env", "EMAIL=me@lab.test", "sh", "-c", command, cwd=self._directory)
-        assert result.status == status, result.text
-        if url := re.search(r"(?: at | {7})(http://[\w.-]+)(?:;| \(on a node)", result.text):
-            self._host = urlsplit(url[1]).netloc
-        return result
-
-    def fix(self, failure: ProcessResult, status: int = 0) -> ProcessResult:
-        return self.shell(re.findall(r"To fix it, run: (.*)", failure.text)[-1], status)
-
-    def page(self) -> str:
-        return self._node.run("curl", "-fsS", "--retry", "3", "-H", f"Host: {self._host}", "http://127.0.0.1")
 
 
 def test_django_gets_its_host_name_database_and_tables(node: Machine) -> None:

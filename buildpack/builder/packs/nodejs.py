@@ -335,7 +335,8 @@ def is_served_by_nginx(app: Path, scripts: Mapping[str, Any], build_output: Path
     """Return whether nginx serves the app: it has a Staticfile, or it has a static site and no server."""
     if build_output is not None and start.starts_only_preview(app, str(scripts.get("start", ""))):
         scripts = {}
-    has_plain_pages = "start" not in scripts and static.detect(app) is not None and not start.has_web_server(app)
+    has_web_server = start.has_web_server(app, workspace.read_manifest(app))
+    has_plain_pages = "start" not in scripts and static.detect(app) is not None and not has_web_server
     has_static_site = build_output is not None or has_plain_pages
     return (app / "Staticfile").is_file() or (
         has_static_site and not has_server(app, scripts) and not servers.find(app)

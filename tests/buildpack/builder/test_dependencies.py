@@ -79,10 +79,9 @@ def test_links_are_followed_within_the_source(tmp_path: Path) -> None:
     assert InstallInputs([tmp_path / "link"]).files(tmp_path) == {"link", "real/file", "real/loop", "real/outside"}
 
 
-def first_build(ctx: context.BuildContext, install_script: str = "", prune_script: str = "") -> DependencyLayers:
-    def install() -> context.Pruner:
-        ctx.run(["sh", "-c", f"mkdir -p m/dev; touch m/a m/b m/c m/dev/tool; {install_script}"], "failed")
-        return lambda: ctx.run(["sh", "-c", f"rm -r m/dev; echo pruned >lock; {prune_script}"], "failed")
+def first_build(ctx: context.BuildContext, install_script: str = "") -> DependencyLayers:
+    def install() -> None:
+        ctx.run(["sh", "-c", f"mkdir m; touch m/a m/b m/c; {install_script}"], "failed")
 
     layers = DependencyLayers(ctx, [], MAX_BYTES)
     layers.prepare(ctx.app, InstallInputs([ctx.app / "lock"]))
@@ -93,8 +92,7 @@ def first_build(ctx: context.BuildContext, install_script: str = "", prune_scrip
 def next_build(ctx: context.BuildContext, first: DependencyLayers, files: dict[str, str]) -> DependencyLayers:
     work_dir = Path(ctx.environment["TMPDIR"])
     source.remove(ctx.app)
-    for layer in sorted(work_dir.glob("dependencies-*")):
-        subprocess.run(["tar", "-xf", layer, "-C", ctx.app.parent], check=True)
+    subprocess.run(["tar", "-xf", work_dir / "dependencies.tar.zst", "-C", ctx.app.parent], check=True)
     for name, text in files.items():
         context.write(work_dir / "source" / name, text)
     layers = DependencyLayers(ctx, first.layers, MAX_BYTES)
@@ -112,15 +110,11 @@ def files_in(layer: Path) -> set[str]:
 def test_slug_has_only_the_source_and_later_changes(tools: FakeBuildTools, is_reused: bool) -> None:
     files, slug = {"lock": "1", "code": ""}, tools.root / "slug"
     layers = first_build(ctx := new_build(tools, files))
-    runtime, development = map(files_in, sorted(tools.root.glob("home/dependencies-*")))
-    assert (runtime, development) == ({"lock", "m/a", "m/b", "m/c"}, {"lock", "m/dev/tool"})
+    assert files_in(tools.root / "home/dependencies.tar.zst") == {"m/a", "m/b", "m/c"}
     layers = next_build(ctx, layers, files) if is_reused else layers
     assert (ctx.app / "lock").read_text() == "1"
-    ctx.run(["sh", "-c", "echo >>m/a; rm m/b; touch m/new m/dev/new"], "failed")
-    assert not layers.omit_development([ctx.app / "m/a"])
-    assert (len(layers.pack_slug(slug)), files_in(slug)) == (3, {"code", "m/a", "m/.wh.b", "m/new", "m/dev/new"})
-    assert layers.omit_development([ctx.app / "m/c", ctx.app / "absent"])
-    assert (len(layers.pack_slug(slug)), files_in(slug)) == (2, {"code", "m/a", "m/.wh.b", "m/new"})
+    ctx.run(["sh", "-c", "echo >>m/a; rm m/b; touch m/new"], "failed")
+    assert (len(layers.pack_slug(slug)), files_in(slug)) == (2, {"lock", "code", "m/a", "m/.wh.b", "m/new"})
     os.truncate(ctx.app / "code", MAX_BYTES - 2**19)
     with pytest.raises(BuildError, match="unpacked"):  # The limit applies to the layers together.
         layers.pack_slug(slug)
@@ -139,26 +133,18 @@ def test_install_that_changes_the_source_is_not_reused(tools: FakeBuildTools, sc
     assert (len(layers.pack_slug(tools.root / "slug")), "m/a" in files_in(tools.root / "slug")) == (1, True)
 
 
-def test_failed_pruning_leaves_one_complete_layer(tools: FakeBuildTools) -> None:
-    layers = first_build(new_build(tools, {"lock": "1"}), prune_script="false")
-    assert not layers.omit_development()
-    assert "m/dev/tool" in files_in(tools.root / "home/dependencies-0.tar.zst")
-
-
-@pytest.mark.parametrize("large_file", ["m/a", "m/dev/tool"])
-def test_dependencies_may_exceed_the_limit_if_the_build_removes_them(tools: FakeBuildTools, large_file: str) -> None:
-    script = f"truncate -s {MAX_BYTES} {large_file}; mkdir -p .hostd/system/usr; touch .hostd/system/usr/package"
+def test_dependencies_may_exceed_the_limit_if_the_build_removes_them(tools: FakeBuildTools) -> None:
+    script = f"truncate -s {MAX_BYTES} m/a; mkdir -p .hostd/system/usr; touch .hostd/system/usr/package"
     layers = first_build(ctx := new_build(tools, {"lock": "1"}), script)
-    assert not layers.omit_development()
     source.remove(ctx.app / "m")
     assert (len(layers.pack_slug(tools.root / "slug")), files_in(tools.root / "slug")) == (1, {"lock", "usr/package"})
 
 
 @pytest.mark.parametrize("is_reused", [False, True])
-def test_patch_is_not_released_on_top_of_another_version_of_its_package(tools: FakeBuildTools, is_reused: bool) -> None:
-    """Pruning can hoist a nested version of a package to the place of a development dependency."""
-    layers = first_build(ctx := new_build(tools, {"lock": "1"}), "echo 2 >m/a; echo 1 >m/b", "mv m/b m/a")
+def test_omitted_layer_is_stored_but_not_released(tools: FakeBuildTools, is_reused: bool) -> None:
+    layers = first_build(ctx := new_build(tools, {"lock": "1"}))
     layers = next_build(ctx, layers, {"lock": "1"}) if is_reused else layers
-    assert layers.omit_development()
-    (ctx.app / "m/a").write_text("2, patched")
-    assert not layers.omit_development()
+    ctx.run(["rm", "m/a", "m/b"], "failed")
+    layers.omit()
+    assert (len(layers.pack_slug(tools.root / "slug")), files_in(tools.root / "slug")) == (1, {"lock", "m/c"})
+    assert len(layers.layers) == 1

@@ -19,7 +19,7 @@ def test_dockerfile_may_have_a_lower_case_name(tmp_path: Path) -> None:
 def test_script_that_starts_a_server_is_preferred(tmp_path: Path) -> None:
     (tmp_path / "app.py").touch()
     (tmp_path / "main.py").write_text("app,rt = fast_app()\nserve()")
-    assert pythonweb.scripts(tmp_path) == ["main.py"]
+    assert pythonweb.likely_commands(tmp_path) == ["python main.py"]
     assert pythonweb.commands_by_server(tmp_path)["uvicorn"].startswith("uvicorn main:app ")
 
 

@@ -6,11 +6,13 @@ import hashlib
 import json
 import os
 import sys
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from buildpack.builder import context
+from buildpack.builder.context import PreviousBuild
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs import assets, nodejs
 from buildpack.builder.packs.node import manager, runtime
@@ -22,8 +24,13 @@ from tests.support.build_tools import FakeBuildTools
 SEMVER_SCRIPT = """
 import sys
 query = eval(input())
-sys.exit(3) if not query["range"][0].isdigit() else None
-print(max((version for version in query["versions"] if version.startswith(query["range"].rstrip("x"))), default=""))
+def numbers(text):
+    return [int(part) for part in text.strip(">=.x").split(".") if part]
+def matches(version, wanted):
+    return version >= numbers(wanted) if ">" in wanted else version[: len(numbers(wanted))] == numbers(wanted)
+versions = sorted(query["versions"], key=numbers)
+results = [None if text.isalpha() else [v for v in versions if matches(numbers(v), text)] for text in query["ranges"]]
+print(str(results).replace(chr(39), chr(34)).replace("None", "null"))
 """
 NODE_SCRIPT = f"""
 case $1 in
@@ -34,20 +41,21 @@ esac
 """
 MANAGER_SCRIPT = """
 case "$1 $2" in
-view*) echo '["16.1.0", "16.2.0", "20.1.0", "24.0.0-rc1"]' ;;
+view*) cat "${0%/*}/../versions" ;;
 pack*) mkdir -p package/bin; printf %s "$2" >package/bin/yarn.js; tar -czf manager.tgz package ;;
 "install --global") home=new/lib/node_modules/$(sed 's/@[^@]*$//' package/bin/yarn.js)
     mkdir -p "$home"; echo '{"version": "4.9.2"}' >"$home/package.json" ;;
 "install --no-save") home=${4:?}/node_modules/${5%@*}
     mkdir -p "$home/bin" "$home/include/node"; echo "$5" >"$home/bin/node" ;;
-ci*|install*) mkdir -p node_modules/library
+ci*|install*) mkdir -p node_modules/library; [ ! -f library.json ] || cp library.json node_modules/library/package.json
     [ -n "$NPM_CONFIG_IGNORE_SCRIPTS" ] ||
         sed -nE 's/^ *"(postinstall|prepare)": "(echo .*)",?$/\\2/p' package.json | sh ;;
 run*) [ ! -f "$2.sh" ] || . "./$2.sh" ;;
 esac
 """
 DEPENDENCIES = {"dependencies": {"library": "1"}, "devDependencies": {"tsx": "1"}}
-NPM_CI, NPM_PRUNE = "npm ci --include=dev", "npm prune --omit=dev --ignore-scripts"
+NPM_CI = "npm ci --include=dev"
+PUBLISHED = '["16.2.0", "20.1.0", "22.1.0", "22.9.0", "23.0.0", "24.2.0", "24.10.0", "26.1.0", "27.0.0-rc1"]'
 
 
 @pytest.fixture(autouse=True)
@@ -56,6 +64,7 @@ def _node(tools: FakeBuildTools) -> None:
     for name in ("npm", "yarn", "pnpm", "bun"):
         tools.add(name, MANAGER_SCRIPT)
     (tools.directory / "package.json").write_text('{"version": "10.0.0"}')
+    (tools.directory / "versions").write_text('["16.1.0", "16.2.0", "20.1.0", "22.1.0", "23.0.0", "24.0.0-rc1"]')
 
 
 def project(scripts: str = "", start: str = "node server.js", **fields: Any) -> dict[str, str]:
@@ -65,7 +74,11 @@ def project(scripts: str = "", start: str = "node server.js", **fields: Any) -> 
 
 def build(tools: FakeBuildTools, files: dict[str, str], **variables: str) -> list[str]:
     nodejs.compile(new_build(tools, files, **variables))
-    return tools.take_commands()
+    return commands_of(tools)
+
+
+def commands_of(tools: FakeBuildTools) -> list[str]:
+    return [command for command in tools.take_commands() if not command.startswith("npm view")]
 
 
 @pytest.mark.parametrize(
@@ -73,20 +86,22 @@ def build(tools: FakeBuildTools, files: dict[str, str], **variables: str) -> lis
     [
         (project(), {}, ["npm ci --omit=dev"]),
         (project(dependencies={}), {}, []),
-        (project("postinstall"), {}, [NPM_CI, "npm run postinstall", NPM_PRUNE]),
-        (project("postinstall prepare"), {"NPM_CONFIG_IGNORE_SCRIPTS": "true"}, [NPM_CI, NPM_PRUNE]),
+        (project("postinstall"), {}, [NPM_CI, "npm run postinstall"]),
+        (project("postinstall prepare"), {"NPM_CONFIG_IGNORE_SCRIPTS": "true"}, [NPM_CI]),
         (project("build"), {"NPM_CONFIG_PRODUCTION": "false"}, [NPM_CI, "npm run build"]),
-        (project("build", start="tsx server.ts"), {}, [NPM_CI, "npm run build"]),
-        (project("build") | {"Procfile": "worker: tsx worker.ts"}, {}, [NPM_CI, "npm run build"]),
-        (project("build", devDependencies={}), {}, [NPM_CI, "npm run build"]),
+        (project("build"), {"NPM_CONFIG_PRODUCTION": "true"}, ["npm ci --omit=dev", "npm run build"]),
+        (project(), {"NODE_ENV": "development"}, [NPM_CI]),
+        (project(start="tsx server.ts"), {}, [NPM_CI]),
+        (project() | {"Procfile": "worker: tsx worker.ts"}, {}, [NPM_CI]),
+        (project("db:migrate"), {}, [NPM_CI]),
         (
             project("heroku-cleanup build heroku-postbuild heroku-prebuild"),
             {},
-            ["npm run heroku-prebuild", NPM_CI, "npm run heroku-postbuild", NPM_PRUNE, "npm run heroku-cleanup"],
+            ["npm run heroku-prebuild", NPM_CI, "npm run heroku-postbuild", "npm run heroku-cleanup"],
         ),
     ],
 )
-def test_scripts_run_in_herokus_order_and_unused_dev_dependencies_are_pruned(
+def test_scripts_run_in_herokus_order_and_dev_dependencies_are_installed_if_anything_needs_them(
     tools: FakeBuildTools, files: dict[str, str], variables: dict[str, str], commands: list[str]
 ) -> None:
     assert build(tools, files, **variables) == commands
@@ -126,49 +141,40 @@ def test_cache_directories_persist_between_builds(tools: FakeBuildTools) -> None
 @pytest.mark.parametrize(("procfile", "keeps_node"), [("", False), ("worker: node worker.js", True)])
 def test_built_site_is_served_by_nginx(tools: FakeBuildTools, procfile: str, keeps_node: bool) -> None:
     script = "mkdir -p dist/about; touch dist/index.html dist/about/index.html"
-    commands = build(tools, project("build", "vite") | {"build.sh": script, "index.html": "", "Procfile": procfile})
+    build(tools, project("build", "vite") | {"build.sh": script, "index.html": "", "Procfile": procfile})
     app = tools.root / "app"
     assert nodejs.release(app) == {"web": "exec .hostd/static/serve"}
     config = (app / ".hostd/static/nginx.conf").read_text()
     assert "root @APP@/dist;" in config
     assert "$uri/ /index.html;" in config
-    assert ((app / "node_modules").exists(), NPM_PRUNE in commands) == (keeps_node, keeps_node)
+    assert (app / "node_modules").exists() == keeps_node
 
 
 @pytest.mark.parametrize(
-    ("package", "version", "lock_file", "install", "prune"),
+    ("package", "version", "lock_file", "install"),
     [
-        ("npm", "7.0.0", "", "install --include=dev --no-package-lock", "prune --omit=dev --ignore-scripts"),
-        ("npm", "6.0.0", "package-lock.json", "ci --production=false", "prune --production=true --ignore-scripts"),
-        ("pnpm", "9", "pnpm-lock.yaml", "install --frozen-lockfile --prod=false", "--ignore-scripts"),
-        ("pnpm", "9", "yarn.lock", "install --no-frozen-lockfile --prod=false", "--prod=true"),
-        ("yarn", "1", "yarn.lock", "install --frozen-lockfile --production=false", "--ignore-scripts --prefer-offline"),
-        ("yarn", "1", "", "install --no-lockfile --production=false", "--production=true"),
-        (MODERN_YARN, "4", "yarn.lock", "install --immutable", ""),
-        (MODERN_YARN, "4", "", "install --no-immutable", ""),
-        ("bun", "1", "bun.lock", "install --frozen-lockfile", ""),
+        ("npm", "7.0.0", "", "install --include=dev --no-package-lock"),
+        ("npm", "6.0.0", "package-lock.json", "ci --production=false"),
+        ("pnpm", "9", "pnpm-lock.yaml", "install --frozen-lockfile --prod=false"),
+        ("pnpm", "9", "yarn.lock", "install --no-frozen-lockfile --prod=false"),
+        ("yarn", "1", "yarn.lock", "install --frozen-lockfile --production=false"),
+        ("yarn", "1", "", "install --no-lockfile --production=false"),
+        (MODERN_YARN, "4", "yarn.lock", "install --immutable"),
+        (MODERN_YARN, "4", "", "install --no-immutable"),
+        ("bun", "1", "bun.lock", "install --frozen-lockfile"),
     ],
 )
-def test_each_manager_installs_from_its_lock_file_and_prunes(
-    tools: FakeBuildTools, package: str, version: str, lock_file: str, install: str, prune: str
+def test_each_manager_installs_from_its_lock_file(
+    tools: FakeBuildTools, package: str, version: str, lock_file: str, install: str
 ) -> None:
-    manifest = {"scripts": {"postinstall": "x"}, **DEPENDENCIES}
-    ctx = new_build(tools, {"package.json": json.dumps(manifest), lock_file or "README": ""})
+    ctx = new_build(tools, {"package.json": "{}", lock_file or "README": ""})
     name = "yarn" if package == MODERN_YARN else package
-    packages = NodeDependencies(ctx, ctx.app, manifest, PackageManager(name, package, version))
-    packages.install(with_dev_dependencies=True)
-    tools.add(name, "cp package.json manifest-during-prune")
-    packages.prune()
-    install_command, prune_command = tools.take_commands()
-    assert install_command.startswith(f"{name} {install}")
-    assert "--ignore-scripts" not in install_command
-    assert "--production" not in install_command.split()
-    if prune:
-        assert prune in prune_command
-    else:
-        assert prune_command == f"{name} install"
-        assert json.loads((ctx.app / "manifest-during-prune").read_text()).keys() == {"dependencies"}
-        assert nodejs.read_package(ctx.app).keys() == {"dependencies", "scripts"}
+    NodeDependencies(ctx, ctx.app, {}, PackageManager(name, package, version), "22.1.0").install(
+        with_dev_dependencies=True
+    )
+    (command,) = tools.take_commands()
+    assert command.startswith(f"{name} {install}")
+    assert "--production" not in command.split()
 
 
 def test_requested_node_is_downloaded_once_and_copied_into_the_app(tools: FakeBuildTools) -> None:
@@ -177,25 +183,68 @@ def test_requested_node_is_downloaded_once_and_copied_into_the_app(tools: FakeBu
         node = runtime.ensure_node_runtime(ctx, version_range)
         programs = sorted(path.name for path in ctx.app.glob(".hostd/node/bin/*"))
         assert ("npm_config_nodedir" in runtime.environment(ctx, node, ctx.app)) == bool(programs)
-        return node.version, [command.split()[1] for command in tools.take_commands()], programs
+        return node.version, [command.split()[1] for command in commands_of(tools)], programs
 
     assert ensure("22.x") == ("22.1.0", [], [])
-    assert ensure("16.x") == ("16.2.0", ["view", "install"], ["node", "npm", "npx"])
-    assert ensure("20.x") == ("20.1.0", ["view", "install"], ["node"])
+    assert ensure("16.x") == ("16.2.0", ["install"], ["node", "npm", "npx"])
+    assert ensure("20.x") == ("20.1.0", ["install"], ["node"])
     assert ensure("20.x") == ("20.1.0", [], ["node"])
     assert (tools.root / "app/.hostd/node/bin/node").read_text().endswith("@20.1.0\n")
     assert tools.environment("npm").keys() & {"NPM_CONFIG_REGISTRY", "TOKEN"} == {"NPM_CONFIG_REGISTRY"}
-    (cache_entry,) = (tools.root / "cache/node").iterdir()
-    os.utime(cache_entry, (0, 0))
-    assert ensure("20.x") == ("20.1.0", ["view"], ["node"])
     with pytest.raises(BuildError, match=r"No Node\.js version satisfies '18\.x'") as caught:
         ensure("18.x")
-    assert caught.value.hint.splitlines() == [
-        "The default version is 22.1.0. The npm registry has versions up to 16.2.0, 20.1.0.",
-        "To use the default: flynn env set BUILD_NODE_VERSION=22",
-    ]
+    assert caught.value.hint.endswith("is 23.0.0.\nTo use the default: flynn env set BUILD_NODE_VERSION=22")
     with pytest.raises(BuildError, match="'newest' is not a version range"):
         ensure("newest")
+
+
+@pytest.mark.parametrize(
+    ("version_range", "previous", "version"),
+    [
+        ("", PreviousBuild(), "24.10.0"),
+        (">=20", PreviousBuild(), "24.10.0"),
+        ("22", PreviousBuild(), "22.9.0"),
+        ("24.2.0", PreviousBuild(), "24.2.0"),
+        (">=25", PreviousBuild(), "26.1.0"),
+        (">=20", PreviousBuild("Node.js", node_major=20), "20.1.0"),
+        (">=24", PreviousBuild("Node.js", node_major=20), "24.10.0"),
+        ("", PreviousBuild("Python", node_major=0), "24.10.0"),
+        pytest.param(">=20", PreviousBuild("Node.js"), "22.9.0", id="the stack's, from 1.0.0"),
+        pytest.param(">=24", PreviousBuild("Node.js"), "26.1.0", id="the newest, from 1.0.0"),
+    ],
+)
+def test_app_gets_the_newest_patch_of_its_own_or_the_default_major_version(
+    tools: FakeBuildTools, version_range: str, previous: PreviousBuild, version: str
+) -> None:
+    (tools.directory / "versions").write_text(PUBLISHED)
+    ctx = replace(new_build(tools, {}), previous=previous)
+    assert runtime.ensure_node_runtime(ctx, version_range).version == version
+
+
+@pytest.mark.parametrize(
+    ("needed", "fields", "previous", "version", "warns"),
+    [
+        (">=26", {}, PreviousBuild(), "26.1.0", False),
+        ("22.x", {}, PreviousBuild(), "22.9.0", False),
+        ("16.x", {}, PreviousBuild(), "24.10.0", False),
+        (">=22.5", {"engines": {"node": "22.1.0"}}, PreviousBuild(), "22.1.0", True),
+        (">=26", {}, PreviousBuild("Node.js", node_major=24), "24.10.0", True),
+    ],
+)
+def test_dependency_changes_the_version_only_of_a_new_app_that_allows_it(
+    tools: FakeBuildTools,
+    capsys: pytest.CaptureFixture[str],
+    needed: str,
+    fields: dict[str, Any],
+    previous: PreviousBuild,
+    version: str,
+    warns: bool,
+) -> None:
+    (tools.directory / "versions").write_text(PUBLISHED)
+    ctx = new_build(tools, project(**fields) | {"library.json": json.dumps({"engines": {"node": needed}})})
+    nodejs.compile(replace(ctx, previous=previous))
+    assert json.loads((ctx.app / context.NODE_TOOLS_FILE).read_bytes())["node"] == version
+    assert ("flynn env set BUILD_NODE_VERSION=" in capsys.readouterr().out) == warns
 
 
 @pytest.mark.parametrize(("version", "download_counts"), [("4.9.2", [1, 0, 0]), ("4.x", [1, 0, 1])])
@@ -204,7 +253,7 @@ def test_package_manager_is_cached_and_only_a_range_expires(
 ) -> None:
     for attempt, count in enumerate(download_counts):
         ctx = new_build(tools, {})
-        assert manager.ensure_package_manager(ctx, ctx.app, PackageManager("npm", "npm", version)).version == "4.9.2"
+        assert manager.install_tool(ctx, PackageManager("npm", "npm", version)) == "4.9.2"
         assert tools.take_commands().count(f"npm pack npm@{version}") == count
         if attempt == 1:
             os.utime(next((ctx.cache / "managers").iterdir()), (0, 0))
@@ -217,17 +266,26 @@ def test_modern_yarn_must_match_its_checksum_and_runs_without_node_modules(tools
     with pytest.raises(BuildError, match="does not match the packageManager checksum"):
         build(tools, files("00"))
     commands = build(tools, files(hashlib.sha256(f"{MODERN_YARN}@4.9.2".encode()).hexdigest()))
-    assert commands[2:] == ["yarn install --immutable", "yarn install"]
+    assert commands[2:] == ["yarn install --immutable"]
     assert tools.environment("yarn")["YARN_ENABLE_GLOBAL_CACHE"] == "false"
     assert ".pnp.cjs" in runtime_environment(tools.root / "app")["NODE_OPTIONS"]
     assert nodejs.release(tools.root / "app") == {"web": "yarn start"}
 
 
-def test_workspace_member_installs_at_the_root_and_builds_in_its_directory(tools: FakeBuildTools) -> None:
-    files = project(workspaces=["api"], engines={"node": "20.x"})
-    root = new_build(tools, files | {"api/package.json": '{"scripts": {"build": "x"}}', "api/build.sh": "touch built"})
+def test_workspace_member_installs_at_the_root_and_builds_after_the_members_that_it_needs(
+    tools: FakeBuildTools,
+) -> None:
+    files = project(workspaces=["*"], engines={"node": "20.x"}) | {"source/built": "", "source/build.sh": "exit 1"}
+    for name, dependencies in {"api": "ui source", "ui": "base", "base": "", "source": "", "unrelated": ""}.items():
+        manifest = {"name": name, "main": "built", "scripts": {"build": "x"}}
+        files[f"{name}/package.json"] = json.dumps(
+            manifest | {"dependencies": dict.fromkeys(dependencies.split(), "*")}
+        )
+        files.setdefault(f"{name}/build.sh", f"echo {name} >>../order; touch built")
+    root = new_build(tools, files)
     nodejs.compile(context.BuildContext(root.app / "api", root.cache, {}, root.environment))
     assert all((root.app / name).exists() for name in ("node_modules", "api/built", "api/.hostd/node/bin/node"))
+    assert (root.app / "order").read_text().split() == ["base", "ui", "api"]
     assert "/app/../node_modules/.bin" in runtime_environment(root.app / "api")["PATH"]
 
 
@@ -237,16 +295,16 @@ def test_workspace_member_installs_at_the_root_and_builds_in_its_directory(tools
         ("", {}, False, ["framework"]),
         ("build", {"DISABLE_ASSET_BUILD": "1"}, True, ["framework"]),
         ("production", {"NPM_CONFIG_PRODUCTION": "false"}, False, [NPM_CI, "npm run production", "framework"]),
-        ("heroku-prebuild", {}, True, ["npm run heroku-prebuild", NPM_CI, "framework", NPM_PRUNE]),
+        ("heroku-prebuild", {}, True, ["npm run heroku-prebuild", NPM_CI, "framework"]),
     ],
 )
-def test_assets_are_built_before_the_frameworks_step_and_pruned_after_it(
+def test_assets_are_built_before_the_frameworks_step(
     tools: FakeBuildTools, scripts: str, variables: dict[str, str], needs_modules: bool, commands: list[str]
 ) -> None:
     tools.add("framework")
     with assets.built(new_build(tools, project(scripts), **variables), needs_modules=needs_modules) as ctx:
         ctx.run(["framework"], "failed")
-    assert tools.take_commands() == commands
+    assert commands_of(tools) == commands
     assert "NODE_ENV" not in tools.environment("framework")
     assert (ctx.app / ".profile.d/nodejs.sh").exists() == (NPM_CI in commands)
 
@@ -287,19 +345,20 @@ def test_install_that_runs_the_apps_code_is_repeated_in_every_build(
 
 def test_scripts_run_without_dependencies_and_a_matching_npm_is_not_downloaded(tools: FakeBuildTools) -> None:
     files = project("heroku-cleanup", dependencies={}, engines={"npm": "10.x"}) | {"a/package.json": "{}"}
-    assert build(tools, files) == [NPM_CI, NPM_PRUNE, "npm run heroku-cleanup"]
+    assert build(tools, files) == [NPM_CI, "npm run heroku-cleanup"]
     assert tools.environment("npm")["NODE_OPTIONS"] == ""
 
 
-def test_node_18_needs_no_npm_wrapper_and_an_unreachable_registry_is_reported(tools: FakeBuildTools) -> None:
+def test_node_18_needs_no_npm_wrapper_and_an_unreachable_registry_is_reported(
+    tools: FakeBuildTools, capsys: pytest.CaptureFixture[str]
+) -> None:
     ctx = new_build(tools, {".nvmrc": "18"})
     context.write(ctx.cache / "node/18.0.0/bin/node", "")
     runtime.ensure_node_runtime(ctx, runtime.requested_range(ctx.app, {"engines": {"node": " "}}))
     assert os.listdir(ctx.app / ".hostd/node/bin") == ["node"]
     tools.add("npm", """echo '["20.1.0"]'; exit 1""")
-    with pytest.raises(BuildError) as caught:
-        runtime.ensure_node_runtime(ctx, "20")
-    assert "unreachable" in caught.value.hint
+    assert runtime.ensure_node_runtime(ctx, "").version == "22.1.0"
+    assert "did not list the Node.js versions" in capsys.readouterr().out
     tools.add("node", "exit 1")
     with pytest.raises(BuildError, match="Failed to compare versions"):
-        runtime.pick_version([], "20", ctx)
+        runtime.matching_versions([], ["20"], ctx)

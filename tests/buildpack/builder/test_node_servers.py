@@ -11,7 +11,7 @@ import pytest
 from buildpack.builder import context
 from buildpack.builder.packs import nodejs
 from buildpack.builder.packs.node import servers
-from buildpack.builder.packs.node.packages import dev_dependencies_used_by
+from buildpack.builder.packs.node.packages import runs_dev_dependency
 
 
 def _write_app(app: Path, files: str, scripts: dict[str, str]) -> None:
@@ -20,9 +20,18 @@ def _write_app(app: Path, files: str, scripts: dict[str, str]) -> None:
         context.write(app / name, "worker: work" if name == "Procfile" else "")
 
 
+def _prepare(app: Path, server: servers.BuiltServer) -> None:
+    servers.prepare(context.BuildContext(app, app, {}, {}), server)
+
+
 @pytest.mark.parametrize(
     ("files", "scripts", "web"),
     [
+        (
+            "dist/server/server.js node_modules/@tanstack/react-start/x",
+            {},
+            "srvx --prod --static ../client dist/server/server.js",
+        ),
         ("build/index.js build/handler.js", {}, "node build/index.js"),
         ("build/index.js build/handler.js", {"start": "sh run.sh"}, "npm start"),
         (".output/server/index.mjs", {"start": "nuxt dev"}, "node .output/server/index.mjs"),
@@ -56,19 +65,48 @@ def test_static_output_is_not_taken_for_a_server(tmp_path: Path, files: str) -> 
 
 def test_next_standalone_server_gets_its_static_files(tmp_path: Path) -> None:
     _write_app(tmp_path, ".next/standalone/server.js .next/static/a.css public/b.png", {})
-    servers.add_standalone_assets(tmp_path)
+    _prepare(tmp_path, servers.BuiltServer("Next.js", ""))
     assert all((tmp_path / ".next/standalone" / name).is_file() for name in (".next/static/a.css", "public/b.png"))
 
 
 @pytest.mark.parametrize(
     ("command", "expected"),
-    [("node .", []), ("npm start", ["typescript"]), ("npx prisma migrate", ["prisma"]), ("node -r tsx/cjs a", ["tsx"])],
+    [("node .", False), ("npm start", True), ("npx prisma a", True), ("node -r tsx/cjs a", True)],
 )
-def test_dev_dependencies_that_processes_run_are_found(tmp_path: Path, command: str, expected: list[str]) -> None:
-    scripts = {"start": "node .", "prestart": "npm run build", "build": "tsc && npm start"}
-    package = {"scripts": scripts, "devDependencies": dict.fromkeys(("typescript", "prisma", "tsx"), "*")}
-    context.write(tmp_path / "node_modules/typescript/package.json", '{"bin": {"tsc": "x"}}')
-    assert dev_dependencies_used_by([command], package, [tmp_path]) == expected
+def test_dev_dependencies_that_processes_run_are_found(command: str, expected: bool) -> None:
+    scripts = {"start": "node .", "prestart": "npm run build", "build": "tsx a.ts && npm start"}
+    package = {"scripts": scripts, "devDependencies": dict.fromkeys(("prisma", "tsx"), "*")}
+    assert runs_dev_dependency([command], package) == expected
+
+
+@pytest.mark.parametrize(
+    ("fields", "files", "web"),
+    [
+        ({"devEngines": {"packageManager": {"name": "pnpm", "version": "^12.1"}}}, {}, "pnpm start"),
+        ({}, {"pnpm-lock.yaml": ""}, "pnpm start"),
+        ({}, {"yarn.lock": ""}, "yarn start"),
+        ({}, {"bun.lock": ""}, "bun start"),
+        ({"scripts": {}, "module": "a.ts"}, {"bun.lock": "", "a.ts": "Bun.serve({})", "index.html": ""}, "bun a.ts"),
+        ({"scripts": {"dev": "bun run --hot a.ts"}}, {"bun.lock": "", "a.ts": "export default app"}, "bun a.ts"),
+    ],
+)
+def test_apps_own_package_manager_starts_it(
+    tmp_path: Path, fields: dict[str, object], files: dict[str, str], web: str
+) -> None:
+    package = json.dumps({"scripts": {"start": "NODE_ENV=production node index.js"}} | fields)
+    for name, text in (files | {"package.json": package}).items():
+        context.write(tmp_path / name, text)
+    assert nodejs.release(tmp_path) == {"web": web}
+    assert not nodejs.is_served_by_nginx(tmp_path, json.loads(package)["scripts"], None)
+
+
+@pytest.mark.parametrize("setting", ["", "security: {allowedDomains: [{hostname: 'a.test'}]}"])
+def test_astro_server_is_allowed_its_host_names_unless_it_lists_some(tmp_path: Path, setting: str) -> None:
+    text = f"import node from '@astrojs/node'\nexport default defineConfig({{{setting}}})"
+    context.write(tmp_path / "astro.config.ts", text)
+    servers.allow_astro_hosts(tmp_path)
+    assert (tmp_path / ("astro.config.ts" if setting else "astro.config.app.ts")).read_text() == text
+    assert "allowedDomains" in (tmp_path / "astro.config.ts").read_text()
 
 
 def test_django_app_with_an_asset_watcher_is_not_a_node_app(tmp_path: Path) -> None:
@@ -86,7 +124,7 @@ def test_django_app_with_an_asset_watcher_is_not_a_node_app(tmp_path: Path) -> N
         (".next/BUILD_ID", {"start": "cross-env A=1 nodemon a"}, "next start"),
         (".next/BUILD_ID .npmrc", {"start": "node --inspect a"}, "npm start"),
         (".next/BUILD_ID a.js", {"start:prod": "node a"}, "npm run start:prod"),
-        (".pnp.cjs", {"start:prod": "node missing"}, "yarn start:prod"),
+        (".pnp.cjs yarn.lock", {"start:prod": "node missing"}, "yarn run start:prod"),
     ],
 )
 def test_apps_own_production_command_takes_precedence(
@@ -99,11 +137,11 @@ def test_apps_own_production_command_takes_precedence(
 
 def test_static_files_are_copied_only_for_a_standalone_server_that_lacks_them(tmp_path: Path) -> None:
     _write_app(tmp_path, "public/a", {})
-    servers.add_standalone_assets(tmp_path)
+    _prepare(tmp_path, servers.BuiltServer("Next.js", ""))
     assert not (tmp_path / ".next").exists()
     _write_app(tmp_path, ".next/standalone/server.js", {})
     (tmp_path / ".next/standalone/public").symlink_to("../../public")
-    servers.add_standalone_assets(tmp_path)
+    _prepare(tmp_path, servers.BuiltServer("Next.js", ""))
     assert sorted(os.listdir(tmp_path / ".next/standalone")) == ["public", "server.js"]
 
 

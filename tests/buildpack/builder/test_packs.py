@@ -121,19 +121,23 @@ def test_python_prefers_lock_files_and_ignores_tool_settings(
     [
         ({"manage.py": "", "site1/wsgi.py": ""}, "gunicorn", "gunicorn site1.wsgi"),
         ({"manage.py": "", "a/wsgi.py": "", "b/wsgi.py": ""}, "gunicorn", None),
-        ({"app.py": "app = Flask(__name__)"}, "gunicorn", "gunicorn app:app"),
+        ({"app.py": "app = Flask(__name__)"}, "gunicorn", "gunicorn --threads 8 app:app"),
         ({"main.py": "app: FastAPI = FastAPI()"}, "gunicorn uvicorn", "uvicorn main:app --host 0.0.0.0 --port $PORT"),
         ({"app/main.py": "app = FastAPI()"}, "uvicorn", "uvicorn app.main:app --host 0.0.0.0 --port $PORT"),
         ({"main.py": "if x:\n    app = 1\napp.x = 2\napp == 3"}, "gunicorn", None),
         ({"app.py": "app = Flask(__name__)"}, "", None),
-        ({"app.py": "app = Flask(__name__)"}, "gunicorn streamlit", "gunicorn app:app"),
+        ({"app.py": "app = Flask(__name__)"}, "gunicorn streamlit", "gunicorn --threads 8 app:app"),
         (
             {"app.py": "import streamlit as st\napp = graph.compile()"},
             "streamlit uvicorn",
             "streamlit run app.py --server.port $PORT --server.headless true",
         ),
         ({"app.py": "app = Flask(__name__)", "Procfile": "worker: python bot.py"}, "gunicorn", None),
-        ({"app.py": "app = Flask(__name__)", "Procfile": "release: migrate"}, "gunicorn uvicorn", "gunicorn app:app"),
+        (
+            {"app.py": "app = Flask(__name__)", "Procfile": "release: migrate"},
+            "gunicorn uvicorn",
+            "gunicorn --threads 8 app:app",
+        ),
         ({"manage.py": "", "a/asgi.py": ""}, "daphne", "daphne --bind 0.0.0.0 --port $PORT a.asgi:application"),
         ({"manage.py": "'b.settings'", "a/wsgi.py": "", "b/wsgi.py": ""}, "gunicorn", "gunicorn b.wsgi"),
         ({"src/manage.py": "", "src/a/wsgi.py": ""}, "gunicorn", "cd src && gunicorn a.wsgi"),
@@ -148,11 +152,15 @@ def test_python_prefers_lock_files_and_ignores_tool_settings(
             "gradio",
             "GRADIO_SERVER_NAME=0.0.0.0 GRADIO_SERVER_PORT=$PORT python a.py",
         ),
-        ({"run.py": "from shop import db, app"}, "gunicorn", "gunicorn run:app"),
-        ({"blog.py": "site = flask.Flask('a')"}, "gunicorn", "gunicorn blog:site"),
-        ({"app.py": "app = Dash()\nserver = app.server"}, "gunicorn", "gunicorn app:server"),
-        ({"a/__init__.py": "def create_app(c=None):\n  Flask('a')"}, "gunicorn", "gunicorn 'a:create_app()'"),
-        ({"src/a/app.py": "app = Flask('a')"}, "gunicorn", "PYTHONPATH=$PYTHONPATH:src gunicorn a.app:app"),
+        ({"run.py": "from shop import db, app"}, "gunicorn", "gunicorn --threads 8 run:app"),
+        ({"blog.py": "site = flask.Flask('a')"}, "gunicorn", "gunicorn --threads 8 blog:site"),
+        ({"app.py": "app = Dash()\nserver = app.server"}, "gunicorn", "gunicorn --threads 8 app:server"),
+        (
+            {"a/__init__.py": "def create_app(c=None):\n  Flask('a')"},
+            "gunicorn",
+            "gunicorn --threads 8 'a:create_app()'",
+        ),
+        ({"src/a/app.py": "app = Flask('a')"}, "gunicorn", "PYTHONPATH=$PYTHONPATH:src gunicorn --threads 8 a.app:app"),
         (dict.fromkeys(("tests/app.py", "$(id).py"), "app = Flask('a')"), "gunicorn", None),
     ],
 )
@@ -267,11 +275,11 @@ def test_yarn_path_selects_committed_yarn(tmp_path: Path) -> None:
     script.write_text("#!/bin/sh\necho committed\n")
     (tmp_path / ".yarnrc.yml").write_text('nodeLinker: pnp\nyarnPath: ".yarn/releases/yarn-4.1.0.cjs" # a comment\n')
     ctx = context.BuildContext(tmp_path, tmp_path, {}, {})
-    assert ensure_package_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN, "4.x")).is_modern_yarn
+    assert ensure_package_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN, "4.x"), "22.1.0").is_modern_yarn
     assert subprocess.check_output([tmp_path / ".hostd/node/bin/yarn"], text=True) == "committed\n"
     script.unlink()
     with pytest.raises(BuildError, match=r"yarnPath points to yarn-4\.1\.0\.cjs, which does not exist"):
-        ensure_package_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN))
+        ensure_package_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN), "22.1.0")
 
 
 def test_modern_yarn_uses_host_proxy(tmp_path: Path) -> None:
@@ -304,26 +312,6 @@ def test_two_lock_files_are_refused(tmp_path: Path) -> None:
         (tmp_path / name).touch()
     with pytest.raises(BuildError, match=r"Multiple lock files found: package-lock\.json, yarn\.lock"):
         requested_manager(tmp_path, {})
-
-
-@pytest.mark.parametrize(
-    ("variables", "has_build_scripts", "expected"),
-    [
-        ({}, True, (True, False)),
-        ({}, False, (False, False)),
-        ({"NPM_CONFIG_PRODUCTION": "false"}, False, (True, True)),
-        ({"YARN_PRODUCTION": "true"}, True, (False, False)),
-        ({"PNPM_SKIP_PRUNING": "true"}, True, (True, True)),
-        ({"NODE_ENV": "development"}, False, (True, True)),
-    ],
-)
-def test_dev_dependencies_follow_heroku_variables(
-    variables: dict[str, str], has_build_scripts: bool, expected: tuple[bool, bool]
-) -> None:
-    assert (
-        nodejs.dev_dependency_policy({"NODE_ENV": "production"} | variables, has_build_scripts=has_build_scripts)
-        == expected
-    )
 
 
 @pytest.mark.parametrize(

@@ -200,3 +200,21 @@ def test_oldest_python_is_tried_for_an_app_without_a_version(tools: FakeBuildToo
     *requirements.txt) [ -d .hostd/conda-python ] || {{ echo '{NO_WHEEL}'; exit 1; }} ;;
     esac"""
     assert "conda-install /app/.hostd/conda-python python 3.8" in build(tools, {"requirements.txt": "old"}, script)
+
+
+@pytest.mark.parametrize(
+    ("files", "packages", "count"),
+    [
+        ({"main.py": "app = Starlette()"}, "uvicorn", "1"),
+        ({"app.py": "app = Flask(__name__)"}, "gunicorn", "1"),
+        ({"Procfile": "web: uvicorn main:app"}, "gunicorn uvicorn", "1"),
+        ({"Procfile": "web: gunicorn -k uvicorn_worker.UvicornWorker main:app"}, "gunicorn", "1"),
+        ({"Procfile": "web: gunicorn app:app"}, "gunicorn", "2"),
+        ({"manage.py": "", "a/wsgi.py": ""}, "gunicorn", "2"),
+    ],
+)
+def test_only_an_app_that_is_written_for_it_gets_a_second_worker(
+    tools: FakeBuildTools, files: dict[str, str], packages: str, count: str
+) -> None:
+    build(tools, files | {"requirements.txt": "a"}, installs(packages))
+    assert runtime_environment(tools.root / "app")["WEB_CONCURRENCY"] == count

@@ -11,6 +11,7 @@ from buildpack.builder.context import write
 from buildpack.builder.survey import survey_image, survey_slug
 from controller.model.survey import CodeSurvey
 
+DRIZZLE = '{"scripts": {"db:push": "drizzle-kit push", "db:migrate": "drizzle-kit migrate"}}'
 FLASK_COMMAND = "@app.cli.command()\n@click.option('--drop', is_flag=True)\ndef init_db(drop):\n {}\n db.create_all()"
 
 
@@ -31,6 +32,10 @@ FLASK_COMMAND = "@app.cli.command()\n@click.option('--drop', is_flag=True)\ndef 
         ({"a.sql": "CREATE TABLE a ()", "a.py": "import sqlite3"}, "schema_file", ""),
         ({"package.json": '{"scripts": {"db:init": "node a.js"}}'}, "schema_script", "db:init"),
         ({"manage.py": "f('DJANGO_SETTINGS_MODULE', 'a.s.dev')", "a/s/dev.py": ""}, "settings_file", "a/s/dev.py"),
+        ({"package.json": DRIZZLE}, "schema_script", "db:push -- --force"),
+        ({"package.json": DRIZZLE}, "migration", ""),
+        ({"package.json": DRIZZLE, "drizzle/0000.sql": ""}, "migration", "npm run db:migrate"),
+        ({"a/manage.py": "django", "a/b/settings.py": "BASE_DIR / 'db.sqlite3'"}, "sqlite_file", "/app/a/db.sqlite3"),
         ({"package.json": "[1]"}, "migration", ""),
         ({"a.js": "process.env.DB_HOST", "node_modules/a.js": "process.env.DB_X"}, "variables", ("DB_HOST",)),
         ({"a/settings.py": 'ALLOWED_HOSTS = env.list("HOSTS")'}, "hosts_variable", "HOSTS"),

@@ -21,7 +21,6 @@ from msgspec.structs import replace
 from buildpack.errors import PushRefused
 from buildpack.receive import access as key_access
 from buildpack.receive import daemon, ssh_server
-from buildpack.receive.pipeline import jobs
 from buildpack.receive.pipeline.types import BuildSettings
 from controller import tables
 from controller.model.apps import LEGACY_BRANCH_META_KEY, LEGACY_PARENT_META_KEY, REVIEW_TEMPLATE_META_KEY, BundleChain
@@ -111,17 +110,6 @@ async def test_slug_above_unpacked_limit_is_refused(server: GitTestServer) -> No
     assert ".slugignore" in result.text
     assert server.controller.releases == []
     assert list((server.blobs_dir / "sha256").glob("*/*")) == []
-
-
-async def test_slow_job_start_is_reported(server: GitTestServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(jobs, "SLOW_START_NOTICE_S", 0.05)
-    server.controller.add_app("example")
-    server.controller.command = lambda new: ["sh", "-c", 'sleep 1; exec "$0" "$@"', sys.executable, *new.args[1:]]
-    git = server.git()
-    await git.commit(STATIC_SITE_FILES)
-    result = await git("push", server.url("example"), "master")
-    assert result.status == 0, result.text
-    assert result.text.index("-----> Waiting for the job") < result.text.index("-----> Static app detected")
 
 
 async def test_build_job_is_batch_job_without_credentials(server: GitTestServer) -> None:

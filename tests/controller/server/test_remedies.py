@@ -15,6 +15,7 @@ from controller.cli.compose.commands import _hint_with_command
 from controller.model.compose import ResolvedProject
 from controller.model.releases import NewRelease
 from controller.model.survey import SURVEY_META_KEY, CodeSurvey, survey_of
+from controller.server.diagnosis.pages import PageFindings
 from controller.server.diagnosis.remedies import FailureEvidence, diagnose
 from discovery.wire.errors import Invalid
 
@@ -167,7 +168,7 @@ def test_compose_service_with_fixed_hosts_gets_a_command_for_its_context(tmp_pat
     migrate, append, _ = _hint_with_command(error, project, tmp_path).partition("run: ")[2].split(" && ")
     assert migrate == "flynn -a a exec web -- python manage.py migrate"
     subprocess.run(["sh", "-c", append], check=True)
-    assert runpy.run_path(str(file))["ALLOWED_HOSTS"] == [".localhost", "127.0.0.1", "a.test"]
+    assert runpy.run_path(str(file))["ALLOWED_HOSTS"] == ["*"]
 
 
 def test_missing_check_program_is_recognized_behind_another_status() -> None:
@@ -180,3 +181,41 @@ def test_failed_first_start_offers_the_ignored_dockerfile() -> None:
     assert diagnose(evidence).command == "flynn -a a env set BUILDPACK_URL=dockerfile"
     assert not diagnose(replace(evidence, is_first=False)).command
     assert "BUILDPACK_URL" not in diagnose(replace(evidence, output="KeyError: 'SECRET_KEY'")).command
+
+
+SERVING = FailureEvidence(app="a", output="", status=200, is_running=True)
+
+
+def test_serving_app_without_findings_gets_no_advice() -> None:
+    assert not diagnose(replace(SERVING, output="SECRET_KEY is not set, using a default")).advice()
+
+
+def test_log_is_read_although_the_home_page_works() -> None:
+    error = "Error: connect ECONNREFUSED 127.0.0.1:6379"
+    diagnosis = diagnose(replace(SERVING, output=error, exception=error))
+    assert f"> {error}" in diagnosis.hint
+    assert diagnosis.command == "flynn -a a resource add redis"
+
+
+def test_debug_mode_and_a_missing_asset_are_named() -> None:
+    hint = diagnose(replace(SERVING, pages=PageFindings("Django's DEBUG", "/a.css"))).hint
+    assert ("DEBUG is on" in hint, "/a.css" in hint) == (True, True)
+
+
+def test_tables_of_a_new_app_are_created_unless_something_does_that() -> None:
+    evidence = replace(SERVING, survey=CodeSurvey(schema_script="db:push", package_manager="pnpm"))
+    assert diagnose(evidence).command == "flynn -a a exec web -- pnpm run db:push"
+    for changes in ({"has_schema": True}, {"has_release_command": True}):
+        assert not diagnose(replace(evidence, **changes)).command  # type: ignore[arg-type]
+    assert not diagnose(replace(evidence, is_first=False)).command
+
+
+def test_data_moves_to_a_volume_before_any_command_replaces_its_job() -> None:
+    keep = "flynn -a a volume keep /app/db.sqlite3"
+    assert diagnose(replace(SERVING, local_data=("/app/db.sqlite3",))).command == keep
+    survey = CodeSurvey(migration="migrate", hosts_file="a/settings.py", sqlite_file="/app/db.sqlite3")
+    evidence = replace(DJANGO, survey=survey)
+    assert diagnose(evidence).command == f"{keep} && flynn -a a exec web -- migrate"
+    refused = replace(evidence, status=400, pushed_branch="main")
+    assert diagnose(refused).command.startswith(f"{keep} && flynn -a a env set PROCFILE_RELEASE=migrate && printf")
+    assert "keep" not in diagnose(replace(evidence, persistent_paths=("/app/db.sqlite3",))).command

@@ -45,12 +45,10 @@ def _listening_module(app: Path, package: Mapping[str, Any]) -> str:
     return next((name for name in names if ".listen(" in context.read_optional(app / name)), "")
 
 
-def has_web_server(app: Path) -> bool:
+def has_web_server(app: Path, package: Mapping[str, Any]) -> bool:
     """Return whether a main module is certainly a server, and not a script for browsers."""
-    texts = (
-        context.read_optional(app / name) for name in (_listening_module(app, {}), *_MODULES, *_TYPESCRIPT_MODULES)
-    )
-    return any(map(SERVER_CODE.search, texts))
+    names = (_listening_module(app, {}), str(package.get("module", "")), *_MODULES, *_TYPESCRIPT_MODULES)
+    return any(SERVER_CODE.search(context.read_optional(app / name)) for name in names)
 
 
 def starts_only_preview(app: Path, script: str) -> bool:

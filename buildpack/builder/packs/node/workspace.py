@@ -57,7 +57,7 @@ def read_manifest(directory: Path) -> dict[str, Any]:
 
 def manifests(root: Path) -> dict[Path, dict[str, Any]]:
     """Return the parsed package.json of every directory that has one."""
-    return {path: read_manifest(path) for path in directories(root) if (path / "package.json").is_file()}
+    return {path: manifest for path in directories(root) if (manifest := read_manifest(path))}
 
 
 def _needed_members(by_directory: Mapping[Path, Mapping[str, Any]], *members: Path) -> list[Path]:

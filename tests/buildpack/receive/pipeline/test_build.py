@@ -447,4 +447,4 @@ async def test_failed_build_ends_with_its_cause_and_a_complete_command(
     with pytest.raises(AppBuildFailed) as caught:
         await asyncio.gather(builder.build(new_source(app), report), fail())
     command = f"flynn env set A=b && git push flynn {'a' * 12}:refs/heads/main"
-    assert caught.value.hint.splitlines()[1:] == [quoted, f"Run: {command}"]
+    assert caught.value.hint.splitlines() == [quoted, f"Run: {command}"]
