@@ -46,7 +46,8 @@ done
 """
 _CHANGED_SCRIPT = """
 for path; do
-    [ -z "$(find "$path" "$path-wal" -xdev ! -type l -newer /etc/hostname 2>/dev/null | head -n 1)" ] || echo "$path"
+    file=$(find "$path" "$path-wal" -xdev -type f -size +0 -newer /etc/hostname 2>/dev/null | head -n 1)
+    [ -z "$file" ] || echo "$path"
 done
 """
 _SEND_SCRIPT = """

@@ -55,13 +55,17 @@ class JobVisitor:
     ) -> RoutedUrl | None:
         """Return a URL that fails in `visits`, but not in one of `peers`. An app may begin to refuse an alias."""
         has_accepted_name = any(not (seen.is_refusal or seen.is_error) for seen in visits.values())
+        responsive_peers = list(peers)
         for url, seen in visits.items():
             if not seen.is_error and (not seen.is_refusal or (url.is_alias and has_accepted_name)):
                 continue
-            peer_visits = (self._visit(peer.host, peer.port, url, timeout_s) for peer in peers)
-            for other in await asyncio.gather(*peer_visits, return_exceptions=True):
-                if isinstance(other, PageVisit) and _is_better(other, seen):
-                    return url
+            peer_visits = (self._visit(peer.host, peer.port, url, timeout_s) for peer in responsive_peers)
+            others = await asyncio.gather(*peer_visits, return_exceptions=True)
+            if any(isinstance(other, PageVisit) and _is_better(other, seen) for other in others):
+                return url
+            # A peer that hangs would delay its own replacement by the timeout for each URL.
+            results = zip(responsive_peers, others, strict=True)
+            responsive_peers = [peer for peer, other in results if not isinstance(other, TimeoutError)]
         return None
 
     async def _visit(self, host: str, port: int, url: RoutedUrl, timeout_s: float) -> PageVisit:

@@ -396,6 +396,7 @@ def collect_static(ctx: context.BuildContext) -> None:
     if not manage.is_file() or not _is_installed(ctx.app, "django") or is_disabled:
         return
     output.step("$ python manage.py collectstatic --noinput")
+    is_collected = True
     try:
         ctx.run(
             [str(ctx.app / VENV_DIR / "bin/python"), "manage.py", "collectstatic", "--noinput"],
@@ -406,6 +407,10 @@ def collect_static(ctx: context.BuildContext) -> None:
     except BuildError:
         if not _STATIC_FILES_UNCONFIGURED.search("".join(output.failure_lines)):
             raise
+        is_collected = False
+    if not _serves_static_files(ctx.app) and directory and pythonweb.add_static_files(ctx.app):
+        return
+    if not is_collected:
         output.warn("Static files were not collected. That needs STATIC_ROOT and django.contrib.staticfiles.")
-    if not _serves_static_files(ctx.app) and not (directory and pythonweb.add_static_files(ctx.app)):
+    if not _serves_static_files(ctx.app):
         output.warn("Django does not serve static files in production. If pages lack their styles, add WhiteNoise.")

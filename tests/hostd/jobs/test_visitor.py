@@ -189,3 +189,10 @@ def test_refused_names_are_not_requested_again(urls: Sequence[RoutedUrl], count:
         return "400"
 
     assert (states(refuse, urls=urls, duration_s=60), len(requests)) == (["up"], count)
+
+
+def test_peer_that_hangs_delays_a_failing_job_only_once() -> None:
+    async def hang(*_: object) -> str:
+        return await asyncio.sleep(1000, "")
+
+    assert timeline(site("500", hosts=()), hang, duration_s=100) == [(30, "failing")]
