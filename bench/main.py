@@ -71,6 +71,15 @@ BENCHMARKS = {
     "client": Benchmark(7, ("client_env_set", "client_ps", "client_size")),
     "install": Benchmark(1, ("install",)),
     "push_to_200": Benchmark(6, ("push_to_200",)),
+    "first_push": Benchmark(
+        3,
+        (
+            "first_push_nodejs",
+            "first_push_nodejs_release",
+            "first_push_django",
+            "first_push_django_release",
+        ),
+    ),
     "push_change": Benchmark(3, ("push_django", "push_django_all", "push_nodejs", "push_nodejs_all")),
     "busy_fix": Benchmark(5, ("busy_fix", "busy_fix_p99")),
     "push_kit": Benchmark(5, ("push_three_web", "push_kit_release", "push_kit_cost")),
