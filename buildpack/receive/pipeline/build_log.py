@@ -17,8 +17,8 @@ SHORT_OUTPUT_LINES = 2
 FAILURE_LINES = 15
 _HELD_LINES_MAX, _ERROR_LINES_MAX = 200, 20
 _TOOL_PREFIX = "     | "  # as in `buildpack.builder.output`
-_NOISE = re.compile(r"\s*\|(?: --> [0-9a-f]{12})?")
-"""An empty line of a program, or the ID that buildah prints after each step."""
+_NOISE = re.compile(r"""\s*\|(?: --> [0-9a-f]{12}| npm warn Unknown env config .*)?""")
+"""An empty line, the ID that buildah prints after each step, or a complaint of npm about a variable for node-gyp."""
 _SUGGESTED_COMMAND = re.compile(r"^(?!> ).*: flynn (?:env set|limit set|resource add) ")  # not in quoted output
 
 
