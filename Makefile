@@ -32,7 +32,7 @@ deps: ## Install the test dependencies
 check: deps ## Check lint, types, imports and documents
 	@$(PYTEST) -q tests/test_static_checks.py tests/test_style.py tests/test_documents.py
 
-APPLIANCE_IMAGES := mariadb postgres restic valkey
+APPLIANCE_IMAGES := mariadb postgres postgres-extensions restic valkey
 test: APPLIANCE_IMAGES :=
 test-production: APPLIANCE_IMAGES := postgres restic valkey
 images: deps # fills the shared image cache, so that no test waits for mmdebstrap

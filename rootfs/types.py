@@ -81,7 +81,7 @@ DEBIAN_SUITE = "trixie"
 """The Debian release that the platform's images are based on, regardless of the host's release."""
 PLATFORM_IMAGES = frozenset({"base", "system", "system-dashboard", "stack", "build"})
 """The images that every node has. The platform's own jobs run in them, some with host privileges."""
-ON_DEMAND_IMAGES = frozenset({"mariadb", "postgres", "restic", "valkey"})
+ON_DEMAND_IMAGES = frozenset({"mariadb", "postgres", "postgres-extensions", "restic", "valkey"})
 """The images that are built on first use, on one node. They match the recipes with `is_on_demand`."""
 RESERVED_IMAGES = PLATFORM_IMAGES | ON_DEMAND_IMAGES
 """The images that an import or pull cannot replace, and that garbage collection keeps."""

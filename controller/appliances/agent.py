@@ -2,7 +2,8 @@
 
 An agent with nothing to do hands over to `controller.appliances.idle`, which later executes it again with one argument.
 
-Environment variables: FLYNN_APP_ID (the appliance), MEMBER, MEMORY_BYTES, PORT_i, and STORE_URL with its files.
+Environment variables: FLYNN_APP_ID (the appliance), MEMBER, MEMORY_BYTES, EXTENSIONS, PORT_i, and STORE_URL with its
+files.
 """
 
 from __future__ import annotations
@@ -308,6 +309,7 @@ async def serve(env: Mapping[str, str], resumed: Handover | None = None) -> None
             host_ip=config.members[number],
             ports=tuple(int(env[f"PORT_{index}"]) for index in range(server_provider(config.provider).port_count)),
             memory_bytes=int(env["MEMORY_BYTES"]),
+            extensions=tuple(env.get("EXTENSIONS", "").split()),
             # A deleted server runs for a moment longer, and must not write its keys again. An election replaces this.
             primary_guards=[compare_exists(store_keys.config_key(config.id))],
         )

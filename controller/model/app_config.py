@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from controller.model.apps import Link
+from controller.model.extensions import ExtensionNames
 from controller.model.formations import NewAutoscaleRule
 from controller.model.grants import GrantList
 from controller.model.releases import PROCESS_FILES_MAX, PROCESS_TYPES_MAX, ProcessImage, Release
@@ -73,6 +74,7 @@ class ResourceConfig(msgspec.Struct, frozen=True, kw_only=True):
     memory_bytes: int = 0
     volume_bytes: int = 0
     is_cache: bool | msgspec.UnsetType = msgspec.UNSET
+    extensions: ExtensionNames | msgspec.UnsetType = msgspec.UNSET
 
 
 class ReviewConfig(msgspec.Struct, frozen=True, kw_only=True):

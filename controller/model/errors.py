@@ -222,6 +222,12 @@ class ResourceNotFound(NotFound):
     code = "resource_not_found"
 
 
+class ReaderNotFound(NotFound):
+    """A database has no read-only login."""
+
+    code = "reader_not_found"
+
+
 class ResourceNotReady(Unavailable):
     """A database is still being created or copied, or its server is down."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from controller.model.extensions import NewExtensions
 from controller.model.resources import ApplianceResize, NewAttachment, NewResource
 from discovery.wire.limits import NameStr
 
@@ -53,7 +54,16 @@ class RestartResource(msgspec.Struct, frozen=True, kw_only=True, tag="restart"):
     resource: NameStr
 
 
-ResourceCommand = AddResource | AttachResource | RemoveResource | RotateResource | ResizeResource | RestartResource
+class AddExtensions(msgspec.Struct, frozen=True, kw_only=True, tag="add-extensions"):
+    """Have the image with the extensions built, give it to a resource's server, and wait until that has restarted."""
+
+    resource: NameStr
+    new: NewExtensions
+
+
+ResourceCommand = (
+    AddResource | AttachResource | RemoveResource | RotateResource | ResizeResource | RestartResource | AddExtensions
+)
 
 
 class ResourceRequest(msgspec.Struct, frozen=True, kw_only=True):

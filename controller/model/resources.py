@@ -14,6 +14,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from controller.model.cluster import BucketAccess
+from controller.model.extensions import ExtensionNames
 from discovery.errors import RecordUnreadable
 from discovery.wire.limits import LineStr, NameStr
 from hostd.types import ArgumentList
@@ -27,6 +28,9 @@ VALKEY_LOSS_MAX_S = 4
 """The seconds of acknowledged writes that a failover of Valkey can lose."""
 JOB_UID = 65534
 """The user and group that database servers and their clients run as."""
+READER_PREFIX = "reader_"
+"""With a database's name, it starts the user name of a read-only login."""
+READER_CONNECTIONS_MAX = 10
 TASK_REQUEST_PATH = "/run/secrets/task.json"
 DATABASE_TEST_TIMEOUT_S = 300.0
 """The time that the test restore of one database may take, plus one second for each MiB."""
@@ -58,12 +62,19 @@ class Database(msgspec.Struct, frozen=True, kw_only=True):
     `name` and the user names are generated, and consist of `a-z 0-9 _`. Apps are given the first login. A second one
     exists only during a password rotation. A `disabled` database keeps its data and refuses all logins. Data is dropped
     only for the state `deleted`, never because a database is unlisted, so an outdated store cannot destroy data.
+    `reader` is PostgreSQL's read-only login.
     """
 
     name: str
     state: Literal["active", "disabled", "deleted"] = "active"
     logins: tuple[Login, ...]
     connections_max: int = 0
+    reader: Login | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def all_logins(self) -> tuple[Login, ...]:
+        """The apps' logins and the read-only one."""
+        return (*self.logins, self.reader) if self.reader else self.logins
 
 
 def database_digest(database: Database) -> str:
@@ -235,6 +246,7 @@ class Appliance(msgspec.Struct, frozen=True, kw_only=True):
         waiting_reason: A sentence on why healthy members are not restarted with their new settings yet.
         seed: Set until the first member has restored it. The server does not start before that.
         is_disposable: Set for the server of a fork, which has one member and no backups.
+        extensions: The `OPTIONAL_EXTENSIONS` of a dedicated PostgreSQL server, sorted. Every copy gets them too.
     """
 
     id: str
@@ -258,6 +270,7 @@ class Appliance(msgspec.Struct, frozen=True, kw_only=True):
     verification: Verification = Verification()
     seed: ApplianceSeed | msgspec.UnsetType = msgspec.UNSET
     is_disposable: bool | msgspec.UnsetType = msgspec.UNSET
+    extensions: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def repositories(self) -> list[str]:
@@ -447,6 +460,7 @@ class ApplianceConfig(msgspec.Struct, frozen=True, kw_only=True):
     seed: SeedConfig | msgspec.UnsetType = msgspec.UNSET
     is_disposable: bool | msgspec.UnsetType = msgspec.UNSET
     is_cache: bool | msgspec.UnsetType = msgspec.UNSET
+    extensions: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def primary_access(self) -> PrimaryAccess:
@@ -644,6 +658,7 @@ class NewResource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     resource's name. `memory_bytes` and `volume_bytes` apply to a dedicated appliance, where 0 selects the default.
     Repeating a request with the same provider and variable returns the existing resource. A request for a copy does so
     only while that resource is an unfinished copy of the same `source`. `name` defaults to `APP-PROVIDER`.
+    `extensions` are added to those of the source. With any, the appliance is dedicated.
     """
 
     provider: NameStr
@@ -654,6 +669,7 @@ class NewResource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     volume_bytes: int = 0
     source: CopySource | None = None
     is_cache: bool | msgspec.UnsetType = msgspec.UNSET
+    extensions: ExtensionNames | msgspec.UnsetType = msgspec.UNSET
 
 
 class NewAttachment(msgspec.Struct, frozen=True, kw_only=True):
@@ -730,6 +746,8 @@ class ResourceInfo(msgspec.Struct, frozen=True, kw_only=True):
     appliance: str
     is_dedicated: bool
     is_cache: bool | msgspec.UnsetType = msgspec.UNSET
+    extensions: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    has_reader: bool | msgspec.UnsetType = msgspec.UNSET
     attachments: dict[str, str] = {}
     members: tuple[MemberInfo, ...] = ()
     guarantee: str = ""
@@ -743,6 +761,12 @@ class ResourceInfo(msgspec.Struct, frozen=True, kw_only=True):
     """Why it was filled in another way than requested."""
     expires_in_s: float = 0
     created_at: float = 0
+
+
+class ReaderAccess(msgspec.Struct, frozen=True, kw_only=True):
+    """The URL of a database's read-only login, with its password."""
+
+    url: str
 
 
 class BackupReport(msgspec.Struct, frozen=True, kw_only=True):

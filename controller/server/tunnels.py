@@ -100,7 +100,7 @@ class TunnelService:
         """
         resource = await tables.RESOURCES.get(self._store.raw, name)
         if resource and app.id in resource.attachments:
-            logins = with_app_logins(resource).database.logins
+            logins = with_app_logins(resource).database.all_logins
             if login and all(login_digest(item.password) != login for item in logins):
                 message = f"resource {name} has been replaced or has a new password, so this tunnel's URL is outdated"
                 raise ResourceNotFound(message, hint="run the command again to get the current URL")

@@ -483,6 +483,7 @@ def _add_copy(inventory: Inventory, app: App, restore: _Restore, change_id: str,
         memory_bytes=limits.memory_bytes,
         volume_bytes=limits.volume_bytes,
         source=CopySource(resource=restore.source.name, is_from_backup=True),
+        extensions=server.extensions,
     )
     name = add_resource(inventory, app, new, inventory.appliances.keys() - {server.name}, math.inf)
     marker = RollbackCopy(change_id=change_id, repository=point.repository, position=point.position)

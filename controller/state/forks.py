@@ -36,7 +36,7 @@ from controller.model.grants import GrantKind, grant_kind
 from controller.model.history import RestorePart, RestorePlan
 from controller.model.names import is_web
 from controller.model.releases import OWN_KEYS, RELEASE_PROCESS, NewRelease, Release, inherited_values, team_references
-from controller.model.resources import CopySource, Inventory, NewAttachment, NewResource, Resource
+from controller.model.resources import Appliance, CopySource, Inventory, NewAttachment, NewResource, Resource
 from controller.model.schedules import NewSchedule, Schedule
 from controller.state import fork_settings, validation
 from controller.state.admission.forecast import PlanForecast
@@ -68,6 +68,7 @@ class AppCopy:
     Attributes:
         source: The original's release that `release` copies.
         resources: By variable, the original's resources.
+        servers: By name, the appliances of those resources.
         volumes: The names of the original's volumes that have data to copy.
         schedules: All schedules of the original.
         restore: For a fork from the backups, the plan that has chosen the release and the data.
@@ -79,6 +80,7 @@ class AppCopy:
     release: Release
     selection: Selection
     resources: Mapping[str, Resource] = dataclasses.field(default_factory=dict)
+    servers: Mapping[str, Appliance] = dataclasses.field(default_factory=dict)
     volumes: Sequence[str] = ()
     schedules: Sequence[Schedule] = ()
     restore: RestorePlan | None = None
@@ -109,7 +111,13 @@ class AppCopy:
             source = CopySource(resource=masked_names[resource.name])
         elif resource.name not in self.selection.omitted and not (resource.is_cache and new.is_from_backup):
             source = CopySource(resource=resource.name, is_from_backup=new.is_from_backup, target_at=new.target_at)
-        return NewResource(provider=resource.provider, variable=variable, source=source, is_cache=resource.is_cache)
+        return NewResource(
+            provider=resource.provider,
+            variable=variable,
+            source=source,
+            is_cache=resource.is_cache,
+            extensions=self.servers[resource.appliance].extensions,
+        )
 
 
 def fork_deleted() -> AppNotFound:
@@ -209,6 +217,7 @@ class ForkService:
                     release=replace(release, id=app.id, reason=f"fork of {original.name} v{source.number}"),
                     selection=selection,
                     resources=resources,
+                    servers=inventory.appliances,
                     restore=restore,
                     volumes=[item.name for name, item in volumes.items() if item.has_data and name in mounted],
                     schedules=await ScheduleStore(self.store).list_schedules(original),
@@ -307,7 +316,7 @@ class ForkService:
         return {
             "a host name of the original": {route.domain.removeprefix("*") for route in routes if route.domain},
             "a database password of the original": {
-                login.password for item in resources for login in item.database.logins
+                login.password for item in resources for login in item.database.all_logins
             },
         }
 

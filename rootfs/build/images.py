@@ -361,15 +361,15 @@ class _ImageBuild:
         packages_key = recipes.packages_key(self._recipes, name, self._debian.suite, os.uname().machine)
         # A layer is only valid on the exact layer that it was built on, so that digest is part of the key.
         inputs = lower_layers[-1:]
-        if self._prebuilt:  # A build from before this release is outdated.
+        if f"{name}/packages" in self._prebuilt:  # A build from before this release is outdated.
             inputs.append(self._prebuilt[f"{name}/packages"])
         return "-".join([name, packages_key, *(digest_hex(layer.digest)[:12] for layer in inputs)])
 
     def _package_layer(self, recipe: Recipe, lower_layers: list[Future[StoredLayer]]) -> StoredLayer:
         layers = [future.result() for future in lower_layers]
         key = self._package_key(recipe.name, layers)
-        if self._prebuilt:
-            name = f"{recipe.name}/packages"
+        name = f"{recipe.name}/packages"
+        if name in self._prebuilt:
             # Only digests are compared, because an image that was copied from another node has no `diff_id`.
             has_prebuilt_parents = {item.digest for item in layers} <= {item.digest for item in self._prebuilt.values()}
             if has_prebuilt_parents and not self._ignore_cache and not self._cache.get(key):

@@ -5,6 +5,7 @@ A recipe is a TOML file with the following keys. Unknown keys are errors.
 - `description`: a summary of the image.
 - `extends`: the parent image.
 - `is_on_demand`: the image is built on first use, on top of the parent image that the node already has.
+- `is_in_release`: false for an on-demand image whose layers a release file omits.
 - `packages`: Debian packages.
 - `post_install`: a shell script that runs in the image after its packages are installed. It needs `extends`.
 - `layers`: any of `tools`, `deps`, `code`, `assets`, `client` and `wheelhouse`, stacked in the listed order.
@@ -57,6 +58,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     description: str
     extends: str = ""
     is_on_demand: bool = False
+    is_in_release: bool = True
     packages: tuple[str, ...] = ()
     post_install: str = ""
     layers: tuple[ExtraLayer, ...] = ()

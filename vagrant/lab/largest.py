@@ -133,6 +133,7 @@ _FIELDS: dict[str, Any] = {
     **dict.fromkeys(("health_check", "check", "env_files", "unset", "recipients", "AppSetup.required")),
     **dict.fromkeys(("sender", "NewAlertChannel.password", "AppSetup.resources")),
     **dict.fromkeys(("TemplateOptions.variables", "images", "urls")),
+    "extensions": None,  # Only two short names are accepted.
     "ComposeRequest.template": None,  # It is the body of another endpoint.
 }
 """Values that handlers accept, by `FIELD` or `TYPE.FIELD`. For a list or map, it is each item. `None` omits a field.

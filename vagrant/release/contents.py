@@ -2,7 +2,7 @@
 
 source/             what `provision.sh` installs, and what nodes send each other
 source/prebuilt/    the libraries' wheels, the C programs, the manifest and the bill of materials
-layers/HEX          the layers of all images, which include the client
+layers/HEX          the layers of the images, which include the client
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def _collect_wheels(wheels_dir: Path) -> None:
 
 
 def _build_layers(tree: Path, cache_dir: Path, progress: ReportProgress) -> dict[str, StoredLayer]:
-    all_recipes = recipes.load()
+    all_recipes = {name: recipe for name, recipe in recipes.load().items() if recipe.is_in_release}
     layers: dict[str, StoredLayer] = {}
     (tree / "layers").mkdir()
     with tempfile.TemporaryDirectory(dir=tree.parent) as directory:

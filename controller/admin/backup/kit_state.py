@@ -138,7 +138,7 @@ class KitState:
             if (newer := by_id.get(records.database_id(resource))) and not (newer.source or resource.withheld_logins):
                 is_filled = ready_at(newer) <= (target_at or math.inf)
                 resource = replace(resource, source=None, ready_at=newer.ready_at) if is_filled else resource
-                database = replace(resource.database, logins=newer.database.logins)
+                database = replace(resource.database, logins=newer.database.logins, reader=newer.database.reader)
                 self.put(tables.RESOURCES, name, replace(resource, database=database, next_login=newer.next_login))
         repositories = [name for name, item in new.resources.items() if item.passphrase]
         self._adopt(later, tables.RESOURCES, repositories)

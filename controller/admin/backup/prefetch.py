@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from controller.admin.rootcommand import RootClients
-from controller.appliances.providers.registry import server_provider
+from controller.appliances.providers.registry import appliance_image
 from controller.model.resources import Inventory
 from controller.state.fleet.translate import layers_of
 from controller.state.store import ControllerStore
@@ -27,7 +27,7 @@ async def prefetch_images(clients: RootClients, inventory: Inventory) -> None:
                 pass
             await clients.host.unpack_layers((await clients.host.image(name)).layers)
 
-    names = {server_provider(appliance.provider).image for appliance in inventory.appliances.values()}
+    names = set(map(appliance_image, inventory.appliances.values()))
     names |= {"restic"} if inventory.volume_policies else set()
     await asyncio.gather(*map(prefetch, sorted(names - {""})))
 

@@ -248,6 +248,7 @@ class AppResourceRestore:
             memory_bytes=0 if appliance.is_shared else appliance.memory_bytes,
             volume_bytes=0 if appliance.is_shared else appliance.volume_bytes,
             is_cache=resource.is_cache,
+            extensions=appliance.extensions,
         )
 
     async def attach(self, variables: Mapping[str, str]) -> None:
@@ -286,6 +287,6 @@ class AppResourceRestore:
 
     def outdated_variables(self, env: Mapping[str, str]) -> list[str]:
         """Return the variables in `env` into which a user has copied the credentials of an original database."""
-        passwords = [login.password for resource in self._dumped for login in resource.database.logins]
+        passwords = [login.password for resource in self._dumped for login in resource.database.all_logins]
         overridden = {resource.attachments[self._app.id] for resource in self._resources}
         return sorted(name for name in env.keys() - overridden if any(password in env[name] for password in passwords))

@@ -24,8 +24,9 @@ from controller.admin.bootstrap.steps import DeployApp, RunApp
 from controller.admin.rebase.apps import BUSY_TIMEOUT_S, AppNotMoved, StackMover, poll
 from controller.admin.rootcommand import RootClients, print_line
 from controller.admin.rotate import DATABASE_RESTART_TIMEOUT_S
-from controller.appliances.providers.registry import server_provider
+from controller.appliances.providers.registry import appliance_image
 from controller.model.apps import is_system
+from controller.model.extensions import EXTENSIONS_IMAGE
 from controller.model.releases import Artifact, Release
 from controller.model.resources import Appliance, ImageStatus
 from controller.state.dashboard import dashboard_app
@@ -136,7 +137,7 @@ class ClusterRebase:
     async def _appliance_artifacts(self) -> dict[str, Artifact]:
         """Return the on-demand images that are in use."""
         inventory = await self._inventory.read()
-        names = {server_provider(item.provider).image for item in inventory.appliances.values()}
+        names = set(map(appliance_image, inventory.appliances.values()))
         if inventory.volume_policies:
             names.add("restic")
         ids = {name: (await self._inventory.image(name)).artifact_id for name in sorted(names) if name}
@@ -150,6 +151,8 @@ class ClusterRebase:
             artifacts.setdefault(image, await self._records.artifact(release.artifact_ids[0]))
         artifacts |= await self._appliance_artifacts()
         images = {name: ImageContent(layers=item.layers, config=item.config) for name, item in artifacts.items()}
+        if extended := images.get(EXTENSIONS_IMAGE):  # It is rebuilt on its parent, even if no server runs that.
+            images.setdefault("postgres", ImageContent(layers=extended.layers[:-1], config=extended.config))
         base = ImageContent(layers=images["system"].layers[:1], config=(await self._clients.host.image("base")).config)
         return {"base": base, **images}
 
@@ -216,7 +219,7 @@ class ClusterRebase:
             inventory = await self._inventory.read()
             if (appliance := inventory.appliances.get(name)) is None:
                 return True
-            ids = await self._appliance_images.artifact_ids(server_provider(appliance.provider).image)
+            ids = await self._appliance_images.artifact_ids(appliance_image(appliance))
             digests = [layer.digest for artifact in await self._records.artifacts(ids) for layer in artifact.layers]
             specs = await self._healthy_members(appliance)
             updated_count = sum([layer.digest for layer in spec.layers] == digests for spec in specs)

@@ -75,6 +75,8 @@ class LocalMember:
     host_ip: str
     ports: tuple[int, ...]
     memory_bytes: int
+    extensions: tuple[str, ...] = ()
+    """The optional extensions of this job's image. `config` may already name more."""
     role: MemberRole = "starting"
     is_promotable: bool = False
     requires_standby: bool = False

@@ -16,6 +16,7 @@ from discovery.wire.errors import ServiceError
 COMMAND_TIMEOUT_S = 120.0
 TRANSFER_TIMEOUT_S = 24 * 3600.0
 """The timeout of commands whose duration depends on the amount of data."""
+STOP_TIMEOUT_S = 120.0
 _ERROR_LENGTH_MAX = 600
 
 
@@ -33,7 +34,7 @@ async def running_process(
     stop_signal: int = signal.SIGKILL,
     **options: Any,
 ) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Start a program. On exit, send it `stop_signal` if it still runs, and wait until it has ended.
+    """Start a program. On exit, end it with `stop_process` if it still runs.
 
     `options` are those of `asyncio.create_subprocess_exec`. Standard input defaults to /dev/null.
     """
@@ -43,9 +44,17 @@ async def running_process(
         yield process
     finally:
         if process.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                process.send_signal(stop_signal)
-            await process.wait()
+            await stop_process(process, stop_signal)
+
+
+async def stop_process(process: asyncio.subprocess.Process, stop_signal: int) -> int:
+    """Send a signal, and SIGKILL after `STOP_TIMEOUT_S`. Return the exit status, which is negative for a signal."""
+    with contextlib.suppress(ProcessLookupError, TimeoutError):
+        process.send_signal(stop_signal)
+        return await asyncio.wait_for(process.wait(), STOP_TIMEOUT_S)
+    with contextlib.suppress(ProcessLookupError):
+        process.kill()
+    return await process.wait()
 
 
 class ResumedProcess:

@@ -6,7 +6,8 @@ from functools import cache
 from importlib import import_module
 
 from controller.appliances.providers.base import Provider, ServerProvider
-from controller.model.resources import BACKUP_PROVIDER
+from controller.model.extensions import EXTENSIONS_IMAGE
+from controller.model.resources import BACKUP_PROVIDER, Appliance
 from discovery.wire.errors import NotFound
 
 _CLASSES = {
@@ -24,6 +25,11 @@ def server_provider(name: str) -> ServerProvider:
     module, class_name = _CLASSES[name]
     provider: ServerProvider = getattr(import_module(f"{__package__}.{module}"), class_name)()
     return provider
+
+
+def appliance_image(appliance: Appliance) -> str:
+    """Return the on-demand image of an appliance's members and one-off jobs, or "" for the system image."""
+    return EXTENSIONS_IMAGE if appliance.extensions else server_provider(appliance.provider).image
 
 
 def find_provider(name: str) -> Provider:

@@ -22,7 +22,7 @@ import click
 from controller.cli import output
 from controller.cli.job import attach_to_job
 from controller.cli.options import dry_run_option, json_option, parse_restore_time, with_app, yes_option
-from controller.cli.resources import backups, operations, transfer
+from controller.cli.resources import backups, operations, postgres, transfer
 from controller.cli.resources.backups import resource_option
 from controller.cli.resources.selection import ENGINES, DatabaseEngine, app_name, find_resource
 from controller.cli.session import Session
@@ -283,6 +283,7 @@ def _restore_backup(
 @click.command("fork", cls=CliCommand, example="flynn {engine.command} fork")
 @operations.variable_option
 @operations.dedicated_option
+@operations.extension_option
 @operations.memory_option
 @operations.disk_option
 @resource_option
@@ -347,5 +348,7 @@ def _group(engine: DatabaseEngine, *extra_commands: click.Command, aliases: dict
 
 
 pg = _group(ENGINES["postgres"], diagnose, promote, aliases={"console": "psql"})
+pg.add_command(postgres.extensions)
+pg.add_command(postgres.reader)
 redis = _group(ENGINES["redis"], promote, recover, aliases={"cli": "console", "redis-cli": "console"})
 mysql = _group(ENGINES["mysql"], recover, aliases={})

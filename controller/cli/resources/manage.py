@@ -86,6 +86,7 @@ def list_resources(session: Session, show_all: bool, is_json: bool) -> None:
 @_provider_argument
 @operations.variable_option
 @operations.dedicated_option
+@operations.extension_option
 @click.option("--cache", "is_cache", is_flag=True, help="For redis: evict keys, and keep no replica or backups.")
 @operations.memory_option
 @operations.disk_option

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 import click
+from msgspec import UNSET
 
 from controller.cli import output
 from controller.cli.change import new_request_id, run_change
@@ -16,6 +17,7 @@ from controller.cli.resources.selection import parse_url_variable
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
 from controller.model.endpoints.base import JsonCall
 from controller.model.endpoints.resources import GET_BACKUPS, GET_RESOURCE, RUN_RESOURCE_COMMAND
+from controller.model.extensions import OPTIONAL_EXTENSIONS
 from controller.model.progress import format_destination, resource_not_ready
 from controller.model.resource_commands import ResourceCommand, ResourceRequest
 from controller.model.resources import ResourceInfo
@@ -47,6 +49,14 @@ variable_option = click.option(
 )
 dedicated_option = click.option(
     "--dedicated", "is_dedicated", is_flag=True, help="Use a PostgreSQL cluster of its own instead of the shared one."
+)
+extension_option = click.option(
+    "--extension",
+    "extensions",
+    type=click.Choice(OPTIONAL_EXTENSIONS),
+    multiple=True,
+    callback=lambda _context, _parameter, names: names or UNSET,
+    help="Use a PostgreSQL cluster of its own that has this extension.",
 )
 memory_option = click.option(
     "--memory", "memory_bytes", metavar="SIZE", callback=_convert_size, help="Memory of the server, such as 2G."
@@ -145,6 +155,8 @@ def print_resource(session: Session, resource: ResourceInfo, *, is_json: bool) -
             "State": format_state(resource) + (f": {resource.message}" if resource.message else ""),
             "Apps": "\n".join(f"{app} as {variable}" for app, variable in sorted(resource.attachments.items())),
             "Server": f"{resource.appliance} ({'dedicated' if resource.is_dedicated else 'shared'})",
+            "Extensions": ", ".join(resource.extensions or ()),
+            "Read-only login": "yes; `flynn pg reader` prints its URL" if resource.has_reader else "",
             "Copy": resource.copy_notice or "",
             "Limits": f"memory {format_size(resource.memory_bytes)}, disk {format_size(resource.volume_bytes)}"
             + (f", {resource.connections_max} connections" if resource.connections_max else ""),

@@ -12,6 +12,7 @@ import click
 from controller.cli import completion, output
 from controller.cli.env import parse_assignments
 from controller.cli.options import refuse_misplaced_app, with_app
+from controller.cli.resources.postgres import reader_url
 from controller.cli.resources.selection import app_name, find_resource
 from controller.cli.session import Session
 from controller.cli.tunnel.child import run_child
@@ -50,8 +51,13 @@ from discovery.wire.errors import Conflict, Invalid
     help="Process type or job ID. Default: web, or the only type that runs.",
 )
 @click.option("--no-password", is_flag=True, help="Leave the password out of the URL.")
+@click.option(
+    "--reader", "is_reader", is_flag=True, help="Use PostgreSQL's read-only login, as `flynn pg reader` does."
+)
 @with_app
-def tunnel(session: Session, *, target: str, local_port: int | None, job: str, no_password: bool) -> None:
+def tunnel(
+    session: Session, *, target: str, local_port: int | None, job: str, no_password: bool, is_reader: bool
+) -> None:
     """Open a local port to a database or to a running process.
 
     This prints one URL, and runs until it is interrupted. The port is open only to this computer. New connections
@@ -61,7 +67,9 @@ def tunnel(session: Session, *, target: str, local_port: int | None, job: str, n
     if not separator and not target.isdigit():
         if job:
             raise Invalid("--job does not apply to a resource", hint="omit it, or pass APP:PORT")
-        _tunnel_to_resource(session, target, local_port or 0, has_password=not no_password)
+        _tunnel_to_resource(session, target, local_port or 0, has_password=not no_password, is_reader=is_reader)
+    if is_reader:
+        raise Invalid("--reader applies only to a resource", hint="omit it, or pass a resource")
     if app.isdigit() or not re.fullmatch(r"[1-9][0-9]{0,4}", port) or int(port) > 65535:
         raise Invalid(f"invalid target {target[:80]!r}", hint="use APP:PORT, and --port to choose the local port")
     _tunnel_to_job(session.for_app(app) if app else session, job, int(port), local_port)
@@ -84,13 +92,15 @@ def _tunnel_to_job(session: Session, job: str, port: int, local_port: int | None
         forwarder.serve_until_revoked()
 
 
-def _tunnel_to_resource(session: Session, reference: str, local_port: int, *, has_password: bool) -> NoReturn:
+def _tunnel_to_resource(
+    session: Session, reference: str, local_port: int, *, has_password: bool, is_reader: bool
+) -> NoReturn:
     from controller.cli.tunnel.forwarder import PortForwarder, listen_locally
 
     resource = find_resource(session, reference)
     session = session.for_app(_app_of(session, resource))
     variable = resource.attachments[session.app]
-    url = _resource_env(session, {variable: resource})[variable]
+    url = reader_url(session, resource.name) if is_reader else _resource_env(session, {variable: resource})[variable]
     with PortForwarder(session.client.http) as forwarder:
         opened = forwarder.add(listen_locally(local_port), _resource_call(session.app, resource, url))
         _announce(session, resource.name, url_for_tools(local_url(url, opened.port), has_password=has_password))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.appliances.providers.commands import describe_error
-from controller.appliances.providers.registry import server_provider
+from controller.appliances.providers.registry import appliance_image
 from controller.loops.databases.dump_fallback import DumpFallback
 from controller.loops.databases.executor import DatabaseTasks, DatabaseWork
 from controller.loops.databases.planning import should_run
@@ -117,7 +117,7 @@ class BackgroundWork:
         for resource in inventory.resources_in(appliance):
             if _needs_copy(resource, status):
                 self._copies.add(resource.name)
-        if image := server_provider(appliance.provider).image:
+        if image := appliance_image(appliance):
             self._builds.add(image)
             await self._forget_missing_image(appliance, image)
 
@@ -133,15 +133,15 @@ class BackgroundWork:
         self._jobs_checked_s[appliance.id] = checked_s
 
     async def _build(self, image: str) -> float | None:
-        """Build an image that is in use, if it is not built yet or needs an update."""
+        """Build an image on request, or if it is in use and not built yet."""
         await self._hosts.wait_reported()
         await self._informers.wait_synced(*INVENTORY_TABLES)
         status = await self._inventory.image(image)
         if status.artifact_id and not status.is_update_requested:
             return None
         inventory = cached_inventory(self._informers)
-        used_images = {server_provider(item.provider).image for item in inventory.appliances.values()}
-        if image not in used_images and not (image == "restic" and inventory.volume_policies):
+        is_used = image in map(appliance_image, inventory.appliances.values())
+        if not (is_used or status.is_update_requested or (image == "restic" and inventory.volume_policies)):
             return None
         if (delay_s := self._next_build_s.get(image, 0) - clock.monotonic_s()) > 0:
             return max(delay_s, 1.0)
@@ -167,7 +167,7 @@ class BackgroundWork:
         repository = next(filter(None, (plan_database(item, 0).repository for item in tenants)), appliance.repository)
         config = restore_config(inventory, replace(appliance, repository=repository), bucket)
         if not appliance.is_shared:
-            databases = (replace(item.database, logins=()) for item in inventory.resources_in(appliance))
+            databases = (replace(item.database, logins=(), reader=UNSET) for item in inventory.resources_in(appliance))
             config = replace(config, databases=tuple(databases))
         request = TaskRequest(provider=appliance.provider, operation="verify", appliance=config)
         task_id = f"verify/{backup.id}/{appliance.verification_request}"

@@ -44,7 +44,11 @@ class DumpFallback:
                 resource, before = current.resource(target.name), copy_inventory(current)
                 if resource and resource.database == target.database:
                     server = records.add_appliance(
-                        current, target.provider, memory_bytes=memory_bytes, volume_bytes=volume_bytes
+                        current,
+                        target.provider,
+                        memory_bytes=memory_bytes,
+                        volume_bytes=volume_bytes,
+                        extensions=current.appliances[resource.appliance].extensions,
                     )
                     _move(current, replace(resource, load_error=load_error), server, seed)
                     check_database_ports(before, current, team_app_ids)

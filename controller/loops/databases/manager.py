@@ -16,7 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from controller import tables
-from controller.appliances.providers.registry import server_provider
+from controller.appliances.providers.registry import appliance_image
 from controller.loops.databases.background import BackgroundWork
 from controller.loops.databases.members import MemberDeployer
 from controller.loops.databases.planner import LOST_RECORD_HINT, UNSETTLED_INTERVAL_S, ResourcePlanner
@@ -236,7 +236,7 @@ class ResourceManager:
         running_members = members if should_run(inventory, appliance) else []
         leaving, waiting_reason = set[int](), ""
         with suppress(RecordUnreadable):  # The members keep running, and still get their configuration.
-            if artifact_ids := await self._images.artifact_ids(server_provider(appliance.provider).image):
+            if artifact_ids := await self._images.artifact_ids(appliance_image(appliance)):
                 leaving, waiting_reason = await self._deployer.deploy(
                     appliance, running_members, artifact_ids, is_failing_over=lacks_primary and not overdue
                 )
@@ -272,7 +272,7 @@ class ResourceManager:
             config = replace(config, has_owner_logins=True)
         if await is_drill(self._store):
             config = replace(config, is_drill=True)
-        if appliance.provider == "mysql":
+        if appliance.provider == "mysql" or "pg_cron" in (appliance.extensions or ()):
             config = replace(config, is_spare=records.is_spare(inventory, appliance))
         databases = {
             prefix + database.name: database for database in (*config.databases, *unrecorded.values()) if database

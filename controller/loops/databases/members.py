@@ -54,6 +54,7 @@ def member_release(appliance: Appliance, number: int, artifact_ids: tuple[str, .
             "MEMBER": str(number),
             "MEMORY_BYTES": str(appliance.memory_bytes),
             "RESTART_REQUEST": appliance.restart_request,
+            **({"EXTENSIONS": " ".join(appliance.extensions)} if appliance.extensions else {}),
         },
         ports=(client_port, *[Port()] * (server_provider(appliance.provider).port_count - 1)),
         volumes=(

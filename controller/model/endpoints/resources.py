@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from controller.model.changes import Change
 from controller.model.endpoints.base import REDACT_QUERY, JsonEndpoint, UrlPath
+from controller.model.extensions import NewExtensions
 from controller.model.jobs import AppJob
 from controller.model.permissions import Permission
 from controller.model.resource_commands import ResourceRequest
@@ -16,6 +17,7 @@ from controller.model.resources import (
     NewRecovery,
     NewResource,
     NewResourceJob,
+    ReaderAccess,
     ResourceInfo,
 )
 
@@ -87,6 +89,26 @@ ADD_LOGIN = JsonEndpoint(
 )
 REVOKE_OLD_LOGIN = JsonEndpoint(
     "DELETE", UrlPath[str]("/resources/{resource}/logins"), Permission.RESOURCE_ADMINISTER, response=ResourceInfo
+)
+ADD_EXTENSIONS = JsonEndpoint(
+    "POST",
+    UrlPath[str]("/resources/{resource}/extensions"),
+    Permission.RESOURCE_ADMINISTER,
+    body=NewExtensions,
+    response=ResourceInfo,
+)
+GET_READER = JsonEndpoint(
+    "GET",
+    UrlPath[str, str]("/apps/{app}/resources/{resource}/reader"),
+    Permission.RESOURCE_ENV_READ,
+    response=ReaderAccess,
+    query=REDACT_QUERY,
+)
+REPLACE_READER = JsonEndpoint(
+    "POST", UrlPath[str]("/resources/{resource}/reader"), Permission.RESOURCE_ADMINISTER, response=ResourceInfo
+)
+REMOVE_READER = JsonEndpoint(
+    "DELETE", UrlPath[str]("/resources/{resource}/reader"), Permission.RESOURCE_ADMINISTER, response=ResourceInfo
 )
 GET_BACKUPS = JsonEndpoint(
     "GET", UrlPath[str]("/resources/{resource}/backups"), Permission.RESOURCE_LIST, response=BackupReport

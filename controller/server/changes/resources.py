@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import Any
 
@@ -12,6 +13,7 @@ from controller.model.config_patch import ConfigPatch, Redeploy
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.base import JsonCall
 from controller.model.endpoints.resources import (
+    ADD_EXTENSIONS,
     ADD_LOGIN,
     ADD_RESOURCE,
     ATTACH_RESOURCE,
@@ -24,8 +26,10 @@ from controller.model.endpoints.resources import (
     RESTART_SERVER,
     REVOKE_OLD_LOGIN,
 )
-from controller.model.errors import ChangeFailed
+from controller.model.errors import ChangeFailed, ResourceNotReady
+from controller.model.extensions import EXTENSIONS_IMAGE
 from controller.model.resource_commands import (
+    AddExtensions,
     AddResource,
     AttachResource,
     RemoveResource,
@@ -40,9 +44,11 @@ from controller.server.changes.caller import CallerApi
 from controller.server.changes.patch import deploy_edits
 from controller.server.changes.records import NewChange
 from controller.server.changes.run import ChangeRun, ChangeStep
+from controller.state.resources.inventory import InventoryStore
 from discovery.wire.errors import Invalid, ServiceError
 
 _DONE_KEY = "done"
+_BUILD_POLL_INTERVAL_S = 1.0
 
 
 async def prepare_command(request: ResourceRequest, api: CallerApi) -> NewChange:
@@ -81,6 +87,8 @@ def _describe(request: ResourceRequest) -> tuple[str, list[JsonCall[Any]]]:
             return f"resize {command.resource}", [RESIZE_RESOURCE(command.resource, body=command.limits)]
         case RestartResource():
             return f"restart the server of {command.resource}", [RESTART_SERVER(command.resource)]
+        case AddExtensions():
+            return f"add extensions to {command.resource}", [ADD_EXTENSIONS(command.resource, body=command.new)]
 
 
 async def run_command(run: ChangeRun) -> None:
@@ -104,6 +112,8 @@ async def run_command(run: ChangeRun) -> None:
                 await operations.resize_resource(run, "", old, command.limits)
             case RestartResource():
                 await _restart_server(run, command.resource)
+            case AddExtensions():
+                await _add_extensions(run, command)
         await run.remember(_DONE_KEY, "yes")
 
     steps = [ChangeStep(run.change.summary, act)]
@@ -189,3 +199,30 @@ async def _restart_server(run: ChangeRun, name: str) -> None:
     await operations.wait_for_server_restart(run, name, f"the server of {name}", old_jobs)
     await operations.wait_until_ready(run, "", name)
     run.print(f"Restarted the server of {name}")
+
+
+async def _add_extensions(run: ChangeRun, command: AddExtensions) -> None:
+    api, name = run.api, command.resource
+    old, old_jobs = await api.send(GET_RESOURCE(name)), await api.send(LIST_SERVER_JOBS(name))
+    try:
+        new = await api.send(ADD_EXTENSIONS(name, body=command.new))
+    except ResourceNotReady:
+        await _wait_for_extensions_image(run)
+        old_jobs = await api.send(LIST_SERVER_JOBS(name))
+        new = await api.send(ADD_EXTENSIONS(name, body=command.new))
+    if new.extensions != old.extensions:
+        await operations.wait_for_server_restart(run, name, f"the server of {name}", old_jobs)
+    await operations.wait_until_ready(run, "", name)
+    for extension in command.new.names:
+        run.print(f"The app can now run CREATE EXTENSION {extension} in {name}")
+
+
+async def _wait_for_extensions_image(run: ChangeRun) -> None:
+    inventory, last_progress = InventoryStore(run.api.store.raw), ""
+    while (image := await inventory.image(EXTENSIONS_IMAGE)).is_update_requested:
+        if image.progress != last_progress:
+            last_progress = image.progress
+            run.print(f"  building the image {image.progress}", is_notice=True)
+        await asyncio.sleep(_BUILD_POLL_INTERVAL_S)
+    if not image.artifact_id:
+        raise ChangeFailed(image.error, hint="the server was not changed; fix that, and run the command again")

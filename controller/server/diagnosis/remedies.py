@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 
 from controller.model.compose import COMPOSE_EDIT_PREFIX
 from controller.model.deployments import ComposeFix, ReleaseDiagnosis
+from controller.model.extensions import OPTIONAL_EXTENSIONS, enable_hint
 from controller.model.survey import CodeSurvey
 from hostd.types import INTERNAL_ROUTER_HOST, MIB
 
@@ -89,6 +90,10 @@ _PROVIDERS_BY_KIND = {
     "POSTGRESQL": "postgres",
 }
 _CAUSES_BY_PATTERN = {
+    **{
+        rf'/{name}\.control"|create extension "{name}"': f"The app needs {name}. To add it, {enable_hint([name])}."
+        for name in OPTIONAL_EXTENSIONS
+    },
     r"Mongo\w{0,30}Error|:27017\b|openUri\(\)": "The app needs MongoDB, which is not available as a resource. "
     "Run it from a compose file, or set the URL of an external server.",
     r"dialects/postgresql/psycopg\.py.*import_dbapi": "SQLAlchemy needs psycopg 3, its default driver since 2.1. "

@@ -116,6 +116,7 @@ def appliance_config(
         seed=_seed_config(inventory, appliance.seed, bucket) if appliance.seed else UNSET,
         is_disposable=appliance.is_disposable,
         is_cache=inventory.is_cache(appliance) or UNSET,
+        extensions=appliance.extensions,
         backup_request=appliance.backup_request,
         needs_full_backup=bool(appliance.verification.error),
         is_repository_retired=appliance.repository in replace(appliance, repository="").repositories,

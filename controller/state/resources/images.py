@@ -49,8 +49,9 @@ class ApplianceImages:
     async def build(self, image: str, host: TrackedHost) -> bool:
         """Build an image on a host, publish the progress and the outcome, and return whether it succeeded."""
         status = await self._inventory.image(image)
+        is_fresh = status.is_update_requested and bool(status.artifact_id)
         try:
-            async for line in host.client.build_image(image, is_fresh=status.is_update_requested):
+            async for line in host.client.build_image(image, is_fresh=is_fresh):
                 await self._inventory.set_image(image, replace(status, progress=line, error=""))
             built = await host.client.image(image)
         except ServiceError as error:

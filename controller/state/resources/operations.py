@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from controller.appliances.providers.registry import find_provider
+from controller.appliances.providers.registry import appliance_image, find_provider
 from controller.model.apps import App
 from controller.model.errors import ResourceNotReady
 from controller.model.jobs import DATABASE_OPERATION_LABEL, NewJob
@@ -43,7 +43,7 @@ class DatabaseJobs:
         The request contains passwords. It is passed as a secret file, which no API returns.
         """
         provider = find_provider(request.provider)
-        artifact_ids = await self._images.artifact_ids(provider.image)
+        artifact_ids = await self._images.artifact_ids(appliance_image(appliance))
         if not artifact_ids:
             raise ResourceNotReady(f"the {request.provider} image is not built yet", hint="see `flynn resource info`")
         limits = Resources(

@@ -7,7 +7,7 @@ import re
 import secrets
 from collections.abc import Sequence
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from controller.appliances.providers.base import ServerProvider
@@ -23,6 +23,7 @@ from controller.model.resources import (
     Database,
     Inventory,
     Login,
+    NewResource,
     Resource,
     engine_command,
     recover_args,
@@ -208,6 +209,7 @@ def add_appliance(
     memory_bytes: int = 0,
     volume_bytes: int = 0,
     preferred_host_id: str = "",
+    extensions: tuple[str, ...] | UnsetType = UNSET,
 ) -> Appliance:
     """Add an appliance without members. Raises `Conflict` or `RecordUnreadable` if no port is known to be free."""
     port = free_port(inventory)
@@ -229,8 +231,17 @@ def add_appliance(
         volume_bytes=volume_bytes or provider.default_volume_bytes,
         is_shared=is_shared,
         preferred_host_id=preferred_host_id,
+        extensions=extensions,
     )
     return inventory.appliances[name]
+
+
+def with_needed_extensions(inventory: Inventory, new: NewResource) -> NewResource:
+    """Return a request that also has the extensions of its source, and asks for a dedicated server if it has any."""
+    names = set(new.extensions or ())
+    if new.source and (source := inventory.resource(new.source.resource)):
+        names.update(inventory.appliances[source.appliance].extensions or ())
+    return replace(new, extensions=tuple(sorted(names)) or UNSET, is_dedicated=new.is_dedicated or bool(names))
 
 
 def seed_resource(inventory: Inventory, name: str, seed: ApplianceSeed, preferred_host_id: str = "") -> None:

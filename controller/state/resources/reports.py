@@ -285,6 +285,8 @@ def resource_info(
         appliance=appliance.name,
         is_dedicated=not appliance.is_shared,
         is_cache=resource.is_cache,
+        extensions=appliance.extensions,
+        has_reader=bool(resource.database.reader) or msgspec.UNSET,
         attachments={app_names[id]: variable for id, variable in resource.attachments.items() if id in app_names},
         members=tuple(
             MemberInfo(

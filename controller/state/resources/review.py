@@ -48,7 +48,13 @@ async def ensure_review_resources(service: ResourceService, store: ControllerSto
                 hint="run `flynn review enable` again, with another --copy-data or without it",
             )
         source = CopySource(resource=name) if name == source_name else None
-        new = NewResource(provider=original.provider, variable=variable, source=source, is_cache=original.is_cache)
+        new = NewResource(
+            provider=original.provider,
+            variable=variable,
+            source=source,
+            is_cache=original.is_cache,
+            extensions=inventory.appliances[original.appliance].extensions,
+        )
         await service.add(app, new)
 
 

@@ -14,13 +14,15 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.appliances.providers.base import Provider
-from controller.appliances.providers.registry import find_provider
+from controller.appliances.providers.registry import appliance_image, find_provider
 from controller.appliances.store_keys import appliance_prefix, config_key
 from controller.model.apps import App
-from controller.model.errors import BudgetExceeded, ResourceNotFound, ResourceNotReady
+from controller.model.errors import BudgetExceeded, ReaderNotFound, ResourceNotFound, ResourceNotReady
+from controller.model.extensions import EXTENSIONS_IMAGE, check_extensions, require_extensions
 from controller.model.history import RestorePart, RestorePlan
 from controller.model.jobs import ROOT_TRANSFER_PURPOSE, AppJob, NewJob
 from controller.model.resources import (
+    READER_PREFIX,
     Appliance,
     ApplianceResize,
     ApplianceSeed,
@@ -115,7 +117,8 @@ class ResourceService:
         status = await self.inventory.status(appliance.id)
         try:
             members = await self._members(appliance, status)
-            state = reports.resource_state(resource, members, status, await self.inventory.image(provider.image))
+            image = await self.inventory.image(appliance_image(appliance))
+            state = reports.resource_state(resource, members, status, image)
             state = reports.seeding_state(state, appliance.seed, status) if appliance.seed else state
             if appliance.is_disposable:
                 state = reports.disposable_state(state, members, await self._source_members(inventory, resource))
@@ -215,17 +218,13 @@ class ResourceService:
     ) -> Callable[[Inventory], str]:
         """Check a request, and return the function that adds the resource to an inventory and returns its name."""
         provider = find_provider(new.provider)
-        if new.name:
-            records.check_name(new.name)
-        records.check_limits(new.memory_bytes, new.volume_bytes)
+        await self._check_options(new)
         if new.is_cache:
-            if provider.name != "redis":
-                raise Invalid(f"a {provider.name} resource cannot be a cache", hint="use the provider redis")
-            await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_1, "caches")
             new = replace(new, volume_bytes=new.volume_bytes or records.APPLIANCE_VOLUME_MIN_BYTES)
         if app.fork:
             new = replace(new, is_dedicated=True)
         new, repository = await self._with_planned_source(app, provider, new)
+        new = records.with_needed_extensions(await self.inventory.read(), new)
         if seed := await self._seed_for(provider, new, repository, is_for_fork=bool(app.fork)):
             new = replace(new, is_dedicated=True)
         if provider.is_shareable and not new.is_dedicated and (new.memory_bytes or new.volume_bytes):
@@ -261,6 +260,18 @@ class ResourceService:
             return added_name
 
         return add_within_share
+
+    async def _check_options(self, new: NewResource) -> None:
+        if new.name:
+            records.check_name(new.name)
+        records.check_limits(new.memory_bytes, new.volume_bytes)
+        if new.is_cache:
+            if new.provider != "redis":
+                raise Invalid(f"a {new.provider} resource cannot be a cache", hint="use the provider redis")
+            await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_1, "caches")
+        if new.extensions:
+            check_extensions(new.provider, new.extensions)
+            await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_1, "extensions")
 
     async def _with_planned_source(self, app: App, provider: Provider, new: NewResource) -> tuple[NewResource, str]:
         """Return the request with the database that served at its time, and the repository that has that time."""
@@ -488,6 +499,29 @@ class ResourceService:
             self._jobs.admission.check_node_memory("the server", limits.memory_bytes)
         return resource.attachments or [resource.last_app_id], apply
 
+    async def add_extensions(self, name: str, names: Collection[str]) -> ResourceInfo:
+        """Add extensions to a resource's server. Raises `Conflict` for the shared one.
+
+        Raises `ResourceNotReady` after it has requested their image. A server changes only once that is built, because
+        it could start neither members nor clients if the build kept failing.
+        """
+        info = await self.get(name)
+        check_extensions(info.provider, names)
+        if set(names) <= set(info.extensions or ()):
+            return info
+        await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_1, "extensions")
+        if not info.is_dedicated:
+            options = " ".join(f"--extension {item}" for item in sorted(names))
+            hint = f"copy it to one with `flynn pg fork -r {name} {options}`, which prints how to switch to the copy"
+            raise Conflict(f"{name} is in the shared server, and {min(names)} needs a dedicated one", hint=hint)
+        if not (image := await self.inventory.image(EXTENSIONS_IMAGE)).artifact_id:
+            await self.inventory.set_image(EXTENSIONS_IMAGE, replace(image, is_update_requested=True, error=""))
+            raise ResourceNotReady("the image with the extensions is being built", hint="try again in a few minutes")
+        await self._change_appliance(
+            name, lambda item: replace(item, extensions=tuple(sorted({*names, *(item.extensions or ())})))
+        )
+        return await self.get(name)
+
     async def restart(self, name: str) -> ResourceInfo:
         """Restart the members of a resource's appliance. Raises `Conflict` during a key rotation."""
         if await self._store.raw.get(PROBLEMS.key("rotation")):  # It waits for jobs with its own restart token.
@@ -563,6 +597,38 @@ class ResourceService:
             name,
             lambda item: replace(item, database=replace(item.database, logins=item.database.logins[:1]), next_login=""),
         )
+        info = await self._wait_until_applied(name, LOGIN_CHANGE_TIMEOUT_S)
+        await self._require_ready(name)
+        return info
+
+    # The read-only login
+
+    async def reader_url(self, app: App, name: str) -> str:
+        """Return the URL of the read-only login of one of an app's resources. Raises `ReaderNotFound`."""
+        inventory = await self.inventory.read()
+        resource = find_resource(inventory, name)
+        if app.id not in resource.attachments:
+            raise _not_attached(app, name)
+        if not (reader := resource.database.reader):
+            raise ReaderNotFound(f"{name} has no read-only login", hint="create it with `flynn pg reader`")
+        return resource_url(inventory, replace(resource, database=replace(resource.database, logins=(reader,))))
+
+    async def reset_reader(self, name: str, *, is_enabled: bool) -> ResourceInfo:
+        """Revoke the read-only login, and create another one if `is_enabled`.
+
+        Raises `Invalid` unless the resource is PostgreSQL, and `ResourceNotReady` if the server does not confirm.
+        """
+        await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_1, "read-only logins")
+
+        def reset(resource: Resource) -> Resource:
+            if resource.provider != "postgres":
+                raise Invalid(f"{name} is not PostgreSQL, so it cannot have a read-only login")
+            reader = records.new_login(READER_PREFIX + resource.database.name) if is_enabled else UNSET
+            return replace(resource, database=replace(resource.database, reader=reader))
+
+        if is_enabled and not (await self.get(name)).has_reader:  # A revocation is stored even if the server is down.
+            await self._require_ready(name)
+        await self._change(name, reset)
         info = await self._wait_until_applied(name, LOGIN_CHANGE_TIMEOUT_S)
         await self._require_ready(name)
         return info
@@ -652,31 +718,33 @@ class ResourceService:
         return app_job_of(await self._database_jobs.start(app, server, request, job, is_migration=new.takes_app_lock))
 
     async def request_image_update(self, provider_name: str) -> ImageStatus:
-        """Request a rebuild of a provider's image with the newest packages. Raises `Conflict` if it is not in use."""
-        provider = find_provider(provider_name)
-        if all(item.provider != provider.name for item in (await self.inventory.read()).appliances.values()):
-            raise Conflict(f"no resource uses the provider {provider.name}", hint="its image is built on first use")
-        status = replace(await self.inventory.image(provider.image), is_update_requested=True, error="")
-        await self.inventory.set_image(provider.image, status)
+        """Request a rebuild of a provider's images with the newest packages. Raises `Conflict` if none is in use."""
+        if not (images := await self._images_in_use(provider_name)):
+            raise Conflict(f"no resource uses the provider {provider_name}", hint="its image is built on first use")
+        for image in images:
+            status = replace(await self.inventory.image(image), is_update_requested=True, error="")
+            await self.inventory.set_image(image, status)
         return status
+
+    async def image_status(self, provider_name: str) -> ImageStatus:
+        """Return the state of a provider's image. Of several, one that is being built or has failed comes first."""
+        images = await self._images_in_use(provider_name) or [find_provider(provider_name).image]
+        statuses = [await self.inventory.image(image) for image in images]
+        return max(statuses, key=lambda status: (status.is_update_requested, bool(status.error)))
+
+    async def _images_in_use(self, provider_name: str) -> list[str]:
+        provider, appliances = find_provider(provider_name), (await self.inventory.read()).appliances.values()
+        return sorted({appliance_image(item) for item in appliances if item.provider == provider.name})
 
 
 def add_resource(
     inventory: Inventory, app: App, new: NewResource, lost_appliances: Collection[str], attachments_max: float
 ) -> str:
     """Add a resource to the inventory, unless the app has it under that variable. Return its name."""
-    provider = find_provider(new.provider)
+    provider, new = find_provider(new.provider), records.with_needed_extensions(inventory, new)
     is_shared = provider.is_shareable and not (new.is_dedicated or app.fork)
     if existing := records.attached_as(inventory, app.id, new.variable):
-        if new.source and new.source != existing.source:
-            hint = "a copy needs an unused variable, so choose another one with --as; if an interrupted command "
-            hint += f"created that resource, see `flynn resource info {existing.name}`"
-            raise Conflict(f"{new.variable} of {app.name} is set by resource {existing.name}", hint=hint)
-        is_shared = is_shared and not (new.source and existing.load_error)  # The copy has moved to a server of its own.
-        kind = (existing.provider, inventory.appliances[existing.appliance].is_shared, bool(existing.is_cache))
-        if kind != (provider.name, is_shared, bool(new.is_cache)):
-            hint = "choose another variable with --as, or remove that resource"
-            raise Conflict(f"{new.variable} of {app.name} is set by resource {existing.name}", hint=hint)
+        _check_repeated_request(inventory, app, new, existing, is_shared=is_shared)
         return existing.name
     if inventory.resource(new.name):
         raise Conflict(f"resource {new.name} exists or is being deleted", hint="attach it, or choose another name")
@@ -690,7 +758,12 @@ def add_resource(
         if item.name not in lost_appliances and not records.is_obsolete(inventory, item)
     )
     appliance = next(shared_appliances, None) or records.add_appliance(
-        inventory, provider.name, is_shared=is_shared, memory_bytes=new.memory_bytes, volume_bytes=new.volume_bytes
+        inventory,
+        provider.name,
+        is_shared=is_shared,
+        memory_bytes=new.memory_bytes,
+        volume_bytes=new.volume_bytes,
+        extensions=new.extensions,
     )
     if app.fork:
         inventory.appliances[appliance.name] = replace(appliance, is_disposable=True)
@@ -709,6 +782,25 @@ def add_resource(
         created_at=clock.now_s(),
     )
     return name
+
+
+def _check_repeated_request(
+    inventory: Inventory, app: App, new: NewResource, existing: Resource, *, is_shared: bool
+) -> None:
+    """Raise `Conflict` unless the resource that has the request's variable is what the request describes."""
+    if new.source and new.source != existing.source:
+        hint = "a copy needs an unused variable, so choose another one with --as; if an interrupted command "
+        hint += f"created that resource, see `flynn resource info {existing.name}`"
+        raise Conflict(f"{new.variable} of {app.name} is set by resource {existing.name}", hint=hint)
+    if existing.provider == new.provider:
+        require_extensions(
+            existing.name, inventory.appliances[existing.appliance].extensions or (), new.extensions or ()
+        )
+    is_shared = is_shared and not (new.source and existing.load_error)  # The copy has moved to a server of its own.
+    kind = (existing.provider, inventory.appliances[existing.appliance].is_shared, bool(existing.is_cache))
+    if kind != (new.provider, is_shared, bool(new.is_cache)):
+        hint = "choose another variable with --as, or remove that resource"
+        raise Conflict(f"{new.variable} of {app.name} is set by resource {existing.name}", hint=hint)
 
 
 def _backed_up_server(inventory: Inventory, name: str) -> Appliance:

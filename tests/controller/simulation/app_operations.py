@@ -35,6 +35,7 @@ from controller.model.endpoints.rehearsals import CREATE_REHEARSAL
 from controller.model.endpoints.releases import PROMOTE_RELEASE, ROLL_BACK_DATA, SET_CURRENT_RELEASE
 from controller.model.endpoints.shared_variables import EDIT_TEAM_ENV
 from controller.model.errors import LOCK_HOLDER_DETAIL, ChangeFailed, DeploymentInProgress
+from controller.model.extensions import NewExtensions
 from controller.model.forks import NewFork
 from controller.model.jobs import AppJob
 from controller.model.promotion import NewPromotion
@@ -236,6 +237,9 @@ OPERATIONS = {
     "api-detach": _on_database("detach_resource", lambda user: resources.DETACH_RESOURCE(user.app.id, user.resource)),
     "api-resize": _on_database("resize_resource", lambda user: resources.RESIZE_RESOURCE(user.resource, body=_RESIZE)),
     "api-restart": _on_database("restart_server", lambda user: resources.RESTART_SERVER(user.resource)),
+    "api-extensions": _on_database(
+        "add_extensions", lambda user: resources.ADD_EXTENSIONS(user.resource, body=NewExtensions(names=()))
+    ),
     "api-login": _on_database("add_login", lambda user: resources.ADD_LOGIN(user.resource)),
     "api-revoke": _on_database("revoke_old_login", lambda user: resources.REVOKE_OLD_LOGIN(user.resource)),
     "volume-reset": _request("reset_volume", lambda user: volumes.RESET_VOLUME(user.app.id, "data"), is_refused=True),

@@ -29,7 +29,9 @@ def test_select_includes_ancestors() -> None:
 def test_on_demand_recipes_extend_base_without_the_platform_code() -> None:
     on_demand_recipes = [recipe for recipe in recipes.load().values() if recipe.is_on_demand]
     assert {recipe.name for recipe in on_demand_recipes} == ON_DEMAND_IMAGES
-    assert all(recipe.extends == "base" and set(recipe.layers) <= {"tools"} for recipe in on_demand_recipes)
+    assert all(
+        recipe.extends in ("base", "postgres") and set(recipe.layers) <= {"tools"} for recipe in on_demand_recipes
+    )
 
 
 def test_environment_is_inherited_and_overridden() -> None:

@@ -32,6 +32,10 @@ from discovery.wire.errors import Conflict, Invalid
 BIN_DIR = Path("/usr/lib/postgresql/17/bin")
 ADMIN_OPTIONS = "-c log_min_error_statement=panic -c pg_stat_statements.track=none -c client_min_messages=error"
 """The administrator's statements contain passwords, so they are neither logged nor recorded."""
+_CATALOG_OPTIONS = (
+    "-c search_path=pg_catalog,pg_temp -c role=none -c local_preload_libraries= -c statement_timeout=5s "
+    "-c default_transaction_read_only=off -c synchronous_commit=on"
+)
 _PSQL = (BIN_DIR / "psql", "--no-psqlrc", "--no-password", "--quiet", "--set=ON_ERROR_STOP=1")
 _PSQL_SCRIPT_ERROR_STATUS = 3
 _RESTORE = (f"{BIN_DIR}/pg_restore", "--no-owner", "--no-acl", "--no-tablespaces", "--no-security-labels", "--file=-")
@@ -54,6 +58,7 @@ SELECT EXISTS (SELECT FROM pg_class c JOIN ({_USER_SCHEMAS}) n ON n.oid = c.reln
 """  # noqa: S608 — no outside input
 _CLEAR_SQL = f"""
 DO $$ DECLARE name text; BEGIN
+    DROP EXTENSION IF EXISTS pg_cron CASCADE; -- The app does not own its schema.
     FOR name IN SELECT nspname FROM ({_USER_SCHEMAS}) n LOOP EXECUTE format('DROP SCHEMA %I CASCADE', name); END LOOP;
     FOR name IN SELECT pubname FROM pg_publication LOOP EXECUTE format('DROP PUBLICATION %I', name); END LOOP;
     PERFORM lo_unlink(oid) FROM pg_largeobject_metadata;
@@ -111,6 +116,14 @@ def socket_env(socket_dir: Path, port: int) -> dict[str, str]:
         "PGDATABASE": "postgres",
         "PGOPTIONS": ADMIN_OPTIONS,
     }
+
+
+def catalog_env(admin_env: Mapping[str, str], database: str) -> dict[str, str]:
+    """Return the variables that connect the administrator to an app's database, without the settings of its owner.
+
+    The session's statements must not run the app's code. An app that blocks them harms only itself.
+    """
+    return {**admin_env, "PGDATABASE": database, "PGOPTIONS": _CATALOG_OPTIONS}
 
 
 async def query(env: Mapping[str, str], sql: str, *, timeout_s: float = COMMAND_TIMEOUT_S) -> str:

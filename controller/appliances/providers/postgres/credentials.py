@@ -1,4 +1,4 @@
-"""Give a running member its appliance's current password and certificates, without a restart."""
+"""Give a running member its appliance's current password, certificates and settings, without a restart."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ class CredentialReloader:
 
     def _write_files(self) -> None:
         member = self._member
-        self._written = secrets = member.config.secrets
+        secrets = member.config.secrets
+        self._written = (secrets, settings.member_parameters(member))
         write_private(member.run_dir / "tls.crt", secrets.certificate)
         write_private(member.run_dir / "tls.key", secrets.private_key)
         write_private(settings.peer_ca_file(member), secrets.trusted_pem)
@@ -54,7 +55,7 @@ class CredentialReloader:
         """Take the next step, and return the seconds until another one is due. Raises `EngineFailed`."""
         member, secrets = self._member, self._member.config.secrets
         env = socket_env(member.run_dir, member.ports[0])
-        if secrets != self._written:
+        if (secrets, settings.member_parameters(member)) != self._written:
             if own_key is None:  # Patroni may have no signal handler yet.
                 return _RELOAD_POLL_INTERVAL_S
             self._write_files()

@@ -19,7 +19,7 @@ from controller.appliances.providers.commands import (
     engine_env,
     run_program,
 )
-from controller.appliances.providers.postgres import client, roles, seed, settings
+from controller.appliances.providers.postgres import client, cron, roles, seed, settings
 from controller.appliances.providers.postgres.client import BIN_DIR, query, session_env, socket_env
 from controller.appliances.providers.postgres.continuity import complete_archive, windows_before_gaps
 from controller.appliances.providers.postgres.patroni import PatroniSupervisor, member_pgbackrest
@@ -93,7 +93,10 @@ class PostgresProvider(Provider):
 
     async def ensure_database(self, member: LocalMember, database: Database) -> None:
         may_convert = bool(member.config.has_owner_logins)
-        await roles.ensure_database(socket_env(member.run_dir, member.ports[0]), database, may_convert=may_convert)
+        env = socket_env(member.run_dir, member.ports[0])
+        await roles.ensure_database(env, database, may_convert=may_convert)
+        if "pg_cron" in member.extensions and database.state == "active":
+            await cron.prepare_database(env, database.name)
 
     async def probe_write(self, member: LocalMember) -> list[WriteFailure]:
         script = Path(__file__).with_name("write_probe.sql").read_text()
@@ -156,7 +159,9 @@ class PostgresProvider(Provider):
             marker = await archive_marker(primary_env(config.primary_access, directory), pgbackrest)
             await recover(pgbackrest, 0, marker=marker)
             is_dedicated = bool(config.databases)  # Those of a shared server are not listed.
-            return await verify_databases(pgbackrest.data_dir, config.volume_bytes, is_dedicated=is_dedicated)
+            return await verify_databases(
+                pgbackrest.data_dir, config.volume_bytes, is_dedicated=is_dedicated, extensions=config.extensions or ()
+            )
 
     async def restore(self, config: ApplianceConfig, database: str, target_at: float, url: str) -> None:
         await self._restore(config, database, target_at, url)

@@ -23,7 +23,7 @@ SELECT :'is_replayed' AND NOT EXISTS (SELECT FROM rotation WHERE old_login = '{u
 -- A session that is still starting is only in pg_locks.
 SELECT count(pg_terminate_backend(pid)) FROM pg_locks JOIN pg_database d ON classid = d.tableoid AND objid = d.oid
 WHERE datname = '{name}' AND pid NOT IN (SELECT pid FROM pg_stat_activity) \\gset
-SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE starts_with(usename, '{name}') \\gset
+SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE usename ~ '^(reader_)?{name}' \\gset
 \\endif
 \\echo :is_replayed
 """
@@ -53,7 +53,7 @@ class ReadSessionCloser:
             with suppress(EngineFailed):  # The server may have stopped.
                 await query(env, _END_ALL_SQL)
         for database in member.config.databases:
-            valid = {login.username for login in database.logins if database.state == "active"}
+            valid = {login.username for login in database.all_logins if database.state == "active"}
             known = self._usernames.setdefault(database.name, set())
             if member.role == "primary":
                 known -= valid  # A primary ends sessions as part of the revocation.

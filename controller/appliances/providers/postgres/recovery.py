@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 
 from controller.appliances.providers.base import COPY_STARTED
-from controller.appliances.providers.commands import running_process, summarize
+from controller.appliances.providers.commands import running_process, stop_process, summarize
 from controller.appliances.providers.postgres.client import ADMIN_OPTIONS, BIN_DIR, query, session_env, socket_env
 from controller.appliances.providers.postgres.pgbackrest import (
     PROCESS_COUNT,
@@ -358,9 +358,7 @@ async def scratch_server(data_dir: Path, parameters: Mapping[str, object]) -> As
                     raise _server_error(log_path, "did not start")
                 await asyncio.sleep(_POLL_INTERVAL_S)
             yield socket_env(Path(name), 5432)
-            with contextlib.suppress(ProcessLookupError):
-                server.send_signal(signal.SIGINT)
-            if await server.wait() not in (0, -signal.SIGINT):
+            if await stop_process(server, signal.SIGINT) not in (0, -signal.SIGINT):
                 raise _server_error(log_path, "did not shut down cleanly")
 
 

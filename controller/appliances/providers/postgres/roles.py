@@ -21,7 +21,8 @@ import contextlib
 from collections.abc import Sequence
 
 from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S
-from controller.appliances.providers.postgres.client import query
+from controller.appliances.providers.postgres import reader
+from controller.appliances.providers.postgres.client import catalog_env, query
 from controller.model.errors import EngineFailed
 from controller.model.resources import Database, Login
 
@@ -61,7 +62,7 @@ DROP DATABASE IF EXISTS {name} WITH (FORCE);
 """
 _DROP_ROLES_SQL = """
 DO $$ DECLARE role name; BEGIN
-    FOR role IN SELECT rolname FROM pg_roles WHERE starts_with(rolname, '{name}') LOOP
+    FOR role IN SELECT rolname FROM pg_roles WHERE rolname ~ '^(reader_)?{name}' LOOP
         BEGIN
             EXECUTE format('DROP ROLE %I', role);
         EXCEPTION WHEN dependent_objects_still_exist THEN
@@ -140,7 +141,6 @@ SELECT 'changed' FROM rotation JOIN pg_database ON datname = database WHERE {is_
 \\endif
 """
 """Prints `changed` if the new password was replaced, which a session of the old login was able to do."""
-_CATALOG_OPTIONS = "-c search_path=pg_catalog -c role=none -c local_preload_libraries= -c statement_timeout=5s"
 _RESTORE_LOGIN_SQL = """
 SELECT 'CREATE ROLE restore_{name} LOGIN BYPASSRLS' WHERE to_regrole('restore_{name}') IS NULL \\gexec
 -- Current and former logins may own objects too.
@@ -162,6 +162,13 @@ WHERE pg_has_role(lomowner, 'USAGE') AND lomacl IS NOT NULL \\gexec
 
 async def ensure_database(admin_env: dict[str, str], database: Database, *, may_convert: bool) -> None:
     """Give a database and its logins their desired state. It can be repeated from any point. Raises `EngineFailed`."""
+    await query(admin_env, reader.revoke_sql(database))
+    await _ensure_owner(admin_env, database, may_convert=may_convert)
+    if database.reader and database.state == "active":
+        await reader.ensure_login(admin_env, database.name, database.reader)
+
+
+async def _ensure_owner(admin_env: dict[str, str], database: Database, *, may_convert: bool) -> None:
     name, logins = database.name, database.logins if database.state == "active" else ()
     lock_out_sql = _revoke_sql(name, ())
     if not logins:
@@ -216,8 +223,7 @@ def _swap_sql(database: Database, owner: str, *, has_user_schema: bool) -> str:
 
 
 async def _has_schema(admin_env: dict[str, str], database: str, schema: str) -> bool:
-    """Look up a schema without running any of the tenant's code. A tenant that blocks this harms only itself."""
-    env = admin_env | {"PGDATABASE": database, "PGOPTIONS": _CATALOG_OPTIONS}
+    env = catalog_env(admin_env, database)
     with contextlib.suppress(EngineFailed):
         return await query(env, f"SELECT pg_catalog.to_regnamespace('{schema}') IS NOT NULL", timeout_s=10) == "t"
     return False

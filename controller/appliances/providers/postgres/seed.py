@@ -55,7 +55,7 @@ _DATABASES_SQL = "SELECT datname FROM pg_database WHERE datname ~ '^db_[0-9a-f]+
 _TENANTS_SQL = "SELECT rolname FROM pg_roles WHERE rolname ~ '^db_[0-9a-f]+$'"
 _RESET_LOGINS_SQL = """
 -- The backup may have passwords that were revoked since. The primary enables the current logins.
-SELECT format('ALTER ROLE %I NOLOGIN PASSWORD NULL', rolname) FROM pg_roles WHERE rolname ~ '^db_' \\gexec
+SELECT format('ALTER ROLE %I NOLOGIN PASSWORD NULL', rolname) FROM pg_roles WHERE rolname ~ '^(reader_)?db_' \\gexec
 DROP TABLE IF EXISTS rotation;
 ALTER ROLE postgres PASSWORD '{password}';
 ALTER ROLE replicator PASSWORD '{password}';

@@ -6,7 +6,7 @@ Source: Patroni 4.1 documentation, "YAML configuration settings" and "Dynamic co
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -21,13 +21,32 @@ LEASE_TTL_S = 20
 """The shortest lease that Patroni accepts."""
 RESERVED_CONNECTIONS = 10
 """Further connections for the administrator, and as many for dumps. Replication has its own (`max_wal_senders`)."""
-ALLOWED_EXTENSIONS = ("pg_stat_statements", "vector")
-"""Extensions that a database's owner may create, in addition to those that PostgreSQL marks as trusted."""
+STOP_TIMEOUT_S = 45
+"""How long Patroni waits for a primary to shut down cleanly. No other member can take over until it has stopped."""
+ALLOWED_EXTENSIONS = (
+    "autoinc",
+    "bloom",
+    "dict_xsyn",
+    "earthdistance",
+    "insert_username",
+    "intagg",
+    "moddatetime",
+    "pg_stat_statements",
+    "pgrowlocks",
+    "pgstattuple",
+    "sslinfo",
+    "vector",
+)
+"""Extensions that a database's owner may create, in addition to those that PostgreSQL marks as trusted.
+
+pgextwlist runs their scripts as the superuser, in a schema that the owner controls. Decision 407 has the review.
+"""
 SECRETS_TAG = "secrets_revision"
 """Patroni copies this tag to its member key, which shows that it has reloaded its configuration."""
 LOCALE_OPTIONS = {"encoding": "UTF8", "locale-provider": "builtin", "locale": "C.UTF-8"}
 """The built-in locale sorts the same way with every version of glibc, so updates cannot corrupt indexes."""
 _ARCHIVE_SCRIPT = Path(__file__).with_name("archive.sh")
+_EXTENSION_SCRIPTS_DIR = Path(__file__).with_name("extension_scripts")
 HBA_RULES = (
     "local all postgres trust",  # The socket is in a directory that only this job can see.
     "local replication all trust",
@@ -81,6 +100,7 @@ def cluster_settings(volume_bytes: int) -> dict[str, Any]:
         "synchronous_mode": "quorum",
         "synchronous_node_count": 1,
         "primary_start_timeout": 0,
+        "primary_stop_timeout": STOP_TIMEOUT_S,
         "maximum_lag_on_failover": volume_bytes,  # The quorum check decides. This one uses a position that is stale.
         "postgresql": {
             "use_pg_rewind": True,
@@ -113,6 +133,7 @@ def server_parameters(memory_bytes: int, volume_bytes: int) -> dict[str, object]
         "shared_preload_libraries": "pg_stat_statements",
         "session_preload_libraries": "pgextwlist",
         "extwlist.extensions": ",".join(ALLOWED_EXTENSIONS),
+        "extwlist.custom_path": str(_EXTENSION_SCRIPTS_DIR),
         # Databases from Heroku can have their extensions in this schema. A schema that does not exist is ignored.
         "search_path": '"$user", public, heroku_ext',
         "log_checkpoints": "off",
@@ -120,9 +141,33 @@ def server_parameters(memory_bytes: int, volume_bytes: int) -> dict[str, object]
     }
 
 
+def extension_parameters(extensions: Collection[str], database: str, *, is_in_use: bool) -> dict[str, object]:
+    """Return what optional extensions change in `server_parameters`. Only a server that is in use starts jobs."""
+    parameters: dict[str, object] = {"extwlist.extensions": ",".join((*ALLOWED_EXTENSIONS, *extensions))}
+    if "pg_cron" not in extensions:
+        return parameters
+    return parameters | {
+        "shared_preload_libraries": "pg_stat_statements,pg_cron",
+        "cron.database_name": database,
+        "cron.use_background_workers": "on",  # Otherwise it connects to the host and port in a job's row.
+        "cron.enable_superuser_jobs": "off",
+        "cron.log_statement": "off",
+        "cron.launch_active_jobs": "on" if is_in_use else "off",
+    }
+
+
+def member_parameters(member: LocalMember) -> dict[str, object]:
+    """Return the parameters that follow from a member's limits, its extensions and the use of its database."""
+    config = member.config
+    database = config.databases[0].name if config.databases else "postgres"  # A server with extensions has only one.
+    is_in_use = config.is_spare is False and not config.is_drill
+    parameters = server_parameters(member.memory_bytes, config.volume_bytes)
+    return parameters | extension_parameters(member.extensions, database, is_in_use=is_in_use)
+
+
 def standalone_parameters(member: LocalMember) -> dict[str, object]:
     """Return the parameters of a disposable server. On the command line, they override all files of its original."""
-    return server_parameters(member.memory_bytes, member.config.volume_bytes) | {
+    return member_parameters(member) | {
         "listen_addresses": "0.0.0.0",  # noqa: S104 — the job has its own network
         "port": member.ports[0],
         "unix_socket_directories": member.run_dir,
@@ -197,7 +242,7 @@ def _postgresql_section(
             "replication": {"username": "replicator", **login, "sslrootcert": str(replication_ca_file(member))},
         },
         "pg_hba": HBA_RULES,
-        "parameters": server_parameters(member.memory_bytes, member.config.volume_bytes)
+        "parameters": member_parameters(member)
         | {
             "unix_socket_directories": str(member.run_dir),
             "ssl": "on",

@@ -11,13 +11,13 @@ import contextlib
 import os
 import secrets
 import shutil
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Collection, Mapping
 from pathlib import Path
 
 import msgspec
 
 from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, run_program
-from controller.appliances.providers.postgres import client, roles, seed, settings
+from controller.appliances.providers.postgres import client, cron, roles, seed, settings
 from controller.appliances.providers.postgres.client import BIN_DIR, query
 from controller.appliances.providers.postgres.recovery import DUMP_PARAMETERS, owner_session, scratch_server
 from controller.appliances.providers.snapshots import scratch_directory
@@ -59,7 +59,9 @@ SHOW flynn.counts;
 """
 
 
-async def verify_databases(data_dir: Path, volume_bytes: int, *, is_dedicated: bool) -> dict[str, str]:
+async def verify_databases(
+    data_dir: Path, volume_bytes: int, *, is_dedicated: bool, extensions: Collection[str] = ()
+) -> dict[str, str]:
     """Restore each database of a recovered server, and return the errors by name. This uses up `data_dir`.
 
     A dedicated server is restored physically. An error that would affect such a restore is raised as `EngineFailed`.
@@ -75,7 +77,8 @@ async def verify_databases(data_dir: Path, volume_bytes: int, *, is_dedicated: b
         options = (f"--{name}={value}" for name, value in settings.LOCALE_OPTIONS.items())
         await run_program((f"{BIN_DIR}/initdb", "--no-sync", "--username=postgres", *options, str(empty_dir)))
         for name, timeout_s in timeouts_s.items():
-            if error := await _error_of(_restore_logically(data_dir, name, empty_dir, parameters), timeout_s):
+            restore = _restore_logically(data_dir, name, empty_dir, parameters, extensions)
+            if error := await _error_of(restore, timeout_s):
                 errors[name] = error
     for name in errors:  # Tell damaged data from a schema that cannot be loaded.
         try:
@@ -119,11 +122,17 @@ async def _error_of(step: Awaitable[None], timeout_s: float) -> str:
     return ""
 
 
-async def _restore_logically(data_dir: Path, name: str, empty_dir: Path, parameters: Mapping[str, object]) -> None:
+async def _restore_logically(
+    data_dir: Path, name: str, empty_dir: Path, parameters: Mapping[str, object], extensions: Collection[str]
+) -> None:
+    target_name = f"db_{secrets.token_hex(8)}"
+    parameters = {**parameters, **settings.extension_parameters(extensions, target_name, is_in_use=False)}
     with scratch_directory() as target_dir:
         await asyncio.to_thread(shutil.copytree, empty_dir, target_dir, dirs_exist_ok=True)
         async with owner_session(data_dir, name) as source_env, scratch_server(target_dir, parameters) as admin_env:
-            target_env = await _app_env(admin_env, f"db_{secrets.token_hex(8)}")
+            target_env = await _app_env(admin_env, target_name)
+            if "pg_cron" in extensions:
+                await cron.prepare_database(admin_env, target_name)
             await client.copy(source_env, target_env, replaces_data=True)
             expected, restored = await _count_rows(source_env), await _count_rows(target_env)
     for table, count in expected.items():

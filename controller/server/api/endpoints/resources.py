@@ -7,16 +7,17 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from controller.appliances.providers.registry import find_provider
 from controller.model.changes import Change
 from controller.model.endpoints.history import GET_HISTORY, PLAN_RESOURCE_RESTORE
 from controller.model.endpoints.resources import (
+    ADD_EXTENSIONS,
     ADD_LOGIN,
     ADD_RESOURCE,
     ATTACH_RESOURCE,
     DETACH_RESOURCE,
     GET_BACKUPS,
     GET_PROVIDER_IMAGE,
+    GET_READER,
     GET_RESOURCE,
     GET_RESOURCE_ENV,
     LIST_APP_RESOURCES,
@@ -26,6 +27,8 @@ from controller.model.endpoints.resources import (
     PROMOTE_LAST_MEMBER,
     PURGE_RESOURCE,
     RECOVER_RESOURCE,
+    REMOVE_READER,
+    REPLACE_READER,
     REQUEST_BACKUP,
     REQUEST_VERIFICATION,
     RESIZE_RESOURCE,
@@ -35,6 +38,7 @@ from controller.model.endpoints.resources import (
     RUN_RESOURCE_JOB,
     UPDATE_PROVIDER_IMAGE,
 )
+from controller.model.extensions import NewExtensions
 from controller.model.history import AppTimeline, RestorePlan
 from controller.model.jobs import AppJob
 from controller.model.permissions import Permission
@@ -49,6 +53,7 @@ from controller.model.resources import (
     NewRecovery,
     NewResource,
     NewResourceJob,
+    ReaderAccess,
     ResourceInfo,
 )
 from controller.server.api.endpoints.changes import submit
@@ -186,6 +191,34 @@ async def revoke_old_login(request: ApiRequest[None]) -> ResourceInfo:
     return await _for_caller(request, await request.backend.resources.revoke_old_login(request.http.path["resource"]))
 
 
+@endpoints.add(ADD_EXTENSIONS, takes_app_lock=True)
+async def add_extensions(request: ApiRequest[NewExtensions]) -> ResourceInfo:
+    """Add extensions to a dedicated PostgreSQL server, which restarts it. It is refused until their image is built."""
+    info = await request.backend.resources.add_extensions(request.http.path["resource"], request.body.names)
+    return await _for_caller(request, info)
+
+
+@endpoints.add(GET_READER)
+async def get_reader(request: ApiRequest[None]) -> ReaderAccess:
+    """Get the URL of a PostgreSQL database's read-only login."""
+    url = await request.backend.resources.reader_url(request.app, request.http.path["resource"])
+    return ReaderAccess(url=url if request.disclose_secrets() else HIDDEN_VALUE)
+
+
+@endpoints.add(REPLACE_READER)
+async def replace_reader(request: ApiRequest[None]) -> ResourceInfo:
+    """Give a PostgreSQL database a new read-only login, and end the sessions of the previous one."""
+    info = await request.backend.resources.reset_reader(request.http.path["resource"], is_enabled=True)
+    return await _for_caller(request, info)
+
+
+@endpoints.add(REMOVE_READER)
+async def remove_reader(request: ApiRequest[None]) -> ResourceInfo:
+    """Remove a PostgreSQL database's read-only login, and end its sessions."""
+    info = await request.backend.resources.reset_reader(request.http.path["resource"], is_enabled=False)
+    return await _for_caller(request, info)
+
+
 @endpoints.add(GET_BACKUPS)
 async def get_backups(request: ApiRequest[None]) -> BackupReport:
     """Get the backups of a resource's server."""
@@ -231,7 +264,7 @@ async def list_backup_keys(request: ApiRequest[None]) -> list[BackupKey]:
 @endpoints.add(GET_PROVIDER_IMAGE)
 async def get_provider_image(request: ApiRequest[None]) -> ImageStatus:
     """Get the build state of a provider's image."""
-    return await request.backend.resources.inventory.image(find_provider(request.http.path["provider"]).image)
+    return await request.backend.resources.image_status(request.http.path["provider"])
 
 
 @endpoints.add(UPDATE_PROVIDER_IMAGE)

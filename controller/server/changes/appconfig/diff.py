@@ -17,6 +17,7 @@ from controller.model.app_config import (
     ResourceConfig,
     to_document,
 )
+from controller.model.extensions import require_extensions
 from controller.model.names import is_web, service_name
 from controller.model.releases import HIDDEN_VALUE, RELEASE_PROCESS
 from controller.model.routes import NewRoute
@@ -186,6 +187,7 @@ def _resolve_resource(old: ResourceConfig | None, new: ResourceConfig, variable:
             hint=f"describe {old.name} in the file, choose another variable, or first switch the app with "
             f"`flynn resource attach RESOURCE --as {variable} --force`",
         )
+    require_extensions(old.name, old.extensions or (), new.extensions or ())
     if 0 < new.volume_bytes < old.volume_bytes:
         raise Invalid(f"the volume of {old.name} cannot shrink", hint="remove its volume_bytes from the file")
     memory_bytes, volume_bytes = new.memory_bytes or old.memory_bytes, new.volume_bytes or old.volume_bytes

@@ -14,6 +14,7 @@ from controller.model.app_config import PRUNABLE_SECTIONS, AppConfig, ConfigChan
 from controller.model.apps import check_changeable
 from controller.model.builds import BUILD_MEMORY_META_KEY, DEFAULT_REGISTRY, SOURCE_DIGEST_META_KEY
 from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S
+from controller.model.extensions import require_extensions
 from controller.model.formations import SLEEP_AFTER_MAX_S, Scale
 from controller.model.generated_secrets import generated_variables
 from controller.model.grants import grant_kind, needed_grants, shared_names
@@ -269,7 +270,7 @@ def _check_resource(snapshot: AppSnapshot, target: AppConfig, variable: str, res
     records.check_variable(variable)
     records.check_limits(resource.memory_bytes, resource.volume_bytes)
     is_shared = find_provider(resource.provider).is_shareable and not target.resources[variable].is_dedicated
-    if is_shared and (resource.memory_bytes or resource.volume_bytes):
+    if is_shared and not resource.extensions and (resource.memory_bytes or resource.volume_bytes):
         raise Invalid("memory and disk limits apply to a whole server", hint="add `is_dedicated: true`")
     if any(item.attachments.get(target.name) == variable for item in snapshot.resources):
         return []
@@ -286,5 +287,6 @@ def _check_resource(snapshot: AppSnapshot, target: AppConfig, variable: str, res
     is_same_kind = (existing.provider, bool(existing.is_cache)) == (resource.provider, bool(resource.is_cache))
     if not is_same_kind or resource.is_dedicated > existing.is_dedicated:
         raise Invalid(f"{resource.name} exists, and is another kind of database", hint="choose another name")
+    require_extensions(existing.name, existing.extensions or (), resource.extensions or ())
     users = ", ".join(sorted(existing.attachments)) or "no app"
     return [f"{variable} will be the existing resource {resource.name} with its data, which is used by {users}."]

@@ -1,0 +1,1 @@
+../postgis/before-create.sql
