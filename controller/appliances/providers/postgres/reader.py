@@ -22,6 +22,7 @@ WHERE starts_with(usename, '{group}_') AND usename <> '{kept}';
 SELECT format('ALTER ROLE %I NOLOGIN PASSWORD NULL', rolname) FROM pg_roles WHERE starts_with(rolname, '{group}_')
     AND rolname <> '{kept}' AND rolcanlogin \\gexec
 """
+_IS_ENABLED_SQL = "SELECT rolcanlogin FROM pg_roles WHERE rolname = '{user}'"
 _GROUP_SQL = """
 -- pg_hba.conf requires this membership. It passes on no privileges.
 SELECT 'CREATE ROLE {group}', 'GRANT {name} TO {group} WITH INHERIT FALSE, SET FALSE'
@@ -58,15 +59,15 @@ END $$;
 _LOGIN_SQL = """
 SELECT 'CREATE ROLE {user}' WHERE to_regrole('{user}') IS NULL \\gexec
 GRANT {group} TO {user} WITH SET FALSE;
--- This replaces pgextwlist, which lets any role create and drop the allowed extensions.
-ALTER ROLE {user} SET session_preload_libraries = plpgsql;
+-- pgextwlist would let any role create and drop the allowed extensions.
+ALTER ROLE {user} SET extwlist.extensions = '';
 -- Row security would leave out rows of a report without a notice, because the app's policies name other roles.
 ALTER ROLE {user} LOGIN BYPASSRLS CONNECTION LIMIT {connections_max} PASSWORD '{password}';
 """
 
 
 def revoke_sql(database: Database) -> str:
-    """Return a psql script that disables the read-only logins that a database must not have, and ends their sessions."""
+    """Return a psql script that disables a database's former read-only logins, and ends their sessions."""
     kept = database.reader.username if database.reader and database.state == "active" else ""
     return _REVOKE_SQL.format(group=READER_PREFIX + database.name, kept=kept)
 
@@ -74,7 +75,7 @@ def revoke_sql(database: Database) -> str:
 async def ensure_login(admin_env: dict[str, str], name: str, login: Login) -> None:
     """Enable a read-only login of an existing database. It can be repeated from any point. Raises `EngineFailed`."""
     names = {"name": name, "group": READER_PREFIX + name, "user": login.username}
-    if await query(admin_env, "SELECT rolcanlogin FROM pg_roles WHERE rolname = '{user}'".format(**names)) == "t":
+    if await query(admin_env, _IS_ENABLED_SQL.format(**names)) == "t":
         return
     await query(admin_env, f"BEGIN; {_GROUP_SQL.format(**names)} COMMIT;")
     await query(catalog_env(admin_env, name), _GRANT_SQL.format(**names))

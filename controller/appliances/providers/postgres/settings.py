@@ -46,6 +46,8 @@ SECRETS_TAG = "secrets_revision"
 LOCALE_OPTIONS = {"encoding": "UTF8", "locale-provider": "builtin", "locale": "C.UTF-8"}
 """The built-in locale sorts the same way with every version of glibc, so updates cannot corrupt indexes."""
 _ARCHIVE_SCRIPT = Path(__file__).with_name("archive.sh")
+_PRELOADED_LIBRARIES = "pg_stat_statements,pgextwlist"
+"""If each session loaded pgextwlist, a client's options could displace the settings of its role before that."""
 _EXTENSION_SCRIPTS_DIR = Path(__file__).with_name("extension_scripts")
 HBA_RULES = (
     "local all postgres trust",  # The socket is in a directory that only this job can see.
@@ -130,8 +132,7 @@ def server_parameters(memory_bytes: int, volume_bytes: int) -> dict[str, object]
         "random_page_cost": 1.1,
         "jit": "off",
         "recovery_init_sync_method": "syncfs",  # The volume is its own file system. The default syncs file by file.
-        "shared_preload_libraries": "pg_stat_statements",
-        "session_preload_libraries": "pgextwlist",
+        "shared_preload_libraries": _PRELOADED_LIBRARIES,
         "extwlist.extensions": ",".join(ALLOWED_EXTENSIONS),
         "extwlist.custom_path": str(_EXTENSION_SCRIPTS_DIR),
         # Databases from Heroku can have their extensions in this schema. A schema that does not exist is ignored.
@@ -147,7 +148,7 @@ def extension_parameters(extensions: Collection[str], database: str, *, is_in_us
     if "pg_cron" not in extensions:
         return parameters
     return parameters | {
-        "shared_preload_libraries": "pg_stat_statements,pg_cron",
+        "shared_preload_libraries": f"{_PRELOADED_LIBRARIES},pg_cron",
         "cron.database_name": database,
         "cron.use_background_workers": "on",  # Otherwise it connects to the host and port in a job's row.
         "cron.enable_superuser_jobs": "off",

@@ -109,6 +109,17 @@ class ImageServer:
             await wait_until_ready(process, lambda: self.admin("SELECT pg_promote(); CHECKPOINT"))
             yield
 
+    @contextlib.asynccontextmanager
+    async def running_new(self) -> AsyncIterator[None]:
+        """Initialize it, and run it with its archive."""
+        options = (f"--{name}={value}" for name, value in settings.LOCALE_OPTIONS.items())
+        await run_program((client.BIN_DIR / "initdb", "--no-sync", "-Upostgres", "-k", *options, self.data_dir))
+        async with self.running():
+            password = self.member.config.secrets.admin_password
+            await self.admin(f"ALTER ROLE postgres PASSWORD '{password}'; CREATE ROLE replicator LOGIN REPLICATION")
+            await self.archive()
+            yield
+
 
 @pytest.fixture(scope="module")
 def postgres_image() -> Iterator[None]:
@@ -122,10 +133,5 @@ async def origin(
 ) -> AsyncIterator[ImageServer]:
     """A running server that archives to the repository `one` of the backup store `server`."""
     origin = ImageServer.create(tmp_path_factory.mktemp("pg"), repository_in(server, DATABASE_ONE))
-    options = (f"--{name}={value}" for name, value in settings.LOCALE_OPTIONS.items())
-    await run_program((client.BIN_DIR / "initdb", "--no-sync", "-Upostgres", "-k", *options, origin.data_dir))
-    async with origin.running():
-        password = origin.member.config.secrets.admin_password
-        await origin.admin(f"ALTER ROLE postgres PASSWORD '{password}'; CREATE ROLE replicator LOGIN REPLICATION")
-        await origin.archive()
+    async with origin.running_new():
         yield origin

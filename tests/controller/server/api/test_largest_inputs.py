@@ -41,7 +41,8 @@ REFUSED = {
         review_cli_login approve_cli_login get_credentials end_other_sessions sign_out""",
     "needs a valid code": "sign_in_with_code sign_in_with_oidc collect_cli_token",
     "needs a running database": """promote_last_member recover_resource add_login revoke_old_login request_backup
-        request_verification plan_data_rollback roll_back_data add_extensions get_reader replace_reader remove_reader""",
+        request_verification plan_data_rollback roll_back_data add_extensions get_reader replace_reader
+        remove_reader""",
     "needs data or a backup": "move_volume request_volume_verification request_volume_restore",
     "needs another app or state": """get_fork update_fork promote_release create_rehearsal remove_drain delete_team
         remove_certificate remove_shared_certificate drain_node check_caller_permission""",
