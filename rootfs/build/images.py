@@ -252,7 +252,7 @@ class _ImageBuild:
         layers: dict[str, Future[StoredLayer]] = {}
         has_base = any(image.name == _BASE_IMAGE for image in self._store.images())
         if names and has_base and all(self._recipes[name].is_on_demand for name in names):
-            keep = [_BASE_IMAGE]  # A node that joined a cluster copied it, so its build cache does not have the layer.
+            keep = {*keep, _BASE_IMAGE}  # A node that joined a cluster copied it, so its build cache lacks the layer.
         for recipe in [recipe for recipe in selected_recipes if recipe.name in keep]:
             selected_recipes.remove(recipe)
             for layer_name, layer in self._stored_layers(recipe.name).items():

@@ -41,7 +41,12 @@ def patch_images(
             outdated.add(name)
             store.preserve(store.image(name))
     if outdated:
-        kept = recipes.load().keys() - outdated
+        all_recipes = recipes.load()
+        kept = [  # An on-demand image may have the layers of an older recipe, and is then no parent to build on.
+            name
+            for name in set(names) - outdated
+            if len(store.image(name).layers) == len(recipes.layer_names(all_recipes, name))
+        ]
         build_images(
             store_dir,
             cache_dir,

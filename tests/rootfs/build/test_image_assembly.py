@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 import zstandard
 
-from rootfs.build import python_layers, recipes
+from rootfs.build import patches, python_layers, recipes
 from rootfs.build.images import build_images, cache_stored_packages
 from rootfs.errors import ImageBuildFailed, OutOfSpace, StoreBusy
 from rootfs.layers.stream import decompress
@@ -35,6 +35,7 @@ RECIPES = {
     "stack": 'extends = "base"\npackages = ["gcc"]\npost_install = "clean up"',
     "build": 'extends = "stack"\npackages = ["skopeo"]',
     "database": 'extends = "base"\npackages = ["server"]\nis_on_demand = true',
+    "addon": 'extends = "database"\npackages = ["plugin"]\nis_on_demand = true\nis_in_release = false',
 }
 BOOTSTRAP_SCRIPT = f"""
 for root; do [ -d "$root" ] && break; done; cd "$root" || exit
@@ -281,3 +282,25 @@ def test_release_uses_its_own_layers_until_they_are_rebuilt(
     ImageStore(tmp_path / "store").remove_blob(install_release("1.0.1").layers[1].digest)
     with pytest.raises(ImageBuildFailed, match="does not have the release's layer stack/packages"):
         build("stack")
+
+
+def test_image_that_a_release_omits_is_built_on_the_layers_of_that_release(
+    build: BuildImages, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shipped = build("database", cache="elsewhere")["database"].layers
+    layers = dict(zip(("base/packages", "database/packages"), shipped, strict=True))
+    manifest = PrebuiltManifest(version="1", suite=DEBIAN_SUITE, layers=layers)
+    monkeypatch.setattr("rootfs.build.images.read_manifest", lambda: manifest)
+    addon = build("addon")["addon"]
+    assert (addon.layers[:-1], layer_files(tmp_path, addon)[-1]["plugin"]) == (shipped, "on server")
+
+
+def test_patching_an_on_demand_image_leaves_its_current_parent_unchanged(
+    build: BuildImages, tools: FakeBuildTools, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, store = build("addon"), ImageStore(tmp_path / "store")
+    tools.add("chroot", 'echo newer >"$1/top"')
+    monkeypatch.setattr(patches, "_pending_upgrades", lambda *_: {"base": [], "database": [], "addon": ["plugin"]})
+    patches.patch_images(store.path, tmp_path / "cache", list(old), lambda _: None, suite=DEBIAN_SUITE, mirror="")
+    assert store.image("database").layers == old["database"].layers == store.image("addon").layers[:-1]
+    assert store.image("addon").layers != old["addon"].layers
