@@ -82,7 +82,7 @@ def test_two_builds_on_the_same_debian_layers_give_the_same_bytes(tmp_path: Path
     for umask in ("022", "077"):
         cache_dir = tmp_path / umask
         cache_dir.mkdir()
-        for name in recipes.load():
+        for name in (name for name, recipe in recipes.load().items() if recipe.is_in_release):
             sh("cp", *map(str, CACHE_DIR.glob(f"{name}-*")), str(cache_dir))
         with checkout_copy() as checkout:  # with its own path, file times and virtual environment
             make = f"umask {umask}; make -C {checkout} release KEY={KEY_FILE} IMAGE_CACHE={cache_dir} AUDIT=skip"

@@ -57,7 +57,10 @@ _LAST = (
 """The handlers that need the effect of a later one, or whose effect would make others refuse their input."""
 _ON_NEW_APP = re.compile(r"(set_up|rename|move|delete)_app|.*_resource(_job)?")
 """The handlers that act on the app that the sweep has created."""
-PARSED_ONLY = {"sign_in_with_oidc code": "a request to https://"}
+PARSED_ONLY = {
+    "sign_in_with_oidc code": "a request to https://",
+    "add_extensions names (many items)": "cannot be added",
+}
 """The inputs that are refused after their large field was used, each with a part of the expected error."""
 _RAW_BODIES = {
     "upload_build": bytes(BODY_MAX_BYTES),
