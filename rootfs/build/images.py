@@ -252,7 +252,7 @@ class _ImageBuild:
         layers: dict[str, Future[StoredLayer]] = {}
         has_base = any(image.name == _BASE_IMAGE for image in self._store.images())
         if names and has_base and all(self._recipes[name].is_on_demand for name in names):
-            keep = [_BASE_IMAGE]  # A node that joined a cluster copied it, so its build cache does not have the layer.
+            keep = {*keep, _BASE_IMAGE}  # A node that joined a cluster copied it, so its build cache lacks the layer.
         for recipe in [recipe for recipe in selected_recipes if recipe.name in keep]:
             selected_recipes.remove(recipe)
             for layer_name, layer in self._stored_layers(recipe.name).items():
@@ -361,15 +361,15 @@ class _ImageBuild:
         packages_key = recipes.packages_key(self._recipes, name, self._debian.suite, os.uname().machine)
         # A layer is only valid on the exact layer that it was built on, so that digest is part of the key.
         inputs = lower_layers[-1:]
-        if self._prebuilt:  # A build from before this release is outdated.
+        if f"{name}/packages" in self._prebuilt:  # A build from before this release is outdated.
             inputs.append(self._prebuilt[f"{name}/packages"])
         return "-".join([name, packages_key, *(digest_hex(layer.digest)[:12] for layer in inputs)])
 
     def _package_layer(self, recipe: Recipe, lower_layers: list[Future[StoredLayer]]) -> StoredLayer:
         layers = [future.result() for future in lower_layers]
         key = self._package_key(recipe.name, layers)
-        if self._prebuilt:
-            name = f"{recipe.name}/packages"
+        name = f"{recipe.name}/packages"
+        if name in self._prebuilt:
             # Only digests are compared, because an image that was copied from another node has no `diff_id`.
             has_prebuilt_parents = {item.digest for item in layers} <= {item.digest for item in self._prebuilt.values()}
             if has_prebuilt_parents and not self._ignore_cache and not self._cache.get(key):

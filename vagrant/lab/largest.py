@@ -57,7 +57,10 @@ _LAST = (
 """The handlers that need the effect of a later one, or whose effect would make others refuse their input."""
 _ON_NEW_APP = re.compile(r"(set_up|rename|move|delete)_app|.*_resource(_job)?")
 """The handlers that act on the app that the sweep has created."""
-PARSED_ONLY = {"sign_in_with_oidc code": "a request to https://"}
+PARSED_ONLY = {
+    "sign_in_with_oidc code": "a request to https://",
+    "add_extensions names (many items)": "cannot be added",
+}
 """The inputs that are refused after their large field was used, each with a part of the expected error."""
 _RAW_BODIES = {
     "upload_build": bytes(BODY_MAX_BYTES),
@@ -133,6 +136,8 @@ _FIELDS: dict[str, Any] = {
     **dict.fromkeys(("health_check", "check", "env_files", "unset", "recipients", "AppSetup.required")),
     **dict.fromkeys(("sender", "NewAlertChannel.password", "AppSetup.resources")),
     **dict.fromkeys(("TemplateOptions.variables", "images", "urls")),
+    "extensions": None,  # Only two short names are accepted.
+    "kept_paths": "/{text}",
     "ComposeRequest.template": None,  # It is the body of another endpoint.
 }
 """Values that handlers accept, by `FIELD` or `TYPE.FIELD`. For a list or map, it is each item. `None` omits a field.
