@@ -122,8 +122,7 @@ def create_project(name: str, spec: ScaffoldSpec, target_dir: Path) -> dict[str,
     cleanup = r"find . \( -name node_modules -o -name .venv -o -name .git \) -prune -exec rm -rf {} +"
     project_dir = _cached(f"projects/{name}", newest, f"(\n{spec.create}\n)\n{cleanup}", bin_dir) / "notes"
     shutil.copytree(project_dir, target_dir, symlinks=True)
-    if (form_dir := SCAFFOLDS_DIR / "forms" / (spec.form or name)).exists():
-        shutil.copytree(form_dir, target_dir, dirs_exist_ok=True)
+    shutil.copytree(SCAFFOLDS_DIR / "forms" / (spec.form or name), target_dir, dirs_exist_ok=True)
     framework = spec.framework.partition(":")[2]
     versions = {package.partition(":")[2]: newest[package] for package in spec.tools}
     return versions | {framework: _locked_version(project_dir, framework) or newest[spec.framework]}

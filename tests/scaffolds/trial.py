@@ -137,7 +137,7 @@ class ProjectTrial:
 
     def _use_form(self) -> None:
         step = self.result.steps[-1]
-        assert step.status == 0, f"`{step.command}` failed: {' '.join(step.warnings[:2])}"
+        assert step.status == 0, f"the {'push' if step.command == PUSH else 'command'} ended with status {step.status}"
         for origin in (self._printed_url(), f"https://{self._domain}"):
             text = f"note-{secrets.token_hex(4)}"
             with self._visit(origin, "save") as page:

@@ -41,7 +41,7 @@ class NoteForm:
         for path in dict.fromkeys(["/", self.path]):
             open_page(page, path)
         page.get_by_role("textbox").fill(text)
-        page.get_by_role("button", name="Save").or_(page.get_by_role("button", name="Add Todo")).click()
+        page.get_by_role("button", name="Save").click()
         _wait_for_text(page, text, "the form was not accepted")
 
     def find(self, page: Page, text: str) -> None:
