@@ -33,7 +33,15 @@ options="$options -o Dpkg::Options::=--force-unsafe-io" # a build restarts from 
 options="$options -o Dpkg::Options::=--force-confnew" # a dependency layer may have older configuration files
 mkdir -p "$cache/lists/partial" "$cache/partial"
 apt-get -qq $options update
+# Only the build image has skopeo's libraries. Reinstalling those that the packages need adds them to the copy.
+only_in_build() {
+    apt-get -s $options -o APT::AutoRemove::RecommendsImportant=0 -o APT::AutoRemove::SuggestsImportant=0 \\
+        autoremove skopeo | sed -n 's/^Remv \\([^ ]*\\).*/\\1/p'
+}
+before=$(only_in_build)
 apt-get -qq $options install -y --no-install-recommends "$@"
+needed=$(echo "$before" | grep -vxF "$(only_in_build)") || true
+[ -z "$needed" ] || apt-get -qq $options install -y --no-install-recommends --reinstall $needed
 mkdir "$staging"
 find /usr /etc /var/lib -newerct "@$started" ! -path '/usr/share/doc/*' ! -path '/usr/share/man/*' \\
     ! -path '/var/lib/dpkg*' ! -path '/var/lib/apt*' -print0 |

@@ -144,7 +144,7 @@ def test_debian_packages_are_cached_for_a_week_by_their_history(tmp_path: Path) 
         for name in names:
             debian.install([name], ctx, is_for_runtime=is_for_runtime)
         assert (ctx.app / debian.SYSTEM_DIR / "etc/passwd").exists() == is_for_runtime
-        return [command.split()[-1] for command in tools.take_commands()]
+        return [command.split()[-1] for command in tools.take_commands() if "autoremove" not in command]
 
     tools = FakeBuildTools(tmp_path)
     tools.add("apt-get")
