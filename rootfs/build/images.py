@@ -24,7 +24,7 @@ from time import monotonic
 
 import msgspec
 
-from rootfs.build import client, layer_tar, npm, python_layers, recipes
+from rootfs.build import client, conda, layer_tar, npm, python_layers, recipes
 from rootfs.build.debian import DebianInstaller
 from rootfs.build.recipes import Recipe
 from rootfs.errors import ImageBuildFailed, OutOfSpace
@@ -63,9 +63,9 @@ def build_images(
 
     `repo_or_site_packages` is the directory that holds the platform's Python packages, by default the running ones.
     `suite` is the Debian release to build on, which may differ from this host's. `ignore_cache` rebuilds cached
-    layers to pick up the newest Debian packages. `is_strict` makes it an error if the client's libraries are
-    unavailable. The parents in `keep` are taken from the store, and are left unchanged. With `only_packages`, so are
-    the tools and code of the platform's images.
+    layers to pick up the newest Debian packages. `is_strict` makes it an error if the client's libraries or a
+    conda-forge package are unavailable. The parents in `keep` are taken from the store, and are left unchanged. With
+    `only_packages`, so are the tools and code of the platform's images.
 
     Raises:
         ImageMissing: A name has no recipe.
@@ -421,7 +421,9 @@ class _ImageBuild:
         label = f"{recipe.name} tools"
         wheels = msgspec.json.encode(recipe.wheels, order="deterministic").decode()
         python_digests = [python_layer.digest] if python_layer else []
-        key = f"tools-{recipes.cache_key('tools', os.uname().machine, wheels, *python_digests)}"
+        machine = os.uname().machine
+        packages = [msgspec.json.encode(package).decode() for package in recipe.conda_packages]
+        key = f"tools-{recipes.cache_key('tools', machine, wheels, *python_digests, *packages)}"
 
         def build(target: Path) -> StoredLayer:
             self._report(f"{label}: fetching {', '.join(wheel.requirement for wheel in recipe.wheels)}")
@@ -429,9 +431,17 @@ class _ImageBuild:
             if python_layer:
                 tree = self._tree(python_layer)
                 files = python_layers.with_bytecode(files, tree)
+            for package in recipe.conda_packages:
+                files += conda.program_files(package, machine, self._cache.scratch)
             return layer_tar.pack_files(files, target)
 
-        return self._layer(label, key, build)
+        try:
+            return self._layer(label, key, build)
+        except ImageBuildFailed as error:
+            if self._is_strict or not recipe.conda_packages:
+                raise
+            self._report(f"{label}: warning: building without the programs from conda-forge: {error}")
+            return self._tools_layer(msgspec.structs.replace(recipe, conda_packages=()), python_layer)
 
     def _assets_layer(self) -> StoredLayer:
         def build(target: Path) -> StoredLayer:

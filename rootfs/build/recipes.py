@@ -10,6 +10,7 @@ A recipe is a TOML file with the following keys. Unknown keys are errors.
 - `post_install`: a shell script that runs in the image after its packages are installed. It needs `extends`.
 - `layers`: any of `tools`, `deps`, `code`, `assets`, `client` and `wheelhouse`, stacked in the listed order.
 - `wheels`: the content of the `tools` layer.
+- `conda_packages`: further programs for that layer. It is built without them if they cannot be downloaded.
 - `env`: environment variables.
 """
 
@@ -51,6 +52,16 @@ class Wheel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         return any(target.startswith(_DIST_PACKAGES) for target in self.files.values())
 
 
+class CondaPackage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Programs to extract from a package of conda-forge, without its dependencies.
+
+    `specs` maps a `uname -m` to a conda match specification. `programs` maps a path in the package to one in the image.
+    """
+
+    specs: dict[str, str]
+    programs: dict[str, str]
+
+
 class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The definition of one platform image."""
 
@@ -63,6 +74,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     post_install: str = ""
     layers: tuple[ExtraLayer, ...] = ()
     wheels: tuple[Wheel, ...] = ()
+    conda_packages: tuple[CondaPackage, ...] = ()
     env: dict[str, str] = {}
 
 

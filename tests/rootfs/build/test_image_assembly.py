@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -304,3 +305,15 @@ def test_patching_an_on_demand_image_leaves_its_current_parent_unchanged(
     patches.patch_images(store.path, tmp_path / "cache", list(old), lambda _: None, suite=DEBIAN_SUITE, mirror="")
     assert store.image("database").layers == old["database"].layers == store.image("addon").layers[:-1]
     assert store.image("addon").layers != old["addon"].layers
+
+
+def test_only_a_release_needs_the_programs_from_conda_forge(
+    build: BuildImages, tools: FakeBuildTools, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    package = f'specs = {{{os.uname().machine} = "a"}}, programs = {{"bin/a" = "usr/bin/a"}}'
+    recipe = f'description = ""\nextends = "base"\nlayers = ["tools"]\nconda_packages = [{{{package}}}]'
+    (tmp_path / "recipes/system.toml").write_text(recipe)
+    monkeypatch.setattr(sys, "executable", str(tools.add("pip", "exit 1")))
+    assert "system" in build("system")
+    with pytest.raises(ImageBuildFailed, match="py-rattler"):
+        build("system", is_strict=True)
