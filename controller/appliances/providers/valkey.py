@@ -64,7 +64,7 @@ end"""
 _PROBE_ERRORS = {"OOM ": "memory-full", "READONLY ": "read-only", "ERR max number of clients": "connections"}
 _UNREADABLE_DUMP_HINT = (
     "use an intact RDB file of Valkey 8, or of Redis 7.2 or older; "
-    "from a newer server, copy the keys with ordinary commands through `flynn tunnel redis`"
+    "to read a newer server while it runs, use `flynn redis restore --from-url`"
 )
 _COPY_KEY = "flynn:copy-marker"
 _IN_MARKER_DATABASE = ("-n", str(_MARKER_DATABASE))
@@ -226,6 +226,27 @@ class ValkeyProvider(SnapshotProvider):
         with scratch_directory() as directory:
             await self.load_backup(await spool(input_fd, directory / "dump.rdb"), "", url, replaces_data=replaces_data)
 
+    async def copy(self, source_url: str, url: str, *, replaces_data: bool) -> None:
+        from controller.appliances.providers import valkey_import  # Only a one-off job needs it.
+
+        source = valkey_import.parse_source(source_url)
+        try:
+            await super().copy(source_url, url, replaces_data=replaces_data)
+        except Invalid:  # The server refuses to send a snapshot, as hosted ones do, or its format is too new.
+            if source.hostname == INTERNAL_ROUTER_HOST:
+                raise
+        else:
+            return
+        if not replaces_data:
+            await _require_empty(ValkeyCli.for_url(url))
+        memory = await ValkeyCli.for_url(url).info("memory")
+        settings: dict[str, object] = {"maxmemory": memory["maxmemory"], "maxmemory-policy": memory["maxmemory_policy"]}
+        with scratch_directory() as directory:
+            async with _scratch_server(directory, settings | {"unixsocket": directory / "socket"}) as scratch:
+                await asyncio.to_thread(valkey_import.copy_keys, source, directory / "socket")
+                await scratch.call("SAVE", timeout_s=TRANSFER_TIMEOUT_S)
+            await self.load_backup(directory / "dump.rdb", "", url, replaces_data=replaces_data)
+
     async def is_empty(self, url: str) -> bool:
         return await ValkeyCli.for_url(url).call("EVAL_RO", _COUNT_KEYS, "0") == "0"
 
@@ -281,8 +302,9 @@ async def _scratch_server(directory: Path, settings: dict[str, object], password
     """Run a server, by default only on a private socket. Raises `EngineFailed` if its data is damaged."""
     with scratch_directory() as run_dir:
         env = {"REDISCLI_AUTH": password} if password else {}
-        client, log_file = ValkeyCli(("valkey-cli", "-s", str(run_dir / "socket")), env), run_dir / "log"
+        log_file = run_dir / "log"
         settings = {"dir": directory, "port": 0, "unixsocket": run_dir / "socket", "logfile": log_file, **settings}
+        client = ValkeyCli(("valkey-cli", "-s", str(settings["unixsocket"])), env)
         # The default of maxclients exceeds a job's file limit, and the warnings about that would hide a load error.
         args = _server_args({**settings, "sanitize-dump-payload": "yes", "loglevel": "warning", "maxclients": 16})
         async with running_process(args, stdout=subprocess.DEVNULL) as server:
