@@ -16,7 +16,7 @@ from controller.appliances.providers.registry import find_provider
 from controller.model.errors import DumpNotLoadable
 from controller.model.rehearsals import OBSERVER_FINISHED, OBSERVER_READY, worst_tables
 from controller.model.resources import DATABASES_FAILED_STATUS, TASK_REQUEST_PATH, UNLOADABLE_DUMP_STATUS, TaskRequest
-from discovery.wire.errors import Conflict, ServiceError
+from discovery.wire.errors import Conflict, Invalid, ServiceError
 from discovery.wire.fields import decode_strict
 
 _ERROR_CHARS_MAX = 600
@@ -32,6 +32,8 @@ async def execute(provider: Provider, request: TaskRequest) -> None:
             await provider.dump(request.url, sys.stdout.fileno())
         case "load", _ if request.source_url:
             await provider.copy(request.source_url, request.url, replaces_data=request.replaces_data)
+        case "load", _ if database := request.source_database:
+            await provider.load_database(request.url, sys.stdin.fileno(), database, replaces_data=request.replaces_data)
         case "load", _:
             await provider.load(request.url, sys.stdin.fileno(), replaces_data=request.replaces_data)
         case "observe", _:
@@ -44,6 +46,15 @@ async def execute(provider: Provider, request: TaskRequest) -> None:
             await provider.restore(config, request.database, request.target_at, request.url)
         case _:
             raise AssertionError(f"incomplete request for {request.operation}")
+
+
+async def _load_until_stopped(provider: Provider, request: TaskRequest) -> None:
+    """Cancel a load when its job is stopped, but only once, so that it can undo its changes."""
+    task = asyncio.current_task()
+    assert task is not None
+    for number in (signal.SIGHUP, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, lambda: task.cancelling() or task.cancel())
+    await execute(provider, request)
 
 
 async def _observe_until_stopped(provider: Provider, url: str) -> None:
@@ -85,11 +96,13 @@ def main() -> int:
     try:
         if request.operation == "console":
             provider.console(request.url, request.args)
-        asyncio.run(copy_once(provider, request) if request.is_initial_copy else execute(provider, request))
+        run = _load_until_stopped if request.operation == "load" else execute
+        asyncio.run(copy_once(provider, request) if request.is_initial_copy else run(provider, request))
     except ServiceError as error:
         print(describe_error(error), file=sys.stderr)
-        is_unloadable = request.is_initial_copy and isinstance(error, DumpNotLoadable)
-        return UNLOADABLE_DUMP_STATUS if is_unloadable else error.exit_code
-    except KeyboardInterrupt:
+        if isinstance(error, DumpNotLoadable):
+            return UNLOADABLE_DUMP_STATUS if request.is_initial_copy else Invalid.exit_code
+        return error.exit_code
+    except (KeyboardInterrupt, asyncio.CancelledError):
         return 130
     return 0

@@ -246,6 +246,13 @@ class DumpNotLoadable(EngineFailed):
     code = "dump_not_loadable"
 
 
+class ImportUnconfirmed(Internal):
+    """An import was loaded, but its comparison with the source failed."""
+
+    code = "import_unconfirmed"
+    exit_code = 1
+
+
 class SigninFailed(Forbidden):
     """A password, code, passkey or provider's response was not accepted."""
 

@@ -628,6 +628,7 @@ class TaskRequest(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         url: The database to work on, or the target of a copy.
         source_url: The database to read for `load`, instead of standard input.
+        source_database: The database that `load` takes from a dump that has several.
         replaces_data: Whether `load` may replace existing data.
         is_initial_copy: Whether this fills a new resource, which must happen only once.
         appliance: The appliance whose backups `verify` and `restore` read.
@@ -640,6 +641,7 @@ class TaskRequest(msgspec.Struct, frozen=True, kw_only=True):
     url: str = ""
     args: tuple[str, ...] = ()
     source_url: str = ""
+    source_database: str | msgspec.UnsetType = msgspec.UNSET
     replaces_data: bool = False
     is_initial_copy: bool = False
     appliance: ApplianceConfig | None = None
@@ -700,11 +702,13 @@ class NewResourceJob(msgspec.Struct, frozen=True, kw_only=True):
 
     `observe` starts detached. When it is stopped, it logs what was done to the tables (`controller.model.rehearsals`).
     `load` holds the app's lock like a migration, unless `is_app_locked` says that the caller already holds it.
+    `source_database` selects one database of a dump by pg_dumpall.
     """
 
     operation: Literal["console", "diagnose", "dump", "load", "observe"]
     args: ArgumentList = ()
     source_url: LineStr = ""
+    source_database: NameStr | msgspec.UnsetType = msgspec.UNSET
     replaces_data: bool = False
     has_tty: bool = False
     term: NameStr = ""

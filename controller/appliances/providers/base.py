@@ -241,6 +241,10 @@ class Provider(ServerProvider):
         `Conflict` and `Invalid` promise that the database is unchanged.
         """
 
+    async def load_database(self, url: str, input_fd: int, database: str, *, replaces_data: bool) -> None:
+        """Like `load`, for one database of a dump that has several."""
+        raise Invalid(f"provider {self.name} cannot select a database of a dump", hint="omit --database")
+
     @abstractmethod
     async def is_empty(self, url: str) -> bool:
         """Return whether a database has none of an app's data."""

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from msgspec import UNSET
 
 from controller.cli import output
 from controller.cli.job import attach_to_job
@@ -164,6 +165,7 @@ def dump(session: Session, engine: DatabaseEngine, reference: str | None, path: 
 @click.command("restore", cls=CliCommand, example="flynn {engine.command} restore -f latest.dump")
 @click.option("-f", "--file", "path", metavar="FILE", help="Dump to read. Default: stdin.")
 @click.option("--from-url", "is_from_url", is_flag=True, help="Read from another server instead of a dump.")
+@click.option("--database", metavar="NAME", help="Database to take from a dump by pg_dumpall (PostgreSQL).")
 @click.option("--clean", "replaces_data", is_flag=True, help="Replace existing data.")
 @click.option("--no-backup", "skips_backup", is_flag=True, help="Take no backup before --clean (Valkey and MariaDB).")
 @yes_option
@@ -182,6 +184,7 @@ def restore(
     reference: str | None,
     path: str | None,
     is_from_url: bool,
+    database: str | None,
     replaces_data: bool,
     skips_backup: bool,
     is_confirmed: bool,
@@ -194,6 +197,9 @@ def restore(
     Loading requires an empty database, or --clean. A corrupt dump changes nothing. With --from-url, the URL is read
     from FLYNN_SOURCE_URL, a prompt or stdin, because it contains a password.
 
+    PostgreSQL reads the output of pg_dump and pg_dumpall, also in gzip or tar. It lists what is incompatible before it
+    loads, and compares the result with a running source. Without --clean, it loads in parallel.
+
     An interrupted load leaves Valkey and MariaDB empty or incomplete. For them, --clean therefore takes a backup first,
     and stops if that fails. If the load fails, the command that restores that backup is printed.
 
@@ -203,6 +209,8 @@ def restore(
     """
     if (path is not None) + is_from_url + (time_text is not None) > 1:
         raise Invalid("-f, --from-url and --at cannot be combined", hint="pass one of them")
+    if database and (is_from_url or time_text is not None):
+        raise Invalid("--database applies only to a dump", hint="omit it")
     if time_text is not None:
         if replaces_data:
             raise Invalid("--clean cannot be used with --at", hint="--at restores into a new resource; omit --clean")
@@ -221,8 +229,10 @@ def restore(
         if replaces_data and not is_confirmed and not output.confirm(f"Replace all data in {resource.name}?"):
             raise CommandFailed(f"cancelled; {resource.name} was not changed")
         source_url = read_source_url() if is_from_url else ""
-        new = NewResourceJob(operation="load", source_url=source_url, replaces_data=replaces_data)
-        if not engine.has_atomic_load:
+        new = NewResourceJob(
+            operation="load", source_url=source_url, source_database=database or UNSET, replaces_data=replaces_data
+        )
+        if not (engine.has_atomic_replace and replaces_data):
             stack.enter_context(
                 _non_atomic_load(session, engine, resource, needs_backup=replaces_data and not skips_backup)
             )

@@ -26,13 +26,13 @@ class DatabaseEngine:
     title: str
     variable: str
     console: str = "console"
-    has_atomic_load: bool = False
+    has_atomic_replace: bool = False
 
 
 ENGINES = {
     engine.provider: engine
     for engine in (
-        DatabaseEngine("postgres", "pg", "PostgreSQL", "DATABASE_URL", "psql", has_atomic_load=True),
+        DatabaseEngine("postgres", "pg", "PostgreSQL", "DATABASE_URL", "psql", has_atomic_replace=True),
         DatabaseEngine("redis", "redis", "Valkey (Redis)", "REDIS_URL"),
         DatabaseEngine("mysql", "mysql", "MariaDB (MySQL)", "DATABASE_URL"),
     )

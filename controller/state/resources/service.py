@@ -706,6 +706,7 @@ class ResourceService:
             url=resource_url(inventory, resource),
             args=new.args,
             source_url=new.source_url,
+            source_database=new.source_database,
             replaces_data=new.replaces_data,
         )
         env = {"TERM": new.term} if new.term else {}

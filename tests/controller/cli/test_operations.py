@@ -523,6 +523,7 @@ def test_database_options_reach_the_request(
         ("pg diagnose", jobs, {"operation": "diagnose"}),
         ("pg restore --from-url", jobs, {"source_url": "postgres://a/b", "replaces_data": False}),
         ("pg restore -f ca.pem --clean -y", jobs, {"source_url": "", "replaces_data": True}),
+        ("pg restore -f ca.pem --database shop", jobs, {"source_database": "shop"}),
         ("pg fork --memory 1G --disk 2G", "POST /apps/shop/resources", sizes),
     ]
     for line, request, fields in cases:

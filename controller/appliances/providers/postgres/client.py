@@ -36,9 +36,9 @@ _CATALOG_OPTIONS = (
     "-c search_path=pg_catalog,pg_temp -c role=none -c local_preload_libraries= -c statement_timeout=5s "
     "-c default_transaction_read_only=off -c synchronous_commit=on"
 )
-_PSQL = (BIN_DIR / "psql", "--no-psqlrc", "--no-password", "--quiet", "--set=ON_ERROR_STOP=1")
+PSQL = (BIN_DIR / "psql", "--no-psqlrc", "--no-password", "--quiet", "--set=ON_ERROR_STOP=1")
 _PSQL_SCRIPT_ERROR_STATUS = 3
-_RESTORE = (f"{BIN_DIR}/pg_restore", "--no-owner", "--no-acl", "--no-tablespaces", "--no-security-labels", "--file=-")
+RESTORE = (f"{BIN_DIR}/pg_restore", "--no-owner", "--no-acl", "--no-tablespaces", "--no-security-labels")
 _SCRIPT_END_BYTES = 4096
 """More than pg_restore writes from its COMMIT on."""
 _DATABASE_LOCALE = re.compile(r"^CREATE DATABASE .*(?:LOCALE|LC_COLLATE) = '([\w.@-]+)'", re.MULTILINE)
@@ -47,16 +47,18 @@ _TABLE_OF_CONTENTS_MAX_BYTES = 256 * 1024 * 1024
 _URL_PARAMETERS = {"sslmode": "PGSSLMODE", "options": "PGOPTIONS", "channel_binding": "PGCHANNELBINDING"}
 _IMPLIED_ENTRY = re.compile(
     r"\d+; \d+ \d+ ((COMMENT - SCHEMA|SCHEMA -) (public|_heroku)|COMMENT - (EXTENSION|EVENT TRIGGER|SUBSCRIPTION)"
-    r"|[A-Z ]+ _heroku) "
+    r"|[A-Z ]+ _heroku|STATISTICS DATA) "
 )
-"""Entries of a dump that already exist, that only a superuser may change, or that belong to Heroku's own schema."""
+"""Entries that already exist, that only a superuser may change, that belong to Heroku, or that ANALYZE replaces."""
+_UNUSED_EXTENSION_SCHEMAS = {"postgis_topology": "topology", "postgis_tiger_geocoder": "tiger|tiger_data"}
+"""PostGIS's Docker image creates these in every database. An object that does use one fails to load."""
 _SUPERUSER_ENTRY = re.compile(r"\d+; \d+ \d+ (EVENT TRIGGER|SUBSCRIPTION) - (\S+)")
 _USER_SCHEMAS = "SELECT oid, nspname FROM pg_namespace WHERE nspname !~ '^pg_' AND nspname <> 'information_schema'"
 _HAS_TABLES_SQL = f"""
 SELECT EXISTS (SELECT FROM pg_class c JOIN ({_USER_SCHEMAS}) n ON n.oid = c.relnamespace
     WHERE c.relkind IN ('r', 'p') AND c.oid NOT IN (SELECT objid FROM pg_depend WHERE deptype = 'e'));
 """  # noqa: S608 — no outside input
-_CLEAR_SQL = f"""
+CLEAR_SQL = f"""
 DO $$ DECLARE name text; BEGIN
     DROP EXTENSION IF EXISTS pg_cron CASCADE; -- The app does not own its schema.
     FOR name IN SELECT nspname FROM ({_USER_SCHEMAS}) n LOOP EXECUTE format('DROP SCHEMA %I CASCADE', name); END LOOP;
@@ -131,13 +133,19 @@ async def query(env: Mapping[str, str], sql: str, *, timeout_s: float = COMMAND_
 
     Errors are terse, because the default format quotes the statement, which may contain a password.
     """
-    args = (*_PSQL, "--tuples-only", "--no-align", "--set=VERBOSITY=terse")
+    args = (*PSQL, "--tuples-only", "--no-align", "--set=VERBOSITY=terse")
     return (await run_program(args, env=env, input_text=sql, timeout_s=timeout_s)).strip()
 
 
 async def has_tables(env: Mapping[str, str]) -> bool:
     """Return whether a database has tables other than those of extensions. Raises `EngineFailed`."""
     return await query(env, _HAS_TABLES_SQL) == "t"
+
+
+async def require_replaceable(env: Mapping[str, str], *, replaces_data: bool) -> None:
+    """Raise `Conflict` if a database has tables, and `replaces_data` is not set."""
+    if not replaces_data and await has_tables(env):
+        raise Conflict("the database is not empty", hint="add --clean to replace all its data")
 
 
 async def dump(env: Mapping[str, str], output_fd: int, *, is_for_load: bool = False) -> None:
@@ -154,6 +162,11 @@ def select_entries(table_of_contents: str) -> tuple[str, list[str]]:
     """Return the lines of `pg_restore --list` to restore, and the user's own objects that need a superuser."""
     lines = [line for line in table_of_contents.splitlines() if not _IMPLIED_ENTRY.match(line)]
     skipped = [f"{match[1].lower()} {match[2]}" for line in lines if (match := _SUPERUSER_ENTRY.match(line))]
+    for name, schemas in _UNUSED_EXTENSION_SCHEMAS.items():
+        if any(re.match(rf"\d+; \d+ \d+ EXTENSION - {name} ", line) for line in lines):
+            own = rf"\d+; \d+ \d+ (EXTENSION - {name}|(SCHEMA -|COMMENT - SCHEMA|TABLE DATA|SEQUENCE SET) ({schemas})) "
+            lines = [line for line in lines if not re.match(own, line)]
+            skipped.append(f"extension {name} with its data")
     return "".join(f"{line}\n" for line in lines if not _SUPERUSER_ENTRY.match(line)), skipped
 
 
@@ -169,8 +182,7 @@ async def load(env: Mapping[str, str], input_fd: int, *, replaces_data: bool) ->
         DumpNotLoadable: A statement failed.
         EngineFailed: The server is unreachable.
     """
-    if not replaces_data and await has_tables(env):
-        raise Conflict("the database is not empty", hint="add --clean to replace all its data")
+    await require_replaceable(env, replaces_data=replaces_data)
     head, table_of_contents = await _read_table_of_contents(input_fd)
     entries, skipped = select_entries(table_of_contents)
     for name in skipped:
@@ -180,13 +192,31 @@ async def load(env: Mapping[str, str], input_fd: int, *, replaces_data: bool) ->
         entries_file.flush()
         # Restricted mode keeps psql from running meta-commands in the dump. Versions before 17.6 lack it, and fail.
         key = secrets.token_hex(32)
-        args = (*_RESTORE, f"--restrict-key={key}", f"--use-list={entries_file.name}")
+        args = (*RESTORE, "--file=-", f"--restrict-key={key}", f"--use-list={entries_file.name}")
         script = await _script_of(head, (*args, "--section=post-data"))
         last_sql, policy_notices = adapt_post_data(script.partition(f"\\restrict {key}\n")[2], table_of_contents)
-        for notice in (*policy_notices, *await _sort_order_notices(head)):
+        creation = await _script_of(head, (*args, "--create", "--section=pre-data", "--schema=pg_catalog"))
+        for notice in (*policy_notices, *sort_order_notices(creation)):
             print(notice, file=sys.stderr)
-        await _run_restore(env, args, head, input_fd, first_sql=_CLEAR_SQL if replaces_data else "", last_sql=last_sql)
+        await _run_restore(env, args, head, input_fd, first_sql=CLEAR_SQL if replaces_data else "", last_sql=last_sql)
+    await finish_load(env)
+
+
+async def finish_load(env: Mapping[str, str]) -> None:
+    """Set the search path of a loaded database, and collect its statistics. Raises `EngineFailed`."""
     await query(env, _FINISH_SQL, timeout_s=TRANSFER_TIMEOUT_S)
+
+
+async def run_script(env: Mapping[str, str], script: Path, *, first_sql: str = "") -> None:
+    """Run a dump's SQL in one transaction, without psql's commands. Raises `DumpNotLoadable` or `EngineFailed`."""
+    first = (f"--command=\\restrict {secrets.token_hex(32)}", f"--command=SET client_min_messages = error; {first_sql}")
+    args = (*PSQL, "--single-transaction", *first, f"--file={script}")
+    streams: dict[str, Any] = {"stdout": asyncio.subprocess.DEVNULL, "stderr": asyncio.subprocess.PIPE}
+    async with running_process(args, env=env, **streams) as psql:
+        _, errors = await asyncio.wait_for(psql.communicate(), TRANSFER_TIMEOUT_S)
+    if psql.returncode:
+        failure = DumpNotLoadable if psql.returncode == _PSQL_SCRIPT_ERROR_STATUS else EngineFailed
+        raise failure(f"the restore failed: {summarize(errors)}", hint="it was rolled back")
 
 
 async def copy(source_env: Mapping[str, str], target_env: Mapping[str, str], *, replaces_data: bool) -> None:
@@ -206,8 +236,8 @@ async def _script_of(head: bytes, restore_args: Sequence[str]) -> str:
         return script.read().decode(errors="surrogateescape")  # It is in the encoding of its source.
 
 
-async def _sort_order_notices(head: bytes) -> list[str]:
-    script = await _script_of(head, (*_RESTORE, "--create", "--section=pre-data", "--schema=pg_catalog"))
+def sort_order_notices(script: str) -> list[str]:
+    """Return a notice if a dump's CREATE DATABASE has another sort order than the databases here."""
     return [
         f"the source sorts text by the locale {locale}, but this database sorts it by code point; "
         'add COLLATE "und-x-icu" to the columns or queries that need a linguistic order'
@@ -232,11 +262,6 @@ async def _read_table_of_contents(input_fd: int) -> tuple[bytes, str]:
                     await process.stdin.drain()
             errors = await process.stderr.read()
             await process.wait()
-        if not head.startswith(b"PGDMP"):
-            hint = "use `pg_dump --format=custom`, without gzip; run an SQL file with `flynn pg psql < FILE`"
-            raise Invalid(
-                "the input is not a dump in PostgreSQL's custom format" if head else "the input is empty", hint=hint
-            )
         if process.returncode:
             raise Invalid(f"the dump cannot be read: {summarize(errors)}", hint="nothing was changed")
         listing.seek(0)
@@ -256,7 +281,7 @@ async def _run_restore(
     with tempfile.TemporaryFile() as restore_errors, tempfile.TemporaryFile() as psql_errors:
         async with contextlib.AsyncExitStack() as stack:
             streams: dict[str, Any] = {"stdin": pipe, "stdout": null, "stderr": psql_errors}
-            psql = await stack.enter_async_context(running_process(_PSQL, env=env, **streams))
+            psql = await stack.enter_async_context(running_process(PSQL, env=env, **streams))
             read_fd, write_fd = os.pipe()
             script = stack.enter_context(os.fdopen(read_fd, "rb"))
             with os.fdopen(write_fd, "wb") as script_writer:

@@ -186,18 +186,21 @@ class PostgresProvider(Provider):
         await client.dump(_dump_env(url), output_fd)
 
     async def load(self, url: str, input_fd: int, *, replaces_data: bool) -> None:
-        # Receive the whole dump first, so that a slow upload does not hold the transaction's locks.
-        with tempfile.TemporaryFile() as file:
-            await run_program(("cat",), stdin=input_fd, stdout=file.fileno(), timeout_s=TRANSFER_TIMEOUT_S)
-            file.seek(0)
-            await client.load(session_env(url), file.fileno(), replaces_data=replaces_data)
+        await self.load_database(url, input_fd, "", replaces_data=replaces_data)
+
+    async def load_database(self, url: str, input_fd: int, database: str, *, replaces_data: bool) -> None:
+        from controller.appliances.providers.postgres.importing import importer  # Only a one-off job needs it.
+
+        await importer.import_dump(session_env(url), input_fd, database, replaces_data=replaces_data)
 
     async def copy(self, source_url: str, url: str, *, replaces_data: bool) -> None:
+        from controller.appliances.providers.postgres.importing import importer
+
         source_env = _dump_env(source_url)
         if source_env["PGHOST"] == INTERNAL_ROUTER_HOST:
             await _copy_managed(source_env, url, replaces_data=replaces_data)
         else:
-            await client.copy(source_env, session_env(url), replaces_data=replaces_data)
+            await importer.import_server(source_env, session_env(url), _dump_env(url), replaces_data=replaces_data)
 
     async def is_empty(self, url: str) -> bool:
         return not await client.has_tables(session_env(url))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import tempfile
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 
 from controller.appliances.providers.commands import run_program
 from controller.appliances.providers.postgres import settings
+from controller.appliances.providers.postgres.client import CLEAR_SQL
 from controller.model.errors import EngineFailed
 from controller.model.extensions import EXTENSIONS_IMAGE, OPTIONAL_EXTENSIONS
 from controller.model.resources import Database
@@ -214,3 +216,18 @@ async def test_copies_have_the_data_and_the_jobs_but_run_them_only_once_they_are
         assert await sql(copy_url, "SELECT cron.schedule('0 0 * * *', 'SELECT')") == "3"
     target.member.config = replace(target.member.config, is_drill=True)
     assert settings.member_parameters(target.member)["cron.launch_active_jobs"] == "off"
+
+
+async def test_dump_with_both_extensions_is_imported_in_parallel(
+    origin: ImageServer, database: Database, capsys: pytest.CaptureFixture[str]
+) -> None:
+    url = await origin.ensure(database)
+    await sql(url, CRON_SQL + POSTGIS_SQL)
+    with tempfile.TemporaryFile(buffering=0) as file:
+        await PROVIDER.dump(url, file.fileno())
+        await sql(url, CLEAR_SQL)
+        for replaces_data in (False, True):
+            file.seek(0)
+            await PROVIDER.load(url, file.fileno(), replaces_data=replaces_data)
+            assert await sql(url, f"{KILOMETERS_SQL}; SELECT count(*) FROM cron.job") == "111\n2"
+    assert "in 4 sessions" in capsys.readouterr().err

@@ -48,7 +48,7 @@ def member() -> Iterator[LocalMember]:
     user, port, start_real = "nobody" if os.getuid() == 0 else None, free_port(), asyncio.create_subprocess_exec
 
     async def start(program: str | Path, *args: str, **options: Any) -> asyncio.subprocess.Process:
-        args = tuple(re.sub("^--compress=.*", "--compress=0", arg) for arg in args)  # Version 15 has only levels.
+        args = tuple(re.sub("^--compress=.*", "--compress=0", str(arg)) for arg in args)  # 15 has only levels.
         return await start_real(str(program).replace(str(client.BIN_DIR), str(INSTALLED_BIN_DIR)), *args, **options)
 
     with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
