@@ -83,6 +83,7 @@ BENCHMARKS = {
     "databases": Benchmark(5, ("pg_failover_crash", "pg_failover_power", "resource_add")),
     "node_loss": Benchmark(3, ("node_loss_order", "valkey_failover")),
     "fork": Benchmark(4, ("fork_xfs", "fork_disk_xfs", "fork_ext4")),
+    "pg_import": Benchmark(3, ("pg_import", "pg_import_uncompressed")),
     "restore": Benchmark(3, ("restore_first_write",)),
     "restore_drill": Benchmark(1, ("drill_database", "drill_memory", "drill_disk")),
     "pgbench": Benchmark(40, ("pgbench_url", "pgbench_select")),

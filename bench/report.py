@@ -134,6 +134,8 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
     },
     "Restores": {
         "restore_first_write": RowSpec("from `hostd restore --from` until the example shop accepts an order", 0.5),
+        "pg_import": RowSpec("`flynn pg restore --from-url` of 1 GiB from PostgreSQL 18, with its comparison", 0.7),
+        "pg_import_uncompressed": RowSpec("the same, beside a pipe without compression"),
         "drill_database": RowSpec("restore and replay of 5 GiB in PostgreSQL, beside a volume of 100,000 files", 1.3),
         "drill_memory": RowSpec("peak memory of the node in that drill"),
         "drill_disk": RowSpec("peak disk space that the drill adds"),
