@@ -26,7 +26,7 @@ def deployment_lines(event: DeploymentEvent) -> list[str]:
         reason = f": {event.error}" if event.error else ""
         lines.append(f"{event.job_type} {event.job_id} {event.job_state}{reason}")
     elif event.error and event.status == "running":
-        lines.append(f"rolling back: {event.error.splitlines()[0]}")
+        lines.append(f"rolling back: {event.error.splitlines()[0].removesuffix('; its last lines:')}")
     if event.wait_reason:
         lines.append(f"{event.job_type} is waiting: {event.wait_reason}")
     return lines

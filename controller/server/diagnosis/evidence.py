@@ -145,5 +145,6 @@ async def diagnose_job(
         exhausted_memory_bytes=job.spec.resources.memory_bytes if job.end_reason == "oom" else 0,
     )
     relevant_lines = _without_refusal_noise(lines) if status == 400 else without_library_frames(lines)
+    relevant_lines = list(dict.fromkeys(reversed(relevant_lines)))[::-1]  # Each check has caused the same error.
     shown_lines = await mask_lines(store, job, relevant_lines[-SHOWN_LINES:])
     return replace(diagnose(evidence), lines=shown_lines, can_roll_back=not is_first)

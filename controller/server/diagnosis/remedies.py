@@ -457,8 +457,10 @@ def _missing_port(evidence: FailureEvidence) -> _Remedy | None:
 
 
 def _unmigrated(evidence: FailureEvidence) -> _Remedy | None:
-    """A home page often needs no table, so the first form would be the first thing to fail."""
+    """Rely on no error in the log, because libraries word it differently, and a home page may need no table."""
     survey = evidence.survey
+    if not evidence.is_running or evidence.is_compose_app:
+        return None
     is_migrated = evidence.has_release_command or evidence.has_schema or _MIGRATION_OUTPUT.search(evidence.output)
     if is_migrated or not evidence.is_first or not (survey.migration or survey.schema_arguments(evidence.process_type)):
         return None
@@ -627,5 +629,6 @@ _RULES = (
     _packages,
     _known_error,
     _silent_error,
+    _unmigrated,
     _finished,
 )

@@ -64,7 +64,7 @@ def test_external_database_and_compose_file_are_not_overridden() -> None:
 def test_sqlite_gets_no_release_line_and_another_error_no_migration() -> None:
     assert diagnose(DJANGO).command == "flynn -a a exec web -- python manage.py migrate"
     assert "release:" not in diagnose(DJANGO).hint
-    assert not diagnose(replace(DJANGO, output="ZeroDivisionError: division by zero")).hint
+    assert not diagnose(replace(DJANGO, output="ZeroDivisionError: division by zero", is_first=False)).hint
 
 
 def test_refused_health_check_does_not_explain_another_status() -> None:
@@ -205,6 +205,7 @@ def test_debug_mode_and_a_missing_asset_are_named() -> None:
 def test_tables_of_a_new_app_are_created_unless_something_does_that() -> None:
     evidence = replace(SERVING, survey=CodeSurvey(schema_script="db:push", package_manager="pnpm"))
     assert diagnose(evidence).command == "flynn -a a exec web -- pnpm run db:push"
+    assert diagnose(replace(evidence, status=500, output="Error: Failed query")).command.endswith("db:push")
     for changes in ({"has_schema": True}, {"has_release_command": True}):
         assert not diagnose(replace(evidence, **changes)).command  # type: ignore[arg-type]
     assert not diagnose(replace(evidence, is_first=False)).command
