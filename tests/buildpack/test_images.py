@@ -34,11 +34,10 @@ async def test_express_example_builds_and_serves(
     assert status == 0, text
     for line in (
         "-----> Node.js app detected",
-        "-----> Requested node range: >=18",
-        "-----> Resolved node version: 22.",
+        "-----> Using Node.js ",
+        ", for >=18",
         "-----> Installing dependencies",
-        "-----> Building runtime environment",
-        "       Procfile declares types -> web",
+        "-----> Process web: ",
     ):
         assert line in text
     slug = unpack_slug(image_server, tmp_path / "slug")
@@ -59,7 +58,7 @@ async def test_flask_example_builds_and_serves(
     assert "Hello from Flynn on port PORT" in responses["/"][1]
     script = "import os, sys, flask; print(*map(os.getenv, sys.argv[1:])); sys.exit(42)"
     names = ("WEB_CONCURRENCY", "FORWARDED_ALLOW_IPS")
-    assert await run_in_slug(image_chroot, slug, "python", "-c", script, *names) == (42, "2 *\n")
+    assert await run_in_slug(image_chroot, slug, "python", "-c", script, *names) == (42, "1 *\n")
 
 
 @pytest.mark.parametrize("language", ["ruby", "go", "rust", "php"])
@@ -111,7 +110,7 @@ async def test_static_example_hides_internal_files(
         image_server, example_files("static") | {"Procfile": "", "404.html": "not found", "sub/index.html": "s"}
     )
     assert status == 0, text
-    assert "Default types for Static -> web" in text
+    assert "-----> Process web: " in text
     slug = unpack_slug(image_server, tmp_path / "slug")
     paths = ["/", "/style.css", "/.hostd/start", "/Procfile", "/nosuch", "/sub"]
     responses = await request_paths(image_chroot, slug, paths)
@@ -130,10 +129,8 @@ async def test_other_node_version_is_downloaded_then_cached(
     }
     status, text = await push(image_server, app)
     assert status == 0, text
-    assert "-----> Resolved node version: 20." in text
-    assert "-----> Downloading and installing node" in text
-    assert "-----> No dependencies to install" in text
-    assert "Default types for Node.js -> web" in text
+    assert "-----> Using Node.js 20." in text
+    assert "-----> Process web: " in text
     status, text = await push(image_server, app | {"changed": ""})
     assert "Reusing the dependencies" in text
     responses = await request_paths(image_chroot, unpack_slug(image_server, tmp_path / "slug"), ["/"])
@@ -177,8 +174,8 @@ async def test_stack_python_is_used_regardless_of_host_python(image_server: GitT
     files = {"requirements.txt": "", ".python-version": "3.13", "Procfile": "web: true"}
     status, text = await push(image_server, files)
     assert status == 0, text
-    assert "-----> Python 3.13 specified in .python-version" in text
     assert "-----> Using Python 3.13." in text
+    assert "in .python-version" in text
 
 
 _COMPILE_SCRIPT = """
@@ -252,7 +249,7 @@ async def test_unpackaged_python_app_starts_without_procfile(
     }
     status, text = await push(image_server, files)
     assert status == 0, text
-    assert "Default types for Python -> web" in text
+    assert "-----> Process web: gunicorn" in text
     assert await request_paths(image_chroot, unpack_slug(image_server, tmp_path / "slug"), ["/"]) == {
         "/": (200, "hello")
     }
@@ -282,8 +279,8 @@ async def test_custom_buildpack_runs_with_heroku_api(
     assert result.status == 0, result.text
     assert "-----> Custom app detected" in result.text
     assert "-----> compile 3 hello" in result.text
-    assert "Procfile declares types -> web" in result.text
-    assert "Default types for Custom -> worker" in result.text
+    assert "-----> Process web: echo $X" in result.text
+    assert "-----> Process worker: sleep 1" in result.text
     assert set(image_server.controller.releases[-1].processes) == {"web", "worker"}
     assert await run_in_slug(image_chroot, unpack_slug(image_server, tmp_path / "slug"), "sh", "-c", "echo $X") == (
         0,

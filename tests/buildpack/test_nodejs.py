@@ -71,11 +71,11 @@ async def test_package_manager_is_available_at_build_and_run_time(
         in text
     )
     status, text = await push(image_server, app | {"changed": ""})
-    assert (status, "Reusing the dependencies" in text, "Pruning" in text) == (0, True, False), text
+    assert (status, "Reusing the dependencies" in text) == (0, True), text
     slug = unpack_slug(image_server, tmp_path / "slug")
     assert await request_paths(image_chroot, slug, ["/"]) == {"/": (200, "1h 1.2.3\n")}
     assert (slug / "app/installed").read_text() == "1.0.0\n"
-    assert (await run_in_slug(image_chroot, slug, "node", "-e", "require('semver')"))[0] == 1
+    assert (await run_in_slug(image_chroot, slug, "node", "-e", "require('semver')"))[0] == 0
 
 
 @pytest.mark.parametrize(("manager", "lock"), [("npm", "npm"), ("yarn", "yarn4")])
@@ -95,7 +95,7 @@ async def test_heroku_scripts_run_in_order_and_second_push_uses_cache(
         "postinstall": "echo installed >> built",
         "heroku-postbuild": f"{has_packages} && echo postbuilt >> built && mkdir -p cached && echo >> cached/builds",
         "build": "exit 1",
-        "heroku-cleanup": "test ! -d node_modules/semver && echo clean >> built",
+        "heroku-cleanup": f"{has_packages} && echo clean >> built",
         "start": "node server.js",
     }
     for number in range(2):

@@ -28,7 +28,7 @@ def test_dependencies_are_reused_until_they_change_or_a_rebuild_is_requested(san
         commit(sandbox, directory, "Change")
         log = sandbox.run("git", "push", *options, "flynn", "main", cwd=directory).text
         print(log)
-        assert sandbox.curl("reuse.flynn.test").out == f"ms ms/license.md {version} Hello, world!\n"
+        assert sandbox.curl("reuse.flynn.test").out == f"ms semver ms/license.md {version} Hello, world!\n"
         return "Reusing the dependencies" in log and "Installing" not in log
 
     directory = sandbox.directory / "reuse"

@@ -299,7 +299,7 @@ def test_build_reports_its_process_types_and_enforces_its_size_limits(
     assert run_job({"index.html": "", "Procfile": "nightly: 0 3 * * * report\nworker: work"})
     text = capsys.readouterr().out
     assert "-----> Process worker: " in text
-    assert "Default types for Static -> web\n" in text
+    assert "-----> Process web: " in text
     assert ("cron add nightly" in text, "cron add worker" in text) == (True, False)
     (tools.root / "cache/large").write_bytes(b"x" * 10_000)
     monkeypatch.setattr(compile, "CACHE_MAX_BYTES", 10)

@@ -94,7 +94,7 @@ async def origin(
 async def wait_for_tick(url: str) -> str:
     """Return the role and the database of the next run."""
     await sql(url, "TRUNCATE tick")
-    return await async_wait_until("a job has run", lambda: sql(url, "SELECT DISTINCT * FROM tick"), 30)
+    return str(await async_wait_until("a job has run", lambda: sql(url, "SELECT DISTINCT * FROM tick"), 30))
 
 
 async def test_app_creates_the_allowed_extensions_and_their_scripts_run_none_of_its_code(
