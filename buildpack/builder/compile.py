@@ -272,7 +272,8 @@ def nothing_to_run(pack: detect.Buildpack, task: BuildTask) -> BuildError:
         reason, commands = pack.module().start_advice(app)
     lines = [f"If `{command}` serves it: {context.set_command('PROCFILE_WEB', command)}" for command in commands[:3]]
     if not is_image:
-        lines += suggestions.in_root(app) + suggestions.in_subdirectories(app, task.subdirectory)
+        lines += suggestions.in_root(app, has_chosen_buildpack=bool(task.app_environment.get("BUILDPACK_URL")))
+        lines += suggestions.in_subdirectories(app, task.subdirectory)
     lines.append("For any other command, add `web: COMMAND` or `worker: COMMAND` to a Procfile, or set PROCFILE_WEB.")
     return BuildError(f"{task.app_name} has nothing to run. {reason}", "\n".join(lines))
 

@@ -98,11 +98,18 @@ class BuildContext:
     ) -> None:
         """Run a program, by default in the app directory. Raises `BuildError` with `message` and `hint` on failure.
 
-        The hint is given only if the end of the program's output matches the regular expression `hint_if`.
+        The hint is given only if a line of the program's output matches the regular expression `hint_if`.
         """
-        status = output.run(command, cwd=cwd or self.app, environment=self.environment, silent=silent)
+        is_recognized = not hint_if
+
+        def recognize(line: str) -> None:  # npm prints pages of usage after the cause.
+            nonlocal is_recognized
+            is_recognized = is_recognized or bool(re.search(hint_if, line))
+
+        status = output.run(
+            command, cwd=cwd or self.app, environment=self.environment, silent=silent, on_line=recognize
+        )
         if status != 0:
-            is_recognized = re.search(hint_if, "".join(output.failure_lines))
             raise BuildError(f"{message} (exit status {status})", hint if is_recognized else "")
 
     def capture(self, *command: str, cwd: Path | None = None, **options: Any) -> subprocess.CompletedProcess[str]:

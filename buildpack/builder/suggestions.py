@@ -22,7 +22,7 @@ _NODE_SCRIPTS = ("start", "start:prod", "preview", "serve", "dev", "build")
 _DOCKERFILE = re.compile(r"(\w+\.)?(docker|container)file([.-](?!dockerignore)\w+)?", re.IGNORECASE)
 
 
-def in_root(app: Path) -> list[str]:
+def in_root(app: Path, *, has_chosen_buildpack: bool = False) -> list[str]:
     """Return a line for each other way to deploy the app's own directory."""
     files = [
         path
@@ -30,7 +30,8 @@ def in_root(app: Path) -> list[str]:
         if _DOCKERFILE.fullmatch(path.name)
     ]
     names = sorted((str(file.relative_to(app)) for file in files), key=lambda name: ("dev" in name, len(name), name))
-    lines = [f"To build {name}: {set_command('DOCKERFILE_PATH', name)}" for name in names[:_SUGGESTIONS_MAX]]
+    choice = " BUILDPACK_URL=dockerfile" * has_chosen_buildpack  # That variable takes precedence.
+    lines = [f"To build {name}: {set_command('DOCKERFILE_PATH', name)}{choice}" for name in names[:_SUGGESTIONS_MAX]]
     for name in ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"):
         if (app / name).is_file():
             lines.append(f"To deploy the services of {name}: flynn compose up")

@@ -206,6 +206,9 @@ def _migration_command(files: Mapping[str, Path], package_manager: str) -> str:
     if (script := _safe_script(files, _MIGRATION_SCRIPTS)) and not pushes_schema:
         return f"{package_manager} run {script}"
     command = next((command for name, command in _MIGRATIONS_BY_FILE.items() if name in files), "")
+    if not command and any(name.endswith("/script.py.mako") for name in files):  # The app has chosen the directory.
+        manifests = (_read(files[name]) for name in ("requirements.txt", "pyproject.toml") if name in files)
+        command = "flask db upgrade" if re.search(r"(?i)flask.(?:alembic|migrate)", "".join(manifests)) else ""
     return command if package_manager == "npm" else command.removeprefix("npx ")  # A slug has them on its PATH.
 
 

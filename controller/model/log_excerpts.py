@@ -12,7 +12,7 @@ _FRAME = re.compile(r"\s+(?:at \S|from \S+:\d+)")
 """A frame of Node.js, Java or Ruby."""
 _LIBRARY_PATH = re.compile(r"site-packages/|/lib/python|^<|node_modules/|\bnode:|/gems/")
 _EXCEPTION = re.compile(r"\s*(?:[a-z_][\w.]*\.)?(?:[A-Z]\w*)?(?:Error|Exception|ImproperlyConfigured)(?: \[\w+\])?: \S")
-_WRAPPER_EXCEPTION = re.compile(r"HaltServer|Worker failed to boot")
+_WRAPPER_EXCEPTION = re.compile(r"HaltServer|Worker failed to boot|ERR_HTTP_HEADERS_SENT")
 
 
 def without_library_frames(lines: Sequence[str]) -> list[str]:

@@ -1,7 +1,7 @@
 """Find the data that a job has written outside its volumes, and copy it to a volume.
 
 The commands run inside the app's own jobs, so nothing with more rights reads or writes paths that the app controls.
-They need a POSIX shell with `find`, `head` and `tar`. Their output is untrusted.
+They need a POSIX shell with `find`, `head`, `stat` and `tar`. Their output is untrusted.
 """
 
 from __future__ import annotations
@@ -25,25 +25,47 @@ DISPOSABLE_VARIABLE = "DISPOSABLE_PATHS"
 """An app variable: the paths whose data may be lost with a job, separated by spaces."""
 COMMAND_TIMEOUT_S = 10.0
 PATHS_MAX = 8
+_WIDENED_FILES_MAX = 50
 _OUTPUT_MAX_BYTES = 256 * 1024
 _PLAIN_PATH = re.compile(r"(?:/(?!\.\.?(?:/|$))[\w.@+-]{1,100}){1,12}", re.ASCII)
 _UPLOAD_DIR = re.compile(r"/(?:uploads?|media|attachments?|avatars?|user_?files|storage/app)/")
+_DATA_DIR = re.compile(r"/(?:[\w.]*[._-])?(?:data|dbs?|content)/")
 _GENERATED_DIR = re.compile(r"/(?:static_?(?:files|root)|collected_?static|dist|build)/|/static/(?!uploads?/)")
-# hostd writes /etc/hostname just before the job starts.
+_BYPRODUCT = re.compile(
+    r"/(?:\.(?:config|npm|pm2|streamlit|local/state)|_?logs?|(?:\w+_)?sessions?|storage/framework|var/spool)/"
+    r"|[._]log(?:\.[\w.-]+)?$|\.(?:pid|lock|pyc)$|-(?:shm|journal)$|/\.\w+_history$|/celerybeat-schedule"
+)
+STARTUP_S = 120
+"""What a job writes in this time, its successor probably writes too. Later files come from the app's use."""
+# hostd writes /etc/hostname just before the job starts. Each line has a kind, the seconds since then, and a path.
 _FIND_SCRIPT = r"""
+started=$(stat -c %Y /etc/hostname)
+{ find /tmp -maxdepth 1 -type f \( -name '*.db' -o -name '*.sqlite*' \) -exec stat -c '%Y %n' {} +
 find / -xdev \( -name node_modules -o -name site-packages -o -name vendor -o -name __pycache__ -o -name '*cache' \
     -o -name .hostd -o -name .next -o -name tmp -o -path /etc -o -path /run -o -path '/usr/lib*' -o -path /usr/include \
     -o -path /usr/share -o -path /usr/local/lib -o -path /usr/local/include -o -path /var/lib/dpkg -o -path /var/log \
-    \) -prune -o -type f -newer /etc/hostname -print 2>/dev/null | head -n 1000 | while IFS= read -r file; do
-    file=${file%-wal}
-    case $file in
-    *.sqlite | *.sqlite3 | *.db | *.duckdb | */db.json) echo "database $file" ;;
-    *.log | *.pid | *.lock | *-shm | *-journal) ;;
-    *.*) echo "file $file" ;;
-    *) [ "$(head -c 15 "$file" | tr -d '\0')" = "SQLite format 3" ] && echo "database $file" || echo "file $file" ;;
+    \) -prune -o -type f -newer /etc/hostname -exec stat -c '%Y %n' {} +; } 2>/dev/null | head -n 1000 |
+while read -r modified file; do
+    case $modified in *[!0-9]*) continue ;; esac
+    file=${file%-wal} kind=file
+    case ${file##*/} in
+    *.sqlite | *.sqlite3 | *.db | *.duckdb | db.json) kind=database ;;
+    *.*) ;;
+    *) [ "$(head -c 15 "$file" | tr -d '\0')" != "SQLite format 3" ] || kind=database ;;
     esac
+    echo "$kind $((modified - started)) $file"
 done
 """
+_WIDEN_SCRIPT = """
+for path; do
+    while parent=${path%/*} && [ -n "$parent" ] &&
+        [ -z "$(find "$parent" -xdev -type f ! -newer /etc/hostname ! -name '.*' 2>/dev/null | head -n 1)" ]; do
+        path=$parent
+    done
+    [ -d "$path" ] && echo "$path/" || echo "$path"
+done
+"""
+"""Replace each file by the largest directory around it that has no file of the release."""
 _CHANGED_SCRIPT = """
 for path; do
     file=$(find "$path" "$path-wal" -xdev -type f -size +0 -newer /etc/hostname 2>/dev/null | head -n 1)
@@ -86,28 +108,42 @@ def is_below(path: str, parents: Iterable[str]) -> bool:
     return any(PurePosixPath(path).is_relative_to(parent) for parent in parents)
 
 
-async def find_data(hosts: HostTracker, job: Job, release: Release) -> list[str]:
-    """Return the databases and upload directories that a job has changed, and that `release` would not keep.
+def classify_files(lines: Iterable[str]) -> tuple[set[str], set[str]]:
+    """Return the paths whose names show that they hold data, and the other files that the app wrote after its start."""
+    named_paths, late_files = set[str](), set[str]()
+    for line in lines:
+        if not (match := re.fullmatch(r"(\w+) (\d{1,12}) (/.*)", line)) or _BYPRODUCT.search(file := match[3]):
+            continue
+        directory = _DATA_DIR.search(file) or _UPLOAD_DIR.search(file)
+        if directory and not _GENERATED_DIR.search(file[: directory.end()]):
+            named_paths.add(file[: directory.end()])
+        elif match[1] == "database":
+            named_paths.add(file)
+        elif int(match[2]) > STARTUP_S and not _GENERATED_DIR.search(file):
+            late_files.add(file)
+    return named_paths, late_files
 
-    A directory ends with a slash. The result is empty for an image without a shell. Raises `Unavailable`.
+
+async def find_data(hosts: HostTracker, job: Job, release: Release, linked_paths: Sequence[str] = ()) -> list[str]:
+    """Return the files and directories with data that a job has written, and that `release` would not keep.
+
+    That includes those of the job's `linked_paths` whose link it has replaced with a file. A directory ends with a
+    slash. The result is empty for an image without a shell. Raises `Unavailable`.
     """
+    process = release.processes.get(job.spec.labels.get("type", ""))
+    settled = [path for mount in (process.volumes if process else ()) for path in mount.kept_paths or ()]
+    settled = [path for path in settled if path not in linked_paths]
+    settled += release.env.get(DISPOSABLE_VARIABLE, "").split()
     try:
-        lines = await _output_of(hosts, job, _FIND_SCRIPT)
+        paths, late_files = classify_files(await _output_of(hosts, job, _FIND_SCRIPT))
+        if files := sorted(file for file in late_files if not is_below(file, settled))[:_WIDENED_FILES_MAX]:
+            paths.update(await _output_of(hosts, job, _WIDEN_SCRIPT, *files))
     except Unavailable:
         raise
     except ServiceError:
         return []
-    paths = set[str]()
-    for kind, _, file in (line.partition(" ") for line in lines):
-        if (uploads := _UPLOAD_DIR.search(file)) and not _GENERATED_DIR.search(file[: uploads.end()]):
-            paths.add(file[: uploads.end()])
-        elif kind == "database":
-            paths.add(file)
-    process = release.processes.get(job.spec.labels.get("type", ""))
-    settled = [path for mount in (process.volumes if process else ()) for path in mount.kept_paths or ()]
-    settled += release.env.get(DISPOSABLE_VARIABLE, "").split()
-    plain_paths = (path for path in paths if _PLAIN_PATH.fullmatch(path.removesuffix("/")))  # They appear in commands.
-    return sorted(path for path in plain_paths if not is_below(path, settled))[:PATHS_MAX]
+    paths = {path for path in paths if _PLAIN_PATH.fullmatch(path.removesuffix("/"))}  # They appear in commands.
+    return sorted(path for path in paths if not is_below(path, [*settled, *paths - {path}]))[:PATHS_MAX]
 
 
 async def changed_paths(hosts: HostTracker, job: Job, paths: Sequence[str]) -> list[str]:

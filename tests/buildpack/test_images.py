@@ -58,7 +58,7 @@ async def test_flask_example_builds_and_serves(
     assert "Hello from Flynn on port PORT" in responses["/"][1]
     script = "import os, sys, flask; print(*map(os.getenv, sys.argv[1:])); sys.exit(42)"
     names = ("WEB_CONCURRENCY", "FORWARDED_ALLOW_IPS")
-    assert await run_in_slug(image_chroot, slug, "python", "-c", script, *names) == (42, "1 *\n")
+    assert await run_in_slug(image_chroot, slug, "python", "-c", script, *names) == (42, "2 *\n")
 
 
 @pytest.mark.parametrize("language", ["ruby", "go", "rust", "php"])

@@ -57,6 +57,8 @@ def test_no_acknowledged_write_is_lost_on_the_way_to_a_volume(node: Machine) -> 
     app.shell("flynn release rollback v1 -y")
     assert acknowledged <= set(app.page().split())
     assert "first" in app.shell("flynn run ls uploads/").out
+    app.shell("flynn exec web -- sh -c 'cp notes.db new && mv new notes.db'")
+    assert "has replaced the link /app/notes.db with a file" in app.shell("flynn env set A=1", 1).text
 
 
 def test_app_continues_with_its_files_if_the_move_fails_and_may_declare_them_disposable(node: Machine) -> None:
@@ -65,7 +67,10 @@ def test_app_continues_with_its_files_if_the_move_fails_and_may_declare_them_dis
     app.page("add/first")
     assert "AssertionError" in app.shell("flynn volume keep /app/notes.db /app/uploads/", 1).text
     assert set(app.page("add/second").split()) == {"first", "second"}
-    assert "would lose that data" in app.shell("flynn env set A=1", 1).text
-    app.shell("flynn env set DISPOSABLE_PATHS=/app")
+    later = "mkdir -p notes/a/b && touch -d '+5 minutes' notes/a/b/text settings.json && touch generated.js /tmp/a.db"
+    app.shell(f'flynn exec web -- sh -c "{later}"')
+    paths = "/app/notes.db, /app/notes/, /app/settings.json, /app/uploads/, /tmp/a.db"
+    assert f"has written to {paths}, which" in app.shell("flynn env set A=1", 1).text
+    app.shell("flynn env set DISPOSABLE_PATHS='/app /tmp'")
     assert app.page() == ""
     assert "overlaps" in app.shell("flynn volume keep /app", 64).text

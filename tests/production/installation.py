@@ -68,6 +68,11 @@ def has_grants(operator: ClusterOperator) -> bool:
     return (operator.sources[0] / "controller/model/grants.py").exists()
 
 
+def has_import(operator: ClusterOperator) -> bool:
+    """Return whether the installed version is newer than release 1.0.0, which loads no compressed dump."""
+    return (operator.sources[0] / "controller/model/extensions.py").exists()
+
+
 def has_failover(operator: ClusterOperator) -> bool:
     """Return whether the installed version is newer than release 1.0.0, where the address and Valkey stay on a node."""
     return (operator.sources[0] / "hostd/node/floating_address.py").exists()

@@ -285,6 +285,21 @@ def switch_database(operator: ClusterOperator, _: int) -> None:
     operator.run(f"flynn resource remove {replaced['name']} -y")
 
 
+@operation(1)
+def import_orders(operator: ClusterOperator, _: int) -> None:
+    """Load a dump of the orders into a new app, wrapped as Dokploy's backups are."""
+    if not installation.has_import(operator):
+        return
+    name = f"moved-{len(operator.history.steps)}"
+    operator.run(f"flynn create {name} --remote '' && flynn -a {name} resource add postgres")
+    dumped = operator.run("flynn pg dump -f ../orders.dump && gzip -f ../orders.dump")
+    operator.run(f"flynn -a {name} pg restore -f ../orders.dump.gz")
+    listed = operator.run(f"flynn -a {name} pg psql -- -At -R ' ' -c 'SELECT text FROM shop_order'")
+    orders, rewind = frozenset(listed.output.split()), Rewind(dumped.started_at, dumped.ended_at)
+    operator.step.violations += checks.check_items(operator.history, "orders", orders, rewind)
+    operator.run(f"flynn -a {name} delete -y && rm ../orders.dump.gz")
+
+
 # Administration
 
 

@@ -129,7 +129,9 @@ def _default_worker_count(app: Path) -> int:
     own_command = procfile.read(app).get("web", "")
     command = own_command or release(app).get("web", "")
     is_wsgi = (app / VENV_DIR / "bin/gunicorn").exists() and not _ASYNC_SERVER.search(command)
-    return 2 if is_wsgi and (own_command or pythonweb.django_dir(app)) else 1
+    directory = pythonweb.django_dir(app)
+    is_django = directory and "django" in context.read_optional(app / directory / "manage.py").lower()
+    return 2 if is_wsgi and (own_command or is_django) else 1
 
 
 def release(app: Path) -> Mapping[str, str]:

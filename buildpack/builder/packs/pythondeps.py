@@ -262,7 +262,9 @@ def is_package(app: Path) -> bool:
 
 def install_app(ctx: context.BuildContext) -> None:
     """Install the app if it is a package. If that fails, warn and let it run from its source directory."""
-    if next(iter(dependency_files(ctx.app)), "") not in _PROJECT_FILES or not is_package(ctx.app):
+    source, *others = dependency_files(ctx.app) or [""]
+    has_src_layout = "pyproject.toml" in others and any(ctx.app.glob("src/*/__init__.py"))  # It cannot run uninstalled.
+    if not (source in _PROJECT_FILES or has_src_layout) or not is_package(ctx.app):
         return
     output.step("Installing the app as a package")
     result = ctx.capture(*_PIP_INSTALL, "--no-deps", ".", cwd=ctx.app)

@@ -37,9 +37,12 @@ async def check(run: ChangeRun, app: App, base: Release, release: Release, *, re
     """Warn if replacing the jobs of `base` would lose data, or with `refuses` raise `DataAtRisk`."""
     jobs_by_type = {job.spec.labels["type"]: job for job in _running_jobs(run, base) if state_of(job) == "up"}
 
+    linked = {path: mount for type in jobs_by_type for path, mount in _kept_paths(base, type).items()}
+
     async def find(job: Job) -> list[str]:
         try:
-            return await job_files.find_data(run.api.forks.hosts, job, release)
+            own_links = list(_kept_paths(base, job.spec.labels["type"]))
+            return await job_files.find_data(run.api.forks.hosts, job, release, own_links)
         except Unavailable as error:  # An overloaded app must not hold up its fix.
             run.print(f" !     Not checking for data outside a volume, because {error.message}", is_notice=True)
             return []
@@ -54,20 +57,27 @@ async def check(run: ChangeRun, app: App, base: Release, release: Release, *, re
         return
     name = job_files.DISPOSABLE_VARIABLE
     discard = f"add it to {name}" if name in release.env else f"{flynn} env set {name}='{' '.join(paths)}'"
+    remedy = f"To fix it, run: {keep}"
+    if replaced := next((path for path in paths if path in linked), None):
+        remedy = (
+            f"The app has replaced the link {replaced} with a file, so it must use the volume directly. Copy the file "
+            f"to {linked[replaced].path}{replaced} with `flynn exec`, configure that path, and discard the old one."
+        )
     raise DataAtRisk(
         f"{subject}. This deploy would lose that data, so the current release keeps running",
-        hint=f"if that data may be lost: {discard}\nTo fix it, run: {keep}",
+        hint=f"if that data may be lost: {discard}\n{remedy}",
     )
+
+
+def _kept_paths(release: Release, type: str) -> dict[str, VolumeMount]:
+    mounts = release.processes[type].volumes if type in release.processes else ()
+    return {path: mount for mount in mounts for path in mount.kept_paths or ()}
 
 
 def newly_kept_paths(base: Release, release: Release) -> dict[str, dict[str, VolumeMount]]:
     """Return the volume of each path that only `release` keeps, by process type."""
-
-    def kept(release: Release, type: str) -> dict[str, VolumeMount]:
-        return {path: mount for mount in release.processes[type].volumes for path in mount.kept_paths or ()}
-
     by_type = {
-        type: {path: mount for path, mount in kept(release, type).items() if path not in kept(base, type)}
+        type: {path: mount for path, mount in _kept_paths(release, type).items() if path not in _kept_paths(base, type)}
         for type in base.processes.keys() & release.processes.keys()
     }
     return {type: mounts for type, mounts in by_type.items() if mounts}

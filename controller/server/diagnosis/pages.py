@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import zlib
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from html.parser import HTMLParser
 from urllib.parse import urljoin, urlsplit
 
@@ -16,7 +17,7 @@ from hostd.visits import PageVisit, visit
 
 TIMEOUT_S = 10.0
 ASSETS_MAX = 6
-_PARSED_BYTES_MAX = 32 * 1024
+_PARSED_BYTES_MAX, _DECOMPRESSED_BYTES_MAX = 32 * 1024, 1024 * 1024
 _MISSING_PAGE = "/hostd-looks-for-debug-pages"
 _DEBUG_SETTINGS_BY_PAGE_TEXT = {
     b"<code>DEBUG = True</code>": "Django's DEBUG",
@@ -34,6 +35,7 @@ class PageFindings:
 
     debug_setting: str = ""
     missing_asset: str = ""
+    lacks_home_page: bool = False
 
 
 class _AssetFinder(HTMLParser):
@@ -59,22 +61,31 @@ def _asset_paths(url: str, home: PageVisit) -> list[str]:
     return [] if b"<base " in home.page else list(dict.fromkeys(paths))[:ASSETS_MAX]
 
 
+def _decompressed(page: bytes) -> bytes:
+    """A request without Accept-Encoding accepts any coding (RFC 9110, 12.5.3), and some apps always use gzip."""
+    with suppress(zlib.error):
+        return zlib.decompressobj(16 + zlib.MAX_WBITS).decompress(page, _DECOMPRESSED_BYTES_MAX) or page
+    return page
+
+
 async def inspect_pages(job: Job, url: RouteUrl) -> PageFindings:
     """Request the home page, its first assets and a page that does not exist. Return what was seen in time."""
-    pages, missing_asset = list[bytes](), ""
+    pages, missing_asset, lacks_home_page = list[bytes](), "", False
 
     async def get(path: str) -> PageVisit:
-        return await visit(job.host_ip, job.ports[0], url.url, path, timeout_s=TIMEOUT_S)
+        response = await visit(job.host_ip, job.ports[0], url.url, path, timeout_s=TIMEOUT_S)
+        return replace(response, page=_decompressed(response.page))
 
     if not (job.ports and job.spec.ports[0].check.kind in ("http", "http-any")):
         return PageFindings()
     with suppress(OSError, h11.ProtocolError):
         async with asyncio.timeout(TIMEOUT_S):
             home = await get(urlsplit(url.url).path or "/")
+            lacks_home_page = home.status == 404
             pages += [home.page, (await get(_MISSING_PAGE)).page]
             for path in _asset_paths(url.url, home) if home.status == 200 else ():
                 if (await get(path)).status == 404:
                     missing_asset = path
                     break
     settings = (name for text, name in _DEBUG_SETTINGS_BY_PAGE_TEXT.items() if any(text in page for page in pages))
-    return PageFindings(next(settings, ""), missing_asset)
+    return PageFindings(next(settings, ""), missing_asset, lacks_home_page)

@@ -219,6 +219,8 @@ def _with_observations(remedy: _Remedy, evidence: FailureEvidence) -> _Remedy:
         lines.insert(0, f"The app has logged an error:\n> {evidence.exception}")  # It must not look like our advice.
     if pages.debug_setting:
         lines.append(f"Visitors can see the app's internals, because {pages.debug_setting} is on. Turn it off.")
+    if pages.lacks_home_page and evidence.is_first and not remedy.cause:
+        lines.append("The home page does not exist. If the app should have one, check its start command.")
     if pages.missing_asset:
         lines.append(f"The home page needs {pages.missing_asset[:200]!r}, which the app does not serve.")
     paths = dict.fromkeys([*evidence.local_data, *_planned_database(evidence)])

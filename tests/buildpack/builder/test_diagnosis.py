@@ -46,7 +46,7 @@ def test_hint_depends_on_output_of_the_failed_program_only(tmp_path: Path) -> No
     ctx = context.BuildContext(tmp_path, tmp_path, {}, {})
     for text, hint in (("outdated", "Update it."), ("other", "")):
         with pytest.raises(BuildError) as caught:
-            ctx.run(["sh", "-c", f"echo {text}; false"], "Failed", "Update it.", hint_if="outdated")
+            ctx.run(["sh", "-c", f"echo {text}; seq 100; false"], "Failed", "Update it.", hint_if="outdated")
         assert caught.value.hint == hint
     ctx.run(["printenv", "PWD"], "PWD is not set")
     assert not output.failure_lines

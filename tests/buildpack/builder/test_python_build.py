@@ -210,7 +210,8 @@ def test_oldest_python_is_tried_for_an_app_without_a_version(tools: FakeBuildToo
         ({"Procfile": "web: uvicorn main:app"}, "gunicorn uvicorn", "1"),
         ({"Procfile": "web: gunicorn -k uvicorn_worker.UvicornWorker main:app"}, "gunicorn", "1"),
         ({"Procfile": "web: gunicorn app:app"}, "gunicorn", "2"),
-        ({"manage.py": "", "a/wsgi.py": ""}, "gunicorn", "2"),
+        ({"manage.py": "import django", "a/wsgi.py": ""}, "gunicorn", "2"),
+        ({"a/manage.py": "import flask", "a/wsgi.py": ""}, "gunicorn", "1"),
     ],
 )
 def test_only_an_app_that_is_written_for_it_gets_a_second_worker(

@@ -20,6 +20,7 @@ FLASK_COMMAND = "@app.cli.command()\n@click.option('--drop', is_flag=True)\ndef 
     [
         ({"src/manage.py": "import django"}, "migration", "python src/manage.py migrate"),
         ({"manage.py": "import flask", "migrations/alembic.ini": ""}, "migration", "flask db upgrade"),
+        ({"requirements.txt": "Flask-Alembic", "a/db/script.py.mako": ""}, "migration", "flask db upgrade"),
         ({"package.json": '{"scripts": {"migrate": "knex migrate:latest"}}'}, "migration", "npm run migrate"),
         ({"package.json": '{"scripts": {"migrate": "prisma migrate dev"}}'}, "migration", ""),
         ({"a.py": FLASK_COMMAND.format("if drop: db.drop_all()")}, "migration", "flask init-db"),
