@@ -8,6 +8,7 @@ import re
 from buildpack.receive import lfs_quota, repositories
 from controller.appliances.providers.postgres import provider, settings
 from controller.loops.limits import APP_MAXIMA
+from controller.model.resources import READER_CONNECTIONS_MAX
 from controller.server import tunnels
 from controller.server.api.endpoints.edge.network import ALLOWED_CLIENTS_MAX
 from controller.server.api.endpoints.operations.alerts import SILENCES_MAX
@@ -74,7 +75,10 @@ def warned_values() -> dict[Limit, list[int]]:
         **{limit: [maximum] for limit, maximum in APP_MAXIMA.items()},
         Limit.ALIAS_NODES: [ALIAS_NODES_MAX],
         Limit.SERVER_SESSIONS: [settings.CONNECTIONS_MAX],
-        Limit.LOGIN_SESSIONS: [provider.PostgresProvider().connections_max(is_shared=flag) for flag in (True, False)],
+        Limit.LOGIN_SESSIONS: [
+            *(provider.PostgresProvider().connections_max(is_shared=flag) for flag in (True, False)),
+            READER_CONNECTIONS_MAX,
+        ],
         Limit.USER_ID_RANGES: [idmap.UidAllocator().usage()[1]],
         Limit.HISTORY_SERIES: [SERIES_PER_SLOT_MAX],
         Limit.API_CONNECTIONS: [server.CONNECTIONS_MAX],

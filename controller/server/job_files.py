@@ -11,15 +11,18 @@ import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import PurePosixPath
+from typing import TYPE_CHECKING
 
 from controller.model.errors import ChangeFailed
 from controller.model.releases import Release
 from controller.state.fleet.hosts import HostTracker
 from discovery.wire.attach import frames
-from discovery.wire.attach.websocket import ClientWebSocket
 from discovery.wire.errors import ServiceError, Unavailable
 from discovery.wire.http.server import iter_frames
 from hostd.types import ExecSpec, Job
+
+if TYPE_CHECKING:
+    from discovery.wire.attach.websocket import ClientWebSocket
 
 DISPOSABLE_VARIABLE = "DISPOSABLE_PATHS"
 """An app variable: the paths whose data may be lost with a job, separated by spaces."""

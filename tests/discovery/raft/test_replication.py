@@ -278,7 +278,10 @@ async def test_member_reconnects_from_a_new_address(tmp_path: Path) -> None:
         await leader.propose(put("a"))
         await async_wait_until("the moved member has the key", lambda: read_value(member, "a", serializable=True))
         await cluster.wait_all_voting()
-        assert {peer.id: peer.address for peer in leader.status().members} == cluster.addresses
+        await async_wait_until(
+            "the leader lists the new address",
+            lambda: {peer.id: peer.address for peer in leader.status().members} == cluster.addresses,
+        )
 
 
 async def test_leader_with_a_full_disk_transfers_leadership(tmp_path: Path) -> None:
