@@ -23,6 +23,7 @@ from controller.state.desired import DesiredState
 from controller.state.fleet.backoff import CrashHistory
 from controller.state.fleet.diff import ACTIVE_STATES, JobGroup
 from controller.state.fleet.hosts import HostTracker
+from controller.state.fleet.kept_paths import is_copying
 from controller.state.load import AppLoad, LoadTracker
 from controller.state.ownership import linked_app_names
 from controller.state.store import ControllerStore, event_put, startable_artifacts
@@ -176,7 +177,7 @@ class SleepManager:
         self, app_id: str, policy: AppPolicy, idle: tuple[object, float] | None
     ) -> tuple[SleepState | None, float | None]:
         """Track an awake app's idle time. Return its next state, and the seconds until time alone may change that."""
-        if self._desired.active_deployment(app_id):
+        if self._desired.active_deployment(app_id) or is_copying(self._hosts.jobs_of(app_id)):
             return None, None
         now_s, load, counts = clock.monotonic_s(), self._load.of_app(app_id), self._desired.counts(app_id)
         jobs = [job for job in self._hosts.fleet.jobs_of(app_id) if is_web(job.group.type)]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import shlex
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import PurePosixPath
@@ -25,12 +26,12 @@ if TYPE_CHECKING:
     from discovery.wire.attach.websocket import ClientWebSocket
 
 DISPOSABLE_VARIABLE = "DISPOSABLE_PATHS"
-"""An app variable: the paths whose data may be lost with a job, separated by spaces."""
+"""An app variable: the paths whose data may be lost with a job, as the words of a shell command."""
 COMMAND_TIMEOUT_S = 10.0
 PATHS_MAX = 8
 _WIDENED_FILES_MAX = 50
 _OUTPUT_MAX_BYTES = 256 * 1024
-_PLAIN_PATH = re.compile(r"(?:/(?!\.\.?(?:/|$))[\w.@+-]{1,100}){1,12}", re.ASCII)
+_PLAIN_PATH = re.compile(r"(?:/(?!\.\.?(?:/|$))[\w .@+-]{1,100}){1,12}")
 _UPLOAD_DIR = re.compile(r"/(?:uploads?|media|attachments?|avatars?|user_?files|storage/app)/")
 _DATA_DIR = re.compile(r"/(?:[\w.]*[._-])?(?:data|dbs?|content)/")
 _GENERATED_DIR = re.compile(r"/(?:static_?(?:files|root)|collected_?static|dist|build)/|/static/(?!uploads?/)")
@@ -136,7 +137,8 @@ async def find_data(hosts: HostTracker, job: Job, release: Release, linked_paths
     process = release.processes.get(job.spec.labels.get("type", ""))
     settled = [path for mount in (process.volumes if process else ()) for path in mount.kept_paths or ()]
     settled = [path for path in settled if path not in linked_paths]
-    settled += release.env.get(DISPOSABLE_VARIABLE, "").split()
+    with suppress(ValueError):  # With an open quote, nothing is disposable.
+        settled += shlex.split(release.env.get(DISPOSABLE_VARIABLE, ""))
     try:
         paths, late_files = classify_files(await _output_of(hosts, job, _FIND_SCRIPT))
         if files := sorted(file for file in late_files if not is_below(file, settled))[:_WIDENED_FILES_MAX]:

@@ -74,3 +74,16 @@ def test_app_continues_with_its_files_if_the_move_fails_and_may_declare_them_dis
     app.shell("flynn env set DISPOSABLE_PATHS='/app /tmp'")
     assert app.page() == ""
     assert "overlaps" in app.shell("flynn volume keep /app", 64).text
+
+
+def test_paused_job_is_not_replaced_during_a_slow_copy(node: Machine) -> None:
+    app = PushedApp(node, "large", FILES)
+    app.shell("git push flynn main && flynn env set DISPOSABLE_PATHS=/app && flynn limit set web stop-timeout=1")
+    app.shell("flynn healthcheck set web --down-timeout 1")
+    app.page("add/first")
+    app.shell("flynn exec web -- sh -c 'truncate -s 900M uploads/large && mkdir my\\ data && touch my\\ data/a.db'")
+    refusal = app.shell("flynn env unset DISPOSABLE_PATHS", 1)
+    assert "volume keep '/app/my data/a.db' /app/notes.db /app/uploads/" in refusal.text
+    app.shell("flynn volume keep '/app/my data/a.db' /app/notes.db /app/uploads /app/later")
+    assert app.page() == "first"
+    app.shell("flynn exec web -- test -d later -a -f 'my data/a.db' && flynn env unset DISPOSABLE_PATHS")

@@ -15,6 +15,7 @@ from controller.model.releases import ProcessType
 from controller.state.desired import DesiredState
 from controller.state.fleet.diff import JobGroup, ObservedJob
 from controller.state.fleet.hosts import HostTracker
+from controller.state.fleet.kept_paths import is_copying
 from controller.state.fleet.translate import is_healed
 from discovery import clock
 from discovery.kit.supervisor import Supervisor
@@ -69,6 +70,8 @@ class Healer:
         await self._desired.wait_synced()
         app, earlier = self._desired.apps.get(app_id), self._histories.pop(app_id, {})
         if app is None or self._desired.is_held(app_id) or self._desired.active_deployment(app_id):
+            return None
+        if is_copying(self._hosts.jobs_of(app_id)):
             return None
         now_s, histories = clock.monotonic_s(), {}
         for group in self._desired.counts(app_id):

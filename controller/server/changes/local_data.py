@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 import signal
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -16,6 +17,7 @@ from controller.model.jobs import NewJob
 from controller.model.releases import Release
 from controller.server import job_files
 from controller.server.changes.run import ChangeRun
+from controller.state.fleet.kept_paths import COPY_PURPOSE
 from controller.state.fleet.translate import state_of
 from discovery.kit.stored_task import Attempt
 from discovery.wire.errors import ServiceError, Unavailable
@@ -51,12 +53,13 @@ async def check(run: ChangeRun, app: App, base: Release, release: Release, *, re
     if not (paths := sorted({path for job_paths in found for path in job_paths})):
         return
     subject, flynn = f"{app.name} has written to {', '.join(paths)}, which no volume keeps", f"flynn -a {app.name}"
-    keep = f"{flynn} volume keep {' '.join(paths)}"
+    keep = f"{flynn} volume keep {shlex.join(paths)}"
     if not refuses:
         run.print(f" !     {subject}. That data is now lost. To keep it in future: {keep}", is_notice=True)
         return
     name = job_files.DISPOSABLE_VARIABLE
-    discard = f"add it to {name}" if name in release.env else f"{flynn} env set {name}='{' '.join(paths)}'"
+    value = shlex.quote(shlex.join(paths))
+    discard = f"add it to {name}" if name in release.env else f"{flynn} env set {name}={value}"
     remedy = f"To fix it, run: {keep}"
     if replaced := next((path for path in paths if path in linked), None):
         remedy = (
@@ -119,7 +122,8 @@ async def _copy(run: ChangeRun, app: App, release: Release, job: Job, mount: Vol
     jobs = run.api.forks.jobs
     new = NewJob(args=("tar",), release_id=release.id, volumes=(replace(mount, kept_paths=UNSET),), has_log=False)
     host_id, spec = await jobs.place(app, new, name="keep")
-    spec = replace(spec, args=job_files.receive_args(mount.path, paths), user=job.spec.user)
+    args, labels = job_files.receive_args(mount.path, paths), spec.labels | {"purpose": COPY_PURPOSE}
+    spec = replace(spec, args=args, user=job.spec.user, labels=labels)
     await jobs.track(app, Attempt(spec.id, host_id), timeout_s=COPY_TIMEOUT_S, is_migration=False)
     receiver = await jobs.start(host_id, spec)
     try:
@@ -127,7 +131,8 @@ async def _copy(run: ChangeRun, app: App, release: Release, job: Job, mount: Vol
             await job_files.send(run.api.forks.hosts, job, paths, receiver)
     except (ServiceError, TimeoutError) as error:
         reason = error.message if isinstance(error, ServiceError) else f"it took more than {COPY_TIMEOUT_S:g} s"
-        raise ChangeFailed(f"failed to copy {', '.join(paths)}: {reason}", hint="the app keeps its files") from error
+        hint = f"the files are only in {job.spec.id}, for as long as it runs"
+        raise ChangeFailed(f"failed to copy {', '.join(paths)}: {reason}", hint=hint) from error
     finally:
         with suppress(ServiceError):
             await jobs.stop(app, spec.id)

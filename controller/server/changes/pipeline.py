@@ -240,7 +240,8 @@ class DeployPipeline:
         run, app = self.run, self.app
         if not self._record.failure:
             probe = await operations.probe_app(run, app.name)
-            if not (probe.problem and self._record.was_serving and self._differs_from_base()):
+            has_moved_data = bool(self._record.paused_job_ids)  # The base release would start without it.
+            if has_moved_data or not (probe.problem and self._record.was_serving and self._differs_from_base()):
                 return probe
             diagnosis = await operations.diagnose(run.api, app.id, status=probe.status)
             await self._save(failure=probe.problem + diagnosis.quoted_log, advice=diagnosis.hint)

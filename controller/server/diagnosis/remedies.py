@@ -229,7 +229,7 @@ def _with_observations(remedy: _Remedy, evidence: FailureEvidence) -> _Remedy:
     if paths and not evidence.is_compose_app:
         lines.append(f"The app stores data in {', '.join(paths)}, which a restart loses unless a volume keeps it.")
         if evidence.is_running or commands or remedy.env or remedy.migrates:  # Otherwise it would pass for the fix.
-            commands = (f"volume keep {' '.join(paths)}", *commands)
+            commands = (f"volume keep {shlex.join(paths)}", *commands)
     return replace(remedy, cause="\n".join(filter(None, lines)), commands=commands)
 
 

@@ -2,26 +2,29 @@
 
 A volume cannot be mounted over a database file that lies among the app's code, and SQLite needs its journal in the
 same directory. The job therefore starts with a shell that replaces each path with a symbolic link, which SQLite
-resolves. A path that the volume lacks is initialized from the image, as a new volume is.
+resolves. A path that the volume lacks is initialized from the image, as a new volume is. If the image
+lacks it too, it becomes a directory unless its name has an extension and no final slash.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import PurePosixPath
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from discovery.wire.errors import Invalid
-from hostd.types import JobSpec, VolumeMount
+from hostd.types import TERMINAL_JOB_STATUSES, Job, JobSpec, VolumeMount
 
+COPY_PURPOSE = "keep"
+"""The `purpose` label of the job that receives the files."""
 _LINK_SCRIPT = """\
 while [ "$1" != -- ]; do
     path=${2%/} target=$1${2%/}
     mkdir -p "${target%/*}/" "${path%/*}/" || exit
     [ -e "$target" ] || [ ! -e "$path" ] || { cp -a "$path" "$target.new" && mv "$target.new" "$target"; } || exit
-    [ "$path" = "$2" ] || mkdir -p "$target" || exit
+    case ${2##*/} in ?*.*) ;; *) [ -e "$target" ] || mkdir -p "$target" || exit ;; esac
     rm -rf "$path" && ln -s "$target" "$path" || exit
     shift 2
 done
@@ -39,6 +42,13 @@ def with_links(spec: JobSpec) -> JobSpec:
         return spec
     volumes = tuple(replace(mount, kept_paths=UNSET) for mount in spec.volumes)
     return replace(spec, args=(*_LINK_ARGS, *pairs, "--", *spec.args), volumes=volumes)
+
+
+def is_copying(jobs: Iterable[Job]) -> bool:
+    """Return whether an app's files are moving to a volume. Their job is paused, and must not be stopped."""
+    return any(
+        job.spec.labels.get("purpose") == COPY_PURPOSE and job.status not in TERMINAL_JOB_STATUSES for job in jobs
+    )
 
 
 def own_args(args: tuple[str, ...]) -> tuple[str, ...]:

@@ -116,6 +116,9 @@ async def test_app_creates_the_allowed_extensions_and_their_scripts_run_none_of_
     with pytest.raises(EngineFailed, match="permission denied"):
         await sql(url, "CREATE EXTENSION dblink")
     assert await sql(url, "SELECT count(*) FROM pg_extension_update_paths('postgis')") == "0"
+    for name in ("earthdistance", "pg_cron"):
+        with pytest.raises(EngineFailed, match="cannot be updated"):
+            await sql(url, f"ALTER EXTENSION {name} UPDATE")
 
 
 @pytest.mark.parametrize("name", ["earthdistance", "postgis"])

@@ -190,6 +190,9 @@ async def test_everything_incompatible_is_listed_before_the_load(
         ):
             assert text in report, report
         assert ("Loading" in report, "postgis" in failure.value.hint) == (False, True)
+    edited = dump("pg_dump", newer).replace(b"\nCREATE TABLE", b"\ncommit;\nDROP TABLE public.t;\nCREATE TABLE", 1)
+    with pytest.raises(Invalid, match="incompatible"):
+        await load(url, edited, replaces_data=True)
     assert await sql(url, "TABLE t") == "kept"
 
 

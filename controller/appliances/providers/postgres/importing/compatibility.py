@@ -22,6 +22,12 @@ from discovery.wire.errors import Invalid
 _ERROR = re.compile(r"^psql:[^:\n]+:(\d+): (?:ERROR:  (\w{5})|error): (.*)", re.MULTILINE)
 _SYNTAX_ERROR, _UNDEFINED_FUNCTION, _UNDEFINED_TABLE = "42601", "42883", "42P01"
 _OBJECTS_SHOWN_MAX = 10
+_BEGIN_SQL = """
+SET client_min_messages = error; SET default_transaction_read_only = on; BEGIN READ WRITE;
+CREATE TEMPORARY TABLE never_committed (n int UNIQUE DEFERRABLE INITIALLY DEFERRED);
+INSERT INTO never_committed VALUES (1), (1);
+"""
+"""A COMMIT in an edited dump fails on the deferred constraint, and the statements after it cannot write."""
 _NEWER_CALLS_SQL = r"""
 SELECT DISTINCT format('the function %s calls %s(), which PostgreSQL 17 lacks; it will fail when it runs',
     p.oid::regprocedure, name)
@@ -47,7 +53,7 @@ async def check_schema(env: Mapping[str, str], script: str, *, replaces_data: bo
         EngineFailed: The server is unreachable.
     """
     key, first_sql = secrets.token_hex(32), CLEAR_SQL if replaces_data else ""
-    script = f"\\restrict {key}\nSET client_min_messages = error; BEGIN; {first_sql}\n{script}"
+    script = f"\\restrict {key}\n{_BEGIN_SQL}{first_sql}\n{script}"
     script += f"\\unrestrict {key}\n\\o\n{_NEWER_CALLS_SQL}ROLLBACK;\n"
     options = ("--set=ON_ERROR_STOP=0", "--set=ON_ERROR_ROLLBACK=on", "--set=VERBOSITY=verbose", "-At", "-o/dev/null")
     with tempfile.NamedTemporaryFile("w", errors="surrogateescape") as file:

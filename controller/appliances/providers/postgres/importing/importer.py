@@ -34,8 +34,11 @@ PG_DUMP_18 = Path("/usr/local/bin/pg_dump-18")
 PROGRESS_INTERVAL_S = 10.0
 _SESSION_COUNT = 4
 _SOURCE_HINT = "check the URL, and that the cluster can reach that address"
-_LAST_ENTRY = re.compile(r"\d+; \d+ \d+ (ROW SECURITY|MATERIALIZED VIEW DATA|(COMMENT .+ )?(POLICY|TRIGGER)) ")
-"""Entries that need `adapt_post_data`, and triggers, which `pg_restore --jobs` can create before a partition's rows."""
+_LAST_ENTRY = re.compile(
+    r"\d+; \d+ \d+ (ROW SECURITY|MATERIALIZED VIEW DATA|TABLE DATA cron job|(COMMENT .+ )?(POLICY|TRIGGER)) "
+)
+"""Entries that need `adapt_post_data`, and those that would act on partial data: pg_cron's jobs, and triggers, which
+`pg_restore --jobs` can create before a partition's rows."""
 _UNCHECKED_ENTRY = re.compile(rf"\d+; \d+ \d+ ({'|'.join(sql_dump.UNCHECKED_KINDS)}) ")
 _HAS_OBJECTS_SQL = """
 SELECT ARRAY(SELECT nspname FROM pg_namespace WHERE nspname !~ '^pg_' AND nspname <> 'information_schema') <> '{public}'
