@@ -81,7 +81,7 @@ def test_paused_job_is_not_replaced_during_a_slow_copy(node: Machine) -> None:
     app.shell("git push flynn main && flynn env set DISPOSABLE_PATHS=/app && flynn limit set web stop-timeout=1")
     app.shell("flynn healthcheck set web --down-timeout 1")
     app.page("add/first")
-    app.shell("flynn exec web -- sh -c 'truncate -s 900M uploads/large && mkdir my\\ data && touch my\\ data/a.db'")
+    app.shell("flynn exec web -- sh -c 'truncate -s 900M uploads/large && mkdir my\\ data && id >my\\ data/a.db'")
     refusal = app.shell("flynn env unset DISPOSABLE_PATHS", 1)
     assert "volume keep '/app/my data/a.db' /app/notes.db /app/uploads/" in refusal.text
     app.shell("flynn volume keep '/app/my data/a.db' /app/notes.db /app/uploads /app/later")
