@@ -35,7 +35,7 @@ npm install --package-lock-only -D @react-router/dev vite
 """
 _DIRECT_STEPS = {
     "nodejs": "npm ci --no-audit --no-fund && npm run build && NODE_ENV=production npm start",
-    "django": "uv venv && . .venv/bin/activate && uv pip install --compile-bytecode -r requirements.txt "
+    "django": "uv venv --python 3.13 && . .venv/bin/activate && uv pip install --compile-bytecode -r requirements.txt "
     "&& python manage.py collectstatic --noinput && gunicorn --workers 2 shop.wsgi",
 }
 
@@ -90,7 +90,11 @@ def measure(rounds: int) -> list[Row]:
     with current_and_baseline_nodes(RELEASE) as (current, release):
         work_dir = current.directory / "first-push"
         work_dir.mkdir()
-        path = f"{work_dir}/tools/node_modules/.bin:{work_dir}/tools/python/bin:{os.environ['PATH']}"
+        python_dir = work_dir / "python"  # Django needs a newer Python than Debian 12 has.
+        subprocess.run(
+            ["micromamba", "create", "-qy", "-c", "conda-forge", "-p", python_dir, "python=3.13"], check=True
+        )
+        path = f"{work_dir}/tools/node_modules/.bin:{work_dir}/tools/python/bin:{python_dir}/bin:{os.environ['PATH']}"
         current.run("env", f"PATH={path}", "sh", "-ec", _PREPARATION, "sh", str(ROOT), cwd=work_dir)
         for lab in (current, release):
             lab.run("flynn", "key-add")
