@@ -119,7 +119,7 @@ class _DokkuHeader(msgspec.Struct, frozen=True):
 
 
 class _DokkuCheck(msgspec.Struct, frozen=True, rename="camel"):
-    """As in Dokku, a number of 0 selects the default. Every check of ours also requires that the job listens."""
+    """As in Dokku, a number of 0 selects the default. Every hostd check also requires that the job listens."""
 
     type: str = ""
     path: str = ""
