@@ -112,7 +112,7 @@ class _CodeDeploy:
         except RehearsalFailed as error:
             raise DeploymentFailed(error.message, hint=error.hint) from error
         except DataAtRisk as error:
-            push = self._code.push_command
+            push = self._code.push_command if "To fix it, run: " in error.hint else ""  # A replaced link has none.
             raise DeploymentFailed(error.message, hint=error.hint + (f" && {push}" if push else "")) from error
         except ChangeFailed as error:
             raise await self._with_remedy(error, pipeline.release) from error
