@@ -42,9 +42,10 @@ esac
 MANAGER_SCRIPT = """
 case "$1 $2" in
 view*) cat "${0%/*}/../versions" ;;
-pack*) mkdir -p package/bin; printf %s "$2" >package/bin/yarn.js; tar -czf manager.tgz package ;;
+pack*) mkdir -p package/bin; printf %s "$2" >package/bin/yarn.js
+    echo '{"version": "4.9.2"}' >package/package.json; tar -czf manager.tgz package ;;
 "install --global") home=new/lib/node_modules/$(sed 's/@[^@]*$//' package/bin/yarn.js)
-    mkdir -p "$home"; echo '{"version": "4.9.2"}' >"$home/package.json" ;;
+    mkdir -p "$home"; cp package/package.json "$home" ;;
 "install --no-save") home=${4:?}/node_modules/${5%@*}
     mkdir -p "$home/bin" "$home/include/node"; echo "$5" >"$home/bin/node" ;;
 ci*|install*) mkdir -p node_modules/library; [ ! -f library.json ] || cp library.json node_modules/library/package.json

@@ -200,10 +200,24 @@ def _download_manager(ctx: context.BuildContext, manager: PackageManager, cache_
     npm("pack", f"{manager.package}@{manager.version}")
     (archive,) = staging_dir.glob("*.tgz")
     _verify_checksum(manager, archive)
-    npm("install", "--global", "--prefix", "new", f"./{archive.name}")
+    if manager.package == "npm":
+        _unpack_npm(ctx, archive, staging_dir / "new")
+    else:
+        npm("install", "--global", "--prefix", "new", f"./{archive.name}")
     shutil.rmtree(cache_entry, ignore_errors=True)
     cache_entry.parent.mkdir(exist_ok=True)
     (staging_dir / "new").rename(cache_entry)
+
+
+def _unpack_npm(ctx: context.BuildContext, archive: Path, prefix: Path) -> None:
+    """Install npm with tar, which is thirty times as fast as npm itself. The archive bundles its dependencies."""
+    package_dir = prefix / "lib/node_modules/npm"
+    package_dir.mkdir(parents=True)
+    command = ["tar", "--extract", "--gzip", "--no-same-owner", "--strip-components=1", f"--file={archive}"]
+    ctx.run(command, "Failed to unpack npm", cwd=package_dir)
+    (prefix / "bin").mkdir()
+    for name in ("npm", "npx"):
+        (prefix / "bin" / name).symlink_to(f"../lib/node_modules/npm/bin/{name}-cli.js")
 
 
 def _verify_checksum(manager: PackageManager, archive: Path) -> None:

@@ -227,12 +227,8 @@ def _install_node(ctx: context.BuildContext, version: str) -> Path:
             f"{_node_package()}@{version}",
         ]
         with_registry_settings(ctx).run(command, f"Failed to install node {version}", cwd=staging_dir, silent=True)
-        package = staging_dir / "node_modules" / _node_package()
-        (cache_entry / "bin").mkdir(parents=True)
-        if (package / "include").is_dir():
-            shutil.copytree(package / "include", cache_entry / "include")
-        shutil.copy2(package / "bin" / "node", cache_entry / "bin" / "node.new")
-        (cache_entry / "bin" / "node.new").rename(cache_entry / "bin" / "node")
+        cache_entry.parent.mkdir()
+        (staging_dir / "node_modules" / _node_package()).rename(cache_entry)
         shutil.rmtree(staging_dir)
     target = ctx.app / NODE_DIR / "bin"
     target.mkdir(parents=True, exist_ok=True)
