@@ -27,7 +27,8 @@ from bench.support.interrupts import forward_interrupts, raise_if_interrupted
 from bench.support.patroni import StockPatroni, has_full_quorum, running_etcd
 from controller.model.resources import BackupReport, ResourceInfo
 from discovery.types import StoreStatus
-from hostd.types import HostStatus, Job
+from hostd.types.cluster import HostStatus
+from hostd.types.jobs import Job
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import connect_from, member_jobs
 from vagrant.lab.machine import Machine, cut_power

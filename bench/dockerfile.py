@@ -24,7 +24,7 @@ from bench.support.conda import install_from_conda_forge
 from bench.support.interrupts import raise_if_interrupted
 from buildpack.builder.packs.docker.buildah import VERSION
 from buildpack.builder.packs.dockerfile import BUILD_OPTIONS
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from vagrant.lab.apps import commit, new_app
 from vagrant.lab.registry import open_registry
 from vagrant.lab.sandbox import Sandbox

@@ -23,7 +23,7 @@ from bench.job_start import wait_for_base_root
 from bench.job_start_network import open_engines
 from bench.measure import Row, pss_mib, row
 from bench.support.interrupts import raise_if_interrupted
-from hostd.types import Job
+from hostd.types.jobs import Job
 from vagrant.lab.node import LabNode, node
 from vagrant.lab.timeouts import wait_until
 

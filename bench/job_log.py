@@ -21,7 +21,7 @@ from bench.measure import Row, interleave, row
 from bench.support.container_engines import IMAGE_NAME, Podman
 from hostd.logs.raw import decode
 from hostd.logs.segments import KIND_OUTPUT
-from hostd.types import Resources
+from hostd.types.limits import Resources
 from vagrant.lab.node import LabNode, node
 
 LINES_PER_FILE = 200_000

@@ -22,7 +22,9 @@ from pathlib import Path
 from bench.job_start_spawner import RUNS_PER_ROUND, CrunArm
 from bench.measure import Row, interleave, row
 from hostd.client import HostClient
-from hostd.types import JobEvent, JobSpec, LayerRef, Resources
+from hostd.types.images import LayerRef
+from hostd.types.jobs import JobEvent, JobSpec
+from hostd.types.limits import Resources
 from vagrant.lab.node import LabNode, node
 from vagrant.lab.timeouts import wait_until
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from bench.job_start import HostdArm, wait_for_base_root
 from bench.measure import Row, interleave, mean_ms, row
 from bench.support.container_engines import ContainerEngine, Docker, EngineUnavailable, Podman
-from hostd.types import Resources
+from hostd.types.limits import Resources
 from vagrant.lab.node import node
 
 JOB_RESOURCES = Resources(memory_bytes=256 * 2**20, cpu_quota_millicores=1000, pids_max=100)

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from bench.noisy_neighbours import HOSTILE_LIFETIME_S, measure_beside, node_with_service
 from bench.support import sched_trace
-from hostd.types import Job, JobSpec, Port
+from hostd.types.jobs import Job, JobSpec
+from hostd.types.network import Port
 from vagrant.lab import neighbours
 from vagrant.lab.node import LabNode
 from vagrant.lab.releases import export_release

@@ -22,7 +22,8 @@ from bench.support.patroni import JOB_RESOURCES, start_job
 from bench.support.shop_kit import DOMAIN, ShopCustomer, deploy_shop, flynn
 from controller.model.resources import ResourceInfo
 from hostd.tables import ADDRESS_HOLDER
-from hostd.types import HostStatus, LayerRef
+from hostd.types.cluster import HostStatus
+from hostd.types.images import LayerRef
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import member_jobs
 from vagrant.lab.machine import Machine, cut_power

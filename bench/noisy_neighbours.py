@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from bench.measure import Row, row
 from bench.support.interrupts import raise_if_interrupted
-from hostd.types import Job, JobSpec
+from hostd.types.jobs import Job, JobSpec
 from rootfs.build.images import build_images
 from vagrant.lab import neighbours
 from vagrant.lab.neighbours import LatencyReport

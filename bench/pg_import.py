@@ -15,7 +15,8 @@ from bench.databases import APP_NAME, BUILD_TIMEOUT_S, database_url, wait_for
 from bench.measure import Row, interleave, row
 from bench.support.interrupts import forward_interrupts
 from controller.model.resources import BackupReport
-from hostd.types import INTERNAL_ROUTER_HOST, HostStatus
+from hostd.types.cluster import HostStatus
+from hostd.types.network import INTERNAL_ROUTER_HOST
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import connect_from
 from vagrant.lab.import_sources import create_diary, postgres_18, program

@@ -11,7 +11,7 @@ from bench.databases import SharedPostgres, three_node_lab, wait_for
 from bench.measure import Row, interleave, row
 from bench.support.patroni import start_job
 from controller.appliances.providers.postgres.client import BIN_DIR
-from hostd.types import Job
+from hostd.types.jobs import Job
 
 SCALE = 10
 OPTIONS = ("--client=8", "--jobs=2", "--time=1", "--no-vacuum")

@@ -30,7 +30,7 @@ from controller.state.recovery_kit.reader import open_kit
 from controller.state.resources.configs import repository_access
 from hostd.runtime.cgroup.detect import find_mounts
 from hostd.runtime.cgroup.tree import stat_value
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import member_jobs
 from vagrant.lab.machine import Machine

@@ -15,7 +15,7 @@ from pathlib import Path
 from bench.measure import Row, interleave, row
 from hostd.runtime.storage import cloning, snapshots, volume_disks
 from hostd.runtime.storage.volumes import VolumeStore
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from netns.syscalls import closing
 
 DATA_BYTES, PAGE_BYTES = 5120 * MIB, 4096

@@ -6,14 +6,14 @@ from typing import Annotated
 
 import msgspec
 
-from hostd.types import ImageDefaults
+from hostd.types.images import ImageDefaults
 
 LAYERS_MAX = 127
 DEPENDENCY_LAYERS_MAX = 2
 
 
 class BuiltLayer(msgspec.Struct, frozen=True, kw_only=True):
-    """A layer of an image, as a build job reports it. The fields are those of `hostd.types.LayerRef`."""
+    """A layer of an image, as a build job reports it. The fields are those of `hostd.types.images.LayerRef`."""
 
     digest: str
     size_bytes: int

@@ -104,7 +104,9 @@ from discovery.wire.errors import Invalid
 from discovery.wire.http.server import listen_tcp
 from discovery.wire.tls.services import TlsFiles
 from hostd.problems import report_task_failures
-from hostd.types import MIB, TERMINAL_JOB_STATUSES, VOLUME_MAX_BYTES, VOLUME_MIN_BYTES
+from hostd.types.jobs import TERMINAL_JOB_STATUSES
+from hostd.types.limits import MIB
+from hostd.types.volumes import VOLUME_MAX_BYTES, VOLUME_MIN_BYTES
 from router.routes import Routes
 
 log = logging.getLogger(__name__)

@@ -19,21 +19,10 @@ import msgspec
 from discovery.wire.errors import Invalid
 from discovery.wire.limits import check_maxima
 from hostd.errors import InvalidSpec
-from hostd.types import (
-    APP_PORTS,
-    EXTENSION_PORTS,
-    PROXY_PORTS,
-    ROUTE_PORTS,
-    ExecSpec,
-    JobSpec,
-    Port,
-    SecretFile,
-    check_link_names,
-    check_mounts,
-    check_resources,
-    parse_job_id,
-    parse_volume_name,
-)
+from hostd.types.jobs import ExecSpec, JobSpec, SecretFile, parse_job_id
+from hostd.types.limits import check_resources
+from hostd.types.network import APP_PORTS, EXTENSION_PORTS, PROXY_PORTS, ROUTE_PORTS, Port, check_link_names
+from hostd.types.volumes import check_mounts, parse_volume_name
 from netns.capabilities import CAPABILITIES
 from rootfs.errors import NameInvalid
 from rootfs.mounts import check_target
@@ -154,7 +143,7 @@ def check_files(spec: JobSpec) -> None:
 
 
 def is_volume_name(name: str) -> bool:
-    """Return whether `name` is a plain volume name, or one with an ID (`hostd.types.VolumeName`)."""
+    """Return whether `name` is a plain volume name, or one with an ID (`hostd.types.volumes.VolumeName`)."""
     return bool(VOLUME_NAME.fullmatch(name.partition("+")[0]) and ("+" not in name or parse_volume_name(name)))
 
 

@@ -35,46 +35,21 @@ from hostd.logs.raw import FrameReader
 from hostd.logs.reader import LogReader
 from hostd.logs.search import search_logs
 from hostd.node import rotation, self_update, updates
-from hostd.types import (
-    ALL_TIME,
-    API_VERSION,
-    LOG_BUFFER_MIN_BYTES,
-    TERMINAL_JOB_STATUSES,
+from hostd.types.cluster import ClusterReport, HostStatus, JoinToken, JoinTokenRequest, NewCa, NodeReport, NodeStatus
+from hostd.types.conditions import Condition
+from hostd.types.disk_usage import DiskUsageEntry, RemovedObject
+from hostd.types.images import HostImage, ImageSet, ImageUser, LayerList, PruneResult
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, ExecSpec, ExecStarted, Job, JobEvent, JobSpec, SignalRequest
+from hostd.types.logs import ALL_TIME, LOG_BUFFER_MIN_BYTES, LogDrainProgress, LogLine, LogPeriod, LogSearch, LogTail
+from hostd.types.network import PortWithdrawal
+from hostd.types.platform import API_VERSION
+from hostd.types.stats import Stats, UsageReport, UsageSums
+from hostd.types.volumes import (
     VOLUME_MAX_BYTES,
     VOLUME_MIN_BYTES,
     CloneSpace,
-    ClusterReport,
-    Condition,
-    DiskUsageEntry,
-    ExecSpec,
-    ExecStarted,
-    HostImage,
-    HostStatus,
-    ImageSet,
-    ImageUser,
-    Job,
-    JobEvent,
-    JobSpec,
-    JoinToken,
-    JoinTokenRequest,
-    LayerList,
-    LogDrainProgress,
-    LogLine,
-    LogPeriod,
-    LogSearch,
-    LogTail,
-    NewCa,
     NewVolumeClone,
-    NodeReport,
-    NodeStatus,
-    PortWithdrawal,
-    PruneResult,
-    RemovedObject,
-    SignalRequest,
     SnapshotOutcome,
-    Stats,
-    UsageReport,
-    UsageSums,
     Volume,
     VolumeSnapshot,
     VolumeSource,
@@ -443,7 +418,7 @@ class HostApi:
             ),
             Endpoint(
                 "GET", "/log/search", self.search_log, "Search the stored logs of several jobs", LogLine, kind="sse",
-                query=_LABEL_QUERY | {"search": "a `hostd.types.LogSearch`, as JSON"},
+                query=_LABEL_QUERY | {"search": "a `hostd.types.logs.LogSearch`, as JSON"},
             ),
         ]  # fmt: skip
 

@@ -22,42 +22,30 @@ from discovery.wire.errors import Conflict, NotFound, Unavailable
 from discovery.wire.http.client import HttpClient
 from hostd.errors import NodeHasVolumes
 from hostd.tables import NODES, REDUNDANT_VOLUMES, ROSTER, VOLUMES
-from hostd.types import (
-    ALL_TIME,
-    API_VERSION,
-    SNAPSHOT_OUTCOME_HEADER,
-    CloneSpace,
+from hostd.types.cluster import (
     ClusterRecord,
     ClusterReport,
-    Condition,
-    ExecSpec,
-    HostImage,
     HostStatus,
-    ImageContent,
-    ImageSet,
-    Job,
-    JobEvent,
-    JobSpec,
     JoinToken,
     JoinTokenRequest,
-    LayerList,
-    LayerRef,
-    LogDrainProgress,
-    LogLine,
-    LogPeriod,
-    LogSearch,
     NewCa,
-    NewVolumeClone,
     Node,
     NodeReport,
     NodeStatus,
-    PortWithdrawal,
     Roster,
-    SignalRequest,
+)
+from hostd.types.conditions import Condition
+from hostd.types.images import HostImage, ImageContent, ImageSet, LayerList, LayerRef
+from hostd.types.jobs import ExecSpec, Job, JobEvent, JobSpec, SignalRequest
+from hostd.types.logs import ALL_TIME, LogDrainProgress, LogLine, LogPeriod, LogSearch
+from hostd.types.network import PortWithdrawal
+from hostd.types.platform import API_VERSION
+from hostd.types.stats import Stats, UsageReport, UsageSums
+from hostd.types.volumes import (
+    SNAPSHOT_OUTCOME_HEADER,
+    CloneSpace,
+    NewVolumeClone,
     SnapshotOutcome,
-    Stats,
-    UsageReport,
-    UsageSums,
     Volume,
     VolumeRecord,
     VolumeSource,

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from discovery.client import Store
 from discovery.wire.errors import Conflict
 from hostd.tables import CLUSTER_VERSION
-from hostd.types import ClusterVersion
+from hostd.types.cluster import ClusterVersion
 
 BASELINE = 1
 """No version is stored: the cluster is seconds old, or has not finished its update to release 1.0.0."""

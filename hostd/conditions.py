@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from discovery.types import Instance
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 
 log = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ import msgspec
 from discovery.kit import config
 from discovery.kit.config import Setting
 from discovery.wire.errors import Invalid, Unavailable
-from hostd.types import APP_PORTS, PROXY_PORTS
+from hostd.types.network import APP_PORTS, PROXY_PORTS
 from rootfs.types import DEBIAN_SUITE
 
 DEFAULT_FILE = Path("/etc/hostd/hostd.toml")

@@ -79,7 +79,8 @@ from hostd.runtime.security.idmap import UidAllocator
 from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.spawner.client import ProcessStep, Spawner
 from hostd.runtime.storage.manager import StorageStep
-from hostd.types import HOST_PORT, HOST_SERVICE, INTERNAL_ROUTES_META_KEY, JobSpec
+from hostd.types.jobs import JobSpec
+from hostd.types.platform import HOST_PORT, HOST_SERVICE, INTERNAL_ROUTES_META_KEY
 from netns.floating import ensure_floating
 from netns.links import open_links
 

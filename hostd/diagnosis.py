@@ -11,17 +11,11 @@ from discovery.types import MEMBERS_MAX, StoreMember
 from hostd.conditions import clock_condition
 from hostd.limits import Limit, LimitReading, LimitWarnings
 from hostd.tables import PROBLEMS
-from hostd.types import (
-    DATABASE_MEMBER_PREFIX,
-    PLATFORM_SERVICES,
-    ClusterReport,
-    Condition,
-    JobSpec,
-    Node,
-    NodeReport,
-    NodeStatus,
-    StoreView,
-)
+from hostd.types.cluster import ClusterReport, Node, NodeReport, NodeStatus, StoreView
+from hostd.types.conditions import Condition
+from hostd.types.jobs import JobSpec
+from hostd.types.platform import PLATFORM_SERVICES
+from hostd.types.volumes import DATABASE_MEMBER_PREFIX
 
 
 def diagnose(cluster: ClusterReport) -> list[Condition]:

@@ -30,7 +30,7 @@ from discovery.wire.errors import Unavailable
 from discovery.wire.http.server import Endpoint, EndpointHandler, RequestContext
 from hostd.errors import StaleLeader
 from hostd.tables import CONTROLLER_LEADER
-from hostd.types import HOST_SERVICE
+from hostd.types.platform import HOST_SERVICE
 
 log = logging.getLogger(__name__)
 CHECK_TIMEOUT_S = 8.0

@@ -13,7 +13,8 @@ import re
 from collections.abc import Sequence
 
 from discovery.wire.errors import Invalid
-from hostd.types import ImageDefaults, Port
+from hostd.types.images import ImageDefaults
+from hostd.types.network import Port
 
 _LABEL_MAX_BYTES, _ALL_LABELS_MAX_BYTES = 256, 2048
 _PORT = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp))?")

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from enum import Enum
 from typing import NamedTuple
 
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 
 LIMIT_CHECK_INTERVAL_S = 60.0
 WARNING_PERCENT = 80

@@ -12,7 +12,7 @@ from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
 from discovery.kit.workqueue import WorkQueue
 from hostd.tables import PROBLEMS
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 
 REPORT_TASK = "task failure report"
 FALLBACK_REPORT_TASK = "fallback task failure report"

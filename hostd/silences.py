@@ -20,7 +20,7 @@ from discovery.kit.leased import LeasedRecords
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import ServiceError
 from hostd.tables import SILENCES
-from hostd.types import Silence, node_cause
+from hostd.types.conditions import Silence, node_cause
 
 DRAIN_DURATION_S, JOIN_DURATION_S = 1800.0, 600.0
 COMMAND_DURATIONS_S = {"rotate": 1800.0, "update": 1800.0, "restore": 6 * 3600.0}

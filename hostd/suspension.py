@@ -16,7 +16,8 @@ from discovery.wire.errors import Forbidden, NotFound, ServiceError
 from discovery.wire.tls.services import PLATFORM_SERVICES
 from hostd.client import HostClient
 from hostd.tables import NODES, SUSPENSIONS
-from hostd.types import Condition, Job, Suspension
+from hostd.types.conditions import Condition
+from hostd.types.jobs import Job, Suspension
 
 NODE_TIMEOUT_S = 10.0
 

@@ -4,25 +4,21 @@ from __future__ import annotations
 
 import discovery.tables
 from discovery.kit.table import INCLUDE, OMIT, Owner, Table, TableCatalog, check_name
-from hostd.types import (
+from hostd.types.cluster import (
     AddressHolder,
-    AppNetwork,
     ClusterRecord,
     ClusterVersion,
-    Condition,
-    ExtraPorts,
     FloatingAddress,
     JoinTokenRecord,
-    LogDrain,
-    NetworkPolicy,
     Node,
     NodeVersion,
-    PatchRun,
-    PatchWindow,
-    Silence,
-    Suspension,
-    VolumeRecord,
 )
+from hostd.types.conditions import Condition, Silence
+from hostd.types.jobs import Suspension
+from hostd.types.logs import LogDrain
+from hostd.types.network import AppNetwork, ExtraPorts, NetworkPolicy
+from hostd.types.patching import PatchRun, PatchWindow
+from hostd.types.volumes import VolumeRecord
 
 CATALOG = TableCatalog(discovery.tables.CATALOG)
 

@@ -14,7 +14,7 @@ from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Unavailable
 from hostd.limits import LIMIT_CHECK_INTERVAL_S, Limit, LimitReading, LimitWarnings, relevant_count
 from hostd.problems import report_conditions
-from hostd.types import MIB, PLATFORM_BASE_MEMORY_BYTES, platform_memory_bytes
+from hostd.types.limits import MIB, PLATFORM_BASE_MEMORY_BYTES, platform_memory_bytes
 from router.haproxy.config import BUFFER_BYTES
 from router.haproxy.process import OLD_PROCESSES_MAX, Haproxy
 from router.haproxy.runtime_api import RuntimeApi

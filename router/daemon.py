@@ -40,7 +40,7 @@ from discovery.types import Instance
 from discovery.wire.tls.services import TlsFiles
 from hostd.problems import report_task_failures
 from hostd.tables import FORWARDED_PORTS, ROUTED_TCP_PORTS, ROUTED_UDP_PORTS
-from hostd.types import HOST_SERVICE, ROUTER_STATS_SOCKET, ROUTER_WITHDRAWAL_SOCKET
+from hostd.types.platform import HOST_SERVICE, ROUTER_STATS_SOCKET, ROUTER_WITHDRAWAL_SOCKET
 from router import tables
 from router.capacity import RouterLimitCheck, connections_max
 from router.files import watch_directory

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from discovery.types import Instance
-from hostd.types import HOST_SERVICE
+from hostd.types.platform import HOST_SERVICE
 
 RETENTION_S = 120.0
 """Longer than hostd may take to start. The limit also ends the traffic to a node that was removed."""

@@ -12,7 +12,8 @@ from discovery.kit.informer import InstanceInformer
 from discovery.kit.reachability import is_host_reachable
 from discovery.kit.supervisor import Supervisor
 from discovery.types import Instance, InstanceEvent
-from hostd.types import HOST_SERVICE, serious_conditions
+from hostd.types.conditions import serious_conditions
+from hostd.types.platform import HOST_SERVICE
 from router.expired import ExpiredInstances, has_expired
 
 log = logging.getLogger(__name__)

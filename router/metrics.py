@@ -20,7 +20,7 @@ import msgspec
 from discovery.wire import histogram
 from discovery.wire.errors import ServiceError
 from discovery.wire.histogram import LatencyCounts
-from hostd.types import RouteStats
+from hostd.types.stats import RouteStats
 from router.haproxy import latency
 from router.haproxy.process import Haproxy
 from router.haproxy.runtime_api import RuntimeApi

@@ -1,4 +1,4 @@
-"""Decide whether this node should get visitors' traffic. HAProxy reports that at `hostd.types.NODE_HEALTH_PATH`."""
+"""Decide whether this node should get visitors' traffic. HAProxy reports that at `NODE_HEALTH_PATH`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Set
 from discovery.kit.informer import Informers
 from discovery.types import Instance
 from hostd.tables import INTERNAL_ROUTES, NODES, UPDATING_NODE
-from hostd.types import HOST_SERVICE
+from hostd.types.platform import HOST_SERVICE
 from router.instances import InstanceTracker
 from router.table import RoutingTable
 

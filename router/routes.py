@@ -16,7 +16,7 @@ from discovery.client import Store
 from discovery.kit.table import Transaction, transact
 from discovery.types import Delete, Put
 from hostd.tables import EXTRA_APP_PORTS
-from hostd.types import EXTENSION_PORTS
+from hostd.types.network import EXTENSION_PORTS
 from router import tables
 from router.errors import InvalidRoute, RouteExists, RouteNotFound
 from router.names import canonical_name, covers, normalize_host

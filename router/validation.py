@@ -11,7 +11,7 @@ from typing import NoReturn
 
 import msgspec
 
-from hostd.types import PROXY_PORTS
+from hostd.types.network import PROXY_PORTS
 from router.errors import InvalidCertificate, InvalidRoute
 from router.names import is_host_name, normalize_host, validate_domain
 from router.types import RATE_LIMIT_MAX_PER_MIN, Route

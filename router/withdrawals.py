@@ -10,14 +10,15 @@ from pathlib import Path
 import msgspec
 
 from discovery.kit.notifier import ChangeNotifier
-from hostd.types import WITHDRAWAL_TIMEOUT_S, PortWithdrawal
+from hostd.types.network import PortWithdrawal
+from hostd.types.platform import WITHDRAWAL_TIMEOUT_S
 from router.table import RoutingTable
 
 _REQUEST_MAX_BYTES = 1024 * 1024
 
 
 class WithdrawalServer:
-    """Serves `hostd.types.ROUTER_WITHDRAWAL_SOCKET`. Notify `table_applied` after `running_table` may have changed."""
+    """Serves `ROUTER_WITHDRAWAL_SOCKET`. Notify `table_applied` after `running_table` may have changed."""
 
     def __init__(self, running_table: Callable[[], RoutingTable]) -> None:
         self._running_table = running_table

@@ -21,14 +21,14 @@ from controller.state.domains import ALIAS_NODES_MAX
 from controller.state.log_drains import DRAINS_MAX
 from discovery.types import MEMBERS_MAX
 from discovery.wire.http import server
-from hostd import types
 from hostd.config import SETTINGS
 from hostd.host.history.database import SERIES_PER_SLOT_MAX
 from hostd.limits import Limit, LimitReading, LimitWarnings
 from hostd.runtime.descriptors import JOB_RESERVE_FDS
 from hostd.runtime.network import manager
 from hostd.runtime.security import idmap
-from hostd.types import MIB
+from hostd.types.limits import MIB, PLATFORM_BASE_MEMORY_BYTES, Resources, open_files_limit, platform_memory_bytes
+from hostd.types.network import APP_PORTS, EXTENSION_PORTS, INTERNAL_ROUTER_PORTS
 from netns import sysctls
 from netns.addresses import BRIDGE_PORTS_MAX, AddressPool, free_subnet
 from netns.nat import JOB_FLOWS_MAX
@@ -62,10 +62,10 @@ def warned_values() -> dict[Limit, list[int]]:
     (router,) = (step["app"]["processes"]["web"]["resources"] for step in steps if step["id"] == "router")
     (unit_files,) = re.findall(r"LimitNOFILE=(\d+)", (ROOT / "vagrant/hostd.service").read_text())
     port_low, port_high = (int(str(item.default)) for item in SETTINGS if item.name in ("port_low", "port_high"))
-    base_bytes, defaults = types.PLATFORM_BASE_MEMORY_BYTES, types.Resources()
+    base_bytes, defaults = PLATFORM_BASE_MEMORY_BYTES, Resources()
     return {
-        Limit.APP_PORTS: [len(types.APP_PORTS), len(types.APP_PORTS) + len(types.EXTENSION_PORTS)],
-        Limit.DATABASE_SERVERS: [len(types.INTERNAL_ROUTER_PORTS)],
+        Limit.APP_PORTS: [len(APP_PORTS), len(APP_PORTS) + len(EXTENSION_PORTS)],
+        Limit.DATABASE_SERVERS: [len(INTERNAL_ROUTER_PORTS)],
         Limit.TCP_ROUTE_PORTS: [len(AUTOMATIC_PORTS)],
         Limit.UDP_ROUTES: [UDP_ROUTES_MAX],
         Limit.REPORTED_SERVICES: [REPORTED_SERVICES_MAX],
@@ -91,13 +91,13 @@ def warned_values() -> dict[Limit, list[int]]:
         Limit.THREADS: [],
         Limit.PLATFORM_MEMORY: [base_bytes // MIB, defaults.memory_bytes // MIB, router["memory_bytes"] // MIB],
         Limit.ROUTER_CONNECTIONS: [
-            (types.platform_memory_bytes(GIB) - base_bytes) // capacity.MEMORY_PER_CONNECTION_BYTES,
+            (platform_memory_bytes(GIB) - base_bytes) // capacity.MEMORY_PER_CONNECTION_BYTES,
             (router["open_files_max"] - capacity.RESERVED_FDS) // 2,
         ],
         Limit.SOURCE_PORTS: [capacity.source_port_count("32768\t60999\n", f"80,16384-32767,{port_low}-65535\n")],
         Limit.JOB_FILES: [
-            types.open_files_limit(defaults) * MIB // defaults.memory_bytes,
-            types.open_files_limit(types.Resources(memory_bytes=4 * MIB)),
+            open_files_limit(defaults) * MIB // defaults.memory_bytes,
+            open_files_limit(Resources(memory_bytes=4 * MIB)),
         ],
         Limit.JOB_CONNECTIONS: [JOB_FLOWS_MAX],
     }

@@ -16,7 +16,9 @@ from controller.appliances.providers.postgres.client import BIN_DIR
 from controller.model.resources import JOB_UID
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.runtime.cgroup.classes import IO_WEIGHT_MAX, SERVER_CPU_WEIGHT
-from hostd.types import Job, JobSpec, LayerRef, Resources
+from hostd.types.images import LayerRef
+from hostd.types.jobs import Job, JobSpec
+from hostd.types.limits import Resources
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import connect_from
 from vagrant.lab.machine import Machine

@@ -88,7 +88,7 @@ from discovery.wire.errors import Forbidden, Invalid, ServiceError
 from discovery.wire.tls.contexts import store_context
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.problems import FALLBACK_REPORT_TASK, REPORT_TASK, report_task_failures
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 log = logging.getLogger("buildpack.receive.daemon")  # __name__ is "__main__" here
 

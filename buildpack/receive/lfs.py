@@ -22,7 +22,7 @@ from buildpack.receive.repositories import PUSH_MAX_BYTES
 from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound, BlobTooLarge
 from discovery.wire.errors import Invalid, ServiceError
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 PACKET_BYTES = 32 * 1024
 _FLUSH_PACKET, _DELIMITER_PACKET = b"0000", b"0001"

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from controller.blobstore.errors import BlobTooLarge
 from controller.tables import LFS_UPLOADS
 from discovery.client import Store
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 APP_MAX_BYTES = 10240 * MIB
 APP_OBJECTS_MAX = 10_000

@@ -30,7 +30,7 @@ from controller.state.drill import refuse_in_drill
 from discovery.kit.cli import CliGroup, parse_url
 from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
 from discovery.wire.tls.contexts import read_ca_file
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 
 class BlobLocation:

@@ -36,7 +36,7 @@ from discovery.types import Delete, Put
 from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
 from hostd.client import NodeRecords
 from hostd.tables import NODES
-from hostd.types import Node
+from hostd.types.cluster import Node
 from router.certificates import Certificates, certificate_record
 from router.errors import InvalidCertificate
 from router.names import canonical_name, cluster_suffix

@@ -13,7 +13,8 @@ from discovery.errors import RecordUnreadable
 from discovery.wire.errors import NotFound
 from hostd.client import HostClient
 from hostd.problems import publish_problems
-from hostd.types import Condition, ImageContent, LayerRef
+from hostd.types.conditions import Condition
+from hostd.types.images import ImageContent, LayerRef
 
 
 async def record(store: Store, before: Mapping[str, ImageContent], after: Mapping[str, ImageContent]) -> None:

@@ -30,7 +30,8 @@ from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Conflict, NotFound, ServiceError
 from hostd.client import NodeRecords
 from hostd.tables import VOLUMES
-from hostd.types import HOST_SERVICE, VolumeRecord
+from hostd.types.platform import HOST_SERVICE
+from hostd.types.volumes import VolumeRecord
 
 _POLL_INTERVAL_S = 1.0
 _REMOVAL_TIMEOUT_S = 30.0

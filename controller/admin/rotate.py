@@ -61,7 +61,9 @@ from hostd.client import HostClient
 from hostd.cluster_lock import ClusterLock
 from hostd.silences import planned_work
 from hostd.tables import PROBLEMS
-from hostd.types import DATABASE_RESTART_NOTICE, Condition, JobSpec, NewCa, NodeStatus
+from hostd.types.cluster import DATABASE_RESTART_NOTICE, NewCa, NodeStatus
+from hostd.types.conditions import Condition
+from hostd.types.jobs import JobSpec
 
 T = TypeVar("T")
 

@@ -20,7 +20,8 @@ from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Conflict, Invalid
 from hostd import cluster_version
 from hostd.tables import NODES
-from hostd.types import EXTENSION_PORTS, HOST_SERVICE, ExtraPorts
+from hostd.types.network import EXTENSION_PORTS, ExtraPorts
+from hostd.types.platform import HOST_SERVICE
 from router.settings import update_settings
 from router.types import EdgeSettings
 from router.validation import parse_network

@@ -24,7 +24,7 @@ from controller.model.errors import EngineFailed
 from controller.model.volume_backups import MOUNTS_DIR, REQUEST_PATH, VolumeJobItem, VolumeJobRequest, VolumeJobResult
 from discovery import clock
 from discovery.wire.fields import decode_strict
-from hostd.types import SNAPSHOT_OUTCOMES_FILE, SnapshotOutcome
+from hostd.types.volumes import SNAPSHOT_OUTCOMES_FILE, SnapshotOutcome
 
 RECENT_SNAPSHOT_COUNT = 24
 _FILE_CLOCK_LAG_S = 0.05

@@ -8,7 +8,7 @@ import shutil
 from controller.appliances.providers.base import LocalMember, Provider
 from controller.model.errors import EngineFailed
 from controller.model.resources import WriteFailure
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 PROBE_INTERVAL_S, PROBE_RETRY_DELAY_S, PROBE_TIMEOUT_S = 5.0, 2.0, 5.0
 FREE_BYTES_MIN = 8 * MIB

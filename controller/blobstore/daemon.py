@@ -75,7 +75,7 @@ from discovery.wire.tls import identity
 from discovery.wire.tls.contexts import store_context
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.problems import report_task_failures
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 if TYPE_CHECKING:
     from controller.blobstore.s3 import Bucket  # imported lazily: only S3 setups need its library

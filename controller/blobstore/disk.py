@@ -36,7 +36,7 @@ from controller.blobstore.errors import (
 from controller.blobstore.types import Blob, DiskStatus
 from discovery import clock
 from discovery.wire.errors import Invalid
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, suppress
 
 from controller.blobstore.errors import QuotaExceeded
 from discovery import clock
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 log = logging.getLogger(__name__)
 

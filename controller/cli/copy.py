@@ -32,7 +32,7 @@ from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.kit.stdio import is_broken_pipe
 from discovery.wire.errors import Invalid, NotFound
 from hostd.errors import LaunchFailed
-from hostd.types import ExecSpec
+from hostd.types.jobs import ExecSpec
 
 _REMOTE_PATTERN = re.compile(r"(?P<target>[A-Za-z0-9_-]*):(?P<path>.*)", re.DOTALL)
 _ERROR_MAX_BYTES = 2000

@@ -16,7 +16,7 @@ from controller.model.endpoints.jobs import EXEC_IN_JOB, LIST_JOBS
 from controller.model.errors import AppJobNotFound
 from controller.model.jobs import DEFAULT_SHELL, AppJob
 from discovery.kit.cli import CliCommand
-from hostd.types import ExecSpec
+from hostd.types.jobs import ExecSpec
 
 
 def select_job(session: Session, target: str) -> AppJob:

@@ -17,7 +17,7 @@ from controller.model.config_patch import ConfigPatch, HealthCheckEdit
 from controller.model.endpoints.artifacts import GET_IMAGE_DEFAULTS
 from discovery.kit.cli import CliGroup, WholeNumber
 from discovery.wire.errors import Invalid
-from hostd.types import HealthCheck
+from hostd.types.health import HealthCheck
 
 _DEFAULT_CHECK = HealthCheck()
 _DEFAULT_TIMING = {name: getattr(_DEFAULT_CHECK, name) for name in ("interval_s", "timeout_s", "failures_until_down")}

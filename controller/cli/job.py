@@ -27,7 +27,7 @@ from controller.model.jobs import AppJob, NewJob
 from controller.model.names import is_web
 from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
-from hostd.types import parse_job_id
+from hostd.types.jobs import parse_job_id
 
 
 class _PsCommand(CliCommand):

@@ -21,7 +21,7 @@ from controller.model.endpoints.quotas import GET_JOB_MAXIMUM, SET_JOB_MAXIMUM
 from controller.model.quotas import AMOUNT_LABELS, JobMaximum, format_amount
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid
-from hostd.types import open_files_limit
+from hostd.types.limits import open_files_limit
 
 LimitsT = TypeVar("LimitsT", bound=JobMaximum)
 

@@ -21,7 +21,7 @@ from controller.model.endpoints.logs import STREAM_LOG
 from discovery import clock
 from discovery.kit.cli import CliCommand, WholeNumber
 from discovery.wire.errors import Invalid, Unavailable
-from hostd.types import LogLine, LogPeriod
+from hostd.types.logs import LogLine, LogPeriod
 
 DEFAULT_FOLLOW_LINES = 20
 STDERR_STREAM = 2

@@ -10,7 +10,7 @@ from controller.cli.session import Session
 from controller.model.endpoints.nodes import CREATE_JOIN_TOKEN, DRAIN_NODE, LIST_NODES, UNDRAIN_NODE
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import NotFound
-from hostd.types import DATABASE_RESTART_NOTICE
+from hostd.types.cluster import DATABASE_RESTART_NOTICE
 
 group = CliGroup("node", help="List, drain and add the cluster's nodes.", default_command="list")
 _node_argument = click.argument("node_id", metavar="NODE", help="The node's name.")

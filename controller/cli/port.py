@@ -15,7 +15,7 @@ from controller.model.config_patch import ConfigPatch, PortEdit
 from controller.model.names import is_port
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid
-from hostd.types import Port
+from hostd.types.network import Port
 
 _type_argument = click.argument("process_type", metavar="TYPE", shell_complete=completion.process_types)
 _port_argument = click.argument("text", metavar="PORT[/udp]", help="The port that the process listens on.")

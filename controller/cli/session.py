@@ -288,7 +288,8 @@ class ClusterTransport(SyncHttpClient):
         raise next((error for error in errors if isinstance(error, Unauthorized)), errors[0])
 
     def _local_addresses(self) -> list[tuple[str, int]]:
-        from hostd.types import API_VERSION, Job
+        from hostd.types.jobs import Job
+        from hostd.types.platform import API_VERSION
 
         hostd = SyncHttpClient(f"unix://{self._host_socket}", timeout_s=LOCAL_TIMEOUT_S, prefix=f"/v{API_VERSION}")
         query = {"label": "app_name=controller", "active": "1"}

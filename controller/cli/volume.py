@@ -20,7 +20,7 @@ from controller.model.volumes import AppVolume, MoveVolume, VolumeResize
 from discovery import clock
 from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, Unavailable
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 
 _INODES_SHOWN_PERCENT = 50
 _KEPT_VOLUME, _KEPT_VOLUME_PATH = "files", "/mnt/files"

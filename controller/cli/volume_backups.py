@@ -23,7 +23,7 @@ from controller.model.volume_backups import NewVolumeBackupPolicy, NewVolumeRest
 from discovery import clock
 from discovery.kit.cli import CliCommand, CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, NotFound, Unavailable
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 _OPERATION_NAMES = {"backup": "backup", "verify": "test restore", "restore": "restore", "failover": "failover"}
 _ENABLE_HINT = "check the name with `flynn volume`, and enable them with `flynn volume backups enable NAME`"

@@ -21,7 +21,7 @@ from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Conflict, NotFound
 from hostd import cluster_version
 from hostd.tables import CLUSTER_VERSION
-from hostd.types import TERMINAL_JOB_STATUSES, Job
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
 
 KILL_DELAY_S = 10.0
 """How long such a job may take to stop. The app's own stop timeout can be a day."""

@@ -24,7 +24,7 @@ from discovery.kit.supervisor import Supervisor
 from hostd.limits import LIMIT_CHECK_INTERVAL_S, Limit, LimitReading, LimitWarnings
 from hostd.problems import publish_problems
 from hostd.tables import NODES, VOLUMES
-from hostd.types import INTERNAL_ROUTER_PORTS
+from hostd.types.network import INTERNAL_ROUTER_PORTS
 from router.routes import AUTOMATIC_PORTS
 from router.tables import LOAD_REPORTS, ROUTES, SETTINGS
 from router.types import REPORTED_SERVICES_MAX, UDP_ROUTES_MAX

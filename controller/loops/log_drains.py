@@ -11,7 +11,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from hostd.problems import publish_problems
 from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS, PROBLEMS
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 
 _REPORT_INTERVAL_S = 30.0
 _SOURCE = "log_drains"

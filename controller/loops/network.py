@@ -38,7 +38,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table
 from hostd.tables import APP_NETWORKS, EXTRA_APP_PORTS, NETWORK_POLICY
-from hostd.types import (
+from hostd.types.network import (
     BACKUP_CLIENT,
     OTHER_TYPES,
     PLATFORM_CLIENT,

@@ -17,7 +17,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
 
     `id` stays the same while the problem lasts and when it recurs, even if its message changes. `node` and `app` are
     names, or empty. `log_at` is the time at which the app's log explains the problem, or 0. `job_id` may be empty.
-    `causes` is as in `hostd.types.Condition`. The API sets `silenced_until_at` while a silence covers the problem.
+    `causes` is as in `Condition`. The API sets `silenced_until_at` while a silence covers the problem.
     """
 
     id: str

@@ -17,7 +17,10 @@ from controller.model.schedules import NewSchedule
 from controller.model.volume_backups import NewVolumeBackupPolicy
 from discovery.wire.errors import ErrorBody
 from discovery.wire.limits import LineStr, Metadata, NameStr, TextStr, max_entries, max_items
-from hostd.types import JOB_PORTS_MAX, LINKS_MAX, ArgumentList, Port, Resources, SecretFile, VolumeMount
+from hostd.types.jobs import JOB_PORTS_MAX, SecretFile
+from hostd.types.limits import ArgumentList, Resources
+from hostd.types.network import LINKS_MAX, Port
+from hostd.types.volumes import VolumeMount
 
 NO_RELEASE = Release(artifact_ids=(), app_id="", number=0)
 """The settings of an app that has no release."""

@@ -11,7 +11,8 @@ from controller.model.forks import ForkAllowance, ForkKind, ForkOrigin, ForkSett
 from controller.model.names import is_web
 from controller.model.releases import PROCESS_TYPES_MAX, ProcessType
 from discovery.wire.limits import LineStr, Metadata, NameList, NameStr, max_entries, max_items
-from hostd.types import LINKS_MAX, Variables
+from hostd.types.limits import Variables
+from hostd.types.network import LINKS_MAX
 
 SYSTEM_META_KEY = "system"
 REVIEW_TEMPLATE_META_KEY = "review.template"

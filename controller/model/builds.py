@@ -12,7 +12,7 @@ import msgspec
 
 from discovery.wire.errors import Invalid, NotFound
 from discovery.wire.limits import LineStr, Metadata, NameStr, TextStr, max_entries, max_items
-from hostd.types import ArgumentList, Variables
+from hostd.types.limits import ArgumentList, Variables
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 
 from discovery.wire.limits import LineStr, NameStr, max_items
-from hostd.types import ArgumentList, Variables
+from hostd.types.limits import ArgumentList, Variables
 
 FORK_KIND = "fork"
 FORK_USERNAME = "fork"

@@ -8,7 +8,8 @@ import msgspec
 
 from controller.model.releases import ARTIFACTS_MAX, RELEASE_COMMAND, RELEASE_PROCESS, SHELL_COMMAND, Release
 from discovery.wire.limits import LineStr, Metadata, NameStr, max_items
-from hostd.types import ArgumentList, Resources, Variables, VolumeMount
+from hostd.types.limits import ArgumentList, Resources, Variables
+from hostd.types.volumes import VolumeMount
 
 DEFAULT_SHELL = ("/bin/sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
 DATABASE_OPERATION_LABEL = "database_operation"
@@ -46,7 +47,7 @@ class AppJob(msgspec.Struct, frozen=True, kw_only=True):
     error_code: str | msgspec.UnsetType = msgspec.UNSET
     """The code of `error`, from `hostd.errors`."""
     detected_port: int | msgspec.UnsetType = msgspec.UNSET
-    """See `hostd.types.Job`."""
+    """See `hostd.types.jobs.Job`."""
     health_problem: str | msgspec.UnsetType = msgspec.UNSET
     """Why a job that was up is `starting` again, or why a job that is `up` fails its visitors."""
     notices: tuple[str, ...] = ()
@@ -63,7 +64,7 @@ class NewJob(msgspec.Struct, frozen=True, kw_only=True):
 
     An empty `release_id` means the current release. `artifact_ids`, if set, replace the release's artifacts, and
     `inherits_env=False` omits the release's environment. Unless `is_detached` is set, the job waits for a client to
-    attach. `volumes`, `resources`, `inherits_proxy` and `can_bind_mount` mirror `hostd.types.JobSpec`.
+    attach. `volumes`, `resources`, `inherits_proxy` and `can_bind_mount` mirror `hostd.types.jobs.JobSpec`.
     """
 
     args: ArgumentList

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 Amount = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 AMOUNT_LABELS = {

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from controller.model.errors import ReleaseOutdated
 from controller.model.releases import BUILD_ENV_META_KEY, HIDDEN_VALUE, NewRelease, ProcessType, Release
 from discovery.wire.errors import Forbidden
-from hostd.types import SecretFile
+from hostd.types.jobs import SecretFile
 
 T = TypeVar("T")
 

@@ -24,7 +24,7 @@ from controller.model.releases import (
     initial_counts,
 )
 from discovery.wire.errors import Invalid
-from hostd.types import Port
+from hostd.types.network import Port
 
 PROMOTED_FROM_META_KEY = "promoted_from"
 """Metadata key of a release whose code came from another app: that app's name and version."""

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from controller.model.releases import RELEASE_PROCESS, Release
 from controller.model.survey import covering_mounts, survey_of
-from hostd.types import ImageDefaults
+from hostd.types.images import ImageDefaults
 
 _VOLUME_WARNINGS_MAX = 20
 _BUILD_VARIABLE = re.compile(

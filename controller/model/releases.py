@@ -14,20 +14,12 @@ import msgspec
 
 from discovery.wire.errors import Invalid
 from discovery.wire.limits import LineStr, Metadata, NameList, NameStr, max_entries, max_items
-from hostd.types import (
-    INTERNAL_ROUTER_HOST,
-    JOB_PORTS_MAX,
-    READ_PORT_OFFSET,
-    ArgumentList,
-    HealthCheck,
-    ImageDefaults,
-    LayerRef,
-    Port,
-    Resources,
-    SecretFile,
-    Variables,
-    VolumeMount,
-)
+from hostd.types.health import HealthCheck
+from hostd.types.images import ImageDefaults, LayerRef
+from hostd.types.jobs import JOB_PORTS_MAX, SecretFile
+from hostd.types.limits import ArgumentList, Resources, Variables
+from hostd.types.network import INTERNAL_ROUTER_HOST, READ_PORT_OFFSET, Port
+from hostd.types.volumes import VolumeMount
 
 ARTIFACTS_MAX = 8
 PROCESS_TYPES_MAX = 64
@@ -113,7 +105,7 @@ class ProcessImage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ProcessType(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of one process type of a release. Most fields mirror `hostd.types.JobSpec`.
+    """The settings of one process type of a release. Most fields mirror `hostd.types.jobs.JobSpec`.
 
     Only system apps may set `grants` and `store_prefixes`. A grant gives access to a host interface: `discovery`,
     `hostd`, or `tls` (the certificate of the service named after the app; see `discovery.wire.tls.services`).

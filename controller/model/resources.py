@@ -17,7 +17,7 @@ from controller.model.cluster import BucketAccess
 from controller.model.extensions import ExtensionNames
 from discovery.errors import RecordUnreadable
 from discovery.wire.limits import LineStr, NameStr
-from hostd.types import ArgumentList
+from hostd.types.limits import ArgumentList
 
 BACKUP_PROVIDER = "backups"
 RETENTION_S = 7 * 86400.0
@@ -236,7 +236,7 @@ class Appliance(msgspec.Struct, frozen=True, kw_only=True):
     """A database service. `id` and `name` are also those of its system app.
 
     Attributes:
-        port: Its fixed port at `hostd.types.INTERNAL_ROUTER_HOST`.
+        port: Its fixed port at `hostd.types.network.INTERNAL_ROUTER_HOST`.
         members: By member number, the node on which to create that member's volume. Numbers are never reused.
         preferred_host_id: The node for the first member, or empty.
         repository: The name of the resource that holds its backups.

@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 
 from discovery.wire.limits import LineStr, NameStr
-from hostd.types import ArgumentList
+from hostd.types.limits import ArgumentList
 
 SCHEDULE_RUN_TIMEOUT_S = 86400.0
 

@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from controller.model.releases import NewRelease
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 
 SURVEY_META_KEY = "build.survey"
 """Metadata key of a release: its `CodeSurvey` as JSON."""

@@ -8,7 +8,7 @@ import msgspec
 
 from controller.model.quotas import format_amount
 from discovery.wire.limits import NameStr
-from hostd.types import VolumeUsage
+from hostd.types.volumes import VolumeUsage
 
 NodeState = Literal["up", "down", "removed"]
 

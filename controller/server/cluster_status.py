@@ -19,7 +19,8 @@ from hostd import diagnosis
 from hostd.client import NodeRecords
 from hostd.silences import silence_drain
 from hostd.tables import CONTROLLER_LEADER, SILENCES
-from hostd.types import TERMINAL_JOB_STATUSES, Condition, server_cause
+from hostd.types.conditions import Condition, server_cause
+from hostd.types.jobs import TERMINAL_JOB_STATUSES
 
 _SHARED_SERVER_STATES = {
     "backup-failed": "is not being backed up",

@@ -15,7 +15,7 @@ from controller.state.store import ControllerStore, event_put
 from discovery.wire.errors import Forbidden, Unavailable
 from discovery.wire.http.relay import relay
 from discovery.wire.http.server import receive_first_message, transport_of
-from hostd.types import ExecSpec, Job, process_type_of
+from hostd.types.jobs import ExecSpec, Job, process_type_of
 
 
 async def own_artifacts(store: ControllerStore, app: App, job: Job) -> Sequence[Artifact]:

@@ -20,7 +20,7 @@ from controller.state.fleet.hosts import HostTracker
 from discovery.wire.attach import frames
 from discovery.wire.errors import ServiceError, Unavailable
 from discovery.wire.http.server import iter_frames
-from hostd.types import ExecSpec, Job
+from hostd.types.jobs import ExecSpec, Job
 
 if TYPE_CHECKING:
     from discovery.wire.attach.websocket import ClientWebSocket

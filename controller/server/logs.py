@@ -16,7 +16,7 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextman
 from controller.state.fleet.hosts import HostTracker, TrackedHost
 from discovery import clock
 from discovery.wire.errors import ServiceError
-from hostd.types import ALL_TIME, LogLine, LogPeriod, LogSearch, LogTail
+from hostd.types.logs import ALL_TIME, LogLine, LogPeriod, LogSearch, LogTail
 
 log = logging.getLogger(__name__)
 _QUEUED_LINES_MAX = 4  # A line can have 1 MiB.

@@ -23,7 +23,8 @@ from controller.state.provisioning import AppProvisioner
 from controller.state.rollout import is_active
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Invalid
-from hostd.types import JobSpec, is_volume_smaller
+from hostd.types.jobs import JobSpec
+from hostd.types.volumes import is_volume_smaller
 
 _NAMES_SHOWN_MAX = 5
 

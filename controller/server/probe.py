@@ -18,7 +18,7 @@ from controller.model.names import is_web
 from controller.model.releases import RELEASE_PROCESS, Release
 from controller.model.routes import AppProbe, RouteUrl
 from controller.state.fleet import translate
-from hostd.types import Job
+from hostd.types.jobs import Job
 from hostd.visits import visit
 from router.types import Route
 

@@ -29,7 +29,9 @@ from controller.state.jobs.service import AppJobs
 from controller.state.store import ControllerStore
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
 from discovery.wire.fields import DECODE_ERRORS
-from hostd.types import BUILD_CACHE_VOLUME, LogLine, SecretFile, VolumeMount
+from hostd.types.jobs import SecretFile
+from hostd.types.logs import LogLine
+from hostd.types.volumes import BUILD_CACHE_VOLUME, VolumeMount
 from rootfs.errors import NameInvalid
 from rootfs.oci.reference import parse
 

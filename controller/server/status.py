@@ -18,7 +18,7 @@ from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from hostd.tables import CONTROLLER_LEADER, PROBLEMS
-from hostd.types import TERMINAL_JOB_STATUSES, Job
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
 from router.tables import POLICIES, SLEEP_STATES
 from router.types import AppPolicy
 

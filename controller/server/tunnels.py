@@ -29,7 +29,8 @@ from discovery.wire.http.relay import relay
 from discovery.wire.http.server import transport_of
 from discovery.wire.http.tunnel_server import connect_target, serve_tunnel
 from hostd.tables import SUSPENSIONS
-from hostd.types import INTERNAL_ROUTER_HOST, Job
+from hostd.types.jobs import Job
+from hostd.types.network import INTERNAL_ROUTER_HOST
 from router.tables import SLEEP_STATES
 
 CONNECTIONS_MAX, CALLER_CONNECTIONS_MAX = 256, 100

@@ -34,7 +34,7 @@ from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from hostd.tables import VOLUMES
-from hostd.types import PAUSE_LIMIT_MAX_S
+from hostd.types.volumes import PAUSE_LIMIT_MAX_S
 
 _RESTORE_POLL_INTERVAL_S = 0.5
 _LOG_TIMEOUT_S = 2.0

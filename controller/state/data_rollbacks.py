@@ -60,7 +60,8 @@ from discovery import clock
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from hostd import cluster_version
-from hostd.types import BUILD_CACHE_VOLUME, MIB
+from hostd.types.limits import MIB
+from hostd.types.volumes import BUILD_CACHE_VOLUME
 from router.tables import SLEEP_STATES
 
 SPARE_DISK_BYTES = 512 * MIB

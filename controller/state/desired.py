@@ -22,7 +22,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.notifier import ChangeNotifier, Subscribers
 from discovery.kit.table import Owner, Table
 from hostd.tables import SUSPENSIONS, VOLUMES
-from hostd.types import VolumeRecord
+from hostd.types.volumes import VolumeRecord
 from router.tables import SLEEP_STATES
 
 DESIRED_PREFIX = "/controller/desired/"

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from controller.model.routes import RouteUrl
 from discovery import clock
 from discovery.client import Store
-from hostd.types import Node
+from hostd.types.cluster import Node
 from router.certificates import Certificates
 from router.names import covering_names, host_names
 from router.types import CertificateRecord, EdgeSettings, Route

@@ -19,7 +19,7 @@ from controller.state.store import ControllerStore, event_put
 from discovery.kit.table import Table, Transaction, transact
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, ServiceError
 from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS
-from hostd.types import LogDrain, LogDrainProgress
+from hostd.types.logs import LogDrain, LogDrainProgress
 
 DRAINS_MAX = 5
 _SETTINGS_MAX_BYTES = 32 * 1024

@@ -13,7 +13,7 @@ from controller.model.apps import App
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Table
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 
 T = TypeVar("T")
 _LISTED_DIGESTS_MAX = 3

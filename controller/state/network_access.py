@@ -11,7 +11,7 @@ from controller.model.names import parse_process_type
 from controller.state.ownership import service_owner
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, Invalid
-from hostd.types import OTHER_TYPES
+from hostd.types.network import OTHER_TYPES
 
 MEMBERSHIPS_MAX = 128
 """The limit for the networks of all process types of an app. Each can add a firewall rule to every node."""

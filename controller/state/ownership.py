@@ -19,7 +19,7 @@ from controller.model.names import service_name
 from controller.model.releases import ProcessType, Release
 from controller.model.routes import NewRoute
 from discovery.wire.errors import Invalid
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 from router.errors import InvalidRoute
 
 SYSTEM_PORTS = frozenset({22, 53, 80, 443, 1111, 1113, 1114, 1115, 2222, 4001})

@@ -23,7 +23,7 @@ from discovery.kit.notifier import ChangeNotifier
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table
 from hostd.problems import report_conditions
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 from router.tables import ROUTES
 
 log = logging.getLogger(__name__)

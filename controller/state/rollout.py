@@ -23,7 +23,7 @@ from controller.state.validation import check_base_release, process_count_max
 from discovery import clock
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Invalid
-from hostd.types import Job
+from hostd.types.jobs import Job
 
 
 def plan(

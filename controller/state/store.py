@@ -44,7 +44,8 @@ from discovery.tables import SERVICES
 from discovery.types import Delete, Put, WriteOperation
 from discovery.wire.errors import Conflict, Invalid
 from hostd.tables import VOLUMES
-from hostd.types import MIB, VolumeMount, VolumeRecord
+from hostd.types.limits import MIB
+from hostd.types.volumes import VolumeMount, VolumeRecord
 from router.tables import SLEEP_STATES
 
 STARTABLE_LAYERS_MAX = 500

@@ -43,7 +43,9 @@ from controller.state.fleet import kept_paths
 from controller.state.ownership import JOB_PORT_MIN, SYSTEM_PORTS, qualify_volumes
 from discovery.wire.errors import Invalid
 from discovery.wire.limits import check_maxima
-from hostd.types import BUILD_CACHE_VOLUME, MIB, BindMount, VolumeMount, check_link_names, check_mounts
+from hostd.types.limits import MIB
+from hostd.types.network import check_link_names
+from hostd.types.volumes import BUILD_CACHE_VOLUME, BindMount, VolumeMount, check_mounts
 from router.errors import InvalidRoute
 from router.settings import basic_auth_digest
 from router.types import BasicAuthUser, Route

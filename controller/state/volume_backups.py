@@ -16,7 +16,8 @@ from controller.model.volume_backups import (
     VolumeRunKind,
 )
 from controller.model.volumes import NodeState
-from hostd.types import BUILD_CACHE_VOLUME, Condition, parse_volume_name
+from hostd.types.conditions import Condition
+from hostd.types.volumes import BUILD_CACHE_VOLUME, parse_volume_name
 
 CLOCK_SKEW_S = 60.0
 DEFAULT_INTERVAL_S = 3600.0

@@ -20,7 +20,7 @@ from hostd.cli.target import DaemonTarget
 from hostd.config import HostdConfig, with_host_ip
 from hostd.node.floating_address import HOOK_TIMEOUT_S, find_device, parse_address
 from hostd.tables import ADDRESS_HOLDER, FLOATING_ADDRESS, NODES
-from hostd.types import AddressHolder, FloatingAddress
+from hostd.types.cluster import AddressHolder, FloatingAddress
 from netns import floating
 
 MOVE_TIMEOUT_S = HOOK_TIMEOUT_S + 15

@@ -10,7 +10,7 @@ from discovery.kit.cli import CliCommand
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli.options import detach_keys_option, job_argument
 from hostd.cli.target import DaemonTarget, job_path
-from hostd.types import Job, JobSpec
+from hostd.types.jobs import Job, JobSpec
 
 
 @click.command("attach", cls=CliCommand, example="hostd attach run-0123456789ab")

@@ -25,7 +25,7 @@ from discovery.wire.errors import DeadlineExceeded, Internal, ServiceError, Unau
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.config import HostdConfig
 from hostd.node import state_format
-from hostd.types import HostStatus
+from hostd.types.cluster import HostStatus
 from rootfs.files import try_lock
 
 START_TIMEOUT_S = 90.0

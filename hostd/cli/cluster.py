@@ -21,7 +21,9 @@ from hostd.cli.output import print_table
 from hostd.cli.target import DaemonTarget
 from hostd.config import HostdConfig
 from hostd.diagnosis import is_database_member, moves_in_drain, pin_reason
-from hostd.types import DATABASE_RESTART_NOTICE, Job, Node, NodeStatus, VolumeRecord
+from hostd.types.cluster import DATABASE_RESTART_NOTICE, Node, NodeStatus
+from hostd.types.jobs import Job
+from hostd.types.volumes import VolumeRecord
 
 if TYPE_CHECKING:
     from discovery.client import Store

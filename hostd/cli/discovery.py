@@ -27,7 +27,7 @@ from hostd.cli.output import format_mib, print_json, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, local_client
 from hostd.config import HostdConfig
 from hostd.diagnosis import member_role
-from hostd.types import HostStatus
+from hostd.types.cluster import HostStatus
 
 _RESTART_TIMEOUT_S = 30.0
 _UCRED = struct.Struct("iII")

@@ -8,7 +8,7 @@ from discovery.kit.cli import CliCommand
 from hostd.cli.options import json_option
 from hostd.cli.output import format_mib, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget
-from hostd.types import DiskUsageEntry, RemovedObject
+from hostd.types.disk_usage import DiskUsageEntry, RemovedObject
 
 
 @click.command("df", cls=CliCommand, example="hostd df")

@@ -10,7 +10,8 @@ from hostd.cli.options import json_option
 from hostd.cli.output import print_json
 from hostd.cli.target import DaemonTarget
 from hostd.diagnosis import diagnose
-from hostd.types import DRILL_NOTICE, ClusterReport, Condition
+from hostd.types.cluster import DRILL_NOTICE, ClusterReport
+from hostd.types.conditions import Condition
 
 REPORT_TIMEOUT_S = 15.0
 

@@ -10,7 +10,7 @@ import msgspec
 from discovery.kit.cli import CliCommand
 from hostd.cli.options import KeyValuePairs, json_option, label_filter_option, labels_query
 from hostd.cli.target import DaemonTarget
-from hostd.types import JobEvent
+from hostd.types.jobs import JobEvent
 
 _INITIAL_STATE_KINDS = ("snapshot", "current")
 

@@ -10,7 +10,7 @@ import msgspec
 from discovery.kit.cli import CliCommand
 from hostd.cli.options import KeyValuePairs, detach_option, env_option, job_argument, stdin_option, tty_option
 from hostd.cli.target import DaemonTarget, job_path
-from hostd.types import ExecSpec, ExecStarted
+from hostd.types.jobs import ExecSpec, ExecStarted
 
 
 @click.command(

@@ -17,7 +17,7 @@ from hostd.cli.options import SETTINGS_EPILOG, always_json_option, hidden_settin
 from hostd.cli.output import format_mib, print_json, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, image_path
 from hostd.config import HostdConfig
-from hostd.types import HostImage, PruneResult
+from hostd.types.images import HostImage, PruneResult
 
 _replace_option = click.option("--replace", is_flag=True, help="Replace an existing image with the same name.")
 _insecure_option = click.option(

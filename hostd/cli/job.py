@@ -21,7 +21,7 @@ from hostd.cli.options import (
 )
 from hostd.cli.output import format_age, print_json, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, job_path
-from hostd.types import TERMINAL_JOB_STATUSES, Job, SignalRequest
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job, SignalRequest
 
 _jobs_argument = click.argument("job_ids", nargs=-1, required=True, metavar="JOB...", shell_complete=complete_job_id)
 

@@ -27,7 +27,7 @@ from hostd.cli.options import json_option
 from hostd.cli.output import print_json
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget
 from hostd.config import HostdConfig, settings_file, stored_mesh_address, with_host_ip
-from hostd.types import JoinRequest, JoinResponse, JoinToken, JoinTokenRequest, NodeStatus
+from hostd.types.cluster import JoinRequest, JoinResponse, JoinToken, JoinTokenRequest, NodeStatus
 
 _MESH_TIMEOUT_S = 60.0
 _SECONDS_PER_UNIT = {"m": 60, "h": 3600, "d": 86400}

@@ -18,7 +18,7 @@ from discovery.kit.sanitize import escape_controls
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.cli.options import job_argument, json_option
 from hostd.cli.target import DaemonTarget, job_path
-from hostd.types import LogLine
+from hostd.types.logs import LogLine
 
 if TYPE_CHECKING:
     from hostd.logs.lines import LineBlock, LogFragment

@@ -17,7 +17,7 @@ from hostd.cli.options import SETTINGS_EPILOG, hidden_setting_options, json_opti
 from hostd.cli.output import print_json
 from hostd.cli.target import DaemonTarget
 from hostd.config import MALLOC_ENV, SETTINGS, HostdConfig
-from hostd.types import HostStatus
+from hostd.types.cluster import HostStatus
 
 
 @click.command("daemon", cls=CliCommand, example="hostd daemon")

@@ -9,7 +9,7 @@ from hostd.cli.options import json_option
 from hostd.cli.output import print_json, print_table
 from hostd.cli.target import DaemonTarget
 from hostd.diagnosis import NodeRow, fault_tolerance, node_rows
-from hostd.types import ClusterReport
+from hostd.types.cluster import ClusterReport
 
 _HEADER = ("NODE", "ADDRESS", "STATE", "STORE", "VERSION", "DISK", "MEMORY", "JOBS", "CONDITIONS", "TAGS")
 

@@ -11,7 +11,7 @@ from discovery.kit.config import setting_options
 from discovery.wire.errors import ServiceError
 from hostd.cli.target import DaemonTarget
 from hostd.config import SETTINGS
-from hostd.types import Job
+from hostd.types.jobs import Job
 
 KeyValuePairs = Sequence[tuple[str, str]]
 SETTINGS_EPILOG = "This command also accepts the setting options that `hostd daemon --help` lists."

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from discovery import clock
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 
 def print_json(value: object) -> None:

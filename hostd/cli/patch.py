@@ -23,7 +23,8 @@ from hostd.cli.target import DaemonTarget
 from hostd.node import updates
 from hostd.node.patching import packages, runs
 from hostd.tables import PATCH_RUN, PATCH_WINDOW
-from hostd.types import DATABASE_RESTART_NOTICE, PatchOptions, PatchRun, PatchWindow
+from hostd.types.cluster import DATABASE_RESTART_NOTICE
+from hostd.types.patching import PatchOptions, PatchRun, PatchWindow
 
 _DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 _POLL_INTERVAL_S = 1.0

@@ -38,7 +38,11 @@ from hostd.node.floating_address import check_left
 from hostd.node.patching import packages, runs
 from hostd.silences import DRAIN_DURATION_S, silence_drain
 from hostd.tables import PATCH_RUN, STANDBYS
-from hostd.types import PLATFORM_SERVICES, ClusterReport, Job, PatchRun, server_cause
+from hostd.types.cluster import ClusterReport
+from hostd.types.conditions import server_cause
+from hostd.types.jobs import Job
+from hostd.types.patching import PatchRun
+from hostd.types.platform import PLATFORM_SERVICES
 
 log = logging.getLogger("hostd.patch")
 

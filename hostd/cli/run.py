@@ -29,19 +29,11 @@ from hostd.cli.options import (
     tty_option,
 )
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, image_path, job_path
-from hostd.types import (
-    MIB,
-    BindMount,
-    HostImage,
-    ImageDefaults,
-    ImageUser,
-    Job,
-    JobSpec,
-    Port,
-    Resources,
-    SecretFile,
-    VolumeMount,
-)
+from hostd.types.images import HostImage, ImageDefaults, ImageUser
+from hostd.types.jobs import Job, JobSpec, SecretFile
+from hostd.types.limits import MIB, Resources
+from hostd.types.network import Port
+from hostd.types.volumes import BindMount, VolumeMount
 
 
 class _LimitOption(NamedTuple):

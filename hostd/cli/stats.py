@@ -16,7 +16,8 @@ from discovery.wire.errors import NotFound
 from hostd.cli.options import complete_job_id, json_option
 from hostd.cli.output import format_age, print_json, print_table
 from hostd.cli.target import DaemonTarget
-from hostd.types import MIB, JobStats, NodeStats, Stats
+from hostd.types.limits import MIB
+from hostd.types.stats import JobStats, NodeStats, Stats
 
 _HEADER = ("JOB", "CPU %", "MEMORY", "LIMIT", "PIDS", "DISK R/W", "NET IN/OUT", "TEMP DISK", "LOG", "OOM", "AGE")
 _CLEAR_SCREEN, _CURSOR_HOME, _CLEAR_LINE, _CLEAR_BELOW = "\x1b[2J", "\x1b[H", "\x1b[K", "\x1b[J"

@@ -8,7 +8,7 @@ from discovery.kit.cli import CliCommand, CliGroup, WholeNumber
 from hostd.cli import background
 from hostd.cli.target import DaemonTarget
 from hostd.node import swap
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 
 @click.group("swap", cls=CliGroup, example="hostd swap enable")

@@ -34,7 +34,7 @@ from hostd.config import SETTINGS, HostdConfig, load
 from hostd.node import compatibility, discovery_process, self_update, updates
 from hostd.node.cluster.roster import read_nodes
 from hostd.tables import UPDATING_NODE
-from hostd.types import HostStatus
+from hostd.types.cluster import HostStatus
 
 HOSTD_START_TIMEOUT_S = 30.0
 STORE_START_TIMEOUT_S = 20.0

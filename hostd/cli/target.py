@@ -15,7 +15,7 @@ from discovery.wire.errors import Invalid, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.contexts import client_context
 from hostd.config import HostdConfig, load
-from hostd.types import API_VERSION
+from hostd.types.platform import API_VERSION
 
 if TYPE_CHECKING:
     from discovery.client import Store

@@ -31,7 +31,7 @@ from hostd.node.identity import node_uuid, retirement
 from hostd.node.updates import UpdateAttempt, UpdateRequest, UpdateStatus
 from hostd.silences import planned_work
 from hostd.tables import PENDING_UPDATES, UPDATE_VERSION
-from hostd.types import DATABASE_RESTART_NOTICE
+from hostd.types.cluster import DATABASE_RESTART_NOTICE
 
 STORE_TIMEOUT_S = 30.0
 _UNREACHABLE_TIMEOUT_S = 75.0

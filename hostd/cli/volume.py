@@ -11,7 +11,9 @@ from discovery.wire.errors import Invalid
 from hostd.cli.options import json_option
 from hostd.cli.output import format_age, format_mib, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget
-from hostd.types import MIB, VOLUME_MAX_BYTES, VOLUME_MIN_BYTES, DiskUsageEntry, Volume, VolumeSnapshot
+from hostd.types.disk_usage import DiskUsageEntry
+from hostd.types.limits import MIB
+from hostd.types.volumes import VOLUME_MAX_BYTES, VOLUME_MIN_BYTES, Volume, VolumeSnapshot
 
 _COPY_TIMEOUT_S = 3600.0
 

@@ -18,7 +18,8 @@ from hostd.conditions import Conditions
 from hostd.errors import HostFull
 from hostd.host.images import ImageService
 from hostd.jobs.jobs import JobManager
-from hostd.types import Condition, Job, JobSpec
+from hostd.types.conditions import Condition
+from hostd.types.jobs import Job, JobSpec
 
 CANARY_INTERVAL_S = 3.0
 START_FAILURES_MIN = 2

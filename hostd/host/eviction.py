@@ -30,7 +30,8 @@ from hostd.jobs.jobs import JobManager
 from hostd.jobs.lifecycle import JobRun
 from hostd.runtime.cgroup.classes import JobClass, class_of
 from hostd.runtime.cgroup.tree import MemoryCapacity
-from hostd.types import MIB, Pressure
+from hostd.types.limits import MIB
+from hostd.types.stats import Pressure
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from hostd.errors import JobNotFound
 from hostd.jobs.jobs import JobManager
 from hostd.runtime.storage.volume_disks import has_space_for_repair
 from hostd.runtime.storage.volumes import VolumeStore
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 
 CHECK_INTERVAL_S = 5.0
 

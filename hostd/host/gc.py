@@ -31,7 +31,8 @@ from hostd.jobs.jobs import JobManager, needs_restart
 from hostd.jobs.retention import RetentionPolicy, expired_job_ids
 from hostd.node import self_update
 from hostd.runtime.storage.manager import StorageStep
-from hostd.types import TERMINAL_JOB_STATUSES, DiskUsageEntry, RemovedObject
+from hostd.types.disk_usage import DiskUsageEntry, RemovedObject
+from hostd.types.jobs import TERMINAL_JOB_STATUSES
 from rootfs.errors import StoreBusy
 from rootfs.types import RESERVED_IMAGES, StoredImage
 

@@ -18,7 +18,7 @@ from hostd.errors import ImageNotFound
 from hostd.jobs.records import JobRecords
 from hostd.node import self_update
 from hostd.runtime.storage.manager import StorageStep
-from hostd.types import HostImage, ImageContent, ImageUser, LayerRef, PruneResult
+from hostd.types.images import HostImage, ImageContent, ImageUser, LayerRef, PruneResult
 from rootfs.errors import RootfsError, StoreBusy
 from rootfs.prebuilt import prebuilt_layers
 from rootfs.types import ON_DEMAND_IMAGES, PLATFORM_IMAGES, RESERVED_IMAGES, StoredImageConfig, StoredLayer

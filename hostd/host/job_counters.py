@@ -6,7 +6,7 @@ from collections import Counter
 
 from discovery.wire.metrics import DurationHistogram, MetricReading
 from hostd.jobs.records import JobRecords
-from hostd.types import Job, JobEvent
+from hostd.types.jobs import Job, JobEvent
 
 _LAUNCH_BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 

@@ -19,7 +19,8 @@ from hostd.limits import Limit, LimitReading, LimitWarnings, relevant_count
 from hostd.node.tls_listener import split_address
 from hostd.runtime.cgroup.tree import read_file, read_int
 from hostd.runtime.descriptors import count_descriptors, daemon_usage
-from hostd.types import MEMORY_SCALED_APPS, MIB, Job, open_files_limit
+from hostd.types.jobs import Job
+from hostd.types.limits import MEMORY_SCALED_APPS, MIB, open_files_limit
 from netns.nat import JOB_FLOWS_MAX
 
 

@@ -14,7 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from discovery.wire import histogram
 from discovery.wire.metrics import MetricReading
 from discovery.wire.prometheus import to_family
-from hostd.types import JobStats, NodeStats, Pressure, RouteStats, Stats
+from hostd.types.stats import JobStats, NodeStats, Pressure, RouteStats, Stats
 
 # Name, help text and getter. Names that end in `_total` are counters, and the others are gauges.
 _JOB_METRICS: list[tuple[str, str, Callable[[JobStats], float]]] = [

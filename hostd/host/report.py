@@ -24,7 +24,9 @@ from hostd.jobs.context import HostContext
 from hostd.node import self_update
 from hostd.suspension import suspension_conditions
 from hostd.tables import CONTROLLER_LEADER, DRILL, PROBLEMS
-from hostd.types import PLATFORM_SERVICES, ClusterReport, Condition, Node, NodeReport, StoreView
+from hostd.types.cluster import ClusterReport, Node, NodeReport, StoreView
+from hostd.types.conditions import Condition
+from hostd.types.platform import PLATFORM_SERVICES
 
 STORE_TIMEOUT_S = 3.0
 NODE_TIMEOUT_S = 5.0

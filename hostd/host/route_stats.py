@@ -10,7 +10,9 @@ from contextlib import closing
 import msgspec
 
 from hostd.jobs.routers import serving_routers
-from hostd.types import ROUTER_STATS_SOCKET, Job, RouteStats
+from hostd.types.jobs import Job
+from hostd.types.platform import ROUTER_STATS_SOCKET
+from hostd.types.stats import RouteStats
 
 log = logging.getLogger(__name__)
 TIMEOUT_S = 5.0

@@ -23,7 +23,8 @@ from hostd.node import identity, self_update
 from hostd.node.cluster import mesh
 from hostd.node.cluster.join import JoinServer
 from hostd.node.cluster.nodes import ClusterView
-from hostd.types import ClusterReport, HostStatus, NodeReport, Stats
+from hostd.types.cluster import ClusterReport, HostStatus, NodeReport
+from hostd.types.stats import Stats
 
 
 class HostService:

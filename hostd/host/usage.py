@@ -17,7 +17,7 @@ from discovery import clock
 from hostd.jobs.context import HostContext
 from hostd.jobs.store import JobRecord
 from hostd.runtime.cgroup.tree import LimitEvents, read_file, read_meminfo_bytes, read_pressure
-from hostd.types import JobStats, NodeStats, Stats
+from hostd.types.stats import JobStats, NodeStats, Stats
 
 _JOBS_PER_BATCH = 25
 _CLOCK_TICK_S = 1 / os.sysconf("SC_CLK_TCK")

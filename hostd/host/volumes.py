@@ -23,7 +23,7 @@ from hostd.errors import HostFull, VolumeInUse
 from hostd.node import tarstream
 from hostd.runtime.storage.manager import StorageStep, run_to_completion
 from hostd.runtime.storage.volumes import DATA_DIR, EXPORT_PREFIX, UNLIMITED_PAUSE_S, digest
-from hostd.types import (
+from hostd.types.volumes import (
     SNAPSHOT_OUTCOME_HEADER,
     VOLUME_MAX_BYTES,
     VOLUME_MIN_BYTES,

@@ -25,7 +25,7 @@ from hostd.jobs.jobs import JobManager
 from hostd.jobs.lifecycle import JobRun
 from hostd.logs.pump import OutputSubscriber
 from hostd.logs.reader import raw_chunks
-from hostd.types import ExecSpec, Job
+from hostd.types.jobs import ExecSpec, Job
 
 _PAYLOAD_MAX_BYTES = frames.FRAME_MAX_BYTES - 2
 _UNKNOWN_EXIT_STATUS = 255

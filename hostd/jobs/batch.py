@@ -23,7 +23,8 @@ from discovery import clock
 from hostd.errors import SHORTAGE_HINT, MemoryShortage
 from hostd.node.checks import NodeChecks
 from hostd.runtime.cgroup.tree import CgroupStep, MemoryCapacity, read_meminfo_bytes
-from hostd.types import MIB, SHORT_JOB_LABEL, JobSpec, MemoryGrant
+from hostd.types.jobs import SHORT_JOB_LABEL, JobSpec, MemoryGrant
+from hostd.types.limits import MIB
 
 GRANT_MIN_BYTES, SWAPPING_GRANT_MIN_BYTES = 128 * MIB, 80 * MIB
 FAIR_SHARE = 0.75

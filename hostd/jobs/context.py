@@ -26,7 +26,8 @@ from hostd.runtime.launch import Launcher
 from hostd.runtime.network.manager import NetworkStep
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.storage.manager import StorageStep
-from hostd.types import Condition, JobSpec
+from hostd.types.conditions import Condition
+from hostd.types.jobs import JobSpec
 
 
 @dataclass(frozen=True, kw_only=True)

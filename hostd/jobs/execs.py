@@ -25,7 +25,7 @@ from hostd.jobs.context import HostContext
 from hostd.logs.pump import InputPump, OutputPump, OutputSubscriber
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.messages import ExecRequest, ProcessExit, SpawnedProcess, SpawnerListing
-from hostd.types import ExecSpec, Job
+from hostd.types.jobs import ExecSpec, Job
 
 log = logging.getLogger(__name__)
 

@@ -35,7 +35,9 @@ from discovery.wire.errors import ServiceError
 from hostd.jobs.execs import ExecManager, ExecProcess
 from hostd.jobs.visitor import JobVisitor
 from hostd.node.registry import Registry
-from hostd.types import ExecSpec, HealthCheck, RoutedUrl
+from hostd.types.health import HealthCheck
+from hostd.types.jobs import ExecSpec
+from hostd.types.network import RoutedUrl
 
 log = logging.getLogger(__name__)
 

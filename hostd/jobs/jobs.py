@@ -34,7 +34,7 @@ from hostd.runtime.cgroup.classes import is_database_server
 from hostd.runtime.cgroup.tree import LimitEvents
 from hostd.runtime.network.manager import NetworkState
 from hostd.runtime.spawner.messages import AdoptionInfo, ProcessEntry, ProcessExit, SpawnerListing
-from hostd.types import TERMINAL_JOB_STATUSES, Job, JobSpec
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job, JobSpec
 
 log = logging.getLogger(__name__)
 

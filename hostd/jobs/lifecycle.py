@@ -37,7 +37,9 @@ from hostd.runtime.descriptors import JOB_RESERVE_FDS, UPKEEP_RESERVE_FDS, requi
 from hostd.runtime.launch import LaunchedJob, Launcher
 from hostd.runtime.network.manager import NetworkState
 from hostd.runtime.spawner.messages import AdoptionInfo, ProcessExit, SpawnedProcess
-from hostd.types import MIB, Job, JobSpec, Port
+from hostd.types.jobs import Job, JobSpec
+from hostd.types.limits import MIB
+from hostd.types.network import Port
 
 log = logging.getLogger(__name__)
 _PORT_SCAN_INTERVAL_S, _PORT_SCANS_MAX = 2.0, 60

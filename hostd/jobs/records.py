@@ -16,7 +16,7 @@ from discovery import clock
 from discovery.wire.errors import ErrorBody, Unavailable
 from hostd.errors import JobNotFound
 from hostd.jobs.store import JobRecord, JobStore
-from hostd.types import TERMINAL_JOB_STATUSES, EventKind, Job, JobEvent, redact_secrets
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, EventKind, Job, JobEvent, redact_secrets
 
 _SUBSCRIBER_EVENTS_MAX = 10_000
 _SEQUENCE_KEY = "event_sequence"

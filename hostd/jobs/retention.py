@@ -15,7 +15,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from hostd.types import MIB, Job
+from hostd.types.jobs import Job
+from hostd.types.limits import MIB
 
 NODE_FACTOR = 4
 RECENT_SPECS_MAX_BYTES, OLDER_SPECS_MAX_BYTES = 32 * MIB, 2 * MIB

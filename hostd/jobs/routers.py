@@ -17,7 +17,9 @@ from hostd.client import HostClient
 from hostd.config import HostdConfig
 from hostd.jobs.records import JobRecords
 from hostd.node.registry import Registry
-from hostd.types import ROUTER_WITHDRAWAL_SOCKET, WITHDRAWAL_TIMEOUT_S, Job, PortWithdrawal
+from hostd.types.jobs import Job
+from hostd.types.network import PortWithdrawal
+from hostd.types.platform import ROUTER_WITHDRAWAL_SOCKET, WITHDRAWAL_TIMEOUT_S
 
 log = logging.getLogger(__name__)
 

@@ -29,7 +29,7 @@ from discovery.keyring import Keyring
 from discovery.wire.errors import Unavailable
 from hostd.errors import HostFull
 from hostd.runtime.network.manager import NetworkState
-from hostd.types import Job, JobSpec, SecretFile
+from hostd.types.jobs import Job, JobSpec, SecretFile
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import h11
 
 from discovery.types import Instance
-from hostd.types import RoutedUrl
+from hostd.types.network import RoutedUrl
 from hostd.visits import PageVisit, visit
 
 

@@ -30,7 +30,7 @@ from hostd.logs.segments import (
     Segment,
     segments,
 )
-from hostd.types import LogLine
+from hostd.types.logs import LogLine
 
 END_OF_LOG = 2**62
 

@@ -11,7 +11,8 @@ from pathlib import Path
 from hostd.logs.logs import LogManager
 from hostd.logs.reader import LogReader, end_of_log, start_at_time
 from hostd.logs.segments import segments
-from hostd.types import JobSpec, LogLine, LogSearch
+from hostd.types.jobs import JobSpec
+from hostd.types.logs import LogLine, LogSearch
 
 _FIRST_RANGE_BYTES = 16 * 1024
 _LINES_PER_BATCH = 2000

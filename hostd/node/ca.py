@@ -295,7 +295,7 @@ def _is_certificate_current(
 
 
 def generate(directory: Path) -> dict[str, str]:
-    """Return the fields of a `hostd.types.NewCa`. Nothing is written."""
+    """Return the fields of a `hostd.types.cluster.NewCa`. Nothing is written."""
     new_ca, probe_pem = (
         CertificateAuthority.create().signer,
         CertificateAuthority.open(directory).issue_member("rotation-probe"),

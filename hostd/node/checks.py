@@ -18,7 +18,8 @@ from hostd.conditions import Conditions
 from hostd.config import HostdConfig
 from hostd.problems import task_condition
 from hostd.runtime.cgroup.tree import CgroupStep, MemoryCapacity, read_file, read_meminfo_bytes
-from hostd.types import MIB, Condition
+from hostd.types.conditions import Condition
+from hostd.types.limits import MIB
 
 RESOURCE_CHECK_INTERVAL_S = 5.0
 _RECHECK_DELAY_S = 2.0

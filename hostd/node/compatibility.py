@@ -35,7 +35,9 @@ from hostd.node import self_update, state_format, updates
 from hostd.node.identity import node_uuid
 from hostd.problems import report_conditions
 from hostd.tables import CLUSTER_VERSION, NODE_VERSIONS, UPDATE_VERSION
-from hostd.types import Condition, JobSpec, NodeVersion
+from hostd.types.cluster import NodeVersion
+from hostd.types.conditions import Condition
+from hostd.types.jobs import JobSpec
 from rootfs.layers import lookup
 from rootfs.layers.cache import LayerCache
 

@@ -33,7 +33,9 @@ from discovery.wire.http.client import HttpClient
 from hostd.conditions import Conditions
 from hostd.config import HostdConfig
 from hostd.tables import ADDRESS_HOLDER, FLOATING_ADDRESS
-from hostd.types import NODE_HEALTH_PATH, AddressHolder, Condition, FloatingAddress
+from hostd.types.cluster import AddressHolder, FloatingAddress
+from hostd.types.conditions import Condition
+from hostd.types.platform import NODE_HEALTH_PATH
 from netns import floating
 
 log = logging.getLogger(__name__)

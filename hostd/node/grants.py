@@ -25,7 +25,7 @@ from discovery.wire.errors import Internal, ServiceError, Unavailable
 from hostd.admission import STORE_FILES, user_of
 from hostd.config import HostdConfig
 from hostd.node.tls_listener import run_ca, split_address
-from hostd.types import JobSpec, SecretFile
+from hostd.types.jobs import JobSpec, SecretFile
 
 log = logging.getLogger(__name__)
 

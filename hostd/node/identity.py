@@ -16,7 +16,7 @@ import tempfile
 
 from discovery.wire.errors import Unavailable
 from hostd.config import HostdConfig
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 from rootfs.files import sync_dir, write_durably
 
 _RETIREMENT_REASONS = {

@@ -29,7 +29,7 @@ from discovery.wire.errors import Conflict, NotFound, Unavailable
 from hostd.config import ANY_ADDRESS, HostdConfig
 from hostd.node.tls_listener import certificate_names, run_ca, split_address
 from hostd.tables import JOIN_TOKENS
-from hostd.types import NewCa
+from hostd.types.cluster import NewCa
 
 log = logging.getLogger(__name__)
 

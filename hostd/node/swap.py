@@ -11,7 +11,7 @@ from pathlib import Path
 
 from discovery.wire.errors import Conflict
 from hostd.node.checks import DISK_RESERVE_BYTES
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from rootfs import commands
 
 

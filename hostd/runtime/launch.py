@@ -36,7 +36,8 @@ from hostd.runtime.spawner.client import ProcessStep
 from hostd.runtime.spawner.connection import close_fds
 from hostd.runtime.spawner.messages import JOB_NAMESPACES, AdoptionInfo, ExecRequest, SpawnedProcess, SpawnRequest
 from hostd.runtime.storage.manager import StorageState, StorageStep
-from hostd.types import OWN_PORT_LABEL, ExecSpec, JobSpec, SecretFile, open_files_limit
+from hostd.types.jobs import OWN_PORT_LABEL, ExecSpec, JobSpec, SecretFile
+from hostd.types.limits import open_files_limit
 from netns.syscalls import closing
 
 _RECORD_ENCODER = msgspec.json.Encoder()

@@ -25,7 +25,7 @@ from pathlib import Path
 from rootfs.build.recipes import Wheel
 from rootfs.errors import ImageBuildFailed
 
-_PUBLIC_MODULES = ("__init__", "client", "errors", "tables", "types")
+_PUBLIC_MODULES = ("__init__", "client", "errors", "tables")
 JOB_CODE_PATHS = (
     "buildpack",
     "controller",
@@ -36,6 +36,8 @@ JOB_CODE_PATHS = (
     "netns/__init__.py",
     "netns/capabilities.py",
     "rootfs/types.py",
+    "discovery/types.py",
+    "hostd/types",
     "hostd/admission.py",
     "hostd/cluster_lock.py",
     "hostd/cluster_version.py",

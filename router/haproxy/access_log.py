@@ -1,7 +1,7 @@
 """Render the HTTP frontend's rules that log the requests of apps with an access log. All functions are pure.
 
 HAProxy writes each line to the router's standard output, where hostd stores it like any job's output. A line starts
-with `hostd.types.access_log_prefix`. The write does not block, so a line is dropped if the pipe is full, or if
+with `hostd.types.logs.access_log_prefix`. The write does not block, so a line is dropped if the pipe is full, or if
 another thread was preempted while it wrote one. A line is shorter than `PIPE_BUF`, so those of several processes do not
 mix.
 
@@ -10,7 +10,7 @@ Source: HAProxy configuration manual, sections 8.2.6 and 8.5. The fields follow 
 
 from __future__ import annotations
 
-from hostd.types import access_log_prefix
+from hostd.types.logs import access_log_prefix
 from router.haproxy.maps import RouteField
 from router.haproxy.options import has_flag
 from router.rules import RouteFlag

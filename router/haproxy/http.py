@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hostd.types import NODE_HEALTH_PATH
+from hostd.types.platform import NODE_HEALTH_PATH
 from router.haproxy import access_log, hold, latency, options
 from router.haproxy.config import CLIENT_KEY, HEADERS_MAX_BYTES, HaproxySettings, connection_limit_rules
 from router.haproxy.maps import REQUEST_DEADLINE_KEY, WITHDRAWN_KEY

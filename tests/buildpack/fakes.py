@@ -35,7 +35,7 @@ from controller.model.ssh_keys import GitPermissions, SshKey
 from controller.state.admission import specs
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.server import Application, Endpoint, RequestContext, application, send_events
-from hostd.types import LogLine
+from hostd.types.logs import LogLine
 from tests.support.waiting import async_wait_until
 
 PROJECT_ROOT = Path(__file__).parent.parent.parent

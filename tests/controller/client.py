@@ -69,7 +69,7 @@ from controller.model.releases import Artifact, NewArtifact, NewRelease, Release
 from controller.model.routes import AppProbe, CertificateInfo, NewCertificate, NewRoute, RouteChange, RouteUrl
 from controller.model.ssh_keys import GitPermissions, NewSshKey, SshKey
 from controller.model.volumes import AppVolume, MoveVolume
-from hostd.types import LogLine
+from hostd.types.logs import LogLine
 from router.types import Route, RouteStatus
 
 if TYPE_CHECKING:

@@ -43,7 +43,7 @@ from discovery.types import Instance
 from discovery.wire.attach import frames
 from discovery.wire.errors import Invalid
 from discovery.wire.http import server
-from hostd.types import JobSpec
+from hostd.types.jobs import JobSpec
 from tests.controller.fake_host import DIGEST, LAYERS, FakeHost
 from tests.support.compose import install_compose
 from tests.support.memory_store import MemoryDiscovery

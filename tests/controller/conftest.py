@@ -29,7 +29,7 @@ from controller.state.store import ControllerStore
 from discovery.client import Services, Store
 from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd import cluster_version
-from hostd.types import LayerRef
+from hostd.types.images import LayerRef
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost
 from tests.controller.probes import probes as probes

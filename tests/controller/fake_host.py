@@ -63,41 +63,22 @@ from hostd.errors import (
 )
 from hostd.fencing import Fence
 from hostd.node.ca import ensure_node_certificates
-from hostd.types import (
-    API_VERSION,
-    HISTORY_POINT_COUNTS,
-    INTERNAL_ROUTES_META_KEY,
-    TERMINAL_JOB_STATUSES,
+from hostd.types.cluster import ClusterReport, HostStatus, Node, NodeReport
+from hostd.types.conditions import Condition
+from hostd.types.images import HostImage, LayerList, LayerRef
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, ExecSpec, Job, JobEvent, JobSpec, SignalRequest, redact_secrets
+from hostd.types.logs import LogLine, LogSearch
+from hostd.types.network import Port
+from hostd.types.platform import API_VERSION, INTERNAL_ROUTES_META_KEY
+from hostd.types.stats import HISTORY_POINT_COUNTS, JobStats, NodeStats, Stats, Usage, UsageReport, UsageSums
+from hostd.types.volumes import (
     CloneSpace,
-    ClusterReport,
-    Condition,
-    ExecSpec,
-    HostImage,
-    HostStatus,
-    Job,
-    JobEvent,
-    JobSpec,
-    JobStats,
-    LayerList,
-    LayerRef,
-    LogLine,
-    LogSearch,
     NewVolumeClone,
-    Node,
-    NodeReport,
-    NodeStats,
-    Port,
-    SignalRequest,
     SnapshotOutcome,
-    Stats,
-    Usage,
-    UsageReport,
-    UsageSums,
     Volume,
     VolumeSource,
     VolumeUsage,
     parse_volume_name,
-    redact_secrets,
 )
 from tests.support.ports import free_port
 

@@ -24,7 +24,7 @@ from controller.model.resources import ImageStatus, MemberReport, NewResource
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery.wire.errors import ServiceError
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 from router.tables import PORTS_REQUEST
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release

@@ -24,7 +24,8 @@ from discovery.wire.http.client import HttpClient
 from hostd.diagnosis import diagnose
 from hostd.host.report import _store_view
 from hostd.tables import NODES
-from hostd.types import ClusterReport, Node, NodeReport, VolumeMount
+from hostd.types.cluster import ClusterReport, Node, NodeReport
+from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import LAYERS, FakeHost

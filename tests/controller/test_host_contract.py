@@ -40,24 +40,14 @@ from hostd.errors import (
     VolumeInUse,
 )
 from hostd.tables import CONTROLLER_LEADER
-from hostd.types import (
-    HOST_SERVICE,
-    INTERNAL_ROUTES_META_KEY,
-    MIB,
-    ExecSpec,
-    HealthCheck,
-    Job,
-    JobEvent,
-    JobSpec,
-    LayerRef,
-    LogLine,
-    LogSearch,
-    Port,
-    Resources,
-    SecretFile,
-    VolumeMount,
-    VolumeSource,
-)
+from hostd.types.health import HealthCheck
+from hostd.types.images import LayerRef
+from hostd.types.jobs import ExecSpec, Job, JobEvent, JobSpec, SecretFile
+from hostd.types.limits import MIB, Resources
+from hostd.types.logs import LogLine, LogSearch
+from hostd.types.network import Port
+from hostd.types.platform import HOST_SERVICE, INTERNAL_ROUTES_META_KEY
+from hostd.types.volumes import VolumeMount, VolumeSource
 from tests.controller.fake_host import FakeHost
 from tests.discovery.conftest import running_daemon
 from tests.support.waiting import async_wait_until

@@ -22,7 +22,7 @@ from controller.server.auth.signin import worker
 from controller.state.alerts.send import send
 from discovery.client import Store
 from discovery.wire.errors import Unavailable
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.support.large_replies import outside as outside
 from vagrant.lab.large_replies import LargeReplyServer, serve_large_replies
 

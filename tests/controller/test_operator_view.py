@@ -14,7 +14,8 @@ from controller.server import logs
 from discovery.client import Store
 from hostd.client import NodeRecords
 from hostd.tables import PROBLEMS
-from hostd.types import LogLine, Node
+from hostd.types.cluster import Node
+from hostd.types.logs import LogLine
 from router.errors import InvalidRoute
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app

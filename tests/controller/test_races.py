@@ -24,7 +24,7 @@ from discovery.types import Compare, Instance, KeyValue, TransactionResult, Writ
 from discovery.wire.errors import Conflict, Unavailable
 from hostd.client import HostClient
 from hostd.tables import CONTROLLER_LEADER
-from hostd.types import HOST_SERVICE
+from hostd.types.platform import HOST_SERVICE
 from router.routes import Routes
 from router.tables import ROUTES
 from tests.controller.client import FullControllerClient

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from controller.admin.bootstrap.command import MANIFEST_PATH
-from hostd.types import Job
+from hostd.types.jobs import Job
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, node
 

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from controller.model.names import is_port
 from controller.model.releases import NewRelease, ProcessType, common_volumes, initial_counts
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 
 
 def test_only_new_process_types_get_their_initial_count() -> None:

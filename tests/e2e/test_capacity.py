@@ -28,7 +28,8 @@ from controller.model.apps import App
 from controller.state.fleet.ports import PortReservations
 from controller.tables import PORT_RESERVATIONS
 from discovery.client import Store
-from hostd.types import JobSpec, Port
+from hostd.types.jobs import JobSpec
+from hostd.types.network import Port
 from netns.sockets import socket_in
 from router.capacity import connections_max
 from router.tables import SLEEP_STATES

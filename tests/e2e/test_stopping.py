@@ -19,7 +19,7 @@ import msgspec
 import pytest
 
 from controller.model.names import is_web, service_name
-from hostd.types import TERMINAL_JOB_STATUSES, Job
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
 from tests.e2e.apps import APPS_DIR
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit, new_app

@@ -17,7 +17,12 @@ from hostd.runtime import launch
 from hostd.runtime.cgroup.tree import CgroupState
 from hostd.runtime.network.manager import NetworkState
 from hostd.runtime.storage.manager import StorageState
-from hostd.types import BindMount, HealthCheck, Job, JobSpec, LayerRef, Port, Resources, VolumeMount
+from hostd.types.health import HealthCheck
+from hostd.types.images import LayerRef
+from hostd.types.jobs import Job, JobSpec
+from hostd.types.limits import Resources
+from hostd.types.network import Port
+from hostd.types.volumes import BindMount, VolumeMount
 from rootfs import mounts
 from tests.fuzz import mutation
 from tests.fuzz.harness import InvariantViolation

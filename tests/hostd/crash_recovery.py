@@ -29,7 +29,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from discovery.wire.errors import ServiceError
-from hostd.types import TERMINAL_JOB_STATUSES, Job, JobSpec, LogLine, Port, Resources, VolumeMount
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job, JobSpec
+from hostd.types.limits import Resources
+from hostd.types.logs import LogLine
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 from tests.support.waiting import wait_until
 from vagrant.lab.node import TIMEOUT_S, LabNode, kernel_state, node, sh
 

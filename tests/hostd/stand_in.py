@@ -31,7 +31,10 @@ from hostd.node import ca, rotation, self_update, state_format, tls_listener
 from hostd.node.cluster import join
 from hostd.node.identity import ensure_key, node_uuid
 from hostd.tables import REDUNDANT_VOLUMES, VOLUMES
-from hostd.types import API_VERSION, HOST_SERVICE, HostStatus, Job, JobSpec, Node, VolumeRecord
+from hostd.types.cluster import HostStatus, Node
+from hostd.types.jobs import Job, JobSpec
+from hostd.types.platform import API_VERSION, HOST_SERVICE
+from hostd.types.volumes import VolumeRecord
 from tests.support.memory_store import MemoryMember
 from tests.support.ports import free_port
 from tests.support.supervised import run_supervised

@@ -14,19 +14,12 @@ from msgspec.structs import replace
 from discovery.wire.errors import Invalid
 from hostd.admission import check, check_exec, exec_id, groups_of, is_job_id, user_of
 from hostd.errors import InvalidSpec
-from hostd.types import (
-    MIB,
-    BindMount,
-    ExecSpec,
-    HealthCheck,
-    JobLink,
-    JobSpec,
-    LayerRef,
-    Port,
-    Resources,
-    SecretFile,
-    VolumeMount,
-)
+from hostd.types.health import HealthCheck
+from hostd.types.images import LayerRef
+from hostd.types.jobs import ExecSpec, JobSpec, SecretFile
+from hostd.types.limits import MIB, Resources
+from hostd.types.network import JobLink, Port
+from hostd.types.volumes import BindMount, VolumeMount
 
 VALID_SPEC = JobSpec(id="web-1", layers=(LayerRef(digest="sha256:" + "a" * 64, size_bytes=1),), args=("/bin/true",))
 

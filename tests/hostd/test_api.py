@@ -25,18 +25,11 @@ from hostd.host.volumes import VolumeService
 from hostd.node import tls_listener
 from hostd.node.updates import UpdateRequest, UpdateStatus
 from hostd.runtime.storage.manager import StorageStep
-from hostd.types import (
-    LOG_BUFFER_MIN_BYTES,
-    MIB,
-    VOLUME_MIN_BYTES,
-    DiskUsageEntry,
-    LogPeriod,
-    RemovedObject,
-    Stats,
-    VolumeMount,
-    VolumeSnapshot,
-    VolumeSource,
-)
+from hostd.types.disk_usage import DiskUsageEntry, RemovedObject
+from hostd.types.limits import MIB
+from hostd.types.logs import LOG_BUFFER_MIN_BYTES, LogPeriod
+from hostd.types.stats import Stats
+from hostd.types.volumes import VOLUME_MIN_BYTES, VolumeMount, VolumeSnapshot, VolumeSource
 from tests.hostd.stand_in import NEW, OLD, StandInNode, make_job
 from tests.hostd.test_daemon import open_host, open_jobs, open_supervisor, write_cgroup
 from tests.support.virtual_time import real_time, step_wall_clock

@@ -13,7 +13,8 @@ from discovery.wire.errors import Conflict
 from hostd.client import HostClient
 from hostd.errors import NodeHasVolumes
 from hostd.tables import VOLUMES
-from hostd.types import Node, VolumeRecord, VolumeSource
+from hostd.types.cluster import Node
+from hostd.types.volumes import VolumeRecord, VolumeSource
 from tests.hostd.stand_in import StandInNode, make_job
 
 

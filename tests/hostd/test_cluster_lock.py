@@ -23,7 +23,7 @@ from hostd.cluster_lock import TTL_S, ClusterOperation, LockHolder, hold
 from hostd.errors import ClusterBusy, ClusterLockLost
 from hostd.node.patching import runs
 from hostd.tables import CLUSTER_LOCK, UPDATING_NODE
-from hostd.types import Node
+from hostd.types.cluster import Node
 from tests.hostd.stand_in import HOST_STATUS, OLD, StandInNode
 from tests.support.waiting import async_wait_until
 

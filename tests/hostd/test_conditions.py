@@ -6,7 +6,7 @@ import asyncio
 
 from discovery.types import Instance
 from hostd.conditions import Conditions, clock_condition, version_condition
-from hostd.types import Condition, serious_conditions
+from hostd.types.conditions import Condition, serious_conditions
 from tests.hostd.stand_in import StandInNode
 
 

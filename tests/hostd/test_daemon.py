@@ -38,7 +38,12 @@ from hostd.runtime.network.manager import NetworkStep
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.messages import SpawnerListing
 from hostd.tables import CLUSTER_VERSION, ROUTED_TCP_PORTS, UPDATE_VERSION
-from hostd.types import HOST_SERVICE, MIB, NODE_SERIES, JobSpec, LayerRef, Node
+from hostd.types.cluster import Node
+from hostd.types.images import LayerRef
+from hostd.types.jobs import JobSpec
+from hostd.types.limits import MIB
+from hostd.types.platform import HOST_SERVICE
+from hostd.types.stats import NODE_SERIES
 from rootfs.oci.importer import import_images
 from tests.hostd.stand_in import OLD, StandInNode, create_identity, make_job
 from tests.rootfs.ociimages import image, write_layout

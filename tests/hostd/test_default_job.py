@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from hostd.types import Port
+from hostd.types.network import Port
 from tests.netns import namespaces
 from tests.support import machine
 from tests.support.waiting import wait_until

@@ -7,7 +7,9 @@ import resource
 import pytest
 
 from hostd.runtime.descriptors import JOB_RESERVE_FDS, count_descriptors
-from hostd.types import Condition, Job, Resources
+from hostd.types.conditions import Condition
+from hostd.types.jobs import Job
+from hostd.types.limits import Resources
 from tests.support.hints import ends_problem, hint_command
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, sh, up_node

@@ -11,7 +11,9 @@ from pathlib import Path
 import pytest
 
 from discovery.wire.errors import ServiceError
-from hostd.types import TERMINAL_JOB_STATUSES, Job, JobSpec, Port, VolumeMount
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job, JobSpec
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 from tests.hostd import faulty_daemon
 from tests.hostd.crash_recovery import CrashRecoveryTest
 from tests.hostd.faulty_daemon import LAUNCH_POINTS, STOP_POINTS, UNDO_POINTS

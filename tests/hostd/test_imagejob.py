@@ -6,7 +6,8 @@ import pytest
 
 from discovery.wire.errors import Invalid
 from hostd import imagejob
-from hostd.types import ImageDefaults, Port
+from hostd.types.images import ImageDefaults
+from hostd.types.network import Port
 
 
 @pytest.mark.parametrize(

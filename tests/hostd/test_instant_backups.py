@@ -23,7 +23,11 @@ from controller.model.resources import RepositoryAccess, StoredBackup
 from controller.model.volume_backups import REQUEST_PATH, VolumeJobItem, VolumeJobRequest, VolumeJobResult
 from hostd.client import HostClient
 from hostd.node import state_format
-from hostd.types import MIB, BindMount, HealthCheck, JobSpec, Port, Resources, SecretFile, VolumeMount
+from hostd.types.health import HealthCheck
+from hostd.types.jobs import JobSpec, SecretFile
+from hostd.types.limits import MIB, Resources
+from hostd.types.network import Port
+from hostd.types.volumes import BindMount, VolumeMount
 from tests.controller.state.resources.inventories import BUCKET
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.support import machine, sqlite_ledger

@@ -12,7 +12,7 @@ import pytest
 
 from discovery.types import CLIENT_HOSTS_DIR
 from hostd.errors import InvalidSpec
-from hostd.types import ROUTE_PORTS, JobLink, Port
+from hostd.types.network import ROUTE_PORTS, JobLink, Port
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, sh, up_node
 

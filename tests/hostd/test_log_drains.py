@@ -21,7 +21,8 @@ import pytest
 
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls import certificates
-from hostd.types import MIB, LogDrain, LogDrainProgress
+from hostd.types.limits import MIB
+from hostd.types.logs import LogDrain, LogDrainProgress
 from tests.netns import namespaces
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, sh, up_node

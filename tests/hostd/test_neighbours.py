@@ -6,7 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from hostd.types import MIB, Job, LogLine, Port, Resources
+from hostd.types.jobs import Job
+from hostd.types.limits import MIB, Resources
+from hostd.types.logs import LogLine
+from hostd.types.network import Port
 from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab import neighbours
 from vagrant.lab.node import LabNode, up_node

@@ -30,7 +30,13 @@ from hostd.jobs.drain import count_connections
 from hostd.jobs.store import JobRecord
 from hostd.node import identity
 from hostd.node.cluster import roster
-from hostd.types import HealthCheck, Job, LayerRef, LogLine, LogSearch, Port, Stats, VolumeMount
+from hostd.types.health import HealthCheck
+from hostd.types.images import LayerRef
+from hostd.types.jobs import Job
+from hostd.types.logs import LogLine, LogSearch
+from hostd.types.network import Port
+from hostd.types.stats import Stats
+from hostd.types.volumes import VolumeMount
 from tests.hostd.runtime.isolation import HAS_EXIT_INFO
 from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab.node import LabNode, kernel_state, sh, up_node

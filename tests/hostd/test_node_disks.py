@@ -15,7 +15,10 @@ import pytest
 
 from discovery.wire.errors import Invalid
 from hostd.errors import HostFull
-from hostd.types import MIB, Resources, SignalRequest, Stats, VolumeMount
+from hostd.types.jobs import SignalRequest
+from hostd.types.limits import MIB, Resources
+from hostd.types.stats import Stats
+from hostd.types.volumes import VolumeMount
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.support import machine
 from tests.support.disks import fill

@@ -21,7 +21,7 @@ from discovery.registry.resolvers import Resolvers
 from hostd.host.paths import NetworkPath, check_paths, find_path_problems
 from hostd.runtime.network import subnet
 from hostd.runtime.network.manager import NetworkStep
-from hostd.types import ROUTE_PORTS, Port
+from hostd.types.network import ROUTE_PORTS, Port
 from netns.links import open_links
 from tests.hostd.stand_in import make_job
 from tests.netns import firewalls, topology

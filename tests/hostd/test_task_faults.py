@@ -16,7 +16,9 @@ from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.diagnosis import diagnose
 from hostd.runtime.priority import CONTROL_NICE
 from hostd.tables import CLUSTER_LOG_DRAINS
-from hostd.types import ClusterReport, Condition, LogDrain
+from hostd.types.cluster import ClusterReport
+from hostd.types.conditions import Condition
+from hostd.types.logs import LogDrain
 from tests.hostd.task_fault_daemon import launcher_command
 from tests.support.waiting import wait_until
 from vagrant.lab.node import TIMEOUT_S, LabNode, node

@@ -8,7 +8,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from hostd.types import Greeting, HealthCheck, ImageDefaults, JoinRequest, LogLine, LogSearch, Port
+from hostd.types.cluster import Greeting, JoinRequest
+from hostd.types.health import HealthCheck
+from hostd.types.images import ImageDefaults
+from hostd.types.logs import LogLine, LogSearch
+from hostd.types.network import Port
 
 
 def test_each_field_of_a_join_request_is_validated() -> None:

@@ -13,7 +13,8 @@ import pytest
 from discovery.wire.errors import ServiceError
 from hostd.client import HostClient
 from hostd.errors import HostFull, PauseTooLong, ReflinkUnsupported, VolumeInUse
-from hostd.types import MIB, VolumeMount
+from hostd.types.limits import MIB
+from hostd.types.volumes import VolumeMount
 from tests.hostd.test_instant_backups import IMAGE_BYTES, BackupRig
 from tests.hostd.test_instant_backups import file_system as file_system
 from tests.hostd.test_instant_backups import rig as rig

@@ -12,7 +12,7 @@ from urllib.parse import SplitResult, urlsplit
 
 import pymysql  # type: ignore[import-untyped]
 
-from hostd.types import HostStatus
+from hostd.types.cluster import HostStatus
 from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine
 from vagrant.lab.sandbox import entered_namespace

@@ -37,7 +37,7 @@ import psycopg
 
 from controller.model.resources import ResourceInfo
 from discovery.wire.errors import ServiceError
-from hostd.types import HostStatus
+from hostd.types.cluster import HostStatus
 from tests.lab.database_sessions import AcknowledgedInsert, InsertWorkload, LedgerWriter, split_brain_problems
 from tests.lab.snapshots import up_jobs
 from tests.support.waiting import wait_until

@@ -18,7 +18,7 @@ from typing import Any
 import psycopg
 
 from discovery.wire.errors import ServiceError
-from hostd.types import HostStatus
+from hostd.types.cluster import HostStatus
 from tests.lab.snapshots import up_jobs
 from vagrant.lab.databases import connect_from, member_jobs
 from vagrant.lab.machine import Machine

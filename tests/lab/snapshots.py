@@ -13,7 +13,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from discovery.types import Instance
-from hostd.types import Job, NodeStatus
+from hostd.types.cluster import NodeStatus
+from hostd.types.jobs import Job
 from tests.support.checkout import PACKAGES, content_digest
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import BASE_IMAGE, HOST_CACHE_DIR, Lab

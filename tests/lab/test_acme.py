@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from hostd.types import Job
+from hostd.types.jobs import Job
 from router.certs.acme.renewal import certificate_id
 from tests.support.acme import CaExchange, KnotServer, PebbleCa, running_knot, running_pebble
 from tests.support.waiting import wait_until

@@ -19,7 +19,9 @@ import pytest
 
 from controller.appliances.write_probe import PROBE_INTERVAL_S
 from controller.model.resources import JOB_UID, ResourceInfo
-from hostd.types import MIB, HostStatus, Job
+from hostd.types.cluster import HostStatus
+from hostd.types.jobs import Job
+from hostd.types.limits import MIB
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
 from tests.lab.snapshots import up_jobs
 from tests.lab.test_doctor import doctor_findings

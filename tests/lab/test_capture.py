@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from hostd.types import Job
+from hostd.types.jobs import Job
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine

@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from hostd.types import NodeStatus
+from hostd.types.cluster import NodeStatus
 from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from hostd.types import NodeStatus
+from hostd.types.cluster import NodeStatus
 from tests.lab.planted_secrets import current_key_id
 from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from hostd.types import Job
+from hostd.types.jobs import Job
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from hostd.types import Job
+from hostd.types.jobs import Job
 from tests.e2e.apps import APPS_DIR
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
 from tests.support.waiting import wait_until

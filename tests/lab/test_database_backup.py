@@ -13,7 +13,7 @@ import pytest
 from controller import tables
 from controller.model.resources import Appliance, ResourceInfo, format_time
 from discovery import clock
-from hostd.types import Job
+from hostd.types.jobs import Job
 from tests.lab import database_failover as failover
 from tests.lab.app_databases import DatabaseApp
 from tests.lab.database_counters import counting

@@ -18,7 +18,8 @@ from controller.appliances.providers.postgres.settings import LEASE_TTL_S, wal_l
 from controller.appliances.store_keys import patroni_prefix
 from controller.model.resources import JOB_UID, ResourceInfo
 from controller.state.resources.records import APPLIANCE_VOLUME_MIN_BYTES as VOLUME_BYTES
-from hostd.types import MIB, Job
+from hostd.types.jobs import Job
+from hostd.types.limits import MIB
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
 from tests.lab.database_sessions import InsertWorkload, split_brain_problems
 from tests.lab.test_databases import active_jobs, newest_backup

@@ -16,7 +16,8 @@ from controller.appliances.providers.base import COPY_STARTED
 from controller.appliances.providers.postgres.provider import SHARED_CONNECTIONS_MAX
 from controller.model.resources import JOB_UID, StoredBackup, format_time
 from discovery import clock
-from hostd.types import MIB, Job
+from hostd.types.jobs import Job
+from hostd.types.limits import MIB
 from tests.controller.appliances.providers.test_postgres_schemas import BOUND_TO_NAME_SQL
 from tests.e2e.readme import README_PATH, command_blocks
 from tests.lab.app_databases import BUILD_TIMEOUT_S, CONNECT_TIMEOUT_S, DatabaseApp

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from hostd.types import Condition, Job
+from hostd.types.conditions import Condition
+from hostd.types.jobs import Job
 from tests.support.hints import ends_problem
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 import pytest
 
 from discovery.types import StoreStatus
-from hostd.types import NodeStatus
+from hostd.types.cluster import NodeStatus
 from tests.discovery.etcd.cluster import TlsEtcdCluster, etcd_cluster
 from tests.e2e.readme import README_PATH, command_blocks
 from tests.lab.snapshots import is_serving

@@ -13,7 +13,7 @@ import pytest
 
 from controller.admin.bootstrap.command import MANIFEST_PATH
 from controller.model.releases import expand_references
-from hostd.types import Job
+from hostd.types.jobs import Job
 from tests.lab import database_failover as failover
 from tests.lab.database_sessions import InsertWorkload
 from tests.lab.snapshots import is_serving, up_jobs

@@ -15,7 +15,8 @@ from threading import Event
 import pytest
 
 from discovery.types import StoreStatus
-from hostd.types import MIB, Job
+from hostd.types.jobs import Job
+from hostd.types.limits import MIB
 from tests.support.alert_receivers import MailReceiver, mail_receiver
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab

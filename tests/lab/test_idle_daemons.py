@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from controller.appliances import idle
-from hostd.types import Job
+from hostd.types.jobs import Job
 from tests.lab.app_databases import BUILD_TIMEOUT_S
 from tests.lab.snapshots import blobs_on, is_serving, up_jobs
 from tests.lab.test_databases import active_jobs

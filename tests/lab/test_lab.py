@@ -8,7 +8,8 @@ import pytest
 
 from discovery import clock
 from discovery.wire.errors import ServiceError
-from hostd.types import HostStatus, Job
+from hostd.types.cluster import HostStatus
+from hostd.types.jobs import Job
 from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from hostd.types import NodeStatus
+from hostd.types.cluster import NodeStatus
 from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab

@@ -15,7 +15,7 @@ from discovery.types import Instance
 from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.version import MAX_CLUSTER_VERSION
-from hostd.types import HostStatus, JoinRequest, NodeStatus, Roster
+from hostd.types.cluster import HostStatus, JoinRequest, NodeStatus, Roster
 from tests.lab.snapshots import is_serving
 from tests.lab.test_doctor import doctor_findings
 from tests.support.hints import ends_problem, hint_command

@@ -20,7 +20,7 @@ import pytest
 
 from controller.loops.alerts.debounce import START_DELAY_S
 from hostd.silences import SETTLE_S
-from hostd.types import NODE_HEALTH_PATH
+from hostd.types.platform import NODE_HEALTH_PATH
 from tests.lab import database_failover as failover
 from tests.lab.database_sessions import InsertWorkload
 from tests.lab.observers import http_load

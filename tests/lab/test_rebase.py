@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from hostd.types import HostImage, Job
+from hostd.types.images import HostImage
+from hostd.types.jobs import Job
 from tests.lab.snapshots import PLATFORM_SERVICES, is_serving, up_jobs
 from tests.support.hints import hint_command
 from tests.support.releases import download_site

@@ -24,7 +24,7 @@ import pytest
 from discovery import clock
 from discovery.wire.errors import ServiceError
 from discovery.wire.tls.certificates import create_self_signed
-from hostd.types import HostStatus
+from hostd.types.cluster import HostStatus
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
 from tests.lab.snapshots import is_serving, start_empty_node, start_node, start_three_nodes, up_jobs, wait_for_platform
 from tests.lab.temporary import task_bugs_on

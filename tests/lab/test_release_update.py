@@ -15,7 +15,7 @@ import pytest
 
 from discovery import clock
 from discovery.wire.version import MAX_CLUSTER_VERSION
-from hostd.types import Job
+from hostd.types.jobs import Job
 from tests.lab import database_failover as failover
 from tests.lab.database_failover import RELEASE_DIR
 from tests.lab.database_sessions import InsertWorkload

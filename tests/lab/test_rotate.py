@@ -8,7 +8,8 @@ import time
 import pytest
 
 from hostd.node.ca import CertificateAuthority
-from hostd.types import HostStatus, Job
+from hostd.types.cluster import HostStatus
+from hostd.types.jobs import Job
 from tests.lab.observers import http_load
 from tests.lab.planted_secrets import current_key_id, plant_secrets, state_files
 from tests.lab.snapshots import is_serving, wait_for_platform

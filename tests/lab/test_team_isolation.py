@@ -8,7 +8,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from hostd.types import Job, NodeStatus
+from hostd.types.cluster import NodeStatus
+from hostd.types.jobs import Job
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine

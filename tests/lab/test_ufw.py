@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from hostd.types import NodeStatus
+from hostd.types.cluster import NodeStatus
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine

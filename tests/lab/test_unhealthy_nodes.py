@@ -8,7 +8,7 @@ import json
 import pytest
 
 from hostd.tables import CONTROLLER_LEADER
-from hostd.types import Job
+from hostd.types.jobs import Job
 from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab

@@ -15,7 +15,7 @@ import pytest
 from discovery.types import StoreStatus
 from discovery.wire.errors import ServiceError
 from hostd.node.updates import UpdateStatus
-from hostd.types import NodeStatus
+from hostd.types.cluster import NodeStatus
 from tests.lab.observers import http_load
 from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until

@@ -21,7 +21,8 @@ from discovery.client import Services, Store
 from discovery.types import Instance
 from hostd.conditions import Conditions
 from hostd.tables import ROUTED_TCP_PORTS
-from hostd.types import Condition, RouteStats
+from hostd.types.conditions import Condition
+from hostd.types.stats import RouteStats
 from router import tables
 from router.capacity import connections_max
 from router.daemon import RouterDaemon

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from discovery.types import Instance
-from hostd.types import HOST_SERVICE
+from hostd.types.platform import HOST_SERVICE
 from router.expired import RETENTION_S, ExpiredInstances
 
 

@@ -23,7 +23,8 @@ from discovery.kit.table import Table
 from discovery.types import Instance
 from hostd.problems import FALLBACK_REPORT_TASK, REPORT_TASK
 from hostd.tables import INTERNAL_ROUTES, NODES, PROBLEMS, UPDATING_NODE
-from hostd.types import ROUTE_PORTS, Node
+from hostd.types.cluster import Node
+from hostd.types.network import ROUTE_PORTS
 from router import tables
 from router.certificates import Certificates
 from router.daemon import RouterDaemon

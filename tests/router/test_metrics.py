@@ -17,7 +17,7 @@ import pytest
 from controller.model.names import service_name
 from discovery.types import Instance
 from discovery.wire import histogram
-from hostd.types import RouteStats
+from hostd.types.stats import RouteStats
 from router import metrics
 from router.haproxy import latency, spares
 from router.haproxy.process import Haproxy

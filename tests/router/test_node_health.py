@@ -7,7 +7,8 @@ from contextlib import suppress
 from discovery.types import Instance
 from discovery.wire.errors import ServiceError
 from hostd.tables import NODES, UPDATING_NODE
-from hostd.types import HOST_SERVICE, NODE_HEALTH_PATH, Node
+from hostd.types.cluster import Node
+from hostd.types.platform import HOST_SERVICE, NODE_HEALTH_PATH
 from router.node_health import is_cut_off
 from tests.router.helpers import backend, get, route, router_harness
 from tests.support.ports import free_port

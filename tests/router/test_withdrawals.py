@@ -10,7 +10,7 @@ from discovery.wire.http.server import listen_unix
 from hostd.client import HostClient
 from hostd.daemon import HostDaemon
 from hostd.jobs import routers
-from hostd.types import PortWithdrawal
+from hostd.types.network import PortWithdrawal
 from tests.hostd import conftest
 from tests.hostd.host.test_history import router_job
 from tests.hostd.stand_in import StandInNode

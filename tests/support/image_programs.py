@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from controller.model.resources import JOB_UID
-from hostd.types import INTERNAL_ROUTER_HOST
+from hostd.types.network import INTERNAL_ROUTER_HOST
 from vagrant.lab.image_files import unpacked_usr
 
 _ENTER_SCRIPT = f'mount --bind -o ro "$0" /usr && exec unshare --map-user={JOB_UID} --map-group={JOB_UID} "$@"'

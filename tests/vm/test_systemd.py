@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from hostd.types import Job, VolumeMount
+from hostd.types.jobs import Job
+from hostd.types.volumes import VolumeMount
 from tests.support import machine
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, copy_images, sh

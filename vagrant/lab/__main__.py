@@ -9,7 +9,7 @@ import sys
 from discovery.types import StoreStatus
 from discovery.wire.errors import ServiceError
 from hostd.cli.output import print_table
-from hostd.types import HostStatus
+from hostd.types.cluster import HostStatus
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 

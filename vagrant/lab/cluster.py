@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 
-from hostd.types import HostImage
+from hostd.types.images import HostImage
 from vagrant.lab.machine import MACHINE_NAMES, Machine, cut_power
 from vagrant.lab.sandbox import (
     ROOT,

@@ -8,7 +8,8 @@ from typing import Any
 
 import psycopg
 
-from hostd.types import HostStatus, Job
+from hostd.types.cluster import HostStatus
+from hostd.types.jobs import Job
 from vagrant.lab.machine import Machine
 from vagrant.lab.sandbox import entered_namespace
 

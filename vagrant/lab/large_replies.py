@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from discovery.wire.tls import certificates
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 REPLY_BYTES = 512 * MIB
 _DATE = "<LastModified>2020-01-01T00:00:00Z</LastModified>"

@@ -10,7 +10,9 @@ from dataclasses import dataclass
 
 import msgspec
 
-from hostd.types import Job, JobSpec, Port, Resources
+from hostd.types.jobs import Job, JobSpec
+from hostd.types.limits import Resources
+from hostd.types.network import Port
 from vagrant.lab.node import LabNode
 from vagrant.lab.timeouts import wait_until
 

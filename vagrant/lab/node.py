@@ -20,7 +20,12 @@ from pathlib import Path
 
 from discovery.types import StoreStatus
 from discovery.wire.http.sync_client import SyncHttpClient
-from hostd.types import HostImage, HostStatus, Job, JobSpec, LogLine, Port, Resources
+from hostd.types.cluster import HostStatus
+from hostd.types.images import HostImage
+from hostd.types.jobs import Job, JobSpec
+from hostd.types.limits import Resources
+from hostd.types.logs import LogLine
+from hostd.types.network import Port
 from vagrant.lab.timeouts import DEFAULT_TIMEOUT_S, TIMEOUT_MULTIPLIER, wait_until
 
 TIMEOUT_S = DEFAULT_TIMEOUT_S * TIMEOUT_MULTIPLIER

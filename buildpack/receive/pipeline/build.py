@@ -39,7 +39,9 @@ from controller.model.jobs import NewJob
 from controller.model.releases import APP_ENV_MAX_BYTES, Artifact, NewArtifact, Release
 from discovery.wire.errors import ServiceError
 from hostd.errors import MemoryShortage
-from hostd.types import ImageDefaults, LayerRef, Resources, VolumeMount
+from hostd.types.images import ImageDefaults, LayerRef
+from hostd.types.limits import Resources
+from hostd.types.volumes import VolumeMount
 
 SLUG_MAX_BYTES = 1024**3
 IMAGE_MAX_BYTES = 8 * 1024**3

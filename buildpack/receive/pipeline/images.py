@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from controller.model.builds import PULL_COMMAND, PULL_VARIABLES
 from controller.model.jobs import NewJob
 from controller.model.releases import IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 _PULL_MEMORY_BYTES = 512 * MIB
 

@@ -20,7 +20,8 @@ from controller.model.endpoints.artifacts import GET_ARTIFACT
 from controller.model.releases import Artifact, Release
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import NotFound
-from hostd.types import MIB, LayerRef
+from hostd.types.images import LayerRef
+from hostd.types.limits import MIB
 
 _DEPENDENCIES_META_KEY = "build.dependencies"
 

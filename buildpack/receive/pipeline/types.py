@@ -11,7 +11,7 @@ from buildpack.types import BuildResult
 from controller.model.apps import App
 from controller.model.builds import DEPLOY_JOB_TIMEOUT_S, SOURCE_META_KEY
 from controller.model.releases import Artifact
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 ProgressCallback = Callable[[str], Awaitable[None]]
 REHEARSE_OPTION = "rehearse"

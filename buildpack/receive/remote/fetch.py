@@ -19,7 +19,8 @@ from controller.blobstore.client import BlobClient
 from controller.model.builds import BUILD_COMMAND, UPLOAD_MAX_BYTES, GitBranch
 from controller.model.jobs import NewJob
 from discovery.wire.errors import ServiceError
-from hostd.types import BUILD_CACHE_VOLUME, MIB, Resources, VolumeMount
+from hostd.types.limits import MIB, Resources
+from hostd.types.volumes import BUILD_CACHE_VOLUME, VolumeMount
 
 FETCH_MEMORY_BYTES = 1024 * MIB
 

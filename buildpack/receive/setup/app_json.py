@@ -22,7 +22,7 @@ from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S
 from controller.model.forks import ForkKind
 from controller.model.names import is_web
 from controller.model.releases import RELEASE_PROCESS
-from hostd.types import HealthCheck
+from hostd.types.health import HealthCheck
 
 _ADDONS = {
     "heroku-postgresql": ("postgres", "DATABASE_URL"),

@@ -45,7 +45,7 @@ from controller.state.resources.restore_plan import (
 )
 from controller.state.store import new_id
 from discovery.types import KeyValue
-from hostd.types import VolumeRecord
+from hostd.types.volumes import VolumeRecord
 
 _NO_BACKUP = "the bucket has no backup of it"
 _SHIPPING_DELAY_MAX_S = 90.0

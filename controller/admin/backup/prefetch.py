@@ -15,7 +15,7 @@ from controller.model.resources import Inventory
 from controller.state.fleet.translate import layers_of
 from controller.state.store import ControllerStore
 from discovery.wire.errors import ServiceError
-from hostd.types import HOST_SERVICE
+from hostd.types.platform import HOST_SERVICE
 
 
 async def prefetch_images(clients: RootClients, inventory: Inventory) -> None:

@@ -12,7 +12,7 @@ from controller.admin.backup.selection import BackupRecord
 from discovery.client import Store
 from discovery.wire.errors import NotFound
 from hostd.client import HostClient
-from hostd.types import VolumeRecord
+from hostd.types.volumes import VolumeRecord
 from router.tables import SETTINGS
 from router.types import EdgeSettings
 

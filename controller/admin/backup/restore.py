@@ -74,7 +74,10 @@ from hostd.client import NodeRecords
 from hostd.problems import publish_problems
 from hostd.silences import planned_work
 from hostd.tables import DRILL, PROBLEMS, SUSPENSIONS, VOLUMES
-from hostd.types import DRILL_NOTICE, HOST_SERVICE, Condition, VolumeRecord
+from hostd.types.cluster import DRILL_NOTICE
+from hostd.types.conditions import Condition
+from hostd.types.platform import HOST_SERVICE
+from hostd.types.volumes import VolumeRecord
 from router.routes import Routes
 from router.settings import update_settings
 from router.tables import SETTINGS, SLEEP_STATES

@@ -65,7 +65,9 @@ from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Una
 from hostd.client import NodeRecords
 from hostd.silences import planned_work
 from hostd.tables import SUSPENSIONS, VOLUMES
-from hostd.types import HOST_SERVICE, VolumeRecord, serious_conditions
+from hostd.types.conditions import serious_conditions
+from hostd.types.platform import HOST_SERVICE
+from hostd.types.volumes import VolumeRecord
 from router.certificates import Certificates
 from router.names import canonical_name, covering_names, host_names
 from router.routes import Routes, decode_route, find_conflict, route_key, route_name

@@ -47,7 +47,8 @@ from discovery.kit.supervisor import run_all
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict
 from hostd.tables import NODES, SUSPENSIONS
-from hostd.types import MIB, Suspension
+from hostd.types.jobs import Suspension
+from hostd.types.limits import MIB
 
 _POLL_INTERVAL_S = 0.2
 _VOLUME_PROGRESS_INTERVAL_S = 5.0

@@ -31,7 +31,7 @@ from controller.state.store import ControllerStore
 from discovery.types import Delete
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
 from hostd.tables import INTERNAL_PREFIX
-from hostd.types import Resources
+from hostd.types.limits import Resources
 
 _POLL_INTERVAL_S = 0.5
 _FIRST_DATABASES_MAX = 8

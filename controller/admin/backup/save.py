@@ -38,7 +38,8 @@ from controller.state.store import ControllerStore
 from discovery.kit.cli import CliCommand, WriteFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
 from hostd.tables import NODES
-from hostd.types import MIB, SnapshotOutcome, VolumeRecord
+from hostd.types.limits import MIB
+from hostd.types.volumes import SnapshotOutcome, VolumeRecord
 
 DEFAULT_PAUSE_MAX_S = 60
 _BLOB_FAILURES_MAX = 3

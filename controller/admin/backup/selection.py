@@ -17,7 +17,7 @@ from discovery.errors import RecordUnreadable
 from discovery.kit.table import CUSTOM, OMIT, Owner
 from discovery.types import KeyValue
 from hostd.tables import VOLUMES
-from hostd.types import VolumeRecord
+from hostd.types.volumes import VolumeRecord
 
 
 class BackupRecord(msgspec.Struct, frozen=True):

@@ -59,7 +59,9 @@ from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.services import HTTPS_SERVICES
 from hostd.client import HostClient
-from hostd.types import HOST_SERVICE, TERMINAL_JOB_STATUSES, HostStatus, Job
+from hostd.types.cluster import HostStatus
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
+from hostd.types.platform import HOST_SERVICE
 from router.routes import Routes
 from router.settings import read_policy, update_policy
 from router.tables import SLEEP_STATES

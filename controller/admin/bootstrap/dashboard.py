@@ -16,7 +16,7 @@ from controller.state.dashboard import DASHBOARD, dashboard_app
 from controller.state.store import ControllerStore
 from discovery import clock
 from hostd.problems import publish_problems
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 from router.errors import RouteExists
 from router.routes import Routes
 from router.settings import read_settings, update_settings

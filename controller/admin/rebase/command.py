@@ -40,7 +40,9 @@ from hostd.client import HostClient
 from hostd.cluster_lock import ClusterLock
 from hostd.silences import planned_work
 from hostd.tables import NODES, UPDATE_VERSION
-from hostd.types import DATABASE_RESTART_NOTICE, ImageContent, JobSpec, LayerRef
+from hostd.types.cluster import DATABASE_RESTART_NOTICE
+from hostd.types.images import ImageContent, LayerRef
+from hostd.types.jobs import JobSpec
 
 T = TypeVar("T")
 _BUILDER_APP = "gitreceive"

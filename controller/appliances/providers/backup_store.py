@@ -35,7 +35,8 @@ from discovery import clock
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import ServiceError
-from hostd.types import INTERNAL_ROUTER_HOST, MIB
+from hostd.types.limits import MIB
+from hostd.types.network import INTERNAL_ROUTER_HOST
 
 log = logging.getLogger(__name__)
 _RETRY_BACKOFF = Backoff(min_s=0.25, max_s=5.0)

@@ -37,7 +37,8 @@ from discovery.kit.notifier import ChangeNotifier
 from discovery.kit.supervisor import Supervisor, run_all
 from discovery.types import Compare
 from discovery.wire.errors import Invalid
-from hostd.types import INTERNAL_ROUTER_HOST, MIB
+from hostd.types.limits import MIB
+from hostd.types.network import INTERNAL_ROUTER_HOST
 
 COPY_STARTED, COPY_FINISHED = "flynn: copy started", "flynn: copy finished"
 RUN_DIR = Path("/tmp/member")

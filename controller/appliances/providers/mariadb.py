@@ -80,7 +80,8 @@ from discovery import clock
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Conflict, Invalid
 from hostd.limits import CLEAR_PERCENT
-from hostd.types import INTERNAL_ROUTER_HOST, MIB
+from hostd.types.limits import MIB
+from hostd.types.network import INTERNAL_ROUTER_HOST
 
 log = logging.getLogger(__name__)
 

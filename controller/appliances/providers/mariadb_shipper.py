@@ -29,7 +29,7 @@ from controller.model.errors import EngineFailed
 from controller.model.resources import RepositoryAccess
 from discovery import clock
 from discovery.wire.errors import ServiceError
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 log = logging.getLogger(__name__)
 

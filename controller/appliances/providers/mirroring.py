@@ -27,7 +27,7 @@ import msgspec
 
 from controller.appliances.providers.commands import sync_path
 from controller.appliances.providers.copy_set import mark_complete
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 log = logging.getLogger(__name__)
 REPOSITORY_NAME = re.compile(r"[a-z0-9_]+")

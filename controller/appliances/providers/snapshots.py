@@ -32,7 +32,7 @@ from controller.appliances.providers.restic import ResticRepository, ResticSnaps
 from controller.model.errors import EngineFailed
 from controller.model.resources import HOURLY_BACKUP_KIND, ApplianceConfig, BackupHistory, RepositoryAccess, format_time
 from discovery.wire.errors import Invalid, NotFound
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 log = logging.getLogger(__name__)
 

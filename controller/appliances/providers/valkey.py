@@ -44,7 +44,8 @@ from controller.model.resources import ApplianceConfig, Database, SessionUsage, 
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Conflict, Invalid
 from hostd.limits import CLEAR_PERCENT
-from hostd.types import INTERNAL_ROUTER_HOST, MIB
+from hostd.types.limits import MIB
+from hostd.types.network import INTERNAL_ROUTER_HOST
 
 _APP_RULES = "~* &* +@all -@admin -migrate +client|list +config|get +slowlog|get +sync +replconf"
 """`valkey-cli --rdb` needs SYNC and REPLCONF. They only read the app's own data. MIGRATE opens connections."""

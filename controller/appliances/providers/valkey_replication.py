@@ -37,7 +37,8 @@ from controller.model.resources import CopySet
 from discovery import clock
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import Supervisor, supervise
-from hostd.types import INTERNAL_ROUTER_HOST, MIB
+from hostd.types.limits import MIB
+from hostd.types.network import INTERNAL_ROUTER_HOST
 
 log = logging.getLogger(__name__)
 REPLICA_USER = "replica"

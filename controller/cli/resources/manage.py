@@ -36,7 +36,7 @@ from controller.model.resource_commands import (
 from controller.model.resources import ApplianceResize, NewAttachment, NewResource
 from discovery.kit.cli import CliGroup, CommandFailed, WholeNumber
 from discovery.wire.errors import Conflict, Invalid
-from hostd.types import DATABASE_RESTART_NOTICE
+from hostd.types.cluster import DATABASE_RESTART_NOTICE
 
 _REFERENCE_HELP = "Name, variable or provider of the resource."
 _provider_argument = click.argument("provider", type=click.Choice(list(ENGINES)))

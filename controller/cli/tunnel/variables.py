@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 from urllib.parse import urlsplit
 
 from controller.model.releases import expand_references
-from hostd.types import INTERNAL_ROUTER_HOST
+from hostd.types.network import INTERNAL_ROUTER_HOST
 
 LOCAL_HOST = "127.0.0.1"
 """Not `localhost`, which some programs resolve only to ::1, and which MySQL's clients take for a Unix socket."""

@@ -21,7 +21,7 @@ from controller.state.alerts.problems import MOVE_CAUSE, OUTAGE_KINDS, PROCESS_K
 from controller.state.alerts.silences import silenced_until
 from discovery import clock
 from discovery.kit.notifier import Subscribers
-from hostd.types import Silence
+from hostd.types.conditions import Silence
 
 START_DELAY_S = 30.0
 END_DELAY_S = 60.0

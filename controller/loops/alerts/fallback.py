@@ -23,7 +23,7 @@ from controller.state.store import new_id
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.kit.supervisor import Supervisor
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 
 FALLBACK_DELAY_S = 120.0
 CHECK_INTERVAL_S = 30.0

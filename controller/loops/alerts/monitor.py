@@ -29,7 +29,8 @@ from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table, Transaction, transact
 from hostd.problems import job_task_conditions
 from hostd.tables import PROBLEMS, SILENCES, SUSPENSIONS, VOLUMES
-from hostd.types import Condition, Suspension, node_cause, restart_cause, server_cause
+from hostd.types.conditions import Condition, node_cause, restart_cause, server_cause
+from hostd.types.jobs import Suspension
 
 SOURCE_WAIT_S = 10.0
 SILENCES_WAIT_S = 3.0

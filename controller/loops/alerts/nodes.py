@@ -21,7 +21,8 @@ from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import ServiceError
 from hostd import diagnosis
 from hostd.tables import SILENCES
-from hostd.types import ClusterReport, Condition, NodeReport, node_cause
+from hostd.types.cluster import ClusterReport, NodeReport
+from hostd.types.conditions import Condition, node_cause
 
 CONNECT_WAIT_S = 2.0
 PROBE_INTERVAL_S = 10.0

@@ -47,7 +47,9 @@ from discovery.kit.stored_task import Attempt, AttemptEnded, AttemptMissing, Att
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
 from hostd.client import HostClient
 from hostd.errors import HostFull
-from hostd.types import MIB, Job, JobSpec, Resources, SecretFile, VolumeMount, VolumeName
+from hostd.types.jobs import Job, JobSpec, SecretFile
+from hostd.types.limits import MIB, Resources
+from hostd.types.volumes import VolumeMount, VolumeName
 
 IMAGE = "restic"
 HOST_TIMEOUT_S = 10.0

@@ -46,7 +46,8 @@ from discovery.wire.errors import Conflict, NotFound, ServiceError
 from hostd.errors import ImageNotFound, MemoryShortage
 from hostd.problems import publish_problems
 from hostd.tables import PROBLEMS, VOLUMES
-from hostd.types import MIB, VolumeRecord, parse_volume_name
+from hostd.types.limits import MIB
+from hostd.types.volumes import VolumeRecord, parse_volume_name
 
 log = logging.getLogger(__name__)
 RESYNC_INTERVAL_S = 60.0

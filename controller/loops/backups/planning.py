@@ -29,7 +29,7 @@ from controller.model.volume_backups import (
 from controller.model.volumes import NodeState
 from controller.state.fleet.volumes import mounted_together
 from controller.state.volume_backups import has_elapsed, unsupported_reason
-from hostd.types import VolumeRecord, parse_volume_name
+from hostd.types.volumes import VolumeRecord, parse_volume_name
 
 BACKUP_RETRY_DELAY_S = 120.0
 FAILOVER_RETRY_DELAY_S = 30.0

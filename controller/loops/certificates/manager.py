@@ -22,7 +22,7 @@ from discovery.kit.leased import LeasedRecords
 from discovery.kit.supervisor import Supervisor
 from hostd.problems import publish_problems
 from hostd.tables import PROBLEMS
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 from router.certificates import Certificates, inline_record, is_record_for
 from router.names import covering_names, host_names
 from router.routes import Routes, with_placeholders

@@ -48,7 +48,7 @@ from discovery.kit.stored_task import TaskRunner
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import ServiceError, Unavailable
 from hostd.errors import ImageNotFound
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 log = logging.getLogger(__name__)
 CONCURRENT_COPIES_MAX = 256

@@ -15,7 +15,7 @@ from controller.state.resources import records, reports
 from controller.state.resources.inventory import InventoryStore, copy_inventory
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict
-from hostd.types import MIB, Resources
+from hostd.types.limits import MIB, Resources
 
 
 class DumpFallback:

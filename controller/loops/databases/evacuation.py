@@ -27,7 +27,8 @@ from discovery.wire.errors import ServiceError, Unavailable
 from hostd.diagnosis import moves_in_drain
 from hostd.errors import HostFull
 from hostd.tables import VOLUMES
-from hostd.types import MIB, Resources, VolumeRecord
+from hostd.types.limits import MIB, Resources
+from hostd.types.volumes import VolumeRecord
 
 HOST_TIMEOUT_S = 10.0
 DISK_RESERVE_FRACTION = 0.1

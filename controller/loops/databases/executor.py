@@ -17,7 +17,7 @@ from controller.state.resources.operations import DatabaseJobs
 from controller.state.store import ControllerStore
 from discovery.kit.stored_task import Attempt, AttemptEnded, PreparedAttempt, StoredTask, TaskRunner
 from discovery.wire.errors import ServiceError
-from hostd.types import TERMINAL_JOB_STATUSES, Job
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
 
 _ATTEMPTS_MAX = 3
 _ERROR_CHARS_MAX, _ALL_ERRORS_CHARS_MAX = 600, 60_000

@@ -42,7 +42,8 @@ from discovery.kit.stored_task import TaskRunner
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table, Transaction, transact
 from hostd.tables import INTERNAL_ROUTES, REDUNDANT_VOLUMES, UPDATING_NODE
-from hostd.types import TERMINAL_JOB_STATUSES, Condition
+from hostd.types.conditions import Condition
+from hostd.types.jobs import TERMINAL_JOB_STATUSES
 
 log = logging.getLogger(__name__)
 RESYNC_INTERVAL_S = 300.0

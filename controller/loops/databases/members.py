@@ -37,7 +37,10 @@ from discovery.types import Delete
 from discovery.wire.errors import NotFound
 from hostd.errors import VolumeInUse
 from hostd.tables import INTERNAL_ROUTES, PRIMARIES, VOLUMES
-from hostd.types import HealthCheck, Port, Resources, VolumeMount, VolumeRecord
+from hostd.types.health import HealthCheck
+from hostd.types.limits import Resources
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount, VolumeRecord
 
 log = logging.getLogger(__name__)
 STOP_GRACE_S = 60.0

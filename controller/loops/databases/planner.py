@@ -32,7 +32,7 @@ from discovery.kit.supervisor import Supervisor
 from hostd import cluster_version
 from hostd.problems import publish_problems
 from hostd.tables import CLUSTER_VERSION, VOLUMES
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 
 REPLACE_AFTER_S = 600.0
 """How long a node may be down before its members are replaced and a store with no other copy is abandoned."""

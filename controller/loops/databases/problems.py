@@ -21,7 +21,7 @@ from discovery.errors import RecordUnreadable
 from hostd.problems import publish_problems
 from hostd.silences import put_silence
 from hostd.tables import PROBLEMS, SILENCES
-from hostd.types import Condition, Silence, restart_cause
+from hostd.types.conditions import Condition, Silence, restart_cause
 
 OUTAGE_GRACE_S, FAILOVER_OUTAGE_GRACE_S = 9.0, 19.0
 PROBLEM_GRACE_S = 30.0

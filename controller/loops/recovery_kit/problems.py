@@ -21,7 +21,7 @@ from discovery.kit.table import Table
 from discovery.wire.errors import Unavailable
 from hostd.problems import publish_problems
 from hostd.tables import DRILL, PROBLEMS, VOLUMES
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 
 PROBLEM_SOURCE = "recovery-kit"
 CHANGE_DELAY_S = 5.0

@@ -22,7 +22,7 @@ from discovery.wire.errors import Unavailable
 from discovery.wire.fields import DECODE_ERRORS
 from discovery.wire.version import VERSION
 from hostd.problems import publish_problems
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 
 CHECK_INTERVAL_S = 6 * 3600.0
 RETRY_INTERVAL_S = 600.0

@@ -15,7 +15,7 @@ from controller.model.releases import Release
 from controller.state.fleet.diff import JobGroup
 from controller.state.rollout import is_active
 from discovery.wire.errors import NotFound
-from hostd.types import TERMINAL_JOB_STATUSES, Job
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
 
 
 class RestartRollout(Rollout):

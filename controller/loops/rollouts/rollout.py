@@ -38,7 +38,7 @@ from controller.state.store import ControllerStore, startable_artifacts
 from discovery import clock
 from discovery.types import Put
 from discovery.wire.errors import Invalid, NotFound
-from hostd.types import TERMINAL_JOB_STATUSES, Job
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
 
 log = logging.getLogger(__name__)
 MIN_UPTIME_S = 3.0

@@ -17,7 +17,7 @@ from controller.state.fleet.observed import claim_of
 from controller.state.fleet.ports import SMALL_APP_PORTS_MAX, port_count
 from controller.state.fleet.translate import ports_of
 from controller.state.store import ControllerStore
-from hostd.types import MIB, memory_reserve_bytes
+from hostd.types.limits import MIB, memory_reserve_bytes
 
 AVAILABLE_MEMORY_SHARE = 0.5
 """The part of a node's available memory that the additional jobs may take."""

@@ -30,7 +30,7 @@ from discovery.wire.errors import DeadlineExceeded, Invalid, NotFound, ServiceEr
 from hostd import admission, cluster_version
 from hostd.errors import HostFull, StaleLeader
 from hostd.tables import CLUSTER_VERSION
-from hostd.types import Job, JobSpec
+from hostd.types.jobs import Job, JobSpec
 from router.tables import ROUTES, SETTINGS
 from router.types import EdgeSettings, Route
 

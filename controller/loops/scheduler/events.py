@@ -7,7 +7,7 @@ from controller.state.fleet.hosts import HostTracker
 from controller.state.store import ControllerStore, event_put, outcome_put
 from discovery.kit.supervisor import Supervisor
 from discovery.types import Put
-from hostd.types import TERMINAL_JOB_STATUSES, Job
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
 
 BATCH_MAX = 50
 UNWRITTEN_PER_APP_MAX = 500

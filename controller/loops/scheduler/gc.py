@@ -39,7 +39,9 @@ from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import ServiceError
 from hostd.tables import NODES
-from hostd.types import MIB, TERMINAL_JOB_STATUSES, parse_volume_name
+from hostd.types.jobs import TERMINAL_JOB_STATUSES
+from hostd.types.limits import MIB
+from hostd.types.volumes import parse_volume_name
 from router.tables import ROUTES
 
 log = logging.getLogger(__name__)

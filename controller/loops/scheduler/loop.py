@@ -43,7 +43,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.notifier import Subscribers
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Invalid, NotFound
-from hostd.types import TERMINAL_JOB_STATUSES, Job
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
 
 log = logging.getLogger(__name__)
 RESYNC_INTERVAL_S = 300.0

@@ -25,7 +25,8 @@ from discovery.errors import RecordUnreadable
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import NotFound
 from hostd.problems import publish_problems
-from hostd.types import TERMINAL_JOB_STATUSES, Condition, Job
+from hostd.types.conditions import Condition
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
 
 PROBLEMS_SOURCE = "controller"
 """An app's conditions are stored as `controller/APP_ID`, under the leader's lease."""

@@ -33,15 +33,8 @@ from discovery import clock
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import DeadlineExceeded, NotFound, ServiceError, Unavailable
 from hostd.errors import HostFull, VolumeInUse
-from hostd.types import (
-    TERMINAL_JOB_STATUSES,
-    Job,
-    VolumeMove,
-    VolumeName,
-    VolumeRecord,
-    VolumeSource,
-    parse_volume_name,
-)
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
+from hostd.types.volumes import VolumeMove, VolumeName, VolumeRecord, VolumeSource, parse_volume_name
 
 log = logging.getLogger(__name__)
 INVENTORY_INTERVAL_S = 5.0

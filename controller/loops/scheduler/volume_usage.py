@@ -16,7 +16,8 @@ from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import ServiceError
 from hostd.limits import CLEAR_PERCENT, LIMIT_CHECK_INTERVAL_S, WARNING_PERCENT
 from hostd.problems import publish_problems
-from hostd.types import BUILD_CACHE_VOLUME, Condition, Volume, VolumeUsage, parse_volume_name
+from hostd.types.conditions import Condition
+from hostd.types.volumes import BUILD_CACHE_VOLUME, Volume, VolumeUsage, parse_volume_name
 
 _HOST_TIMEOUT_S = 10.0
 

@@ -26,7 +26,8 @@ from controller.state.domains import external_address
 from discovery.client import Store
 from discovery.wire.http.client import HttpResponse
 from hostd.client import NodeRecords
-from hostd.types import APP_PORTS, MIB
+from hostd.types.limits import MIB
+from hostd.types.network import APP_PORTS
 
 REQUEST_TIMEOUT_S = 10.0
 RESPONSE_MAX_BYTES = 4 * MIB

@@ -6,7 +6,7 @@ from controller.model.endpoints.base import JsonEndpoint, StreamEndpoint, UrlPat
 from controller.model.endpoints.logs import LINES_QUERY
 from controller.model.logs import AccessLogSetting
 from controller.model.permissions import Permission
-from hostd.types import LogLine
+from hostd.types.logs import LogLine
 
 GET_ACCESS_LOG_SETTING = JsonEndpoint(
     "GET", UrlPath[str]("/apps/{app}/access-log"), Permission.ROUTE_READ, response=AccessLogSetting

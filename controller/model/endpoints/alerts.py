@@ -5,7 +5,7 @@ from __future__ import annotations
 from controller.model.alerts import AlertChannelInfo, NewAlertChannel, NewSilence, Problem
 from controller.model.endpoints.base import JsonEndpoint, UrlPath
 from controller.model.permissions import Permission
-from hostd.types import Silence
+from hostd.types.conditions import Silence
 
 LIST_PROBLEMS = JsonEndpoint("GET", UrlPath[()]("/problems"), Permission.APP_LIST, response=list[Problem])
 LIST_APP_PROBLEMS = JsonEndpoint(

@@ -6,7 +6,7 @@ from controller.model.builds import ImageRegistry, RegistryChange
 from controller.model.endpoints.base import JsonEndpoint, UrlPath
 from controller.model.permissions import Permission
 from controller.model.releases import Artifact, NewArtifact
-from hostd.types import ImageDefaults
+from hostd.types.images import ImageDefaults
 
 LIST_ARTIFACTS = JsonEndpoint("GET", UrlPath[()]("/artifacts"), Permission.ARTIFACT_LIST, response=list[Artifact])
 CREATE_ARTIFACT = JsonEndpoint(

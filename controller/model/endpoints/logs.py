@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.model.endpoints.base import StreamEndpoint, UrlPath
 from controller.model.permissions import Permission
-from hostd.types import LogLine
+from hostd.types.logs import LogLine
 
 LINES_QUERY = {
     "follow": "keep streaming new lines",
@@ -15,7 +15,7 @@ LINES_QUERY = {
 _LOG_QUERY = LINES_QUERY | {
     "type": "show only this process type",
     "job": "show only this job",
-    "search": "show one page of stored lines: a `hostd.types.LogSearch`, as JSON",
+    "search": "show one page of stored lines: a `hostd.types.logs.LogSearch`, as JSON",
 }
 
 STREAM_LOG = StreamEndpoint(

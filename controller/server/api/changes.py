@@ -20,7 +20,7 @@ from discovery.kit.notifier import Subscribers
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Owner
 from hostd.tables import CONTROLLER_LEADER, NODES, PROBLEMS
-from hostd.types import SAMPLE_INTERVAL_S
+from hostd.types.stats import SAMPLE_INTERVAL_S
 from router.tables import LOAD_REPORTS
 
 NOTICE_INTERVAL_S = 0.5

@@ -19,7 +19,8 @@ from starlette.types import Message, Send
 from controller.model.errors import TooManyRequests
 from discovery import clock
 from discovery.wire.http.client import exchange_observer
-from hostd.types import LOG_BUFFER_MIN_BYTES, MIB
+from hostd.types.limits import MIB
+from hostd.types.logs import LOG_BUFFER_MIN_BYTES
 
 OPEN_REQUESTS_MAX = 200
 """The limit for a flow's running and waiting requests, including streams."""

@@ -23,7 +23,7 @@ from controller.server.api.routing import ApiRequest
 from discovery.wire.errors import Invalid, ServiceError
 from discovery.wire.http.client import exchange_observer
 from discovery.wire.http.server import Application
-from hostd.types import JobSpec
+from hostd.types.jobs import JobSpec
 
 _OUTPUT_FIELDS = frozenset({"text", "lines", "error", "message", "hint", "wait_reason"})
 """The fields that can quote a job. Others stay intact, as a variable's value may equal a name, a state or an ID."""

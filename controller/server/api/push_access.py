@@ -25,7 +25,7 @@ from controller.server.changes.records import read_change
 from controller.server.pulls import is_pull_job
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Forbidden
-from hostd.types import BUILD_CACHE_VOLUME, VolumeMount
+from hostd.types.volumes import BUILD_CACHE_VOLUME, VolumeMount
 
 
 async def check_request(permission: Permission, request: ApiRequest[Any]) -> None:

@@ -69,7 +69,7 @@ from discovery.kit.health import TaskHealth
 from discovery.wire.errors import Conflict, NotFound
 from discovery.wire.http.server import RequestContext, SentResponse, send_events
 from hostd.problems import job_task_conditions
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from router.routes import Routes
 
 if TYPE_CHECKING:

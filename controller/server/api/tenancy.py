@@ -31,7 +31,7 @@ from controller.server.api.targets import resource_owners
 from controller.state.resources.records import find_resource, resource_not_found
 from controller.state.store import app_not_found
 from discovery.wire.errors import Forbidden
-from hostd.types import Job
+from hostd.types.jobs import Job
 
 _PLATFORM_META_KEYS = {APPLIANCE_META_KEY, LEGACY_PARENT_META_KEY, LEGACY_BRANCH_META_KEY}
 _COMPOSE_META_KEYS = {COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY}

@@ -30,7 +30,10 @@ from controller.model.releases import (
     common_volumes,
 )
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound
-from hostd.types import HealthCheck, Port, Resources, VolumeMount
+from hostd.types.health import HealthCheck
+from hostd.types.limits import Resources
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 
 _SERVICE_PATTERN = re.compile(r"[a-z0-9][a-z0-9-]{0,61}[a-z0-9]")
 _DEFAULT_CHECK = HealthCheck()

@@ -21,7 +21,8 @@ from controller.state.fleet.kept_paths import COPY_PURPOSE
 from controller.state.fleet.translate import state_of
 from discovery.kit.stored_task import Attempt
 from discovery.wire.errors import ServiceError, Unavailable
-from hostd.types import Job, VolumeMount
+from hostd.types.jobs import Job
+from hostd.types.volumes import VolumeMount
 
 COPY_TIMEOUT_S = 1800.0
 _INSPECTED_TYPES_MAX = 8

@@ -23,7 +23,8 @@ from controller.state.forks import AppCopy, ForkService
 from controller.state.jobs.service import AppJobs
 from controller.state.resources.images import ApplianceImages
 from discovery.wire.errors import Conflict
-from hostd.types import JobSpec, VolumeMount
+from hostd.types.jobs import JobSpec
+from hostd.types.volumes import VolumeMount
 
 _SOURCE_DIR, _TARGET_DIR = "/volumes/source", "/volumes/target"
 _COPY_ARGS = ("python3", "-m", "controller.appliances.volume_copy", _SOURCE_DIR, _TARGET_DIR)

@@ -39,7 +39,8 @@ from controller.state import app_lock
 from discovery import clock
 from discovery.wire.errors import ServiceError
 from discovery.wire.fields import refuse_unknown_fields
-from hostd.types import DATABASE_RESTART_NOTICE, LogLine
+from hostd.types.cluster import DATABASE_RESTART_NOTICE
+from hostd.types.logs import LogLine
 
 WITHOUT_SECRETS = {"redact": ""}
 WARM_UP_S = 15.0

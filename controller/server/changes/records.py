@@ -33,7 +33,7 @@ from discovery.kit.stored_task import StoredTask, with_cancellation
 from discovery.kit.table import Transaction, transact
 from discovery.types import Delete, Put
 from discovery.wire.errors import ErrorBody, Invalid
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 TASK_KIND = "change"
 HAS_EFFECTS_KEY = "has effects"

@@ -52,7 +52,7 @@ from controller.state.ownership import copied_service
 from controller.state.rehearsals import store_report
 from discovery import clock
 from discovery.wire.errors import Forbidden
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from router.routes import Routes
 from router.types import Route
 

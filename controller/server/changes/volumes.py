@@ -9,7 +9,7 @@ from controller.model.errors import ChangeFailed, VolumeUnavailable
 from controller.model.quotas import format_amount
 from controller.model.volumes import AppVolume, VolumeResize
 from controller.server.changes.run import ChangeRun
-from hostd.types import is_volume_smaller
+from hostd.types.volumes import is_volume_smaller
 
 
 async def resize_volume(run: ChangeRun, app_id: str, name: str, new: VolumeResize) -> None:

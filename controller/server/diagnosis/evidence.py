@@ -33,7 +33,7 @@ from controller.state.fleet.translate import state_of
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.wire.errors import Unavailable
-from hostd.types import Job
+from hostd.types.jobs import Job
 
 READ_LINES, SHOWN_LINES = 200, 20
 

@@ -12,7 +12,7 @@ from urllib.parse import urljoin, urlsplit
 import h11
 
 from controller.model.routes import RouteUrl
-from hostd.types import Job
+from hostd.types.jobs import Job
 from hostd.visits import PageVisit, visit
 
 TIMEOUT_S = 10.0

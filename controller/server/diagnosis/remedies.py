@@ -18,7 +18,8 @@ from controller.model.extensions import OPTIONAL_EXTENSIONS, enable_hint
 from controller.model.survey import CodeSurvey
 from controller.server.diagnosis.pages import PageFindings
 from controller.server.job_files import is_below
-from hostd.types import INTERNAL_ROUTER_HOST, MIB
+from hostd.types.limits import MIB
+from hostd.types.network import INTERNAL_ROUTER_HOST
 
 _NAME = r"\b([A-Z][A-Z0-9]{0,30}(?:_[A-Z0-9]{1,30}){1,6}|SECRET|DB[A-Z]{4,8})\b"
 _MISSING_VARIABLE = re.compile(

@@ -21,7 +21,7 @@ from discovery.kit.health import TaskHealth
 from discovery.kit.metrics import task_metrics
 from discovery.wire import histogram
 from discovery.wire.prometheus import to_family
-from hostd.types import NODE_SERIES, NodeStats, UsageSums
+from hostd.types.stats import NODE_SERIES, NodeStats, UsageSums
 
 _COUNTERS: list[tuple[str, str, Callable[[UsageSums], float]]] = [
     ("requests", "HTTP requests and TCP connections.", lambda sums: sums.request_count),

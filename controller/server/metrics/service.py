@@ -21,7 +21,7 @@ from discovery import clock
 from discovery.wire import histogram
 from discovery.wire.errors import Invalid, NotFound, ServiceError
 from hostd.client import HostClient, NodeRecords
-from hostd.types import HISTORY_DELAY_S, HISTORY_POINT_COUNTS, NODE_SERIES, UsageReport, UsageSums
+from hostd.types.stats import HISTORY_DELAY_S, HISTORY_POINT_COUNTS, NODE_SERIES, UsageReport, UsageSums
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

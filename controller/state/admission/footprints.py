@@ -23,7 +23,7 @@ from controller.state.record_check import RecordCheck
 from controller.state.store import ControllerStore
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import ServiceError
-from hostd.types import TERMINAL_JOB_STATUSES, Job
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
 
 _HOST_TIMEOUT_S = 3.0
 

@@ -35,7 +35,8 @@ from discovery.client import compare_missing
 from discovery.types import Put
 from discovery.wire.errors import Conflict, DeadlineExceeded, Invalid, ServiceError
 from hostd import cluster_version
-from hostd.types import MIB, JobSpec, Resources
+from hostd.types.jobs import JobSpec
+from hostd.types.limits import MIB, Resources
 
 LOCK_TTL_S = 30
 LOCK_TIMEOUT_S = 25.0

@@ -15,7 +15,7 @@ from controller.state.fleet import translate
 from discovery.wire.errors import Invalid
 from hostd import admission
 from hostd.errors import InvalidSpec
-from hostd.types import LayerRef
+from hostd.types.images import LayerRef
 
 _ANY_HOST = translate.TargetHost(host_id="any", host_ip="192.0.2.1")
 _ANY_LAYERS = (LayerRef(digest="sha256:" + "0" * 64, size_bytes=0),)

@@ -25,15 +25,10 @@ from controller.model.resources import Inventory
 from controller.model.routes import NewRoute
 from controller.state.fleet.ports import check_team_share, port_count
 from controller.state.fleet.translate import ports_of
-from hostd.types import (
-    BUILD_CACHE_VOLUME,
-    INTERNAL_ROUTER_PORTS,
-    MIB,
-    JobSpec,
-    Resources,
-    VolumeMount,
-    parse_volume_name,
-)
+from hostd.types.jobs import JobSpec
+from hostd.types.limits import MIB, Resources
+from hostd.types.network import INTERNAL_ROUTER_PORTS
+from hostd.types.volumes import BUILD_CACHE_VOLUME, VolumeMount, parse_volume_name
 from router.routes import AUTOMATIC_PORTS
 from router.types import Route
 

@@ -34,7 +34,7 @@ from discovery.kit.table import Table, Transaction, transact
 from discovery.types import Delete, Put
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, ServiceError
 from hostd.tables import PROBLEMS
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 
 T = TypeVar("T")
 

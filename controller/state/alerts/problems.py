@@ -14,7 +14,8 @@ from controller.model.deployments import Deployment
 from controller.model.problem_kinds import PROBLEM_KINDS
 from controller.model.release_history import REBASE_ID_PREFIX
 from controller.model.schedules import Schedule
-from hostd.types import Condition, Job, node_cause, server_cause
+from hostd.types.conditions import Condition, node_cause, server_cause
+from hostd.types.jobs import Job
 
 TEXT_CHARS_MAX = 1000
 PROCESS_KINDS = ("app-failing", "app-waiting", "app-degraded", "app-down")

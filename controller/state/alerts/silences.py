@@ -6,7 +6,8 @@ from collections.abc import Iterable
 
 from controller.model.alerts import Problem
 from controller.state.alerts.problems import OUTAGE_KINDS, PROCESS_KINDS, cause_name
-from hostd.types import PLATFORM_SERVICES, Silence, node_cause
+from hostd.types.conditions import Silence, node_cause
+from hostd.types.platform import PLATFORM_SERVICES
 
 _CONNECTION_KINDS = ("network", "node-unreachable", "store")
 _PLATFORM_RESTART_KINDS = (*_CONNECTION_KINDS, "leader", "service")

@@ -20,7 +20,7 @@ from discovery import clock
 from discovery.client import Store, compare_exists
 from discovery.types import Delete, KeyValue, Put
 from discovery.wire.fields import DECODE_ERRORS
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 PARTITION_MAX_BYTES = {"history": 4 * MIB, "unsuccessful": MIB // 2, "anonymous": MIB // 4, "excess": MIB // 2}
 """The compressed size of each partition's segments. Every node holds the store in memory."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Mapping
 
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 from router.certificates import covering_record
 from router.names import covering_names, host_names, is_host_name
 from router.types import UNKNOWN_OWNER, CertificateRecord, EdgeSettings, Route

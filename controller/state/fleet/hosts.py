@@ -31,7 +31,10 @@ from discovery.types import Instance, InstanceEvent
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
 from hostd.client import HostClient
 from hostd.tables import NODES
-from hostd.types import HOST_SERVICE, TERMINAL_JOB_STATUSES, Condition, Job, JobSpec, Node, serious_conditions
+from hostd.types.cluster import Node
+from hostd.types.conditions import Condition, serious_conditions
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job, JobSpec
+from hostd.types.platform import HOST_SERVICE
 
 log = logging.getLogger(__name__)
 _RECONNECT_BACKOFF = Backoff(min_s=0.1, max_s=2.0)

@@ -15,7 +15,8 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from discovery.wire.errors import Invalid
-from hostd.types import TERMINAL_JOB_STATUSES, Job, JobSpec, VolumeMount
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job, JobSpec
+from hostd.types.volumes import VolumeMount
 
 COPY_PURPOSE = "keep"
 """The `purpose` label of the job that receives the files."""

@@ -10,7 +10,7 @@ from controller.model.masking import SecretMask, release_secrets, shorten_output
 from controller.state.fleet.hosts import HostTracker
 from controller.state.store import ControllerStore
 from discovery.wire.errors import ServiceError
-from hostd.types import Job
+from hostd.types.jobs import Job
 
 LINE_CHARS_MAX = 300
 LOG_TIMEOUT_S = 5.0

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from controller.state.fleet.hosts import HostTracker
 from discovery import clock
 from discovery.wire.errors import ServiceError
-from hostd.types import TERMINAL_JOB_STATUSES, Stats
+from hostd.types.jobs import TERMINAL_JOB_STATUSES
+from hostd.types.stats import Stats
 
 STATS_TIMEOUT_S = 1.0
 _POLL_INTERVAL_S = 1.0

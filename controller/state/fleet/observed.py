@@ -14,7 +14,9 @@ from typing import TypeVar
 
 from controller.state.fleet.diff import JobGroup, ObservedJob, ResourceClaim
 from discovery.kit.notifier import Subscribers
-from hostd.types import DATABASE_MEMBER_PREFIX, Port, Resources, VolumeMount
+from hostd.types.limits import Resources
+from hostd.types.network import Port
+from hostd.types.volumes import DATABASE_MEMBER_PREFIX, VolumeMount
 
 T = TypeVar("T")
 Workload = tuple[str, str]

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from controller.state.fleet.diff import ObservedJob, ResourceClaim
 from controller.state.fleet.observed import HostLoad, Workload, workload_of
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 LISTED_HOSTS_MAX = 3
 """The maximum number of hosts listed for each rejection reason."""

@@ -33,7 +33,8 @@ from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict
 from hostd.tables import EXTRA_APP_PORTS
-from hostd.types import APP_PORTS, EXTENSION_PORTS, ExtraPorts, JobSpec, Port
+from hostd.types.jobs import JobSpec
+from hostd.types.network import APP_PORTS, EXTENSION_PORTS, ExtraPorts, Port
 from router.routes import Routes, backend_ports, request_backend_ports
 from router.tables import LAST_ADDED
 

@@ -34,29 +34,23 @@ from controller.state.fleet import kept_paths
 from controller.state.fleet.observed import fixed_ports
 from discovery.types import Instance
 from discovery.wire.tls.services import SERVICES_DIR
-from hostd.types import (
+from hostd.types.images import ImageDefaults, LayerRef
+from hostd.types.jobs import (
     CONFINED_BUILD,
     CONFINED_JOB,
     CONFINEMENT_LABEL,
-    DEFAULT_DRAIN_TIMEOUT_S,
-    INTERNAL_ROUTER_HOST,
-    MEMORY_SCALED_APPS,
     OWN_PORT_LABEL,
-    ROUTE_PORTS,
     ROUTED_URLS_MAX,
     SHORT_JOB_LABEL,
     TASK_TYPE_LABEL,
-    BindMount,
-    ImageDefaults,
     Job,
-    JobLink,
     JobSpec,
-    LayerRef,
-    Port,
-    RoutedUrl,
     SecretFile,
-    platform_memory_bytes,
 )
+from hostd.types.limits import MEMORY_SCALED_APPS, platform_memory_bytes
+from hostd.types.network import INTERNAL_ROUTER_HOST, ROUTE_PORTS, JobLink, Port, RoutedUrl
+from hostd.types.platform import DEFAULT_DRAIN_TIMEOUT_S
+from hostd.types.volumes import BindMount
 from router.names import host_names
 from router.types import EdgeSettings, Route
 

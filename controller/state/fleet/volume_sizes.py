@@ -20,7 +20,8 @@ from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from hostd import cluster_version
 from hostd.errors import VolumeInUse
-from hostd.types import MIB, VOLUME_MAX_BYTES, VOLUME_MIN_BYTES, Volume, VolumeRecord, is_volume_smaller
+from hostd.types.limits import MIB
+from hostd.types.volumes import VOLUME_MAX_BYTES, VOLUME_MIN_BYTES, Volume, VolumeRecord, is_volume_smaller
 
 _HOST_TIMEOUT_S = 3.0
 

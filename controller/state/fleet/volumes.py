@@ -31,7 +31,9 @@ from discovery.wire.errors import Conflict, DeadlineExceeded, Invalid, NotFound,
 from hostd.client import HostClient
 from hostd.errors import HostFull, PauseTooLong
 from hostd.tables import VOLUMES
-from hostd.types import BUILD_CACHE_VOLUME, MIB, JobSpec, VolumeMove, VolumeName, VolumeRecord, snapshot_reserve_bytes
+from hostd.types.jobs import JobSpec
+from hostd.types.limits import MIB
+from hostd.types.volumes import BUILD_CACHE_VOLUME, VolumeMove, VolumeName, VolumeRecord, snapshot_reserve_bytes
 
 CREATION_STEPS_MAX = 20
 """Creating a volume takes three steps. Jobs that start concurrently repeat some of them."""

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from controller.model.jobs import NewJob
 from controller.model.releases import expand_references
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 PLACEHOLDER_HOST = "unavailable-during-build.invalid"
 """A name that never resolves (RFC 6761). `buildpack.builder.diagnosis` looks for it in a failed build's output."""

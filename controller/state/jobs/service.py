@@ -45,7 +45,9 @@ from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.http.relay import relay
 from discovery.wire.http.server import transport_of
 from hostd.errors import HostFull
-from hostd.types import BUILD_CACHE_VOLUME, MIB, TERMINAL_JOB_STATUSES, Job, JobSpec, SecretFile, VolumeMount
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job, JobSpec, SecretFile
+from hostd.types.limits import MIB
+from hostd.types.volumes import BUILD_CACHE_VOLUME, VolumeMount
 
 HOSTS_TIMEOUT_S = 10.0
 CALLER_GRACE_S = 30.0

@@ -30,7 +30,7 @@ from discovery.kit.stored_task import (
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import ServiceError
 from hostd.errors import HostFull
-from hostd.types import TERMINAL_JOB_STATUSES, Job
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
 
 ONE_OFF_KIND = "one-off"
 LOST_JOB_TIMEOUT_S = 60.0

@@ -21,7 +21,7 @@ from discovery.errors import RecordUnreadable
 from discovery.kit.table import StoredItem, Table
 from discovery.types import KeyValue
 from hostd.tables import VOLUMES
-from hostd.types import VolumeRecord
+from hostd.types.volumes import VolumeRecord
 
 T = TypeVar("T")
 _TABLES: tuple[Table[Any], ...] = (

@@ -16,7 +16,7 @@ from controller.state.resources.observed import ObservedMember, observe_members
 from discovery.client import Store
 from discovery.wire.errors import Conflict
 from hostd.tables import VOLUMES
-from hostd.types import Condition, node_cause, restart_cause
+from hostd.types.conditions import Condition, node_cause, restart_cause
 
 
 def current_copies(members: Sequence[ObservedMember]) -> list[ObservedMember]:

@@ -23,7 +23,9 @@ from discovery.wire.errors import ServiceError
 from discovery.wire.http.server import iter_frames
 from hostd.client import HostClient
 from hostd.tables import VOLUMES
-from hostd.types import ExecSpec, Job, Resources, VolumeRecord
+from hostd.types.jobs import ExecSpec, Job
+from hostd.types.limits import Resources
+from hostd.types.volumes import VolumeRecord
 
 log = logging.getLogger(__name__)
 PAUSE_MAX_S = 3.0

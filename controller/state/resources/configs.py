@@ -20,7 +20,7 @@ from controller.model.resources import (
     SeedConfig,
     SftpAccess,
 )
-from hostd.types import INTERNAL_ROUTER_HOST
+from hostd.types.network import INTERNAL_ROUTER_HOST
 
 
 def repository_bucket(repository: Resource, bucket: BucketAccess) -> BucketAccess:

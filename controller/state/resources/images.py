@@ -16,7 +16,8 @@ from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.wire.errors import ServiceError
-from hostd.types import ImageDefaults, Job, LayerRef
+from hostd.types.images import ImageDefaults, LayerRef
+from hostd.types.jobs import Job
 
 log = logging.getLogger(__name__)
 _CODE_LAYER_COUNT = 2

@@ -19,7 +19,8 @@ from controller.model.volumes import NodeState
 from controller.state.fleet.hosts import HostTracker
 from discovery.wire.errors import ErrorBody
 from hostd.errors import VolumeCorrupt
-from hostd.types import TERMINAL_JOB_STATUSES, VolumeRecord
+from hostd.types.jobs import TERMINAL_JOB_STATUSES
+from hostd.types.volumes import VolumeRecord
 
 
 @dataclass(frozen=True, kw_only=True)

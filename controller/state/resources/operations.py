@@ -14,7 +14,8 @@ from controller.state.jobs.service import AppJobs
 from controller.state.resources.images import ApplianceImages
 from controller.state.store import ControllerStore
 from discovery.kit.stored_task import Attempt
-from hostd.types import MIB, Job, JobSpec, Resources, SecretFile
+from hostd.types.jobs import Job, JobSpec, SecretFile
+from hostd.types.limits import MIB, Resources
 
 _TASK_ARGS = ("python3", "-m", "controller.resources.job.task")
 _TEMP_DISK_MAX_BYTES = 2**20 * MIB

@@ -31,7 +31,9 @@ from controller.model.resources import (
 from controller.state.resources.observed import ObservedMember
 from controller.state.store import new_id
 from discovery.wire.errors import Conflict, Invalid
-from hostd.types import INTERNAL_ROUTER_HOST, INTERNAL_ROUTER_PORTS, MIB, VOLUME_MAX_BYTES
+from hostd.types.limits import MIB
+from hostd.types.network import INTERNAL_ROUTER_HOST, INTERNAL_ROUTER_PORTS
+from hostd.types.volumes import VOLUME_MAX_BYTES
 
 _SMALL_NODE_LIMITS = ((1536 * MIB, 384 * MIB), (3072 * MIB, 768 * MIB))
 MEMORY_MIN_BYTES, MEMORY_MAX_BYTES = 256 * MIB, 2**20 * MIB

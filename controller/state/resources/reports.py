@@ -30,7 +30,7 @@ from controller.model.resources import (
 )
 from controller.state.resources.inventory import is_applied
 from controller.state.resources.observed import ObservedMember, member_name
-from hostd.types import Condition, node_cause, restart_cause, server_cause
+from hostd.types.conditions import Condition, node_cause, restart_cause, server_cause
 
 VOLUME_WARNING_PERCENT = 80
 _VOLUME_FULL_PERCENT = 95

@@ -59,7 +59,7 @@ from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Conflict, Invalid
 from hostd import cluster_version
 from hostd.tables import PROBLEMS, VOLUMES
-from hostd.types import Resources
+from hostd.types.limits import Resources
 
 T = TypeVar("T")
 ADD_TIMEOUT_S = 2.0

@@ -15,7 +15,8 @@ from ipaddress import IPv4Address, IPv4Network
 
 from discovery.wire.keepalive import enable_keepalive
 from hostd.config import HostdConfig
-from hostd.types import APP_PORTS, Node
+from hostd.types.cluster import Node
+from hostd.types.network import APP_PORTS
 from netns.nat import JOB_SOURCE_PORTS, METADATA_NETWORKS
 
 _ROUTER_PORTS = (80, 443)

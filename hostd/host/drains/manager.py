@@ -12,7 +12,7 @@ from discovery.kit.informer import Informer, Informers
 from discovery.kit.supervisor import Supervisor
 from hostd.jobs.context import HostContext
 from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS
-from hostd.types import LogDrain, LogDrainProgress
+from hostd.types.logs import LogDrain, LogDrainProgress
 
 if TYPE_CHECKING:
     from hostd.host.drains.shipper import DrainShipper

@@ -20,7 +20,7 @@ import msgspec
 
 from discovery.wire.keepalive import is_peer_dead
 from hostd.host.drains.destinations import DrainDialer
-from hostd.types import LOG_DRAIN_PORTS, LogDrain, LogLine
+from hostd.types.logs import LOG_DRAIN_PORTS, LogDrain, LogLine
 
 _CONNECT_TIMEOUT_S = 10.0
 _REQUEST_TIMEOUT_S = 30.0

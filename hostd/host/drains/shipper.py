@@ -25,7 +25,7 @@ from hostd.host.drains.senders import BatchRejected, HttpSender, SyslogSender
 from hostd.jobs.context import HostContext
 from hostd.logs.reader import LogReader, end_of_log
 from hostd.logs.segments import segments
-from hostd.types import LogDrain, LogDrainProgress
+from hostd.types.logs import LogDrain, LogDrainProgress
 
 _log = logging.getLogger(__name__)
 

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from discovery.wire import histogram
 from discovery.wire.errors import Unavailable
 from discovery.wire.histogram import LatencyCounts
-from hostd.types import HISTORY_POINT_COUNTS, NODE_SERIES, UsageSums
+from hostd.types.stats import HISTORY_POINT_COUNTS, NODE_SERIES, UsageSums
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,14 @@ from hostd.host.history.sampling import JobSampler, TrafficSampler
 from hostd.host.route_stats import fetch_route_stats, find_router
 from hostd.host.usage import node_stats
 from hostd.jobs.context import HostContext
-from hostd.types import HISTORY_DELAY_S, HISTORY_POINT_COUNTS, NODE_SERIES, SAMPLE_INTERVAL_S, UsageReport, UsageSums
+from hostd.types.stats import (
+    HISTORY_DELAY_S,
+    HISTORY_POINT_COUNTS,
+    NODE_SERIES,
+    SAMPLE_INTERVAL_S,
+    UsageReport,
+    UsageSums,
+)
 
 log = logging.getLogger(__name__)
 CLOCK_TOLERANCE_S = 1.0

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from discovery.wire import histogram
 from discovery.wire.histogram import LatencyCounts
 from hostd.runtime.cgroup.tree import CgroupStep
-from hostd.types import RouteStats, UsageSums
+from hostd.types.stats import RouteStats, UsageSums
 
 IDLE_CPU_S = 0.005
 IDLE_MEMORY_SAMPLES = 12

@@ -43,7 +43,7 @@ from hostd.node.cluster.nodes import ClusterView
 from hostd.node.tls_listener import ensure_certificate, is_rotating, run_ca, server_pem
 from hostd.silences import silence_join
 from hostd.tables import JOIN_TOKENS
-from hostd.types import JoinRequest, JoinResponse, JoinToken, JoinTokenRecord, Node, Roster
+from hostd.types.cluster import JoinRequest, JoinResponse, JoinToken, JoinTokenRecord, Node, Roster
 
 log = logging.getLogger(__name__)
 

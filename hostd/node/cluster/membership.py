@@ -32,7 +32,8 @@ from hostd.node import identity
 from hostd.node.cluster import mesh, roster_exchange
 from hostd.node.cluster import roster as rosters
 from hostd.tables import NODES, ROSTER
-from hostd.types import HOST_SERVICE, MembershipStatus, Node, Roster
+from hostd.types.cluster import MembershipStatus, Node, Roster
+from hostd.types.platform import HOST_SERVICE
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from discovery.wire.errors import Conflict, Unavailable
 from hostd.config import HostdConfig, stored_mesh_address
 from hostd.runtime.network import subnet
-from hostd.types import Node
+from hostd.types.cluster import Node
 from netns.addresses import free_subnet
 from netns.links import device_mtu, link_index, open_links
 from rootfs.files import write_durably

@@ -40,7 +40,8 @@ from hostd.node.cluster import mesh
 from hostd.node.cluster.membership import NodeMembership
 from hostd.node.cluster.roster import read_nodes
 from hostd.tables import ROUTED_TCP_PORTS, ROUTED_UDP_PORTS
-from hostd.types import HOST_SERVICE, Node, NodeStatus
+from hostd.types.cluster import Node, NodeStatus
+from hostd.types.platform import HOST_SERVICE
 from netns.nat import Transport
 
 log = logging.getLogger(__name__)

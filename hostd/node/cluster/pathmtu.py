@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Mapping
 
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 
 PROBE_SIZES_BYTES = (
     576,

@@ -31,7 +31,8 @@ from discovery.kit.workqueue import WorkQueue
 from discovery.wire.errors import Unavailable
 from hostd.conditions import CLOCK_SKEW_MAX_S, Conditions, clock_condition, version_condition
 from hostd.node.cluster import mesh, pathmtu
-from hostd.types import Condition, Node
+from hostd.types.cluster import Node
+from hostd.types.conditions import Condition
 from netns.links import device_mtu
 
 log = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from hostd.config import HostdConfig
-from hostd.types import ClusterRecord, MembershipStatus, Node, Roster
+from hostd.types.cluster import ClusterRecord, MembershipStatus, Node, Roster
 from rootfs.files import write_durably
 
 log = logging.getLogger(__name__)

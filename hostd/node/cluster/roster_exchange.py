@@ -26,7 +26,7 @@ from discovery.wire.http.server import Endpoint, RequestContext, application, li
 from discovery.wire.version import VERSION
 from hostd.config import ANY_ADDRESS, HostdConfig
 from hostd.node.cluster import roster as rosters
-from hostd.types import Greeting, GreetingReply, Node, Roster
+from hostd.types.cluster import Greeting, GreetingReply, Node, Roster
 
 log = logging.getLogger(__name__)
 

@@ -25,7 +25,7 @@ from hostd.config import HostdConfig
 from hostd.node import updates
 from hostd.node.patching import packages, runs
 from hostd.tables import DRILL, PATCH_RUN, PATCH_WINDOW
-from hostd.types import PatchRun
+from hostd.types.patching import PatchRun
 from rootfs.files import try_lock
 
 log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ import msgspec
 from discovery import clock
 from discovery.wire.errors import Internal
 from hostd.config import HostdConfig
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 from rootfs.files import write_durably
 
 COMMAND_TIMEOUT_S = 3600.0

@@ -19,7 +19,8 @@ from hostd import cluster_lock
 from hostd.client import NodeRecords
 from hostd.silences import silence_drain
 from hostd.tables import PATCH_RUN, PROBLEMS
-from hostd.types import Condition, PatchOptions, PatchRun
+from hostd.types.conditions import Condition
+from hostd.types.patching import PatchOptions, PatchRun
 
 _PROBLEM_SOURCE = "patch"
 

@@ -16,7 +16,8 @@ from enum import IntEnum
 
 import msgspec
 
-from hostd.types import CONFINEMENT_LABEL, JobSpec, Resources
+from hostd.types.jobs import CONFINEMENT_LABEL, JobSpec
+from hostd.types.limits import Resources
 
 
 class JobClass(IntEnum):

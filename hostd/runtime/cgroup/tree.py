@@ -22,7 +22,9 @@ import msgspec
 
 from discovery.clock import monotonic_s
 from hostd.runtime.cgroup.classes import IO_WEIGHT_MAX, SERVER_CPU_WEIGHT, JobPriority
-from hostd.types import JobId, Pressure, Resources, Usage, memory_reserve_bytes, parse_job_id
+from hostd.types.jobs import JobId, parse_job_id
+from hostd.types.limits import Resources, memory_reserve_bytes
+from hostd.types.stats import Pressure, Usage
 from netns.errors import KernelError
 from netns.syscalls import closing
 

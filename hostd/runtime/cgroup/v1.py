@@ -43,7 +43,8 @@ from hostd.runtime.cgroup.tree import (
     stat_value,
     write_file,
 )
-from hostd.types import Resources, Usage
+from hostd.types.limits import Resources
+from hostd.types.stats import Usage
 from netns.errors import KernelError
 
 log = logging.getLogger(__name__)

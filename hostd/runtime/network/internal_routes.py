@@ -32,7 +32,8 @@ from hostd.config import HostdConfig
 from hostd.runtime.network.link_forwarder import LinkForwarder
 from hostd.runtime.network.route_targets import InternalRoute, RouteTarget, updated_route
 from hostd.tables import FORWARDED_PORTS, INTERNAL_ROUTES, PRIMARIES, STANDBYS
-from hostd.types import HOST_PORT, INTERNAL_ROUTER_PORTS, READ_PORT_OFFSET, ROUTE_PORTS
+from hostd.types.network import INTERNAL_ROUTER_PORTS, READ_PORT_OFFSET, ROUTE_PORTS
+from hostd.types.platform import HOST_PORT
 from netns.conntrack import TranslatedFlow, delete_flows, translated_flows
 from netns.nat import SocketAddress
 from netns.sockets import abort_connections

@@ -30,12 +30,11 @@ from discovery.types import INTERNAL_CLIENTS_DIR
 from discovery.wire.errors import Unavailable
 from hostd.config import HostdConfig
 from hostd.tables import APP_NETWORKS, FLOATING_ADDRESS, NETWORK_POLICY
-from hostd.types import (
+from hostd.types.jobs import CONFINED_BUILD, CONFINED_JOB, CONFINEMENT_LABEL, process_type_of
+from hostd.types.logs import access_log_prefix
+from hostd.types.network import (
     APP_PORTS,
     BACKUP_CLIENT,
-    CONFINED_BUILD,
-    CONFINED_JOB,
-    CONFINEMENT_LABEL,
     INTERNAL_ROUTER_PORTS,
     OTHER_TYPES,
     PLATFORM_CLIENT,
@@ -43,8 +42,6 @@ from hostd.types import (
     READ_PORT_OFFSET,
     AppNetwork,
     NetworkPolicy,
-    access_log_prefix,
-    process_type_of,
 )
 from netns.nat import IsolationRules, Nat, PortGrant
 

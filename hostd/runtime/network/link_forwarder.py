@@ -20,7 +20,7 @@ from discovery.kit.backoff import Backoff
 from discovery.kit.informer import InstanceInformer
 from discovery.kit.supervisor import Supervisor
 from discovery.types import Instance, InstanceEvent
-from hostd.types import JobLink, link_addresses
+from hostd.types.network import JobLink, link_addresses
 from netns.nat import SocketAddress
 from netns.redirect import Forwards, set_forwards
 

@@ -37,7 +37,7 @@ from hostd.runtime.network.isolation import JobIsolation
 from hostd.runtime.network.link_forwarder import LinkForwarder
 from hostd.runtime.network.ports import PortAllocator
 from hostd.runtime.spawner.client import Spawner
-from hostd.types import APP_PORTS, PROXY_PORTS, ROUTE_PORTS, JobLink, Port, link_hosts
+from hostd.types.network import APP_PORTS, PROXY_PORTS, ROUTE_PORTS, JobLink, Port, link_hosts
 from netns import nat_legacy, nat_nft, sysctls
 from netns.addresses import AddressPool
 from netns.errors import KernelError, PoolExhausted

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Literal
 
 from hostd.errors import HostFull, PortTaken
-from hostd.types import Port
+from hostd.types.network import Port
 from netns.addresses import PortPool
 from netns.errors import AlreadyAllocated, PoolExhausted
 

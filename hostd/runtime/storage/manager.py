@@ -51,17 +51,11 @@ from hostd.runtime.storage.temp_disks import (
 )
 from hostd.runtime.storage.volume_disks import DATA_DIR, VolumeDisk, mount_snapshot
 from hostd.runtime.storage.volumes import VolumeStore
-from hostd.types import (
-    INTERNAL_ROUTER_HOST,
-    SNAPSHOT_OUTCOMES_FILE,
-    ImageUser,
-    JobSpec,
-    LayerRef,
-    Resources,
-    SnapshotOutcome,
-    link_hosts,
-    parse_job_id,
-)
+from hostd.types.images import ImageUser, LayerRef
+from hostd.types.jobs import JobSpec, parse_job_id
+from hostd.types.limits import Resources
+from hostd.types.network import INTERNAL_ROUTER_HOST, link_hosts
+from hostd.types.volumes import SNAPSHOT_OUTCOMES_FILE, SnapshotOutcome
 from netns.syscalls import closing
 from rootfs import mounts
 from rootfs.artifacts import ArtifactFetcher, ResolveService, ServiceTls

@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from hostd.admission import SECRETS_DIR, secret_content, secret_path
-from hostd.types import SecretFile
+from hostd.types.jobs import SecretFile
 from netns import syscalls
 from netns.errors import KernelError
 from rootfs import mounts

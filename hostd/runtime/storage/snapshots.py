@@ -21,7 +21,8 @@ from pathlib import Path
 from hostd.errors import HostFull
 from hostd.runtime.storage import cloning
 from hostd.runtime.storage.pause import VolumePause
-from hostd.types import MIB, snapshot_reserve_bytes
+from hostd.types.limits import MIB
+from hostd.types.volumes import snapshot_reserve_bytes
 from netns.syscalls import closing, syncfs
 from rootfs import commands
 from rootfs.layers.removal import remove_tree

@@ -33,7 +33,7 @@ from typing import NamedTuple
 
 from hostd.runtime.storage import loopdev
 from hostd.runtime.storage.loopdev import BLOCK_BYTES
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from netns import syscalls
 from netns.syscalls import closing
 

@@ -33,7 +33,7 @@ from typing import NamedTuple
 
 from hostd.errors import VolumeCorrupt, VolumeInUse
 from hostd.runtime.storage import loopdev
-from hostd.types import VolumeUsage, is_volume_smaller
+from hostd.types.volumes import VolumeUsage, is_volume_smaller
 from netns import syscalls
 from netns.errors import KernelError
 from netns.syscalls import closing, kernel_version

@@ -11,7 +11,7 @@ A *reader* is a backup job, an export or a clone in progress. Its snapshots are 
 An exclusive volume serves one job at a time, and a volume that is in use cannot be restored or removed. Methods that
 access the disk are blocking.
 
-A volume whose name contains an ID (`hostd.types.VolumeName`) is never created by a mount. `reserve` creates it as a
+A volume whose name contains an ID (`VolumeName`) is never created by a mount. `reserve` creates it as a
 placeholder, an empty directory of mode 0, which the first mount replaces with the real volume. That mount knows the
 size and the image's initial content.
 
@@ -40,8 +40,8 @@ from hostd.errors import HostFull, PauseTooLong, ReflinkUnsupported, VolumeInUse
 from hostd.runtime.storage import cloning, loopdev, snapshots, volume_disks
 from hostd.runtime.storage.pause import FileSystemPause, JobFreezer, JobPause, VolumePause
 from hostd.runtime.storage.volume_disks import VolumeDisk
-from hostd.types import (
-    MIB,
+from hostd.types.limits import MIB
+from hostd.types.volumes import (
     CloneSpace,
     NewVolumeClone,
     SnapshotOutcome,

@@ -23,7 +23,7 @@ from buildpack.builder.packs.docker.buildah import open_buildah
 from buildpack.builder.packs.docker.storage import BuildahStorage, LayerCacheDamaged, LayerPublisher
 from buildpack.types import BuildResult
 from controller.model.builds import COMPOSE_ARGS_VARIABLE, IMAGE_PORT_LABEL, build_variables
-from hostd.types import ImageDefaults
+from hostd.types.images import ImageDefaults
 from tests.buildpack.builder.conftest import MemoryBlobServer, new_build
 from tests.rootfs.ociimages import encode_json, sha256_digest
 from tests.rootfs.tars import file, tar_of

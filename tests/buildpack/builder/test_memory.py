@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from buildpack.builder.memory import BuildMemory
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 
 @pytest.mark.parametrize(("memory_bytes", "expected"), [(200 * MIB, 1), (2**50, None), (0, None)])

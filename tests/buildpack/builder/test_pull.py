@@ -32,7 +32,9 @@ from buildpack.types import BuildResult
 from controller.model.builds import IMAGE_PORT_LABEL, PULL_COMMAND
 from controller.model.release_notices import image_notices
 from controller.model.releases import ProcessType, Release
-from hostd.types import HealthCheck, ImageDefaults, VolumeMount
+from hostd.types.health import HealthCheck
+from hostd.types.images import ImageDefaults
+from hostd.types.volumes import VolumeMount
 from rootfs.oci.skopeo import Skopeo
 from tests.buildpack.builder.conftest import MemoryBlobServer
 from tests.rootfs.ociimages import OTHER_ARCHITECTURE, image, sha256_digest, write_layout

@@ -12,7 +12,7 @@ import zstandard
 
 from buildpack.builder import slug
 from buildpack.builder.errors import BuildError
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from rootfs.layers.stream import UnpackLimits
 
 UNPACKED_MAX_BYTES = 64 * MIB

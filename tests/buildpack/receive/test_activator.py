@@ -17,7 +17,7 @@ import pytest
 from discovery.kit import activator
 from discovery.wire.acceptor import Acceptor
 from hostd.jobs.health import probe
-from hostd.types import HealthCheck
+from hostd.types.health import HealthCheck
 from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, GitTestCluster, GitTestServer
 from tests.buildpack.fakes import SLOW_BUILD_COMMAND, wait_for_build_output
 from tests.buildpack.receive.test_daemon import STATIC_SITE_FILES

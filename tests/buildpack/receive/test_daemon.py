@@ -30,7 +30,9 @@ from controller.model.releases import ProcessType, Release
 from controller.model.ssh_keys import GitPermissions
 from discovery.client import Store
 from discovery.wire.errors import Invalid
-from hostd.types import Port, Resources, VolumeMount
+from hostd.types.limits import Resources
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, GitTestCluster, GitTestServer
 from tests.buildpack.fakes import SLOW_BUILD_COMMAND, wait_for_build_output
 from tests.buildpack.receive.test_proxyheader import header

@@ -16,7 +16,8 @@ from controller.blobstore import daemon
 from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound, BlobTooLarge, TicketRefused
 from controller.blobstore.types import part_name
-from hostd.types import MIB, LayerRef
+from hostd.types.images import LayerRef
+from hostd.types.limits import MIB
 from tests.controller.blobstore.test_transfer_limits import upload
 
 NAME = "some-slug"

@@ -37,7 +37,8 @@ from discovery.types import KeyValue
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.client import HostClient
 from hostd.tables import VOLUMES
-from hostd.types import LayerRef, VolumeRecord
+from hostd.types.images import LayerRef
+from hostd.types.volumes import VolumeRecord
 from router.tables import ROUTES_PREFIX
 from router.types import Route
 from tests.controller.client import FullControllerClient

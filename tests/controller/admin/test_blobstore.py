@@ -22,7 +22,7 @@ from controller.state.bucket import read_bucket
 from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
 from discovery.wire.http.server import RequestContext
 from hostd.client import NodeRecords
-from hostd.types import Node
+from hostd.types.cluster import Node
 from tests.controller.admin.stand_ins import MemoryBlobStore, StandInCluster, digest_of
 
 

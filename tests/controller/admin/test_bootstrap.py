@@ -49,7 +49,8 @@ from discovery.wire.errors import Forbidden, Invalid
 from discovery.wire.http.server import RequestContext, application, listen_tcp
 from discovery.wire.http.sync_client import certificate_pin
 from discovery.wire.tls.services import ServicePeer, TlsFiles
-from hostd.types import Job, JobSpec, Port
+from hostd.types.jobs import Job, JobSpec
+from hostd.types.network import Port
 from router.routes import Routes
 from tests.controller.admin.stand_ins import StandInCluster, as_endpoints
 from tests.controller.client import FullControllerClient

@@ -14,7 +14,7 @@ from controller.admin.evacuation import evacuate
 from discovery.wire.errors import Conflict, NotFound
 from hostd.cli.main import main as hostd_main
 from hostd.client import NodeRecords
-from hostd.types import Node
+from hostd.types.cluster import Node
 from tests.support.memory_store import MemoryDiscovery
 
 

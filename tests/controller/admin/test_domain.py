@@ -22,7 +22,7 @@ from discovery.types import Compare, TransactionResult, WriteOperation
 from discovery.wire.errors import Conflict, Unavailable
 from discovery.wire.tls.certificates import create_self_signed
 from hostd.client import NodeRecords
-from hostd.types import Node
+from hostd.types.cluster import Node
 from router.certificates import Certificates
 from router.errors import RouteExists
 from router.names import host_names

@@ -17,7 +17,7 @@ from discovery import clock
 from discovery.wire.attach import frames
 from discovery.wire.errors import Conflict, ServiceError, Unavailable
 from discovery.wire.http import server
-from hostd.types import Job, JobSpec
+from hostd.types.jobs import Job, JobSpec
 from tests.controller.admin.stand_ins import StandInCluster
 from tests.controller.fake_host import LAYERS, FakeHost
 

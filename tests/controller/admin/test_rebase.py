@@ -31,7 +31,9 @@ from discovery.wire.errors import Conflict, Unavailable
 from discovery.wire.http.server import Endpoint, RequestContext, send_events
 from hostd.client import NodeRecords
 from hostd.tables import PROBLEMS, SUSPENSIONS, UPDATE_VERSION
-from hostd.types import HostImage, ImageDefaults, ImageSet, JobSpec, LayerList, LayerRef, Node
+from hostd.types.cluster import Node
+from hostd.types.images import HostImage, ImageDefaults, ImageSet, LayerList, LayerRef
+from hostd.types.jobs import JobSpec
 from router.routes import Routes
 from router.settings import update_policy
 from router.tables import SLEEP_STATES

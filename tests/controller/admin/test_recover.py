@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.admin.recover import find_abandoned
-from hostd.types import BUILD_CACHE_VOLUME, VolumeRecord
+from hostd.types.volumes import BUILD_CACHE_VOLUME, VolumeRecord
 
 
 def test_plan_names_all_data_that_is_neither_copied_nor_recovered() -> None:

@@ -35,7 +35,7 @@ from discovery.kit.supervisor import supervise
 from discovery.types import Put, WatchEvent
 from discovery.wire.errors import Unavailable
 from hostd.tables import PROBLEMS
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 from tests.controller.admin.stand_ins import StandInCluster
 from tests.controller.admin.test_backup_resources import add_resource
 from tests.support.hints import ends_problem, hint_command

@@ -30,7 +30,11 @@ from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.tls.certificates import create_self_signed
 from hostd.client import HostClient, NodeRecords
 from hostd.tables import APP_LOG_DRAINS, NODES, VOLUMES
-from hostd.types import JobSpec, LayerRef, Node, Port, VolumeMount, VolumeMove, VolumeRecord
+from hostd.types.cluster import Node
+from hostd.types.images import LayerRef
+from hostd.types.jobs import JobSpec
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount, VolumeMove, VolumeRecord
 from router.certificates import Certificates, certificate_record
 from router.routes import Routes, route_key
 from router.settings import read_policy, update_policy

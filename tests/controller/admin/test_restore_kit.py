@@ -56,7 +56,9 @@ from discovery.kit.table import Table
 from discovery.types import KeyValue
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS, DRILL, PROBLEMS, SUSPENSIONS, VOLUMES
-from hostd.types import Port, Suspension, VolumeMount, VolumeRecord
+from hostd.types.jobs import Suspension
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount, VolumeRecord
 from router.tables import ACME_SETTINGS, CERTIFICATES, ROUTES
 from router.types import BasicAuthUser, CertificateRecord, CertificateSource, Route
 from tests.controller.admin.stand_ins import ResourceApi, StandInCluster, digest_of

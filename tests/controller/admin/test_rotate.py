@@ -35,7 +35,8 @@ from discovery.wire.errors import Conflict, Unauthorized, Unavailable
 from discovery.wire.http import server
 from hostd import cluster_lock
 from hostd.tables import CLUSTER_LOCK
-from hostd.types import Job, JobSpec, NewCa, NodeStatus
+from hostd.types.cluster import NewCa, NodeStatus
+from hostd.types.jobs import Job, JobSpec
 from router.routes import Routes
 from router.settings import read_settings
 from tests.controller.admin import test_bootstrap

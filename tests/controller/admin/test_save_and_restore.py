@@ -32,7 +32,9 @@ from discovery.wire.attach.frames import FRAME_MAX_BYTES
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd.client import NodeRecords
 from hostd.tables import CLUSTER_VERSION, NODES, SUSPENSIONS, VOLUMES
-from hostd.types import Node, Suspension, VolumeRecord
+from hostd.types.cluster import Node
+from hostd.types.jobs import Suspension
+from hostd.types.volumes import VolumeRecord
 from tests.controller.admin.stand_ins import DataHost, MemoryBlobStore, ResourceApi, StandInCluster, digest_of
 from tests.controller.admin.test_backup_resources import add_resource
 

@@ -46,7 +46,7 @@ from discovery.client import Store, compare_exists
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Conflict
 from hostd.tables import PRIMARIES
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.controller.state.resources.inventories import add_appliance, local_member
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.task_faults import task_faults

@@ -15,7 +15,7 @@ from controller.appliances import task
 from controller.appliances.providers.base import COPY_FINISHED
 from controller.model.resources import TaskRequest
 from hostd.logs.lines import LINE_MAX_BYTES
-from hostd.types import INTERNAL_ROUTER_HOST
+from hostd.types.network import INTERNAL_ROUTER_HOST
 from tests.controller.appliances.programs import ScriptedPrograms
 from tests.controller.appliances.programs import programs as programs
 

@@ -14,7 +14,7 @@ import pytest
 from controller.blobstore.disk import BlobDisk, parse_hex_digest, parse_temp_name
 from controller.blobstore.errors import BlobExists, BlobNotFound, BlobTooLarge, DigestMismatch, InsufficientStorage
 from discovery.wire.errors import Invalid
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 CONTENT = b"content"
 DIGEST_HEX = hashlib.sha256(CONTENT).hexdigest()

@@ -17,7 +17,7 @@ from discovery import clock
 from discovery.kit import activator
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.jobs.health import probe
-from hostd.types import HealthCheck
+from hostd.types.health import HealthCheck
 from tests.discovery.wire.tls.test_services import ensure_tls_dir, job_environment
 from tests.support.waiting import async_wait_until
 

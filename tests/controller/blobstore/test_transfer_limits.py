@@ -23,7 +23,7 @@ from discovery import clock
 from discovery.wire.errors import Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.services import ServicePeer, TlsFiles
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from rootfs.artifacts import ArtifactFetcher
 from rootfs.oci.store import ImageStore
 from tests.controller.blobstore.cluster import BlobStoreCluster, store_blob

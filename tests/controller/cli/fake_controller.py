@@ -46,7 +46,8 @@ from discovery.wire.attach import frames
 from discovery.wire.errors import Unauthorized, Unavailable
 from discovery.wire.http import server
 from hostd.errors import JobNotFound
-from hostd.types import ImageDefaults, LogLine
+from hostd.types.images import ImageDefaults
+from hostd.types.logs import LogLine
 from router.errors import RouteExists, RouteNotFound
 from router.types import Route, RouteStatus
 

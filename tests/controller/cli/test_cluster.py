@@ -11,7 +11,7 @@ from controller.cli import config
 from controller.cli.config import ClientConfig, ClusterProfile
 from discovery.wire.http.server import listen_tcp
 from discovery.wire.tls.services import TlsFiles
-from hostd.types import Job, JobSpec
+from hostd.types.jobs import Job, JobSpec
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import KEY, FakeControllerApi
 from tests.controller.fake_host import FakeHost

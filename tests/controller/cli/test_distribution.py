@@ -39,7 +39,7 @@ pytestmark = pytest.mark.real_time
 PROJECT = tomllib.loads(client_build.PROJECT_FILE.read_text())["project"]
 LIBRARY_MODULES = {"click", "dotenv", "h11", "msgspec", "wsproto", "yaml"}
 EXTRA_MODULES = {"anyio", "mcp"}
-SERVER_ONLY_IMPORTS = {("hostd.types", "rootfs.errors"), ("hostd.types", "rootfs.mounts")}
+SERVER_ONLY_IMPORTS = {("hostd.types.volumes", "rootfs.errors"), ("hostd.types.volumes", "rootfs.mounts")}
 """These are inside `check_mounts`, which only admission calls."""
 CLIENT_PACKAGES = tuple("controller/cli/ controller/client/ controller/model/ discovery/kit/ discovery/wire/".split())
 LOAD_EVERY_COMMAND = """

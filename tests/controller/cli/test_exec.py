@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from discovery.wire.attach import frames
 from discovery.wire.http import server
-from hostd.types import ExecSpec
+from hostd.types.jobs import ExecSpec
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import FakeControllerApi
 

@@ -19,7 +19,9 @@ from controller.model.formations import Scale
 from controller.model.jobs import NewJob
 from controller.model.releases import NewArtifact, ProcessType, ReleaseRef
 from discovery.wire.tls.certificates import create_self_signed
-from hostd.types import LayerRef, Resources, VolumeMount
+from hostd.types.images import LayerRef
+from hostd.types.limits import Resources
+from hostd.types.volumes import VolumeMount
 from tests.controller.cli.conftest import CommandResult, FlynnRunner
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, new_release, running_app, running_controller

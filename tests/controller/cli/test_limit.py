@@ -9,7 +9,10 @@ from hypothesis import strategies as st
 
 from controller.cli.limit import format_size, parse_size_bytes
 from controller.model.releases import ProcessType, Release
-from hostd.types import MIB, HealthCheck, Port, Resources, VolumeMount
+from hostd.types.health import HealthCheck
+from hostd.types.limits import MIB, Resources
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import FakeControllerApi
 

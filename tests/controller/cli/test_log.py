@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from hostd.types import LogLine
+from hostd.types.logs import LogLine
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import FakeControllerApi
 

@@ -29,7 +29,7 @@ from controller.model.volume_backups import VolumeBackupReport
 from controller.model.volumes import AppVolume
 from discovery import clock
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
-from hostd.types import ExecSpec
+from hostd.types.jobs import ExecSpec
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.scripted import ScriptedController, rows
 from tests.controller.cli.test_outcomes import DATABASE

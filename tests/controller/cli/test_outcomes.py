@@ -34,7 +34,8 @@ from controller.model.volume_backups import VolumeBackupReport
 from controller.model.volumes import AppVolume
 from discovery import clock
 from discovery.wire.errors import DeadlineExceeded, Forbidden, Invalid, Unavailable
-from hostd.types import HealthCheck, Port
+from hostd.types.health import HealthCheck
+from hostd.types.network import Port
 from router.types import Route
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.scripted import ScriptedController, rows

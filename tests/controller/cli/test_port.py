@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from controller.model.releases import ProcessType
-from hostd.types import HealthCheck, Port
+from hostd.types.health import HealthCheck
+from hostd.types.network import Port
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import FakeControllerApi
 

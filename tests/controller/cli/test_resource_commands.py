@@ -23,7 +23,8 @@ from controller.model.resources import (
     database_digest,
 )
 from discovery import clock
-from hostd.types import MIB, JobSpec
+from hostd.types.jobs import JobSpec
+from hostd.types.limits import MIB
 from tests.controller.appliances.test_primary import in_background
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.conftest import KEY, running_app

@@ -19,7 +19,7 @@ from discovery.client import Store
 from discovery.wire.errors import Conflict
 from hostd.cluster_version import OLDEST_SUPPORTED
 from hostd.tables import CLUSTER_VERSION
-from hostd.types import ClusterVersion
+from hostd.types.cluster import ClusterVersion
 from router.routes import Routes
 from router.settings import basic_auth_digest, read_policy
 from router.tables import PAGES, POLICIES

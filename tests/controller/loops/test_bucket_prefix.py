@@ -15,7 +15,7 @@ from controller.state.bucket import claim_prefix
 from controller.state.recovery_kit.keys import RecoveryKey
 from controller.state.store import ControllerStore
 from hostd.tables import ROSTER
-from hostd.types import ClusterRecord
+from hostd.types.cluster import ClusterRecord
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 from tests.support.s3 import best_engine, s3_server

@@ -23,7 +23,9 @@ from controller.state.store import ControllerStore
 from discovery import clock
 from hostd.runtime.network.isolation import is_confined
 from hostd.tables import APP_NETWORKS, PROBLEMS
-from hostd.types import CONFINED_BUILD, CONFINEMENT_LABEL, Condition, NetworkPolicy
+from hostd.types.conditions import Condition
+from hostd.types.jobs import CONFINED_BUILD, CONFINEMENT_LABEL
+from hostd.types.network import NetworkPolicy
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost

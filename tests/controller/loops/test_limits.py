@@ -19,7 +19,8 @@ from discovery.client import Store
 from hostd.client import NodeRecords
 from hostd.limits import LIMIT_CHECK_INTERVAL_S
 from hostd.tables import PROBLEMS, VOLUMES
-from hostd.types import Node, VolumeRecord
+from hostd.types.cluster import Node
+from hostd.types.volumes import VolumeRecord
 from router.routes import Routes
 from router.settings import update_settings
 from tests.controller.conftest import running_app

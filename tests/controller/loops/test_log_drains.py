@@ -17,7 +17,8 @@ from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Endpoint, RequestContext
 from hostd.tables import PROBLEMS
-from hostd.types import Condition, LogDrain, LogDrainProgress
+from hostd.types.conditions import Condition
+from hostd.types.logs import LogDrain, LogDrainProgress
 from tests.controller.conftest import KEY
 from tests.controller.fake_host import FakeHost
 from tests.controller.state.fleet.test_hosts import leader_term

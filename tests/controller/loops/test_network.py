@@ -34,7 +34,7 @@ from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, NotFound
 from hostd.runtime.network.isolation import isolation_rules
 from hostd.tables import APP_NETWORKS, EXTRA_APP_PORTS, NETWORK_POLICY
-from hostd.types import BACKUP_CLIENT, PLATFORM_CLIENT, ExtraPorts, NetworkPolicy, Port
+from hostd.types.network import BACKUP_CLIENT, PLATFORM_CLIENT, ExtraPorts, NetworkPolicy, Port
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release
 from tests.controller.loops.databases.test_manager import ManagedServers

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from controller.model.release_history import creation_reason, processes_for_code, rollback_processes, rollback_target
 from controller.model.releases import STAGED_ON_META_KEY, ProcessType, Release
 from discovery.wire.errors import Invalid
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 
 DATA = VolumeMount(name="data", path="/data")
 BASE = Release(app_id="a", number=1, artifact_ids=("a",), env={"A": "1"}, processes={"web": ProcessType()})

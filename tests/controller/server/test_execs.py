@@ -19,7 +19,7 @@ from controller.state.fleet.translate import SLUG_RUNNER
 from controller.state.store import ControllerStore
 from discovery.wire.attach import frames
 from discovery.wire.http.server import RESPONSE_SENT, RequestContext, iter_frames, open_websocket, receive_first_message
-from hostd.types import ExecSpec
+from hostd.types.jobs import ExecSpec
 from tests.controller.conftest import KEY
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.controller.state.fleet.test_hosts import report_jobs, web_job

@@ -14,7 +14,9 @@ from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.wire.errors import Conflict
 from hostd.tables import CLUSTER_VERSION
-from hostd.types import MIB, ClusterVersion, LogLine, LogPeriod, LogTail
+from hostd.types.cluster import ClusterVersion
+from hostd.types.limits import MIB
+from hostd.types.logs import LogLine, LogPeriod, LogTail
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost

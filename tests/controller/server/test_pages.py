@@ -9,7 +9,9 @@ import pytest
 
 from controller.model.routes import RouteUrl
 from controller.server.diagnosis.pages import PageFindings, inspect_pages
-from hostd.types import HealthCheck, Job, JobSpec, Port
+from hostd.types.health import HealthCheck
+from hostd.types.jobs import Job, JobSpec
+from hostd.types.network import Port
 
 HOME_PAGE = b'<link rel="stylesheet" href="/a.css">'
 

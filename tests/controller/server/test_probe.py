@@ -13,7 +13,9 @@ from controller.model.formations import Formation
 from controller.model.releases import ProcessType, Release
 from controller.model.routes import AppProbe, RouteUrl
 from controller.server.probe import find_obstacle, probe_release
-from hostd.types import HealthCheck, Job, JobSpec, Port
+from hostd.types.health import HealthCheck
+from hostd.types.jobs import Job, JobSpec
+from hostd.types.network import Port
 from hostd.visits import REDIRECTS_MAX
 from router.types import Route
 

@@ -14,7 +14,7 @@ from controller.server.status import AppStatusCache, app_statuses, process_state
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from hostd.problems import publish_problems
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 from router.tables import POLICIES, SLEEP_STATES
 from router.types import AppPolicy, SleepState
 from tests.controller.fake_host import FakeHost

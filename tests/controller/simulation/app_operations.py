@@ -65,7 +65,7 @@ from controller.state.resources.inventory import InventoryStore
 from discovery import clock
 from discovery.client import Store
 from discovery.wire.errors import ServiceError
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import LAYERS, FakeHost
 

@@ -23,7 +23,8 @@ from discovery.kit.table import Table
 from discovery.raft.member import Member
 from discovery.store.operations import PutRequest, RangeRequest
 from hostd.tables import CONTROLLER_LEADER, NODES
-from hostd.types import Job, Node
+from hostd.types.cluster import Node
+from hostd.types.jobs import Job
 from tests.controller.conftest import DOMAIN, KEY, run_signer_in_process
 from tests.controller.simulation.host import SimulatedHost
 from tests.controller.simulation.network import STORE_ADDRESS, SimulatedNetwork, SimulatedProcess

@@ -33,7 +33,8 @@ from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd import cluster_version, config
 from hostd.runtime.network.isolation import JobIsolation
 from hostd.tables import APP_NETWORKS
-from hostd.types import ExtraPorts, Job
+from hostd.types.jobs import Job
+from hostd.types.network import ExtraPorts
 from router.tables import CERTIFICATES, POLICIES, ROUTES, SLEEP_STATES
 from tests.controller.conftest import KEY
 from tests.controller.fake_host import LAYERS, FakeHost

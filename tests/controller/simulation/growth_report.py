@@ -8,7 +8,7 @@ import multiprocessing
 import os
 import time
 
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.controller.simulation.growth import DEPLOY_INTERVAL_S, ClusterSize, GrowthResult, measure_growth
 from vagrant.lab.sandbox import ROOT
 

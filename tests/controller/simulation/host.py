@@ -19,7 +19,8 @@ from discovery.wire.http.server import RequestContext, application
 from hostd.errors import VolumeInUse
 from hostd.fencing import Fence
 from hostd.node.registry import FENCE_AFTER_S, LEASE_TTL_S
-from hostd.types import API_VERSION, HOST_SERVICE, Job, JobSpec
+from hostd.types.jobs import Job, JobSpec
+from hostd.types.platform import API_VERSION, HOST_SERVICE
 from tests.controller.fake_host import FakeHost
 from tests.controller.simulation.network import STORE_ADDRESS, SimulatedProcess
 

@@ -33,7 +33,8 @@ from discovery import clock
 from discovery.kit.table import Owner
 from discovery.store.operations import KeyEvent
 from hostd.tables import VOLUMES
-from hostd.types import Job, VolumeMount, parse_volume_name
+from hostd.types.jobs import Job
+from hostd.types.volumes import VolumeMount, parse_volume_name
 from router.tables import ROUTES
 from tests.controller.conftest import DOMAIN
 from tests.controller.simulation.cluster import SimulatedCluster

@@ -18,7 +18,7 @@ from controller.state.certificates.plan import name_owners, needed_names
 from controller.state.fleet.diff import JobGroup, ObservedJob, ResourceClaim
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
-from hostd.types import JobSpec
+from hostd.types.jobs import JobSpec
 from router.routes import route_key
 from router.settings import read_settings
 from router.tables import CERTIFICATES, ROUTES

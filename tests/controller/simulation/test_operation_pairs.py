@@ -39,7 +39,7 @@ from controller.server.api.app import ENDPOINTS
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery.wire.errors import ServiceError
-from hostd.types import JobSpec
+from hostd.types.jobs import JobSpec
 from tests.controller.client import FullControllerClient
 from tests.controller.compose_cluster import ComposeHost, FakeBuilds, host  # noqa: F401 — a fixture
 from tests.controller.conftest import PUSH_KEY

@@ -35,7 +35,7 @@ from controller.model.routes import NewRoute
 from controller.model.schedules import NewSchedule
 from controller.model.volumes import MoveVolume
 from discovery.wire.errors import AlreadyExists, ServiceError
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 from tests.controller.conftest import KEY
 from tests.controller.fake_host import LAYERS
 from tests.controller.simulation.cluster import CONTROLLER_ADDRESSES, HOST_IDS

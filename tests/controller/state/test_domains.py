@@ -15,7 +15,7 @@ from discovery.client import Store
 from discovery.types import MEMBERS_MAX
 from hostd.client import NodeRecords
 from hostd.tables import NODES
-from hostd.types import Node
+from hostd.types.cluster import Node
 from router.certificates import Certificates
 from router.errors import RouteExists
 from router.routes import Routes

@@ -15,7 +15,7 @@ from controller.state.fork_settings import (
     copied_routes,
     with_password,
 )
-from hostd.types import Port
+from hostd.types.network import Port
 from router.types import BasicAuthUser, Route
 
 COPY = App(id="2", name="copy")

@@ -27,7 +27,8 @@ from discovery.wire.errors import Unavailable
 from hostd.client import HostClient
 from hostd.errors import StaleLeader
 from hostd.tables import CONTROLLER_LEADER
-from hostd.types import Condition, Job, JobSpec
+from hostd.types.conditions import Condition
+from hostd.types.jobs import Job, JobSpec
 from tests.controller.conftest import running_controller
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.support.memory_store import MemoryDiscovery

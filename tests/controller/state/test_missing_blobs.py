@@ -22,7 +22,8 @@ from discovery.types import Instance
 from discovery.wire.errors import Unavailable
 from discovery.wire.tls.services import TlsFiles
 from hostd.tables import PROBLEMS
-from hostd.types import Condition, LayerRef
+from hostd.types.conditions import Condition
+from hostd.types.images import LayerRef
 from tests.controller.fake_host import LAYERS
 from tests.discovery.wire.tls.test_services import ensure_tls_dir, job_environment
 from tests.support.memory_store import MemoryDiscovery

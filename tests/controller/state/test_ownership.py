@@ -26,7 +26,8 @@ from controller.state.store import ControllerStore
 from discovery.client import Store
 from discovery.wire.errors import Invalid
 from discovery.wire.http.client import HttpClient
-from hostd.types import Port, VolumeMount
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 from router.errors import InvalidRoute, RouteExists
 from router.routes import Routes
 from tests.controller.client import FullControllerClient

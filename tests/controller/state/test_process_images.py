@@ -16,7 +16,9 @@ from controller.model.formations import Scale
 from controller.model.jobs import NewJob
 from controller.model.releases import NewArtifact, NewRelease, ProcessImage, ProcessType, Release
 from controller.state.store import ControllerStore
-from hostd.types import LayerRef, SecretFile, VolumeMount, process_type_of
+from hostd.types.images import LayerRef
+from hostd.types.jobs import SecretFile, process_type_of
+from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 from tests.controller.fake_host import FakeHost

@@ -12,7 +12,7 @@ from discovery.client import PAGE_KEYS_MAX, Store
 from discovery.kit.supervisor import supervise
 from discovery.wire.http.client import HttpClient
 from hostd.tables import CLUSTER_VERSION, PROBLEMS
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 from router.tables import ROUTES
 from router.types import Route
 

@@ -23,7 +23,9 @@ from controller.tables import APPS
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Conflict
-from hostd.types import Port, SecretFile, VolumeMount
+from hostd.types.jobs import SecretFile
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 from router.routes import Routes
 from router.settings import basic_auth_digest
 from router.tables import ROUTES

@@ -27,7 +27,7 @@ from discovery.types import Compare, Delete, Put, TransactionResult, WriteOperat
 from discovery.wire.errors import Conflict
 from discovery.wire.http.client import HttpClient
 from hostd.tables import APP_LOG_DRAINS, CLUSTER_VERSION, VOLUMES
-from hostd.types import VolumeRecord
+from hostd.types.volumes import VolumeRecord
 from router.tables import POLICIES, SLEEP_STATES
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.records import list_of

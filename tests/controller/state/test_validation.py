@@ -27,16 +27,12 @@ from discovery.wire.errors import Invalid
 from discovery.wire.http.server import password_of
 from hostd import admission
 from hostd.errors import InvalidSpec
-from hostd.types import (
-    INTERNAL_ROUTER_PORTS,
-    HealthCheck,
-    ImageDefaults,
-    LayerRef,
-    Port,
-    Resources,
-    SecretFile,
-    VolumeMount,
-)
+from hostd.types.health import HealthCheck
+from hostd.types.images import ImageDefaults, LayerRef
+from hostd.types.jobs import SecretFile
+from hostd.types.limits import Resources
+from hostd.types.network import INTERNAL_ROUTER_PORTS, Port
+from hostd.types.volumes import VolumeMount
 from tests.controller.fake_host import LAYERS
 from tests.hostd.test_admission import VALID_SPEC
 

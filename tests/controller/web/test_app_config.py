@@ -23,7 +23,8 @@ from controller.model.routes import CertificateInfo
 from controller.model.schedules import Schedule
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
-from hostd.types import MIB, VolumeMount
+from hostd.types.limits import MIB
+from hostd.types.volumes import VolumeMount
 from router.tables import SETTINGS
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app

@@ -29,7 +29,7 @@ from controller.state.rehearsals import store_report
 from controller.state.store import ControllerStore
 from controller.web.history import AppHistory
 from discovery.wire.tls.certificates import create_ca
-from hostd.types import LogDrain, LogDrainProgress
+from hostd.types.logs import LogDrain, LogDrainProgress
 from router.tables import SLEEP_STATES
 from router.types import SleepState
 from tests.controller.client import FullControllerClient

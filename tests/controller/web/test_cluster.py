@@ -16,7 +16,8 @@ from discovery.wire.tls.certificates import create_ca
 from hostd.client import NodeRecords
 from hostd.problems import publish_problems
 from hostd.tables import DRILL, SILENCES
-from hostd.types import Condition, Node
+from hostd.types.cluster import Node
+from hostd.types.conditions import Condition
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost

@@ -10,7 +10,7 @@ import pytest
 from playwright.async_api import Page, expect
 
 from controller.server.api import changes
-from hostd.types import UsageSums
+from hostd.types.stats import UsageSums
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost

@@ -9,7 +9,8 @@ from playwright.async_api import Page, expect
 from controller.daemon import ControllerDaemon
 from controller.model.routes import NewRoute
 from hostd.tables import PROBLEMS
-from hostd.types import Condition, UsageSums
+from hostd.types.conditions import Condition
+from hostd.types.stats import UsageSums
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost

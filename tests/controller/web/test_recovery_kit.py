@@ -9,7 +9,7 @@ from controller.model.apps import NewApp
 from controller.model.formations import Scale
 from controller.model.releases import ProcessType
 from discovery.client import Store
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 from tests.support.dashboard_client import PageClient

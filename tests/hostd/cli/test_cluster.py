@@ -17,7 +17,9 @@ from hostd.client import NodeRecords
 from hostd.config import HostdConfig
 from hostd.errors import NodeHasVolumes
 from hostd.tables import REDUNDANT_VOLUMES, VOLUMES
-from hostd.types import DATABASE_RESTART_NOTICE, Node, NodeStatus, Port, VolumeMount, VolumeRecord
+from hostd.types.cluster import DATABASE_RESTART_NOTICE, Node, NodeStatus
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount, VolumeRecord
 from tests.discovery.conftest import DaemonProcess
 from tests.hostd.stand_in import StandInNode, make_job
 

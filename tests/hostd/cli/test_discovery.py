@@ -15,7 +15,7 @@ from discovery.wire.errors import NotFound
 from hostd.cli import discovery
 from hostd.node import identity, state_format
 from hostd.node.cluster import roster
-from hostd.types import Node, Roster
+from hostd.types.cluster import Node, Roster
 from tests.discovery.conftest import running_daemon
 from tests.hostd.stand_in import StandInNode
 

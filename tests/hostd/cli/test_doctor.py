@@ -9,7 +9,9 @@ from msgspec.structs import replace
 
 from discovery.types import StoreMember
 from hostd.diagnosis import decode_conditions, diagnose, fault_tolerance, node_rows
-from hostd.types import PLATFORM_SERVICES, ClusterReport, Condition, Node, NodeReport, StoreView
+from hostd.types.cluster import ClusterReport, Node, NodeReport, StoreView
+from hostd.types.conditions import Condition
+from hostd.types.platform import PLATFORM_SERVICES
 
 
 def store_view(up_nodes: str = "abc", **changes: Any) -> StoreView:

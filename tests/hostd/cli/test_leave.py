@@ -13,7 +13,7 @@ import pytest
 from discovery.wire.errors import Unauthorized
 from hostd.node import identity, self_update
 from hostd.node.cluster import roster as rosters
-from hostd.types import Node, Roster
+from hostd.types.cluster import Node, Roster
 from tests.hostd.stand_in import OLD, StandInNode, write_script
 
 pytestmark = pytest.mark.needs_root

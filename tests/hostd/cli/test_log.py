@@ -16,7 +16,7 @@ from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.logs.lines import LogFragment
 from hostd.logs.raw import encode
 from hostd.logs.segments import KIND_OUTPUT
-from hostd.types import LogLine
+from hostd.types.logs import LogLine
 from tests.hostd.cli.test_requests import event_stream
 from tests.hostd.stand_in import StandInNode
 

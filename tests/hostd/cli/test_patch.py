@@ -18,20 +18,12 @@ from hostd.cli import background, patch_worker
 from hostd.conditions import Conditions
 from hostd.node.patching import agent, packages, runs
 from hostd.tables import CLUSTER_LOCK, DRILL, PATCH_RUN, PATCH_WINDOW, PROBLEMS, STANDBYS, UPDATING_NODE, VOLUMES
-from hostd.types import (
-    DATABASE_RESTART_NOTICE,
-    PLATFORM_SERVICES,
-    ClusterReport,
-    Condition,
-    Job,
-    Node,
-    NodeReport,
-    PatchRun,
-    PatchWindow,
-    StoreView,
-    VolumeMount,
-    VolumeRecord,
-)
+from hostd.types.cluster import DATABASE_RESTART_NOTICE, ClusterReport, Node, NodeReport, StoreView
+from hostd.types.conditions import Condition
+from hostd.types.jobs import Job
+from hostd.types.patching import PatchRun, PatchWindow
+from hostd.types.platform import PLATFORM_SERVICES
+from hostd.types.volumes import VolumeMount, VolumeRecord
 from tests.hostd.stand_in import StandInNode, make_job
 from tests.support.hints import ends_problem, hint_command
 

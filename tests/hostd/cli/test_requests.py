@@ -15,20 +15,13 @@ from discovery.wire.errors import Unavailable
 from discovery.wire.version import VERSION
 from hostd.cli.output import format_age
 from hostd.errors import HostFull
-from hostd.types import (
-    MIB,
-    Condition,
-    DiskUsageEntry,
-    HostImage,
-    JobEvent,
-    JoinToken,
-    LayerRef,
-    NodeStatus,
-    PruneResult,
-    RemovedObject,
-    Volume,
-    VolumeSnapshot,
-)
+from hostd.types.cluster import JoinToken, NodeStatus
+from hostd.types.conditions import Condition
+from hostd.types.disk_usage import DiskUsageEntry, RemovedObject
+from hostd.types.images import HostImage, LayerRef, PruneResult
+from hostd.types.jobs import JobEvent
+from hostd.types.limits import MIB
+from hostd.types.volumes import Volume, VolumeSnapshot
 from tests.hostd.cli.test_doctor import cluster_report, store_view
 from tests.hostd.stand_in import HOST_STATUS, StandInNode, make_job
 

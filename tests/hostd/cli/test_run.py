@@ -10,20 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.kit import terminal
-from hostd.types import (
-    MIB,
-    BindMount,
-    ExecSpec,
-    ExecStarted,
-    HostImage,
-    ImageDefaults,
-    ImageUser,
-    JobSpec,
-    Port,
-    Resources,
-    SecretFile,
-    VolumeMount,
-)
+from hostd.types.images import HostImage, ImageDefaults, ImageUser
+from hostd.types.jobs import ExecSpec, ExecStarted, JobSpec, SecretFile
+from hostd.types.limits import MIB, Resources
+from hostd.types.network import Port
+from hostd.types.volumes import BindMount, VolumeMount
 from tests.hostd.stand_in import StandInNode, make_job
 
 IMAGE = HostImage(

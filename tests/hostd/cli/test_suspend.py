@@ -9,7 +9,8 @@ from controller.state.store import ControllerStore
 from controller.tables import APPS
 from hostd.host.report import _store_view
 from hostd.tables import SUSPENSIONS
-from hostd.types import Node, Suspension
+from hostd.types.cluster import Node
+from hostd.types.jobs import Suspension
 from tests.hostd.stand_in import StandInNode, make_job
 from tests.support.hints import ends_problem
 

@@ -21,7 +21,7 @@ from hostd.node import ca, compatibility, discovery_process, self_update, state_
 from hostd.node.cluster import roster as rosters
 from hostd.node.updates import UpdateAttempt
 from hostd.tables import CLUSTER_LOCK, UPDATING_NODE
-from hostd.types import HostStatus, Node, Roster
+from hostd.types.cluster import HostStatus, Node, Roster
 from tests.hostd.stand_in import HOST_STATUS, NEW, OLD, StandInNode, write_script
 
 SUCCESSFUL_EVENTS = ["import new", "run old", "up new", "store new", "run new", "activate new"]

@@ -22,7 +22,7 @@ from hostd.node.cluster import roster as rosters
 from hostd.node.identity import node_uuid
 from hostd.node.updates import UpdateAttempt, UpdateOutcome, UpdateRequest, UpdateStatus
 from hostd.tables import PENDING_UPDATES, UPDATE_VERSION
-from hostd.types import Node, Roster
+from hostd.types.cluster import Node, Roster
 from tests.hostd.node.test_updates import process_of
 from tests.hostd.stand_in import NEW, OLD, StandInNode, write_script
 from tests.support.memory_store import memory_discovery

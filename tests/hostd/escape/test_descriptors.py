@@ -16,7 +16,9 @@ import msgspec
 import pytest
 
 from hostd.errors import LaunchFailed
-from hostd.types import ExecSpec, ExecStarted, JobSpec, LayerRef, VolumeMount
+from hostd.types.images import LayerRef
+from hostd.types.jobs import ExecSpec, ExecStarted, JobSpec
+from hostd.types.volumes import VolumeMount
 from rootfs.build import layer_tar
 from rootfs.oci.store import ImageStore
 from rootfs.types import StoredImageConfig

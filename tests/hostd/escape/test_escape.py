@@ -24,7 +24,7 @@ from pathlib import Path
 import pytest
 
 from hostd.runtime.spawner import native
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 from tests.hostd.escape.attempts import ATTEMPTS
 from tests.support import machine
 from tests.support.waiting import wait_until

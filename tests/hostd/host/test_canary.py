@@ -12,7 +12,8 @@ from hostd.conditions import Conditions
 from hostd.errors import HostFull
 from hostd.host.canary import Canary
 from hostd.jobs.records import JobRecords
-from hostd.types import HostImage, Job, JobSpec
+from hostd.types.images import HostImage
+from hostd.types.jobs import Job, JobSpec
 from tests.hostd.stand_in import StandInNode, make_job
 from tests.hostd.test_daemon import open_host
 

@@ -27,16 +27,10 @@ from hostd.jobs.store import JobStore
 from hostd.logs.logs import LogManager
 from hostd.runtime.network.isolation import JobIsolation
 from hostd.tables import APP_NETWORKS, CLUSTER_LOG_DRAINS, NETWORK_POLICY
-from hostd.types import (
-    CONFINED_JOB,
-    CONFINEMENT_LABEL,
-    AppNetwork,
-    LogDrain,
-    LogDrainProgress,
-    LogLine,
-    NetworkPolicy,
-    Node,
-)
+from hostd.types.cluster import Node
+from hostd.types.jobs import CONFINED_JOB, CONFINEMENT_LABEL
+from hostd.types.logs import LogDrain, LogDrainProgress, LogLine
+from hostd.types.network import AppNetwork, NetworkPolicy
 from tests.hostd.stand_in import StandInNode, make_job
 from tests.hostd.test_daemon import open_host
 from tests.support.waiting import async_wait_until

@@ -17,7 +17,7 @@ from discovery.wire.errors import Invalid
 from hostd.host.encryption import NodeEncryption
 from hostd.jobs.store import JobRecord, JobStore
 from hostd.node import state_format
-from hostd.types import SecretFile
+from hostd.types.jobs import SecretFile
 from tests.discovery.conftest import running_daemon
 from tests.discovery.raft.test_replication import put
 from tests.hostd.jobs.test_store import make_record, reopen

@@ -12,7 +12,8 @@ from hostd.host.eviction import PERSISTENT_STALL_S, EvictionCandidate, RateWindo
 from hostd.runtime.cgroup.classes import JobClass
 from hostd.runtime.cgroup.detect import find_mounts
 from hostd.runtime.cgroup.tree import MemoryCapacity
-from hostd.types import MIB, SHORT_JOB_LABEL, Job, Resources
+from hostd.types.jobs import SHORT_JOB_LABEL, Job
+from hostd.types.limits import MIB, Resources
 from tests.support import machine
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, up_node

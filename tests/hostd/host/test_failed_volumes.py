@@ -11,7 +11,8 @@ import pytest
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import listen_unix
 from hostd.runtime.launch import Launcher
-from hostd.types import MIB, VolumeMount
+from hostd.types.limits import MIB
+from hostd.types.volumes import VolumeMount
 from tests.hostd.stand_in import StandInNode
 from tests.hostd.test_daemon import open_host, pending_spec, start_daemon
 

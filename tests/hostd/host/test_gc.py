@@ -23,7 +23,8 @@ from hostd.host.images import ImageService
 from hostd.jobs.store import JobRecord
 from hostd.logs.logs import LogManager
 from hostd.runtime.storage.manager import StorageStep
-from hostd.types import HostImage, ImageDefaults, JobSpec, LayerRef
+from hostd.types.images import HostImage, ImageDefaults, LayerRef
+from hostd.types.jobs import JobSpec
 from rootfs.layers.removal import remove_tree
 from rootfs.types import PLATFORM_IMAGES, StoredImageConfig, StoredLayer
 from tests.hostd.jobs.test_jobs import ended_record

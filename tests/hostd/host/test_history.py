@@ -20,7 +20,9 @@ from hostd.host.history import database, recorder
 from hostd.host.history.database import HistoryDatabase
 from hostd.host.history.sampling import JobSampler, TrafficSampler
 from hostd.runtime.cgroup.v2 import CgroupV2
-from hostd.types import HISTORY_POINT_COUNTS, MIB, NODE_SERIES, Job, RouteStats, UsageReport, UsageSums
+from hostd.types.jobs import Job
+from hostd.types.limits import MIB
+from hostd.types.stats import HISTORY_POINT_COUNTS, NODE_SERIES, RouteStats, UsageReport, UsageSums
 from tests.hostd.host.test_usage import NODE_STATS
 from tests.hostd.stand_in import StandInNode, make_job
 from tests.hostd.test_daemon import open_host, write_cgroup

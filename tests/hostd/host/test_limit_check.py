@@ -13,7 +13,7 @@ from discovery import clock
 from discovery.wire.http import server
 from hostd.host.history.recorder import UsageRecorder
 from hostd.host.limit_check import NodeLimitCheck
-from hostd.types import UsageSums
+from hostd.types.stats import UsageSums
 from tests.hostd.stand_in import StandInNode
 from tests.hostd.test_daemon import open_host
 

@@ -13,7 +13,8 @@ from hostd.host import metrics
 from hostd.host.job_counters import JobCounters
 from hostd.host.usage import collect_stats
 from hostd.runtime.cgroup.tree import LimitEvents
-from hostd.types import MIB, JobStats, Pressure, Resources, Stats, Usage
+from hostd.types.limits import MIB, Resources
+from hostd.types.stats import JobStats, Pressure, Stats, Usage
 from tests.hostd.cli.test_requests import event_stream, last_line
 from tests.hostd.host.test_history import routes
 from tests.hostd.host.test_usage import NODE_STATS, parse_metrics

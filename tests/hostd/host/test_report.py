@@ -17,7 +17,8 @@ from hostd.host.report import cluster_report, node_report
 from hostd.host.service import HostService
 from hostd.runtime.cgroup.tree import MemoryCapacity
 from hostd.tables import CONTROLLER_LEADER, PROBLEMS
-from hostd.types import Condition, Node, NodeReport, Roster
+from hostd.types.cluster import Node, NodeReport, Roster
+from hostd.types.conditions import Condition
 from tests.hostd.stand_in import StandInNode
 from tests.hostd.test_daemon import open_host, open_jobs
 

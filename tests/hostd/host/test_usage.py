@@ -18,7 +18,8 @@ from hostd.host import metrics
 from hostd.host.job_counters import JobCounters
 from hostd.host.usage import cpu_busy_s, link_bytes, process_usage
 from hostd.runtime.cgroup.tree import read_pressure
-from hostd.types import MIB, JobStats, NodeStats, Pressure, RouteStats, Stats, Usage
+from hostd.types.limits import MIB
+from hostd.types.stats import JobStats, NodeStats, Pressure, RouteStats, Stats, Usage
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, up_node
 

@@ -18,7 +18,7 @@ from hostd.client import HostClient
 from hostd.errors import VolumeInUse
 from hostd.host.volumes import VolumeService
 from hostd.runtime.storage.manager import StorageStep
-from hostd.types import Volume, VolumeMount
+from hostd.types.volumes import Volume, VolumeMount
 from tests.hostd.stand_in import StandInNode
 from tests.hostd.test_daemon import open_host, write_cgroup
 from tests.support.waiting import async_wait_until

@@ -6,7 +6,8 @@ import pytest
 
 from hostd.jobs.batch import RunningBatchJob, plan_grant
 from hostd.runtime.cgroup.tree import MemoryCapacity
-from hostd.types import MIB, MemoryGrant
+from hostd.types.jobs import MemoryGrant
+from hostd.types.limits import MIB
 
 
 def with_spare(spare_mib: int) -> MemoryCapacity:

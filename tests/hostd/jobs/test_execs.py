@@ -19,7 +19,9 @@ import pytest
 
 from discovery.wire.errors import NotFound
 from hostd.errors import JobNotRunning
-from hostd.types import ExecSpec, ExecStarted, HealthCheck, Port
+from hostd.types.health import HealthCheck
+from hostd.types.jobs import ExecSpec, ExecStarted
+from hostd.types.network import Port
 from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab.node import LabNode
 from vagrant.lab.node import node as new_node

@@ -16,7 +16,7 @@ from discovery.types import Instance
 from hostd.jobs import health
 from hostd.jobs.health import HealthChecker, probe
 from hostd.node.registry import Registry
-from hostd.types import HealthCheck
+from hostd.types.health import HealthCheck
 from tests.support.virtual_time import VirtualTimeLoop
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 from tests.support.web import serving

@@ -19,7 +19,7 @@ from hostd.jobs.store import JobRecord
 from hostd.runtime.network.manager import NetworkState
 from hostd.runtime.spawner.adoption import PidHandle
 from hostd.runtime.spawner.messages import SpawnedProcess
-from hostd.types import parse_job_id
+from hostd.types.jobs import parse_job_id
 from tests.hostd.jobs.test_store import make_record
 
 RESTART_ALWAYS = "always"

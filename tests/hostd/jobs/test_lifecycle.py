@@ -38,7 +38,10 @@ from hostd.node.checks import NodeChecks
 from hostd.node.registry import LEASE_TTL_S, DiscoveryRegistry, Registry
 from hostd.runtime.cgroup.tree import LimitEvents
 from hostd.runtime.network.isolation import JobIsolation
-from hostd.types import ExecSpec, HealthCheck, Job, Port, Resources, SecretFile
+from hostd.types.health import HealthCheck
+from hostd.types.jobs import ExecSpec, Job, SecretFile
+from hostd.types.limits import Resources
+from hostd.types.network import Port
 from tests.hostd import test_node
 from tests.hostd.node.test_fence import pid_of
 from tests.hostd.runtime import test_launch

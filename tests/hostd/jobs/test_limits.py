@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from hostd.runtime.cgroup.detect import open_cgroups
-from hostd.types import MIB, Resources
+from hostd.types.limits import MIB, Resources
 from tests.support import machine
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, up_node

@@ -14,7 +14,7 @@ from hostd.errors import JobNotFound
 from hostd.host.job_counters import JobCounters
 from hostd.jobs.records import JobRecords
 from hostd.jobs.store import JobStore
-from hostd.types import Job, JobEvent
+from hostd.types.jobs import Job, JobEvent
 from tests.hostd.jobs.test_store import make_record
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from hostd.jobs.retention import NODE_FACTOR, RetentionPolicy, expired_job_ids
-from hostd.types import MIB, Job, JobSpec
+from hostd.types.jobs import Job, JobSpec
+from hostd.types.limits import MIB
 
 NOW_S, HOUR_S, DAY_S = 1e9, 3600, 86400
 POLICY = RetentionPolicy(min_age_s=HOUR_S, max_age_s=14 * DAY_S, job_count=10, log_bytes=100 * MIB)

@@ -10,7 +10,7 @@ import pytest
 from discovery import clock
 from discovery.types import Instance
 from discovery.wire.errors import NotFound
-from hostd.types import WITHDRAWAL_TIMEOUT_S
+from hostd.types.platform import WITHDRAWAL_TIMEOUT_S
 from tests.hostd.host.test_history import router_job
 from tests.hostd.stand_in import CannedApi, StandInNode
 from tests.hostd.test_daemon import open_host

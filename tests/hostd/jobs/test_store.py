@@ -14,7 +14,9 @@ from discovery.wire.errors import Unavailable
 from hostd.errors import HostFull
 from hostd.jobs.store import JobRecord, JobStore
 from hostd.runtime.network.manager import NetworkState
-from hostd.types import Job, JobSpec, LayerRef, Port
+from hostd.types.images import LayerRef
+from hostd.types.jobs import Job, JobSpec
+from hostd.types.network import Port
 from netns.syscalls import MS_REMOUNT, mount
 from tests.support.disks import fill, mount_small_disk
 from tests.support.waiting import async_wait_until

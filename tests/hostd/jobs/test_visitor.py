@@ -12,7 +12,8 @@ import pytest
 from discovery.types import Instance
 from hostd.jobs.health import HealthChecker
 from hostd.node.registry import Registry
-from hostd.types import HealthCheck, RoutedUrl
+from hostd.types.health import HealthCheck
+from hostd.types.network import RoutedUrl
 from tests.support.virtual_time import VirtualTimeLoop
 
 URLS = (

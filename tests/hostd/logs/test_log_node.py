@@ -18,7 +18,8 @@ import pytest
 from hostd.logs.lines import LineAssembler
 from hostd.logs.raw import decode
 from hostd.logs.segments import KIND_OUTPUT
-from hostd.types import Job, LogLine
+from hostd.types.jobs import Job
+from hostd.types.logs import LogLine
 from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab.node import LabNode, node
 

@@ -13,7 +13,7 @@ import pytest
 from hostd.logs.lines import LINE_MAX_BYTES
 from hostd.logs.logs import LogManager
 from hostd.logs.reader import LogReader, raw_chunks
-from hostd.types import LogLine
+from hostd.types.logs import LogLine
 from tests.support.disks import fill, mount_small_disk
 from tests.support.waiting import TIMEOUT_MULTIPLIER
 

@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from hostd.logs.logs import LogManager
 from hostd.logs.search import search_logs
-from hostd.types import JobId, JobSpec, LogKey, LogSearch
+from hostd.types.jobs import JobId, JobSpec
+from hostd.types.logs import LogKey, LogSearch
 
 JOBS = [JobSpec(id=JobId(name), args=("true",), layers=()) for name in "ab"]
 

@@ -17,7 +17,7 @@ from hostd.logs import segments
 from hostd.logs.reader import LogReader, raw_chunks, start_of_tail
 from hostd.logs.segments import RECORD_BYTES, segment_path
 from hostd.logs.writer import JobLog
-from hostd.types import LogLine
+from hostd.types.logs import LogLine
 from tests.support.disks import fill, mount_small_disk
 
 

@@ -15,7 +15,9 @@ from hostd import config
 from hostd.conditions import Conditions
 from hostd.node.checks import NodeChecks, disk_condition, memory_condition
 from hostd.runtime.cgroup.tree import MemoryCapacity
-from hostd.types import MIB, Condition, VolumeMount
+from hostd.types.conditions import Condition
+from hostd.types.limits import MIB
+from hostd.types.volumes import VolumeMount
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.hostd.stand_in import StandInNode
 from tests.hostd.test_daemon import open_host, write_cgroup

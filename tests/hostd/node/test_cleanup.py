@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 from tests.support.waiting import wait_until
 from vagrant.lab.node import is_dead, kernel_state
 from vagrant.lab.node import node as new_node

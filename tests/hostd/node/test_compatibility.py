@@ -19,7 +19,9 @@ from hostd.cli.update import ClusterUpdate
 from hostd.node import compatibility, self_update, state_format, updates
 from hostd.node.identity import node_uuid
 from hostd.tables import NODE_VERSIONS, NODES, PROBLEMS, UPDATE_VERSION
-from hostd.types import JobSpec, LayerRef, Node, NodeVersion
+from hostd.types.cluster import Node, NodeVersion
+from hostd.types.images import LayerRef
+from hostd.types.jobs import JobSpec
 from rootfs.layers.cache import LayerCache
 from tests.hostd.stand_in import NEW, OLD, StandInNode, write_script
 from vagrant.lab.sandbox import ROOT

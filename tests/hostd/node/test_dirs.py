@@ -13,7 +13,7 @@ from discovery.wire.errors import AlreadyExists
 from hostd.cli import background
 from hostd.config import HostdConfig, load
 from hostd.node import dirs
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.hostd.stand_in import StandInNode
 
 

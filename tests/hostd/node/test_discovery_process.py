@@ -17,7 +17,7 @@ from hostd.node.identity import node_uuid
 from hostd.runtime import priority
 from hostd.runtime.cgroup.v2 import CgroupV2
 from hostd.runtime.spawner.messages import ProcessEntry, ProcessExit, SpawnedProcess, SpawnerListing, SpawnRequest
-from hostd.types import Node, Roster
+from hostd.types.cluster import Node, Roster
 from tests.hostd.stand_in import NEW, OLD, StandInNode
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.node.registry import FENCE_AFTER_S, LEASE_TTL_S
-from hostd.types import TERMINAL_JOB_STATUSES, Job
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, is_dead, up_node
 

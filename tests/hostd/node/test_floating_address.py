@@ -20,7 +20,7 @@ from hostd.config import HostdConfig, with_host_ip
 from hostd.node import floating_address
 from hostd.node.floating_address import FloatingAddressAgent, check_left
 from hostd.tables import ADDRESS_HOLDER
-from hostd.types import AddressHolder, FloatingAddress
+from hostd.types.cluster import AddressHolder, FloatingAddress
 from tests.netns import namespaces, topology
 from tests.support.hints import ends_problem
 from tests.support.memory_store import MemoryDiscovery, memory_discovery

@@ -28,7 +28,9 @@ from hostd.errors import InvalidSpec
 from hostd.node import grants
 from hostd.node.grants import StoreGrants
 from hostd.runtime.launch import NullGrantIssuer
-from hostd.types import BindMount, JobSpec, LayerRef, SecretFile, VolumeMount
+from hostd.types.images import LayerRef
+from hostd.types.jobs import JobSpec, SecretFile
+from hostd.types.volumes import BindMount, VolumeMount
 from tests.hostd import faulty_daemon
 from tests.hostd.faulty_daemon import GRANT_POINTS
 from tests.hostd.stand_in import StandInNode

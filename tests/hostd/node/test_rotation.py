@@ -14,7 +14,7 @@ from discovery.wire.http.server import application, listen_tcp
 from discovery.wire.tls.contexts import server_context
 from hostd.node import ca, rotation, tls_listener
 from hostd.tables import JOIN_TOKENS
-from hostd.types import NewCa
+from hostd.types.cluster import NewCa
 from tests.hostd.stand_in import StandInNode
 from tests.support.ports import free_port
 

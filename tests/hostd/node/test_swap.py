@@ -10,7 +10,7 @@ import pytest
 
 from discovery.wire.errors import Conflict
 from hostd.node import swap
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from rootfs import commands
 from tests.support import machine
 

@@ -28,7 +28,11 @@ from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.spawner.client import ProcessStep, Spawner
 from hostd.runtime.spawner.messages import SpawnedProcess, SpawnRequest
 from hostd.runtime.storage.manager import StorageState, StorageStep
-from hostd.types import MIB, BindMount, ExecSpec, JobSpec, LayerRef, Port, Resources, SecretFile, VolumeMount
+from hostd.types.images import LayerRef
+from hostd.types.jobs import ExecSpec, JobSpec, SecretFile
+from hostd.types.limits import MIB, Resources
+from hostd.types.network import Port
+from hostd.types.volumes import BindMount, VolumeMount
 from netns.errors import KernelError
 from rootfs.oci.store import ImageStore
 from tests.hostd.runtime.isolation import TIMEOUT_S, read_all, running_spawner, wait_for_exit, wait_for_exit_event

@@ -17,7 +17,7 @@ from discovery.wire.errors import AlreadyExists, ServiceError
 from hostd.admission import check_secrets
 from hostd.errors import InvalidSpec
 from hostd.runtime.storage import secret_files
-from hostd.types import Job, JobEvent, SecretFile, SignalRequest
+from hostd.types.jobs import Job, JobEvent, SecretFile, SignalRequest
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode
 from vagrant.lab.node import node as new_node

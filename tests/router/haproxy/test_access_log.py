@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from discovery.types import Instance
-from hostd.types import access_log_prefix
+from hostd.types.logs import access_log_prefix
 from router.haproxy.process import Haproxy
 from router.settings import basic_auth_digest
 from router.table import build_table

@@ -13,7 +13,7 @@ from pathlib import Path
 from controller.appliances.providers.postgres.pgbackrest import BackupSet, PgBackRest, segment_number
 from controller.model.errors import EngineFailed
 from controller.model.resources import RecoveryWindow
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 log = logging.getLogger(__name__)
 _SEGMENT_BYTES = 16 * MIB

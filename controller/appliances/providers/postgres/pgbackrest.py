@@ -26,7 +26,7 @@ from controller.model.errors import EngineFailed
 from controller.model.resources import RETENTION_S, RepositoryAccess, SftpAccess, StoredBackup
 from discovery.kit.files import write_private
 from discovery.kit.supervisor import run_all
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 _SEGMENTS_PER_LOG = 256
 """The number of 16 MiB WAL segments for each value of the middle part of a segment's name."""

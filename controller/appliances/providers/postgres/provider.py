@@ -47,7 +47,8 @@ from controller.model.resources import (
     WriteFailure,
 )
 from discovery import clock
-from hostd.types import INTERNAL_ROUTER_HOST, Resources
+from hostd.types.limits import Resources
+from hostd.types.network import INTERNAL_ROUTER_HOST
 
 SHARED_CONNECTIONS_MAX = 50
 _FULL_BACKUP_INTERVAL_S = 6.5 * 86400

@@ -38,7 +38,8 @@ from controller.model.errors import EngineFailed
 from controller.model.resources import PrimaryAccess, WalPosition, format_time
 from discovery import clock
 from discovery.kit.files import write_private
-from hostd.types import INTERNAL_ROUTER_HOST, MIB
+from hostd.types.limits import MIB
+from hostd.types.network import INTERNAL_ROUTER_HOST
 
 log = logging.getLogger(__name__)
 ARCHIVE_TIMEOUT_S = 60.0

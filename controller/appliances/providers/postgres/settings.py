@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from controller.appliances import store_keys
 from controller.appliances.providers.base import LocalMember
 from controller.appliances.providers.postgres.client import BIN_DIR
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 CONNECTIONS_MAX = 200
 LEASE_TTL_S = 20

@@ -30,7 +30,7 @@ from controller.model.resources import (
     Login,
 )
 from discovery.wire.errors import ServiceError
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 _SERVER_MEMORY_BYTES = 512 * MIB
 _COUNT_ROWS_SQL = """

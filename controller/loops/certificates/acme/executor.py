@@ -21,7 +21,8 @@ from controller.state.store import ControllerStore
 from discovery.kit.backoff import Backoff
 from discovery.kit.stored_task import Attempt, AttemptEnded, AttemptMissing, PreparedAttempt, StoredTask, TaskRunner
 from discovery.wire.errors import Unavailable
-from hostd.types import MIB, TERMINAL_JOB_STATUSES, Job, JobSpec, Resources, SecretFile
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job, JobSpec, SecretFile
+from hostd.types.limits import MIB, Resources
 from router.tables import ACME_JOB, ACME_SETTINGS, ACME_TASKS, ACME_WORK_PREFIX
 from router.types import ACME_REQUEST_PATH, AcmeJobRequest, AcmeSettings
 

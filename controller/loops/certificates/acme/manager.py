@@ -25,7 +25,7 @@ from discovery.kit.table import Table, Transaction, transact
 from discovery.types import Delete
 from discovery.wire.errors import Unavailable
 from hostd.problems import publish_problems
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 from router import tables
 from router.certificates import Certificates
 from router.names import covering_names

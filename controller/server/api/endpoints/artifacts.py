@@ -24,7 +24,7 @@ from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.pulls import check_login
 from controller.state import validation
 from discovery import clock
-from hostd.types import ImageDefaults
+from hostd.types.images import ImageDefaults
 
 endpoints = EndpointGroup()
 

@@ -17,7 +17,7 @@ from controller.state.shared_variables import read_variables
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound, ServiceError
 from hostd import cluster_version
-from hostd.types import TERMINAL_JOB_STATUSES
+from hostd.types.jobs import TERMINAL_JOB_STATUSES
 
 endpoints = EndpointGroup()
 

@@ -73,7 +73,7 @@ async def attach_job(request: ApiRequest[None]) -> Response:
 
 @endpoints.add(EXEC_IN_JOB)
 async def exec_in_job(request: ApiRequest[None]) -> Response:
-    """Run a command inside a job and attach to it. The first message is a `hostd.types.ExecSpec`, as text."""
+    """Run a command inside a job and attach to it. The first message is a `hostd.types.jobs.ExecSpec`, as text."""
     backend, loads_profile = request.backend, request.http.query_flag("profile")
     job = await backend.jobs.find(request.app, request.http.path["job"])
     async with open_websocket(request.http) as websocket:

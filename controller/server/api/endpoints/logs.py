@@ -10,7 +10,7 @@ from controller.server import logs
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
 from discovery.wire.errors import Invalid
 from hostd import cluster_version
-from hostd.types import LogLine, LogPeriod, LogSearch
+from hostd.types.logs import LogLine, LogPeriod, LogSearch
 
 _JOBS_PER_SLOT = 50
 _SLOTS_PER_LOG_MAX = 8

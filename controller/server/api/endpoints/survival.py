@@ -9,7 +9,7 @@ from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.state.resources import records
 from controller.state.survival import AppPlacement, predict
 from hostd.tables import ADDRESS_HOLDER, FLOATING_ADDRESS
-from hostd.types import BUILD_CACHE_VOLUME
+from hostd.types.volumes import BUILD_CACHE_VOLUME
 
 endpoints = EndpointGroup()
 

@@ -22,7 +22,9 @@ from controller.model.names import is_web, service_name
 from controller.model.releases import HIDDEN_VALUE, RELEASE_PROCESS
 from controller.model.routes import NewRoute
 from discovery.wire.errors import Invalid
-from hostd.types import Port, SecretFile, VolumeMount
+from hostd.types.jobs import SecretFile
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 
 T = TypeVar("T")
 _PUBLIC_VARIABLES = ("PORT", "APP_BASE", "APP_JSON_PATH", "DOCKERFILE_PATH", "DOCKERFILE_CONTEXT", "DOCKERFILE_TARGET")

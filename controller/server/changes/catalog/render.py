@@ -30,7 +30,7 @@ from controller.server.changes.compose.routes import PUBLIC_DATABASE_LABEL
 from controller.server.changes.compose.translate import RUN_ONCE_LABEL
 from controller.server.changes.compose.types import Remarks
 from discovery.wire.errors import Invalid
-from hostd.types import MIB, Resources
+from hostd.types.limits import MIB, Resources
 
 _SHAPE_ERRORS = (yaml.YAMLError, ValueError, TypeError, KeyError, AttributeError, RecursionError)
 _COPY_HINT = "correct a copy from `flynn catalog show --source`, and install it from your own catalog"

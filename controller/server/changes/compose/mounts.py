@@ -17,7 +17,9 @@ from msgspec.structs import replace
 from controller.model.compose import LocalPath
 from controller.server.changes.compose.names import to_label
 from controller.server.changes.compose.types import ComposeMount, ComposeProject, Remarks
-from hostd.types import BUILD_CACHE_VOLUME, ImageDefaults, SecretFile, VolumeMount
+from hostd.types.images import ImageDefaults
+from hostd.types.jobs import SecretFile
+from hostd.types.volumes import BUILD_CACHE_VOLUME, VolumeMount
 
 _CONFIG_DIRECTORIES = ("/etc/", "/usr/local/etc/", "/docker-entrypoint")
 _DATABASE_FILE = re.compile(r".*\.(db|sqlite)3?")

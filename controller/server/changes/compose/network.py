@@ -16,7 +16,8 @@ from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S
 from controller.model.names import is_port
 from controller.server.changes.compose import names
 from controller.server.changes.compose.types import ComposePort, ComposeProject, ComposeService, Remarks
-from hostd.types import HealthCheck, Port
+from hostd.types.health import HealthCheck
+from hostd.types.network import Port
 
 HTTP_PORT_LABEL, ROUTES_LABEL = "flynn.http-port", "flynn.routes"
 START_TIMEOUT_S = 300.0

@@ -40,7 +40,7 @@ from controller.server.changes.compose.types import (
 from controller.server.changes.records import digest
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.limits import check_maxima
-from hostd.types import ImageDefaults
+from hostd.types.images import ImageDefaults
 
 _PRUNED_SECTIONS = ("env", "processes", "routes", "links")
 

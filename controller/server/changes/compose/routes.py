@@ -15,7 +15,7 @@ from controller.server.changes.compose import names, network
 from controller.server.changes.compose.network import HTTP_PORT_LABEL, ROUTES_LABEL
 from controller.server.changes.compose.types import ComposePort, ComposeProject, ComposeService, DeployedApp, Remarks
 from controller.state.ownership import JOB_PORT_MIN, SYSTEM_PORTS
-from hostd.types import Port
+from hostd.types.network import Port
 
 PUBLIC_DATABASE_LABEL = "flynn.public-database"
 LABELS = frozenset({HTTP_PORT_LABEL, ROUTES_LABEL, PUBLIC_DATABASE_LABEL})

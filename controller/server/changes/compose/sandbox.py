@@ -40,7 +40,8 @@ from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.fields import DECODE_ERRORS
 from discovery.wire.http.client import exchange_observer
 from discovery.wire.http.server import MessageSocket, iter_frames
-from hostd.types import MIB, JobSpec, Resources
+from hostd.types.jobs import JobSpec
+from hostd.types.limits import MIB, Resources
 
 T = TypeVar("T")
 

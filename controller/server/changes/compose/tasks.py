@@ -15,7 +15,7 @@ from controller.server.changes.compose.types import ServiceStep
 from controller.server.changes.operations import follow_job, job_failure
 from controller.server.changes.run import ChangeRun
 from controller.state.fleet.hosts import HostTracker
-from hostd.types import TERMINAL_JOB_STATUSES
+from hostd.types.jobs import TERMINAL_JOB_STATUSES
 
 _META_PREFIX = "compose.ran."
 """Prefix, followed by a process type, of the key for the release in which that task last succeeded."""

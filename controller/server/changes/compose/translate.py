@@ -34,7 +34,11 @@ from controller.server.changes.compose.types import (
     Remarks,
     ServiceStep,
 )
-from hostd.types import MIB, ImageDefaults, Port, Resources, SecretFile, VolumeMount
+from hostd.types.images import ImageDefaults
+from hostd.types.jobs import SecretFile
+from hostd.types.limits import MIB, Resources
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 
 RUN_ONCE_LABEL = "flynn.run-once"
 _KNOWN_LABELS = routes.LABELS | {RUN_ONCE_LABEL}

@@ -17,7 +17,7 @@ from controller.model.apps import ProcessNetworks
 from controller.model.builds import COMPOSE_ARGS_VARIABLE
 from controller.model.compose import ComposeInputs, LocalPath, ResolvedProject
 from discovery.wire.errors import ErrorBody, Invalid
-from hostd.types import ImageDefaults
+from hostd.types.images import ImageDefaults
 
 T = TypeVar("T")
 SERVICES_MAX = 100

@@ -58,7 +58,7 @@ from controller.state.forks import ForkService
 from controller.state.grants import held_grants
 from discovery import clock
 from discovery.wire.errors import Forbidden, Invalid, ServiceError
-from hostd.types import ImageDefaults
+from hostd.types.images import ImageDefaults
 
 _CREATOR_META_KEY = "compose.change"
 """The change that created an app. It is stored with the app, so that no crash can separate the two."""

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 from router.names import covering_names
 from router.types import AcmeErrorKind, AcmeResult, AcmeSettings, AcmeStatus, CertificateRecord
 

@@ -16,7 +16,7 @@ from controller.model.permissions import Permission
 from controller.web.pages import PageGroup, PageRequest
 from discovery import clock
 from discovery.wire.errors import Invalid
-from hostd.types import LogKey, LogLine, LogSearch
+from hostd.types.logs import LogKey, LogLine, LogSearch
 
 STREAMS = {"stdout": 1, "stderr": 2, "platform": 0}
 LINES_PER_S_MAX = 500

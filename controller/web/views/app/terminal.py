@@ -15,7 +15,7 @@ from controller.model.permissions import Permission
 from controller.web.pages import PageGroup, PageRequest
 from discovery.wire.http.relay import relay
 from discovery.wire.http.server import RESPONSE_SENT, open_websocket, transport_of
-from hostd.types import ExecSpec
+from hostd.types.jobs import ExecSpec
 
 UNACKNOWLEDGED_FRAMES_MAX = 32
 

@@ -16,7 +16,7 @@ from controller.model.permissions import Permission
 from controller.model.volume_backups import NewVolumeBackupPolicy
 from controller.web.pages import PageGroup, PageRequest, fill_path
 from hostd.limits import WARNING_PERCENT
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 
 pages = PageGroup()
 

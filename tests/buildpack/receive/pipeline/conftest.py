@@ -16,7 +16,8 @@ from controller.daemon import ControllerDaemon
 from controller.model.apps import App, NewApp
 from controller.model.endpoints.artifacts import CREATE_ARTIFACT
 from controller.model.releases import NewArtifact, Release
-from hostd.types import ImageDefaults, JobSpec
+from hostd.types.images import ImageDefaults
+from hostd.types.jobs import JobSpec
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import (  # noqa: F401 — fixtures and a hook
     PUSH_KEY,

@@ -47,7 +47,7 @@ from discovery import clock
 from discovery.client import Store
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Unavailable
-from hostd.types import JobSpec
+from hostd.types.jobs import JobSpec
 from tests.buildpack.receive.pipeline.conftest import ProgressLines, new_source, next_job
 from tests.controller.blobstore.test_transfer_limits import upload
 from tests.controller.client import FullControllerClient

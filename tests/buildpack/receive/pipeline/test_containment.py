@@ -36,7 +36,7 @@ from discovery.kit.supervisor import supervise
 from discovery.kit.table import Table
 from discovery.types import Instance
 from discovery.wire.errors import Unauthorized
-from hostd.types import LayerRef
+from hostd.types.images import LayerRef
 from tests.buildpack.conftest import GitTestCluster
 from tests.buildpack.fakes import FakeController
 from tests.buildpack.receive.pipeline.conftest import next_job

@@ -46,7 +46,12 @@ from controller.model.routes import AppProbe, RouteUrl
 from controller.server.api.endpoints.deployments import PUSH_DIAGNOSIS_WINDOW_S
 from discovery import clock
 from discovery.wire.errors import Invalid, Unavailable
-from hostd.types import HealthCheck, ImageDefaults, Port, Resources, SecretFile, VolumeMount
+from hostd.types.health import HealthCheck
+from hostd.types.images import ImageDefaults
+from hostd.types.jobs import SecretFile
+from hostd.types.limits import Resources
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 from tests.buildpack.receive.pipeline.conftest import ProgressLines, built_image, deploy_code, new_source, next_job
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release

@@ -14,7 +14,7 @@ from buildpack.receive.setup.app_json import AppJson, parse_app_json
 from buildpack.receive.setup.apply import APP_JSON_MAX_BYTES, app_json_path, upload_and_read
 from controller.model.apps import LEGACY_PARENT_META_KEY, App, AppSetup
 from controller.model.builds import DeclaredSchedule
-from hostd.types import HealthCheck
+from hostd.types.health import HealthCheck
 
 APP = App(id="1", name="shop")
 

@@ -23,7 +23,7 @@ from controller.appliances.providers.snapshots import wait_until_ready
 from controller.model.resources import BackupHistory, Database, RepositoryAccess, SeedConfig, SeedReport, SftpAccess
 from controller.state.resources import records
 from discovery.kit.files import write_private
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.controller.appliances.providers.test_backup_store import DATABASE_ONE, HOST_KEY, RunningBackupStore
 from tests.controller.state.resources.inventories import local_member
 from tests.support.image_programs import image_programs

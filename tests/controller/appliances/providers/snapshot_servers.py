@@ -20,7 +20,8 @@ from controller.appliances.providers.snapshots import SnapshotProvider
 from controller.model.errors import EngineFailed
 from controller.model.resources import Database, RepositoryAccess
 from controller.state.resources import records
-from hostd.types import INTERNAL_ROUTER_HOST, MIB
+from hostd.types.limits import MIB
+from hostd.types.network import INTERNAL_ROUTER_HOST
 from tests.controller.appliances.providers.postgres_servers import repository_in
 from tests.controller.appliances.providers.test_backup_store import DATABASE_ONE, RunningBackupStore
 from tests.controller.state.resources.inventories import local_member

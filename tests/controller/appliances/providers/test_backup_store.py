@@ -22,7 +22,7 @@ from controller.appliances.providers.base import LocalMember
 from controller.model.errors import EngineFailed
 from controller.model.resources import ApplianceConfig, ApplianceSecrets, Database, Login
 from discovery.client import Store
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 

@@ -20,7 +20,7 @@ from controller.appliances.providers import backup_store, mirroring
 from controller.appliances.providers.copy_set import CopyElection
 from controller.model.resources import CopySet, Login, MemberReport
 from discovery.client import Store
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.controller.appliances.providers.test_backup_store import (
     DATABASE_ONE,
     HOST_KEY,

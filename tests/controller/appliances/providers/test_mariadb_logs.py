@@ -19,7 +19,7 @@ from controller.model.errors import EngineFailed
 from controller.model.resources import BackupHistory, RepositoryAccess
 from controller.state.resources import records
 from discovery import clock
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.controller.appliances.providers.snapshot_servers import SnapshotServer, serving, with_new_passphrase
 from tests.controller.appliances.providers.snapshot_servers import repository as repository
 from tests.controller.appliances.providers.test_backup_store import RunningBackupStore

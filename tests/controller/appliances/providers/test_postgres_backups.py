@@ -15,7 +15,7 @@ from controller.appliances.providers.postgres.provider import PostgresProvider
 from controller.model.errors import EngineFailed
 from controller.model.resources import RecoveryWindow, RepositoryAccess
 from discovery import clock
-from hostd.types import INTERNAL_ROUTER_HOST
+from hostd.types.network import INTERNAL_ROUTER_HOST
 from tests.controller.appliances.programs import ProgramExit, ScriptedProcess, ScriptedPrograms
 from tests.controller.appliances.programs import programs as programs
 from tests.controller.appliances.providers.test_restic import ACCESS

@@ -19,7 +19,7 @@ from controller.state.resources.configs import appliance_config
 from controller.state.resources.records import APPLIANCE_VOLUME_MIN_BYTES, MEMORY_MIN_BYTES
 from discovery.client import Store
 from discovery.wire.errors import Invalid
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.controller.state.resources.inventories import add_appliance, local_member
 
 

@@ -26,7 +26,7 @@ from controller.model.errors import EngineFailed
 from controller.state.resources import records
 from discovery.client import Store
 from discovery.wire.http.server import Endpoint, RequestContext, application, listen_tcp, read_body
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.controller.appliances.programs import ProgramExit, ScriptedPrograms
 from tests.controller.appliances.programs import programs as programs
 from tests.controller.appliances.test_primary import in_background

@@ -13,7 +13,7 @@ from controller.appliances.providers.postgres import client
 from controller.model.errors import EngineFailed
 from controller.model.resources import READER_CONNECTIONS_MAX, READER_PREFIX, Database
 from controller.state.resources import records
-from hostd.types import INTERNAL_ROUTER_HOST
+from hostd.types.network import INTERNAL_ROUTER_HOST
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image

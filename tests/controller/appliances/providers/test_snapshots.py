@@ -22,7 +22,8 @@ from controller.model.errors import EngineFailed
 from controller.model.resources import Database, Login, TaskRequest
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Invalid, NotFound
-from hostd.types import INTERNAL_ROUTER_HOST, MIB
+from hostd.types.limits import MIB
+from hostd.types.network import INTERNAL_ROUTER_HOST
 from tests.controller.appliances.programs import ProgramExit, ScriptedPrograms
 from tests.controller.appliances.programs import programs as programs
 from tests.controller.appliances.providers.test_restic import LIST, WRITES, snapshot_listing

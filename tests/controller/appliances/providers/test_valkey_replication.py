@@ -27,7 +27,7 @@ from controller.state.resources import records
 from discovery import clock
 from discovery.client import Store
 from discovery.kit.supervisor import supervise
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.controller.state.resources.inventories import local_member
 from tests.support.image_programs import image_programs
 from tests.support.ports import free_port

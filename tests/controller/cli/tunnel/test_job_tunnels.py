@@ -23,7 +23,7 @@ from controller.model.errors import AppExists
 from controller.model.releases import NewArtifact, NewRelease, ProcessType
 from discovery.wire.errors import Forbidden
 from hostd.client import HostClient
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.controller.cli.tunnel.conftest import ROUTER_IDLE_TIMEOUT_S, TunnelLaptop, TunnelProcess
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, running_controller_with

@@ -22,7 +22,7 @@ from controller.model.endpoints.apps import CREATE_APP
 from controller.model.endpoints.nodes import CREATE_JOIN_TOKEN, LIST_NODES
 from discovery.wire.errors import Forbidden
 from hostd.tables import PROBLEMS
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 from tests.controller.loops.alerts.test_problems import wait_for_kinds
 from tests.support.users import sign_in
 

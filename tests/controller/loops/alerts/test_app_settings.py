@@ -16,7 +16,9 @@ from controller.model.releases import ProcessType
 from controller.state import shared_variables
 from controller.state.store import ControllerStore
 from hostd.tables import CLUSTER_VERSION
-from hostd.types import MIB, ClusterVersion, VolumeMount, VolumeUsage
+from hostd.types.cluster import ClusterVersion
+from hostd.types.limits import MIB
+from hostd.types.volumes import VolumeMount, VolumeUsage
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 from tests.controller.fake_host import FakeHost

@@ -40,7 +40,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Conflict, Invalid, ServiceError
 from hostd.tables import PROBLEMS
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 from router.routes import Routes
 from router.tables import SETTINGS
 from tests.controller.conftest import running_controller

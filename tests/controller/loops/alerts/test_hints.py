@@ -29,7 +29,8 @@ from discovery.client import Store
 from discovery.types import Delete, Put
 from discovery.wire.http.server import Endpoint, RequestContext
 from hostd.client import NodeRecords
-from hostd.types import LogDrainProgress, Node
+from hostd.types.cluster import Node
+from hostd.types.logs import LogDrainProgress
 from router.certificates import Certificates
 from router.routes import Routes
 from router.settings import read_acme_settings

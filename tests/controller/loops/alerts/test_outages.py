@@ -17,7 +17,7 @@ from controller.model.auth import RoleGrant
 from controller.model.endpoints.alerts import LIST_APP_PROBLEMS, LIST_PROBLEMS
 from controller.model.resources import Appliance, Inventory, WriteFailure
 from controller.server.cluster_status import set_draining
-from hostd.types import Node
+from hostd.types.cluster import Node
 from tests.controller.loops.databases.test_manager import ManagedServers
 from tests.controller.loops.databases.test_manager import servers as servers
 from tests.controller.state.fleet.test_volumes import FakeCluster

@@ -13,7 +13,7 @@ from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.resources import DETACH_RESOURCE, RECOVER_RESOURCE
 from controller.model.resources import ApplianceSeed, NewRecovery
 from hostd.silences import JOIN_DURATION_S, silence_join
-from hostd.types import Node
+from hostd.types.cluster import Node
 from tests.controller.loops.alerts.test_outages import OUTAGE, REMAINING_S, add_server, events_after
 from tests.controller.loops.databases.test_lost_node import add_servers, stop_node
 from tests.controller.loops.databases.test_manager import ManagedServers

@@ -35,7 +35,8 @@ from discovery.wire.errors import Conflict, NotFound
 from discovery.wire.http.server import RequestContext
 from hostd.client import NodeRecords
 from hostd.tables import PROBLEMS
-from hostd.types import Condition, Node, NodeReport
+from hostd.types.cluster import Node, NodeReport
+from hostd.types.conditions import Condition
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost

@@ -18,7 +18,7 @@ from discovery.client import Store
 from hostd import silences
 from hostd.problems import publish_problems
 from hostd.tables import SILENCES
-from hostd.types import Condition, Silence
+from hostd.types.conditions import Condition, Silence
 from tests.controller.loops.alerts.conftest import Operator
 from tests.controller.loops.alerts.test_outages import events_after
 from tests.support.alert_receivers import HookReceiver

@@ -36,7 +36,8 @@ from discovery.wire.errors import Unavailable
 from discovery.wire.tls.services import TlsFiles
 from hostd.problems import FALLBACK_REPORT_TASK, REPORT_TASK, report_task_failures, task_condition, task_conditions
 from hostd.tables import CONTROLLER_LEADER, PROBLEMS
-from hostd.types import Job, VolumeMount
+from hostd.types.jobs import Job
+from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost

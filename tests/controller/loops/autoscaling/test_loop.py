@@ -38,7 +38,7 @@ from discovery.client import Store
 from discovery.types import Put
 from discovery.wire.errors import Invalid
 from hostd.tables import SUSPENSIONS
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 from router.routes import Routes
 from router.settings import read_policy
 from router.tables import LOAD_REPORTS, POLICIES, SLEEP_STATES

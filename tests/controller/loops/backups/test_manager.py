@@ -41,7 +41,7 @@ from discovery.kit.cli import run_cli
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd.errors import ImageNotFound, JobEvicted, LaunchFailed, MemoryShortage
 from hostd.tables import PROBLEMS, VOLUMES
-from hostd.types import JobSpec
+from hostd.types.jobs import JobSpec
 from tests.controller.cli.conftest import home as home
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller

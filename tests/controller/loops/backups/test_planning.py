@@ -26,7 +26,7 @@ from controller.model.volume_backups import (
     VolumeRunKind,
 )
 from controller.state.volume_backups import unsupported_reason
-from hostd.types import VolumeMount, VolumeMove, VolumeRecord
+from hostd.types.volumes import VolumeMount, VolumeMove, VolumeRecord
 
 NOW_S = 1e9
 BACKUP = StoredBackup(id="aa", kind="snapshot", finished_at=NOW_S - 100)

@@ -35,7 +35,7 @@ from discovery import clock
 from discovery.wire.errors import Conflict, Invalid
 from hostd.errors import NodeHasVolumes
 from hostd.tables import PROBLEMS
-from hostd.types import Condition
+from hostd.types.conditions import Condition
 from tests.controller.loops.databases.test_manager import ManagedServers, published_config
 from tests.controller.loops.databases.test_manager import servers as servers
 from tests.controller.state.fleet.test_volumes import FakeCluster

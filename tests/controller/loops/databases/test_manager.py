@@ -49,7 +49,10 @@ from discovery.wire.errors import Conflict, Forbidden, Invalid
 from discovery.wire.http.client import HttpClient
 from hostd.errors import ImageNotFound
 from hostd.tables import INTERNAL_ROUTES, PRIMARIES, PROBLEMS, REDUNDANT_VOLUMES, SUSPENSIONS, UPDATING_NODE
-from hostd.types import MIB, Job, LayerRef, LogLine, Suspension
+from hostd.types.images import LayerRef
+from hostd.types.jobs import Job, Suspension
+from hostd.types.limits import MIB
+from hostd.types.logs import LogLine
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost

@@ -21,7 +21,7 @@ from controller.model.resources import (
     Resource,
     SeedReport,
 )
-from hostd.types import LogLine
+from hostd.types.logs import LogLine
 from tests.controller.loops.databases.test_lost_node import problems, report_backup
 from tests.controller.loops.databases.test_manager import ManagedServers, finish_task, published_config
 from tests.controller.loops.databases.test_manager import servers as servers

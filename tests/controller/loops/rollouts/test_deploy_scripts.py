@@ -16,7 +16,7 @@ from controller.model.apps import App, AppSetup, NewApp
 from controller.model.errors import DeploymentFailed, NoRelease
 from controller.model.releases import NewArtifact, Release
 from hostd.errors import LaunchFailed
-from hostd.types import JobSpec
+from hostd.types.jobs import JobSpec
 from tests.buildpack.receive.pipeline.conftest import deploy_code
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import PUSH_KEY, new_release

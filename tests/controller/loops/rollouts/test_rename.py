@@ -27,7 +27,8 @@ from controller.state.store import ControllerStore
 from discovery.client import Store
 from discovery.types import Put
 from discovery.wire.errors import Conflict, Invalid, ServiceError
-from hostd.types import Port, VolumeMount
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 from router.errors import RouteExists
 from router.routes import Routes, route_key
 from router.settings import update_settings

@@ -29,7 +29,10 @@ from controller.state.rollout import begin, begin_restart, is_noop, plan
 from controller.state.store import ControllerStore
 from discovery.types import Put
 from discovery.wire.errors import Invalid
-from hostd.types import Condition, HealthCheck, Port, VolumeMount
+from hostd.types.conditions import Condition
+from hostd.types.health import HealthCheck
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost

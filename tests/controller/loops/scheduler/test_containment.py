@@ -31,7 +31,9 @@ from discovery.kit.table import Table
 from hostd import suspension
 from hostd.client import NodeRecords
 from hostd.tables import NODES, SUSPENSIONS, VOLUMES
-from hostd.types import MIB, Node, Resources, Suspension
+from hostd.types.cluster import Node
+from hostd.types.jobs import Suspension
+from hostd.types.limits import MIB, Resources
 from router.tables import ROUTES, SLEEP_STATES
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app, running_controller

@@ -24,7 +24,9 @@ from controller.state.history_records import HISTORY_S
 from controller.state.recovery_kit.keys import RecoveryKey
 from controller.state.store import DEFAULT_VOLUME_BYTES, ControllerStore, outcome_put
 from controller.state.trash import AppTrash
-from hostd.types import MIB, LayerRef, VolumeMount, VolumeMove
+from hostd.types.images import LayerRef
+from hostd.types.limits import MIB
+from hostd.types.volumes import VolumeMount, VolumeMove
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import DIGEST, FakeHost

@@ -17,7 +17,9 @@ from discovery import clock
 from discovery.client import Store
 from hostd import cluster_version
 from hostd.tables import CLUSTER_VERSION
-from hostd.types import ClusterVersion, HealthCheck, Port
+from hostd.types.cluster import ClusterVersion
+from hostd.types.health import HealthCheck
+from hostd.types.network import Port
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost

@@ -30,7 +30,9 @@ from discovery.client import Services, Store
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.server import RequestContext
 from hostd.client import NodeRecords
-from hostd.types import TERMINAL_JOB_STATUSES, Condition, Job, Port
+from hostd.types.conditions import Condition
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
+from hostd.types.network import Port
 from router.routes import Routes
 from router.types import Route
 from tests.controller.client import FullControllerClient

@@ -23,7 +23,11 @@ from discovery import clock
 from discovery.client import Store
 from discovery.wire.errors import Invalid
 from hostd.client import NodeRecords
-from hostd.types import TERMINAL_JOB_STATUSES, Condition, JobSpec, Node, Port, VolumeMount
+from hostd.types.cluster import Node
+from hostd.types.conditions import Condition
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, JobSpec
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 from tests.controller.fake_host import LAYERS, FakeHost

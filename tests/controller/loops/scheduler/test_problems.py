@@ -13,7 +13,8 @@ from controller.state.deployments import DeploymentStore
 from controller.state.fleet.diff import JobGroup
 from controller.state.store import ControllerStore
 from hostd.tables import PROBLEMS
-from hostd.types import HealthCheck, Port
+from hostd.types.health import HealthCheck
+from hostd.types.network import Port
 from tests.controller.fake_host import FakeHost
 from tests.controller.state.fleet.test_hosts import report_jobs, started, tracking, web_job
 from tests.controller.state.test_store import APP, DEPLOYMENT, RELEASE

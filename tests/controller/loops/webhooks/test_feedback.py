@@ -32,7 +32,7 @@ from controller.state.store import ControllerStore
 from discovery.wire.errors import Invalid
 from discovery.wire.tls.certificates import create_self_signed
 from hostd.tables import NODES
-from hostd.types import Node
+from hostd.types.cluster import Node
 from tests.controller.cli.conftest import home as home
 from tests.controller.conftest import running_controller
 from tests.controller.loops.alerts.conftest import Operator

@@ -36,7 +36,7 @@ from discovery.wire.errors import DeadlineExceeded, Invalid
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import BODY_MAX_BYTES, Endpoint, RequestContext, application, listen_tcp, send_events
 from hostd.tables import SUSPENSIONS
-from hostd.types import Suspension
+from hostd.types.jobs import Suspension
 from router.routes import Routes
 from router.settings import read_settings
 from router.types import AcmeSettings

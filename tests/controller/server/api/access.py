@@ -17,7 +17,7 @@ from controller.model.releases import ProcessType
 from controller.model.resources import NewResource
 from controller.server.api.routing import ApiEndpoint
 from discovery.wire.http.client import HttpClient
-from hostd.types import SecretFile
+from hostd.types.jobs import SecretFile
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release
 from tests.support.waiting import async_wait_until

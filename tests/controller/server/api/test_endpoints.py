@@ -41,7 +41,7 @@ from discovery.wire.attach import frames
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import iter_frames
-from hostd.types import LogLine
+from hostd.types.logs import LogLine
 from router.errors import RouteExists, RouteNotFound
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, new_release, running_app

@@ -15,7 +15,7 @@ from controller.model.errors import TooManyRequests
 from controller.server.api import fairness
 from controller.server.api.app import ENDPOINTS
 from discovery import clock
-from hostd.types import LOG_BUFFER_MIN_BYTES, LogLine
+from hostd.types.logs import LOG_BUFFER_MIN_BYTES, LogLine
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost

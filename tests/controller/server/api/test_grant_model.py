@@ -38,7 +38,8 @@ from controller.model.releases import STAGED_ON_META_KEY, NewRelease, ProcessTyp
 from controller.model.shared_variables import SharedEnvEdit
 from controller.state.store import new_id
 from discovery.wire.errors import ServiceError
-from hostd.types import TERMINAL_JOB_STATUSES, JobSpec, Port
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, JobSpec
+from hostd.types.network import Port
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import PUSH_KEY
 from tests.controller.fake_host import FakeHost

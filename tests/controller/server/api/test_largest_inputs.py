@@ -19,7 +19,7 @@ from controller.server.changes.compose.sandbox import REPLY_ELEMENTS_MAX
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Invalid
 from hostd.tables import NODES
-from hostd.types import Node
+from hostd.types.cluster import Node
 from router.routes import Routes
 from router.settings import update_settings
 from router.types import Route

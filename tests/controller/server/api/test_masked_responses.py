@@ -16,7 +16,8 @@ from discovery.client import Store
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Invalid
 from discovery.wire.http.client import HttpClient
-from hostd.types import LogLine, SecretFile
+from hostd.types.jobs import SecretFile
+from hostd.types.logs import LogLine
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost

@@ -31,7 +31,9 @@ from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.wire.errors import Invalid, NotFound
 from hostd.client import NodeRecords
-from hostd.types import MIB, NODE_SERIES, Node, NodeStats, UsageReport, UsageSums
+from hostd.types.cluster import Node
+from hostd.types.limits import MIB
+from hostd.types.stats import NODE_SERIES, NodeStats, UsageReport, UsageSums
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, running_app
 from tests.controller.fake_host import FakeHost

@@ -7,7 +7,7 @@ from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.auth import RoleGrant
 from controller.model.endpoints.metrics import GET_USAGE, SCRAPE_METRICS
-from hostd.types import NODE_SERIES, UsageSums
+from hostd.types.stats import NODE_SERIES, UsageSums
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost

@@ -22,7 +22,8 @@ from controller.model.releases import RELEASE_COMMAND, STAGED_ON_META_KEY, NewAr
 from controller.server.pulls import registry_files
 from controller.server.registries import change_registry
 from discovery.wire.errors import Forbidden
-from hostd.types import LayerRef, VolumeMount
+from hostd.types.images import LayerRef
+from hostd.types.volumes import VolumeMount
 from tests.buildpack.receive.pipeline.conftest import deploy_code
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import PUSH_KEY, new_release, next_release, running_app

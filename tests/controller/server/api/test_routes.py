@@ -12,7 +12,7 @@ from controller.model.routes import NewRoute, RouteChange
 from controller.state.provisioning import ROUTES_PER_APP_MAX
 from discovery.client import Store
 from hostd.client import NodeRecords
-from hostd.types import Node
+from hostd.types.cluster import Node
 from router.errors import InvalidCertificate, InvalidRoute
 from router.routes import Routes
 from tests.controller.client import FullControllerClient

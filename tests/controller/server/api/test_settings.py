@@ -22,7 +22,8 @@ from controller.model.permissions import ROOT_GRANT
 from controller.model.releases import PLACEHOLDER_PROCESS, ProcessType
 from controller.model.routes import NewRoute, RouteChange
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
-from hostd.types import ImageDefaults, VolumeMount
+from hostd.types.images import ImageDefaults
+from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, new_release
 from tests.controller.fake_host import DIGEST

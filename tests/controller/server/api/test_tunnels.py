@@ -23,7 +23,8 @@ from discovery.wire.attach import frames
 from discovery.wire.errors import Conflict, Forbidden, Invalid, ServiceError
 from discovery.wire.http.server import iter_frames
 from hostd.tables import SUSPENSIONS
-from hostd.types import INTERNAL_ROUTER_PORTS, Suspension
+from hostd.types.jobs import Suspension
+from hostd.types.network import INTERNAL_ROUTER_PORTS
 from router.settings import update_policy
 from router.tables import SLEEP_STATES
 from router.types import SleepState

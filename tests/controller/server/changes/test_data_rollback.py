@@ -48,7 +48,7 @@ from controller.state.resources import records
 from discovery import clock
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 from hostd.tables import CONTROLLER_LEADER
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.loops.databases.test_manager import ManagedServers

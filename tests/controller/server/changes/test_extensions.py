@@ -30,7 +30,8 @@ from controller.state.resources.images import ApplianceImages
 from discovery.wire.errors import Conflict, Forbidden, Invalid
 from hostd import cluster_version
 from hostd.tables import CLUSTER_VERSION
-from hostd.types import ClusterVersion, ImageDefaults, LayerRef
+from hostd.types.cluster import ClusterVersion
+from hostd.types.images import ImageDefaults, LayerRef
 from tests.controller.fork_cluster import connect, fork
 from tests.controller.loops.databases.test_manager import servers as servers
 from tests.controller.server.changes.helpers import error_code_of, outcome_of

@@ -51,7 +51,10 @@ from discovery import clock
 from discovery.wire.errors import Conflict, Forbidden, Invalid
 from hostd.errors import HostFull
 from hostd.tables import CONTROLLER_LEADER
-from hostd.types import CloneSpace, ImageDefaults, Port, SecretFile
+from hostd.types.images import ImageDefaults
+from hostd.types.jobs import SecretFile
+from hostd.types.network import Port
+from hostd.types.volumes import CloneSpace
 from router.routes import Routes
 from router.settings import basic_auth_digest, read_policy
 from tests.controller.client import FullControllerClient

@@ -26,7 +26,8 @@ from controller.state.app_lock import describe_change, hold_app_lock
 from controller.state.store import ControllerStore
 from discovery.wire.errors import ServiceError
 from hostd.tables import CONTROLLER_LEADER, VOLUMES
-from hostd.types import MIB, VolumeMove, VolumeRecord
+from hostd.types.limits import MIB
+from hostd.types.volumes import VolumeMove, VolumeRecord
 from router.tables import POLICIES, SLEEP_STATES
 from router.types import ASLEEP, AppPolicy
 from tests.buildpack.receive.pipeline.conftest import ProgressLines, built_image, new_source, next_job

@@ -36,7 +36,9 @@ from controller.server.changes import rehearsal
 from discovery.client import Store
 from discovery.wire.errors import Forbidden, Invalid
 from hostd.tables import CONTROLLER_LEADER
-from hostd.types import MIB, Port, Resources, VolumeMount
+from hostd.types.limits import MIB, Resources
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app, running_controller
 from tests.controller.fake_host import LAYERS, FakeHost

@@ -36,7 +36,8 @@ from controller.model.routes import AppProbe
 from controller.server.changes import rehearsal
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Forbidden, Invalid
-from hostd.types import MIB, Job
+from hostd.types.jobs import Job
+from hostd.types.limits import MIB
 from tests.buildpack.receive.pipeline.conftest import ProgressLines, built_image, deploy_code, new_source
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import PUSH_KEY, new_release

@@ -28,7 +28,7 @@ from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Forbidden, NotFound
 from hostd.tables import CONTROLLER_LEADER
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import FakeHost
 from tests.controller.fork_cluster import FakeAgents, agents, connect, deploy  # noqa: F401 — a fixture

@@ -52,7 +52,7 @@ from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 from hostd import cluster_version
 from hostd.cluster_version import OLDEST_SUPPORTED
 from hostd.tables import CLUSTER_VERSION, CONTROLLER_LEADER
-from hostd.types import ClusterVersion
+from hostd.types.cluster import ClusterVersion
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, PUSH_KEY, running_app, running_controller
 from tests.controller.fake_host import FakeHost

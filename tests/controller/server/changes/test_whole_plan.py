@@ -21,7 +21,7 @@ from controller.model.routes import NewRoute
 from controller.state.admission.usage import APP_DATABASES_MAX
 from discovery.client import Store
 from hostd.tables import CONTROLLER_LEADER
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from router.errors import RouteExists
 from router.routes import AUTOMATIC_PORTS
 from tests.controller.client import FullControllerClient

@@ -17,7 +17,9 @@ from controller.model.releases import NewRelease, ProcessType, Release
 from controller.state.store import ControllerStore, new_id
 from discovery.wire.errors import Invalid
 from hostd.errors import InvalidSpec
-from hostd.types import HealthCheck, Port, VolumeMount
+from hostd.types.health import HealthCheck
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost

@@ -25,7 +25,8 @@ from discovery import clock
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.http.client import HttpClient, exchange_observer
 from hostd.tables import SUSPENSIONS
-from hostd.types import LayerRef, Suspension
+from hostd.types.images import LayerRef
+from hostd.types.jobs import Suspension
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost

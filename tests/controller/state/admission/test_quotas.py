@@ -20,7 +20,7 @@ from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Invalid
 from discovery.wire.http.client import HttpClient
-from hostd.types import MIB, Resources
+from hostd.types.limits import MIB, Resources
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost

@@ -19,7 +19,7 @@ from controller.model.jobs import NewJob
 from controller.model.releases import NewArtifact, ProcessType
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Invalid
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, next_release, running_app
 from tests.controller.fake_host import LAYERS, FakeHost

@@ -13,7 +13,7 @@ from controller.state.autoscaling.records import validate_rule
 from controller.state.autoscaling.sampling import AutoscaledType, LoadSampler
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Invalid
-from hostd.types import Resources
+from hostd.types.limits import Resources
 from router.types import LoadReport, ServiceLoad
 from tests.controller.fake_host import FakeHost
 from tests.controller.state.fleet.test_hosts import report_jobs, tracking, web_job

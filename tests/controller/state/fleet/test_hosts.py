@@ -22,7 +22,8 @@ from discovery.kit.supervisor import Supervisor, supervise
 from discovery.types import Instance
 from discovery.wire.errors import NotFound
 from hostd.client import NodeRecords
-from hostd.types import TERMINAL_JOB_STATUSES, Job, JobSpec, Node
+from hostd.types.cluster import Node
+from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job, JobSpec
 from tests.controller.appliances.test_primary import in_background
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.controller.state.test_store import APP

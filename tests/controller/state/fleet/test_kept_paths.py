@@ -10,7 +10,8 @@ import pytest
 from controller.server.job_files import receive_args
 from controller.state.fleet import kept_paths
 from discovery.wire.errors import Invalid
-from hostd.types import JobSpec, VolumeMount
+from hostd.types.jobs import JobSpec
+from hostd.types.volumes import VolumeMount
 
 
 def test_paths_start_with_the_images_content_and_then_keep_the_volumes(tmp_path: Path) -> None:

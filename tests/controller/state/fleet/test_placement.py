@@ -19,7 +19,9 @@ from controller.state.fleet.placement import (
     rejection_reason,
 )
 from discovery.kit.supervisor import supervise
-from hostd.types import MIB, Port, Resources, VolumeMount
+from hostd.types.limits import MIB, Resources
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 
 GROUP = JobGroup("app", "v1", "web")
 WORKLOAD = workload_of(GROUP)

@@ -20,7 +20,8 @@ from discovery.client import Services, Store
 from discovery.errors import RecordUnreadable
 from discovery.types import Instance
 from discovery.wire.errors import Conflict, Invalid
-from hostd.types import ExtraPorts, JobSpec, Port
+from hostd.types.jobs import JobSpec
+from hostd.types.network import ExtraPorts, Port
 from router.daemon import RouterDaemon
 from router.errors import InvalidRoute
 from router.haproxy.config import HaproxySettings

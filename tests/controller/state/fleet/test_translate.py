@@ -33,20 +33,12 @@ from controller.state.fleet.translate import (
 )
 from discovery.types import Instance
 from hostd.runtime.launch import environment
-from hostd.types import (
-    BindMount,
-    HealthCheck,
-    ImageDefaults,
-    Job,
-    JobLink,
-    JobSpec,
-    LayerRef,
-    Port,
-    Resources,
-    SecretFile,
-    VolumeMount,
-    parse_job_id,
-)
+from hostd.types.health import HealthCheck
+from hostd.types.images import ImageDefaults, LayerRef
+from hostd.types.jobs import Job, JobSpec, SecretFile, parse_job_id
+from hostd.types.limits import Resources
+from hostd.types.network import JobLink, Port
+from hostd.types.volumes import BindMount, VolumeMount
 
 APP = App(id="app1", name="example")
 HOST = TargetHost(host_id="one", host_ip="10.0.0.1", run_dir="/run/lab")

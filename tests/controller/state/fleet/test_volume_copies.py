@@ -26,7 +26,9 @@ from discovery.client import Services
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Conflict, NotFound
 from hostd.errors import HostFull, PauseTooLong
-from hostd.types import MIB, CloneSpace, JobSpec, VolumeMove
+from hostd.types.jobs import JobSpec
+from hostd.types.limits import MIB
+from hostd.types.volumes import CloneSpace, VolumeMove
 from tests.controller import fork_cluster
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release

@@ -27,7 +27,8 @@ from discovery.wire.http.server import RequestContext
 from hostd.client import NodeRecords
 from hostd.errors import NodeHasVolumes
 from hostd.tables import PROBLEMS, VOLUMES
-from hostd.types import DATABASE_MEMBER_PREFIX, Node, Volume, VolumeMount, VolumeMove, VolumeRecord
+from hostd.types.cluster import Node
+from hostd.types.volumes import DATABASE_MEMBER_PREFIX, Volume, VolumeMount, VolumeMove, VolumeRecord
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import FakeHost

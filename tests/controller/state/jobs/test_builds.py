@@ -12,7 +12,7 @@ from controller.state import validation
 from controller.state.jobs import builds
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Invalid
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 from tests.controller.fake_host import FakeHost

@@ -22,7 +22,9 @@ from controller.state.fleet.observed import HostInfo
 from controller.state.jobs.service import AppJobs
 from controller.state.store import ControllerStore
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unavailable
-from hostd.types import ImageDefaults, Resources, VolumeMount
+from hostd.types.images import ImageDefaults
+from hostd.types.limits import Resources
+from hostd.types.volumes import VolumeMount
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.controller.state.fleet.test_hosts import report_jobs, tracking, web_job
 from tests.controller.state.test_store import APP, OTHER_APP, RELEASE

@@ -21,7 +21,7 @@ from discovery.client import Services
 from discovery.kit.informer import Informers
 from discovery.kit.stored_task import ENDED_RETENTION_S, Attempt, PreparedAttempt, StoredTask, TaskRunner
 from discovery.kit.supervisor import supervise
-from hostd.types import JobSpec
+from hostd.types.jobs import JobSpec
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.support.virtual_time import step_wall_clock
 

@@ -13,7 +13,7 @@ from controller.model.resources import Appliance, ApplianceStatus, DatabaseStatu
 from controller.state.resources import records
 from controller.state.resources.configs import appliance_config
 from controller.state.resources.observed import ObservedMember
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 BUCKET = BucketAccess(url="https://s3.test/b", prefix="p", region="r", access_key_id="id", secret_access_key="key")
 

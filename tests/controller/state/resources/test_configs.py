@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from controller.model.cluster import BucketAccess
 from controller.model.resources import Inventory, RepositoryAccess, SftpAccess, Verification, VolumeBackupPolicy
 from controller.state.resources import configs, records
-from hostd.types import INTERNAL_ROUTER_HOST
+from hostd.types.network import INTERNAL_ROUTER_HOST
 from tests.controller.state.resources.inventories import add_appliance, add_resource
 
 BUCKET = BucketAccess(url="https://s3.test/b", prefix="p", region="r", access_key_id="k", secret_access_key="s")

@@ -19,7 +19,7 @@ from discovery.types import Instance
 from discovery.wire.errors import Conflict
 from discovery.wire.http.server import Endpoint, RequestContext, send_events
 from hostd.client import HostClient
-from hostd.types import LayerRef
+from hostd.types.images import LayerRef
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.support.memory_store import MemoryDiscovery
 

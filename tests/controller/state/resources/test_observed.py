@@ -16,7 +16,9 @@ from discovery.client import Services, Store
 from discovery.kit.supervisor import supervise
 from hostd.client import NodeRecords
 from hostd.errors import LaunchFailed, VolumeCorrupt
-from hostd.types import Job, JobSpec, Node, VolumeRecord
+from hostd.types.cluster import Node
+from hostd.types.jobs import Job, JobSpec
+from hostd.types.volumes import VolumeRecord
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.controller.state.resources.inventories import add_appliance
 

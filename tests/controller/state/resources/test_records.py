@@ -9,7 +9,8 @@ from controller.model.errors import ResourceNotFound
 from controller.model.resources import RETENTION_S, Inventory
 from controller.state.resources import records
 from discovery.wire.errors import Invalid
-from hostd.types import MIB, VOLUME_MAX_BYTES
+from hostd.types.limits import MIB
+from hostd.types.volumes import VOLUME_MAX_BYTES
 from tests.controller.state.resources.inventories import add_appliance, add_resource
 
 

@@ -27,7 +27,7 @@ from controller.model.volumes import NodeState
 from controller.state.fleet.volumes import problem_of
 from controller.state.resources import records, reports
 from controller.state.resources.observed import ObservedMember, member_name
-from hostd.types import VolumeRecord
+from hostd.types.volumes import VolumeRecord
 from tests.controller.state.resources.inventories import add_appliance, add_resource, applied_status, member
 
 PRIMARY = member(1, "primary")

@@ -25,7 +25,7 @@ from controller.state.resources.restore_plan import (
     serving,
 )
 from discovery.wire.errors import Invalid
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 
 WEB = ProcessType(volumes=(VolumeMount(name="app.files", path="/data"),))
 RELEASES = {

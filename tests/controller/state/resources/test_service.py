@@ -41,7 +41,8 @@ from discovery import clock
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Invalid
 from hostd.tables import VOLUMES
-from hostd.types import INTERNAL_ROUTER_PORTS, PROXY_PORTS, READ_PORT_OFFSET, VolumeRecord
+from hostd.types.network import INTERNAL_ROUTER_PORTS, PROXY_PORTS, READ_PORT_OFFSET
+from hostd.types.volumes import VolumeRecord
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 from tests.controller.state.resources.inventories import BUCKET, add_appliance, applied_status

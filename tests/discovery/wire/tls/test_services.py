@@ -19,7 +19,7 @@ from discovery.wire.http.server import Endpoint, RequestContext, application, li
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.jobs.health import probe
 from hostd.node.ca import CertificateAuthority, ensure_node_certificates
-from hostd.types import HealthCheck
+from hostd.types.health import HealthCheck
 
 
 def ensure_tls_dir(directory: Path) -> Path:

@@ -28,7 +28,7 @@ from hostd.node.cluster import roster as rosters
 from hostd.node.cluster.join import JoinServer
 from hostd.node.cluster.nodes import ClusterView
 from hostd.tables import JOIN_TOKENS, SILENCES
-from hostd.types import JoinRequest, JoinResponse, JoinToken, Node
+from hostd.types.cluster import JoinRequest, JoinResponse, JoinToken, Node
 from tests.hostd.stand_in import OLD, StandInNode, create_identity
 from tests.support.ports import free_port
 

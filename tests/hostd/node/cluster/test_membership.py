@@ -17,7 +17,8 @@ from hostd.client import NodeRecords
 from hostd.config import HostdConfig, load
 from hostd.node.cluster import roster as rosters
 from hostd.node.cluster.membership import NodeMembership
-from hostd.types import HOST_SERVICE, Node
+from hostd.types.cluster import Node
+from hostd.types.platform import HOST_SERVICE
 from tests.discovery.conftest import running_daemon
 
 PEERS = {id: Node(id=id, uuid=f"uuid-{id}", address="192.0.2.2") for id in ("b", "b2")}

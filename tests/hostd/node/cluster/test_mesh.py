@@ -10,7 +10,7 @@ import pytest
 from discovery.wire.errors import Conflict, Unavailable
 from hostd import config
 from hostd.node.cluster import mesh
-from hostd.types import Node
+from hostd.types.cluster import Node
 from tests.hostd.stand_in import StandInNode
 
 NODES_BY_ID = {id: Node(id=id, address=address) for id, address in (("a", "10.9.0.1"), ("b", "10.9.0.3"))}

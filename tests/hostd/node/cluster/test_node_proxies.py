@@ -16,7 +16,7 @@ from discovery.wire.tls import certificates
 from discovery.wire.tls.contexts import server_context
 from discovery.wire.tls.identity import NODE_DOMAIN
 from hostd.node.cluster import nodes
-from hostd.types import Node
+from hostd.types.cluster import Node
 from tests.support.leaks import find_leaks, run_iterations
 from tests.support.sockets import drop_incoming_packets
 from tests.support.waiting import TIMEOUT_MULTIPLIER

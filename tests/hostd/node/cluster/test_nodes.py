@@ -25,7 +25,7 @@ from hostd.node.cluster import roster_exchange
 from hostd.node.cluster.nodes import ClusterView
 from hostd.node.tls_listener import authorize_with
 from hostd.tables import NODES, ROSTER, ROUTED_TCP_PORTS, ROUTED_UDP_PORTS
-from hostd.types import ClusterRecord, GreetingReply, Node, Roster
+from hostd.types.cluster import ClusterRecord, GreetingReply, Node, Roster
 from tests.hostd.stand_in import StandInNode, create_identity
 from tests.support.waiting import async_wait_until
 

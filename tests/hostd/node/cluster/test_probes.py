@@ -15,7 +15,7 @@ from discovery import clock
 from hostd.conditions import Conditions, clock_condition, version_condition
 from hostd.node.cluster import mesh, pathmtu, probes
 from hostd.node.cluster.probes import PeerProber
-from hostd.types import Node
+from hostd.types.cluster import Node
 from tests.hostd.stand_in import StandInNode
 from tests.netns import topology
 from tests.support.ports import free_port

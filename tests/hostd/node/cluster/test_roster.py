@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from hostd.config import HostdConfig, load
 from hostd.node.cluster import roster
-from hostd.types import ClusterRecord, Node, Roster
+from hostd.types.cluster import ClusterRecord, Node, Roster
 
 NODE_A, NODE_B = (Node(id=name, uuid=name * 32, address="192.0.2.1", joined_at=1) for name in "ab")
 FULL_ROSTER = Roster(cluster=ClusterRecord(id="cluster"), nodes={"a": NODE_A, "b": NODE_B})

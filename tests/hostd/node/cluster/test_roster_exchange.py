@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from hostd.config import HostdConfig, load
 from hostd.node import identity
 from hostd.node.cluster import roster, roster_exchange
-from hostd.types import GreetingReply, Node, Roster
+from hostd.types.cluster import GreetingReply, Node, Roster
 from tests.discovery.members import TIMEOUT_S
 from tests.support.ports import free_ports
 from tests.support.waiting import async_wait_until

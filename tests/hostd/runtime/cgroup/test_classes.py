@@ -17,7 +17,10 @@ from hostd.runtime.cgroup.detect import find_mounts, open_cgroups
 from hostd.runtime.cgroup.tree import read_int, remove_tree
 from hostd.runtime.cgroup.v1 import CgroupV1
 from hostd.runtime.cgroup.v2 import CgroupV2
-from hostd.types import CONFINED_JOB, CONFINEMENT_LABEL, MIB, BindMount, JobSpec, Port, Resources, VolumeMount
+from hostd.types.jobs import CONFINED_JOB, CONFINEMENT_LABEL, JobSpec
+from hostd.types.limits import MIB, Resources
+from hostd.types.network import Port
+from hostd.types.volumes import BindMount, VolumeMount
 from tests.hostd.runtime.cgroup.test_tree import ON_DISK_DIR, PARENT_CGROUP, start_in_cgroup
 from tests.hostd.runtime.cgroup.test_v1 import fake_v1, write_cgroup_files
 from tests.support import machine

@@ -16,7 +16,7 @@ import pytest
 from hostd.runtime.cgroup.classes import priority_of
 from hostd.runtime.cgroup.detect import open_cgroups
 from hostd.runtime.storage import volume_disks
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from tests.hostd.runtime.cgroup.test_classes import BUILD, SERVER, WORKER
 from tests.hostd.runtime.cgroup.test_tree import PARENT_CGROUP, start_in_cgroup
 from tests.support import machine

@@ -15,7 +15,7 @@ import pytest
 from hostd.runtime.cgroup.detect import CgroupMounts, find_disk, find_mounts, open_cgroups
 from hostd.runtime.cgroup.tree import CgroupState, CgroupStep
 from hostd.runtime.cgroup.v2 import CgroupV2
-from hostd.types import MIB, Resources
+from hostd.types.limits import MIB, Resources
 from netns.errors import KernelError
 from tests.support import machine
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until

@@ -9,7 +9,8 @@ import pytest
 
 from hostd.runtime.cgroup.tree import LimitEvents, MemoryCapacity
 from hostd.runtime.cgroup.v1 import CgroupV1
-from hostd.types import Resources, Usage
+from hostd.types.limits import Resources
+from hostd.types.stats import Usage
 
 
 def test_jobs_share_a_cpuset_only_if_the_root_cpuset_has_cpus(tmp_path: Path) -> None:

@@ -10,7 +10,8 @@ from hostd.runtime.cgroup.classes import JobPriority
 from hostd.runtime.cgroup.detect import CgroupMounts, open_cgroups
 from hostd.runtime.cgroup.tree import LimitEvents, MemoryCapacity
 from hostd.runtime.cgroup.v2 import CgroupV2
-from hostd.types import MIB, Pressure, Resources, Usage
+from hostd.types.limits import MIB, Resources
+from hostd.types.stats import Pressure, Usage
 from netns.errors import KernelError
 from tests.hostd.runtime.cgroup.test_v1 import write_cgroup_files
 

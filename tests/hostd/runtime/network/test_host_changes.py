@@ -26,7 +26,7 @@ import pytest
 
 from discovery.kit.supervisor import supervise
 from hostd.runtime.network.manager import NetworkState, NetworkStep
-from hostd.types import NetworkPolicy, Port
+from hostd.types.network import NetworkPolicy, Port
 from netns import sysctls
 from netns.errors import KernelError
 from netns.links import device_mtu

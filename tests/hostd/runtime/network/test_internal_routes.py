@@ -23,7 +23,15 @@ from hostd.config import HostdConfig
 from hostd.runtime.network import internal_routes
 from hostd.runtime.network.manager import NetworkState, NetworkStep
 from hostd.tables import APP_NETWORKS, FORWARDED_PORTS, INTERNAL_ROUTES, NETWORK_POLICY, PRIMARIES, STANDBYS
-from hostd.types import APP_PORTS, INTERNAL_ROUTER_PORTS, READ_PORT_OFFSET, AppNetwork, JobLink, NetworkPolicy, Port
+from hostd.types.network import (
+    APP_PORTS,
+    INTERNAL_ROUTER_PORTS,
+    READ_PORT_OFFSET,
+    AppNetwork,
+    JobLink,
+    NetworkPolicy,
+    Port,
+)
 from netns.sockets import abort_connections, socket_in
 from netns.syscalls import closing
 from tests.hostd.runtime.network import test_manager

@@ -20,7 +20,9 @@ from discovery.types import CLIENT_HOSTS_DIR
 from discovery.wire.errors import Unavailable
 from hostd.runtime.network.isolation import JobIsolation, isolation_rules, network_app_id
 from hostd.tables import APP_NETWORKS, FLOATING_ADDRESS, NETWORK_POLICY
-from hostd.types import BACKUP_CLIENT, CONFINED_BUILD, CONFINEMENT_LABEL, AppNetwork, FloatingAddress, NetworkPolicy
+from hostd.types.cluster import FloatingAddress
+from hostd.types.jobs import CONFINED_BUILD, CONFINEMENT_LABEL
+from hostd.types.network import BACKUP_CLIENT, AppNetwork, NetworkPolicy
 from netns.nat import IsolationRules, Nat, PortGrant
 from netns.nat_backends import open_nat
 from tests.hostd.stand_in import StandInNode

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from discovery.types import Instance
 from hostd.runtime.network.link_forwarder import LinkForwarder, tcp_addresses
-from hostd.types import JobLink
+from hostd.types.network import JobLink
 from tests.hostd.stand_in import StandInNode
 
 API = Instance(service="api", id="1", host="192.0.2.1", port=7)

@@ -21,7 +21,7 @@ from hostd.config import HostdConfig
 from hostd.errors import HostFull, PortTaken
 from hostd.runtime.network.manager import NetworkState, NetworkStep, remove_node_network
 from hostd.runtime.network.ports import PortAllocator
-from hostd.types import NetworkPolicy, Port
+from hostd.types.network import NetworkPolicy, Port
 from netns import sysctls
 from netns.links import device_mtu, link_index
 from router.haproxy.ports import ListeningSockets

@@ -10,7 +10,8 @@ import pytest
 
 from discovery.wire.errors import Unavailable
 from hostd.runtime.network import subnet
-from hostd.types import Port, VolumeMount
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 from netns.links import open_links
 from tests.netns import topology
 from tests.support.waiting import wait_until

@@ -15,7 +15,11 @@ from hostd.admission import USERNS_ID_COUNT, check
 from hostd.config import SETTINGS
 from hostd.errors import InvalidSpec
 from hostd.runtime.security.idmap import FIRST_CONTAINER_UID, LAST_CONTAINER_UID, UidAllocator
-from hostd.types import BindMount, JobSpec, LayerRef, Port, Resources, VolumeMount
+from hostd.types.images import LayerRef
+from hostd.types.jobs import JobSpec
+from hostd.types.limits import Resources
+from hostd.types.network import Port
+from hostd.types.volumes import BindMount, VolumeMount
 from tests.support import machine
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, sh, up_node

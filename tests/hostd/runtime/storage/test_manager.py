@@ -23,7 +23,11 @@ from hostd.admission import check_files
 from hostd.errors import HostFull, ImageNotFound, InvalidSpec, LaunchFailed, VolumeInUse
 from hostd.runtime.storage import manager
 from hostd.runtime.storage.manager import StorageState, StorageStep
-from hostd.types import MIB, BindMount, JobLink, JobSpec, LayerRef, Port, VolumeMount
+from hostd.types.images import LayerRef
+from hostd.types.jobs import JobSpec
+from hostd.types.limits import MIB
+from hostd.types.network import JobLink, Port
+from hostd.types.volumes import BindMount, VolumeMount
 from rootfs.types import StoredImageConfig, StoredLayer
 from tests.fuzz.plans import plan_for
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in

@@ -7,7 +7,7 @@ import os
 import pytest
 
 from hostd.runtime.storage import secret_files
-from hostd.types import SecretFile
+from hostd.types.jobs import SecretFile
 from netns.syscalls import MS_NOEXEC, closing
 
 

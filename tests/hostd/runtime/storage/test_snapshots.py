@@ -20,7 +20,8 @@ from hostd.errors import VolumeInUse
 from hostd.runtime.storage import cloning, snapshots, volume_disks
 from hostd.runtime.storage.pause import FileSystemPause
 from hostd.runtime.storage.volumes import VolumeStore
-from hostd.types import MIB, VolumeMount
+from hostd.types.limits import MIB
+from hostd.types.volumes import VolumeMount
 from netns.syscalls import closing
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.hostd.runtime.storage.test_volume_disks import data_dir, mount_volume

@@ -14,7 +14,7 @@ import pytest
 
 from hostd.runtime.storage import loopdev, temp_disks
 from hostd.runtime.storage.temp_disks import TempDisk, TempDiskPool
-from hostd.types import MIB
+from hostd.types.limits import MIB
 from netns import syscalls
 from netns.errors import KernelError
 from tests.support import machine

@@ -19,7 +19,8 @@ from hostd.errors import HostFull, LaunchFailed, VolumeInUse
 from hostd.runtime.storage import loopdev, volume_disks
 from hostd.runtime.storage.volume_disks import DATA_DIR, VolumeDisk
 from hostd.runtime.storage.volumes import VolumeStore
-from hostd.types import MIB, VolumeMount, is_volume_smaller
+from hostd.types.limits import MIB
+from hostd.types.volumes import VolumeMount, is_volume_smaller
 from rootfs.files import sync_dir
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.support import machine

@@ -18,7 +18,7 @@ from hostd.errors import HostFull, InvalidSpec, VolumeInUse, VolumeMissing
 from hostd.runtime.storage import snapshots
 from hostd.runtime.storage import volumes as volumes_module
 from hostd.runtime.storage.volumes import VolumeStore
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 
 
 @pytest.fixture

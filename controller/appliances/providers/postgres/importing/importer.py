@@ -28,7 +28,7 @@ from controller.appliances.providers.snapshots import before_any_change, scratch
 from controller.model.errors import EngineFailed
 from discovery.kit.supervisor import run_all
 from discovery.wire.errors import Conflict, Invalid
-from hostd.types import MIB
+from hostd.types.limits import MIB
 
 PG_DUMP_18 = Path("/usr/local/bin/pg_dump-18")
 PROGRESS_INTERVAL_S = 10.0

@@ -12,7 +12,7 @@ from controller.server.api.endpoints.logs import open_log
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
 from controller.state.fleet.hosts import HostTracker
 from controller.state.store import event_put
-from hostd.types import LogLine, access_log_prefix
+from hostd.types.logs import LogLine, access_log_prefix
 from router.settings import read_policy, update_policy
 
 ROUTER_APP = "router"

@@ -24,7 +24,7 @@ from discovery import clock
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd.silences import put_silence
 from hostd.tables import NODES, SILENCES
-from hostd.types import Silence, node_cause
+from hostd.types.conditions import Silence, node_cause
 
 SILENCES_MAX = 100
 

@@ -12,7 +12,7 @@ from controller.model.permissions import Permission
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.cluster_status import current_problems
 from controller.server.metrics.service import merge
-from hostd.types import NODE_SERIES
+from hostd.types.stats import NODE_SERIES
 
 endpoints = EndpointGroup()
 

@@ -13,7 +13,7 @@ from controller.server.auth.directory import team_not_found
 from controller.state.admission.usage import job_usage
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Invalid
-from hostd.types import Resources
+from hostd.types.limits import Resources
 
 endpoints = EndpointGroup()
 

@@ -14,7 +14,7 @@ from controller.state.jobs.service import AppJobs
 from controller.state.jobs.tasks import start_task_runner
 from controller.state.store import ControllerStore
 from hostd.tables import PROBLEMS
-from hostd.types import JobSpec
+from hostd.types.jobs import JobSpec
 from router.routes import Routes
 from router.settings import update_acme_settings
 from router.tables import ACME_JOB, ACME_TASKS, ACME_WORK_PREFIX

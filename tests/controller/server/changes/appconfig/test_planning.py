@@ -18,7 +18,9 @@ from controller.server.changes.appconfig.diff import diff, for_app, resolve
 from controller.server.changes.appconfig.planning import RESTART_META_KEY, plan
 from controller.server.changes.appconfig.snapshot import AppSnapshot, exported_config, target_release
 from discovery.wire.errors import Invalid
-from hostd.types import Resources, SecretFile, VolumeMount
+from hostd.types.jobs import SecretFile
+from hostd.types.limits import Resources
+from hostd.types.volumes import VolumeMount
 from router.types import Route
 
 

@@ -15,7 +15,7 @@ from controller.model.jobs import POSTDEPLOY_PURPOSE, NewJob
 from controller.model.releases import STAGED_ON_META_KEY, NewRelease, ProcessType, Release
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, Forbidden, Invalid
-from hostd.types import VolumeMount
+from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import PUSH_KEY, running_app
 from tests.controller.fake_host import FakeHost

@@ -24,7 +24,10 @@ from controller.server.changes.compose.types import (
     Remarks,
 )
 from controller.state.ownership import JOB_PORT_MIN
-from hostd.types import HealthCheck, ImageDefaults, Resources, SecretFile
+from hostd.types.health import HealthCheck
+from hostd.types.images import ImageDefaults
+from hostd.types.jobs import SecretFile
+from hostd.types.limits import Resources
 from tests.support.compose import format_remarks
 
 TEXT, BINARY = LocalFile("a", b"text"), LocalFile("b", b"\0\xff", is_executable=True)

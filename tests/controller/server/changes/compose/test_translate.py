@@ -26,7 +26,7 @@ from controller.server.changes.compose.types import (
 )
 from discovery.wire.errors import Invalid, NotFound
 from hostd.admission import DEFAULT_CAPABILITIES
-from hostd.types import ImageDefaults
+from hostd.types.images import ImageDefaults
 from tests.support.compose import format_remarks, read_project
 from vagrant.lab.debian import debian13_program
 
