@@ -1,4 +1,4 @@
-"""The controller daemon, which runs as an ordinary job: `python3 -m controller.daemon`.
+"""The controller daemon, which runs as an ordinary job: `python3 -m controller.start controller`.
 
 Any number of controllers can run. All of them serve the API, and the elected leader also schedules and deploys.
 
@@ -37,8 +37,6 @@ from controller.loops.alerts.fallback import FallbackAlerts
 from controller.loops.alerts.monitor import ProblemMonitor
 from controller.loops.alias_domains import AliasDomains
 from controller.loops.autoscaling.loop import Autoscaler
-from controller.loops.backups.defaults import DefaultPolicies
-from controller.loops.backups.manager import VolumeBackupManager
 from controller.loops.blob_key import maintain_blob_key
 from controller.loops.bucket_prefix import PrefixMover
 from controller.loops.certificates.acme.executor import AcmeJobs
@@ -64,6 +62,8 @@ from controller.loops.scheduler.problems import AppProblems
 from controller.loops.scheduler.volume_usage import VolumeUsageCheck
 from controller.loops.sleep import SleepManager
 from controller.loops.trash import TrashManager
+from controller.loops.volume_backups.defaults import DefaultPolicies
+from controller.loops.volume_backups.manager import VolumeBackupManager
 from controller.loops.webhooks.runner import DeliveryRunner
 from controller.model.builds import CODE_KIND, SOURCE_KIND
 from controller.model.changes import Submitter

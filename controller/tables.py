@@ -16,6 +16,7 @@ from controller.model.catalog import InstalledTemplate
 from controller.model.changes import AppHold, ChangeEvent, ChangeJournal, StoredChange
 from controller.model.ci import DeliveryQueue, Webhook
 from controller.model.cluster import BlobKey, ClusterCa, StoredRegistry, bucket_of
+from controller.model.cron import Schedule
 from controller.model.deployments import Deployment, DeploymentEvent
 from controller.model.events import Event
 from controller.model.forks import StoredFork
@@ -43,7 +44,6 @@ from controller.model.resources import (
     VolumeBackupPolicy,
 )
 from controller.model.restore_points import PositionRequest, RestorePoint
-from controller.model.schedules import Schedule
 from controller.model.signin import (
     CheckedPassword,
     OfferedFactor,

@@ -1,6 +1,6 @@
 """The router job: watch routes and service instances, and keep HAProxy serving them.
 
-Run as `python3 -m router.daemon` on the host's network. It is configured by environment variables:
+Run as `python3 -m controller.start router` on the host's network. It is configured by environment variables:
 
     DISCOVERD               The address of the discovery store.
     HOST_IP                 This host's address, under which the router publishes its ports.

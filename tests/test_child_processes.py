@@ -8,7 +8,7 @@ from vagrant.lab.sandbox import ROOT
 
 DAEMON_PACKAGES = ("buildpack/receive", "router", "controller/loops", "controller/server", "controller/state")
 SPAWN_FUNCTIONS = ("asyncio.create_subprocess_exec", "subprocess.Popen", "subprocess.check_output", "subprocess.run")
-ONE_OFF_JOB_FILES = {"controller/server/changes/compose/reader.py"}
+ONE_OFF_JOB_FILES = {"controller/compose/reader.py"}
 
 
 def test_daemons_start_their_children_in_a_new_session() -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
-import inspect
 import json
 import re
 import subprocess
@@ -12,8 +10,10 @@ from pathlib import Path
 
 import msgspec
 
+from controller.model.programs import MODULES_IN_RELEASE_1_0_0, PROGRAMS, python_arguments
 from discovery.wire.fields import decode_strict
 from discovery.wire.version import VERSION
+from rootfs.build.python_layers import code_files
 from tests.support import wire_types
 from tests.support.checkout import PACKAGES
 from vagrant.lab.releases import RELEASE_COMMITS, export_release
@@ -53,16 +53,25 @@ def test_every_type_survives_a_round_trip_from_release_1_0_0(tmp_path: Path) -> 
     assert "unknown field" in run_in_release("check", {"App": with_new_field})["App"]
 
 
-def test_appliance_programs_exist_in_this_code_and_in_release_1_0_0(tmp_path: Path) -> None:
+def test_this_code_starts_programs_by_the_names_that_release_1_0_0_has(tmp_path: Path) -> None:
     """During an update or a rollback, the leader of either version starts them in the code layer of the other."""
     export_release("1.0.0", tmp_path, "controller")
+    source = "".join(path.read_text() for path in (tmp_path / "controller").rglob("*.py"))
+    assert set(re.findall(r'python3", (?:"-P", )?"-m", "([\w.]+)"', source)) == set(MODULES_IN_RELEASE_1_0_0.values())
 
-    def programs(root: Path) -> set[str]:
-        source = "".join(path.read_text() for path in (root / "controller").rglob("*.py"))
-        return set(re.findall(r'"python3", "-m", "(controller\.[\w.]+)"', source))
 
-    assert len(programs(tmp_path)) == 5
-    gated = {"controller.appliances.volume_copy"}  # A mask needs the cluster version of release 1.1.
-    assert programs(ROOT) == programs(tmp_path) | gated
-    for name in programs(ROOT):
-        assert 'if __name__ == "__main__":' in inspect.getsource(importlib.import_module(name))
+def test_code_layer_has_every_program_under_its_name_and_its_module_of_release_1_0_0(tmp_path: Path) -> None:
+    for name, content, _ in code_files(ROOT):
+        assert isinstance(content, bytes)
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_bytes(content)
+    code_dir = tmp_path / "opt/hostd/code"
+    for name, (module, *_) in PROGRAMS.items():
+        program_file = code_dir / f"{module.replace('.', '/')}.py"
+        original = program_file.read_text()
+        assert 'if __name__ == "__main__":' in original
+        program_file.write_text("import sys; print(__name__, sys.argv[-1])")
+        for arguments in {python_arguments(name), ("-m", "controller.start", name)}:
+            output = subprocess.check_output([sys.executable, "-BS", *arguments, "last"], cwd=code_dir, text=True)
+            assert output == "__main__ last\n", arguments
+        program_file.write_text(original)

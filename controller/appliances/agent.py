@@ -53,7 +53,7 @@ from discovery.wire.tls.contexts import client_context
 from hostd.limits import LIMIT_CHECK_INTERVAL_S, relevant_count
 from hostd.tables import PRIMARIES, STANDBYS
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("controller.appliances.agent")  # __name__ is "__main__" here
 DATA_DIR = Path("/data")
 REPLICATED_HEARTBEAT_TTL_S, SINGLE_HEARTBEAT_TTL_S = 3, 10
 """The heartbeat is renewed four times per TTL. Its expiry starts a failover, if there are other members."""
@@ -345,3 +345,7 @@ def main() -> int:
         log.error("%s", first_leaf(errors))
         status = 1
     return status
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

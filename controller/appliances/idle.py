@@ -25,7 +25,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, NoReturn
 
-AGENT_MODULE = "controller.resources.job.agent"
+AGENT_MODULE = "controller.appliances.agent"
 TICK_S = 2.5
 """A quarter of the heartbeat's TTL. A probe runs on every second tick, and the disks are checked on every fourth."""
 _STORE_TIMEOUT_S, _PROBE_TIMEOUT_S = 2.0, 3.0

@@ -106,3 +106,7 @@ def main() -> int:
     except (KeyboardInterrupt, asyncio.CancelledError):
         return 130
     return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

@@ -160,3 +160,7 @@ def main() -> None:
     # Indentation gives short lines, which the log does not split.
     sys.stdout.buffer.write(msgspec.json.format(msgspec.json.encode(result)) + b"\n")
     sys.exit(1 if result.error else 0)
+
+
+if __name__ == "__main__":
+    main()

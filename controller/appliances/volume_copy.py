@@ -1,6 +1,6 @@
 """The job that copies a masked volume file by file, so that the copy has none of its free blocks or free pages.
 
-Run as `python3 -m controller.appliances.volume_copy SOURCE TARGET`, while nothing else uses either directory. An
+Run as `python3 -m controller.start volume-copy SOURCE TARGET`, while nothing else uses either directory. An
 UPDATE or a DELETE leaves the old values in an SQLite file, in its WAL, in its statistics and in its full-text indexes
 (https://www.sqlite.org/lang_vacuum.html, https://www.sqlite.org/fts5.html#the_optimize_command). Each database is
 therefore rebuilt. The last line of the error output says why a copy has failed.

@@ -18,16 +18,10 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.model.apps import is_allowed_to
+from controller.model.cron import Schedule, ScheduleRun
 from controller.model.errors import BudgetExceeded, LimitExceeded
 from controller.model.forks import ForkAllowance
-from controller.model.schedules import Schedule, ScheduleRun
-from controller.state.desired import DesiredState
-from controller.state.fleet.hosts import HostTracker
-from controller.state.jobs.service import AppJobs
-from controller.state.jobs.tasks import JobExecutor, JobResult
-from controller.state.resources.inventory import INVENTORY_TABLES, cached_inventory
-from controller.state.resources.service import ResourceService
-from controller.state.schedules import (
+from controller.state.cron import (
     CLOCK_JUMP_S,
     SCHEDULES_MAX,
     ScheduleStore,
@@ -38,6 +32,12 @@ from controller.state.schedules import (
     occurrences,
     record_name,
 )
+from controller.state.desired import DesiredState
+from controller.state.fleet.hosts import HostTracker
+from controller.state.jobs.service import AppJobs
+from controller.state.jobs.tasks import JobExecutor, JobResult
+from controller.state.resources.inventory import INVENTORY_TABLES, cached_inventory
+from controller.state.resources.service import ResourceService
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.kit.informer import Informers

@@ -10,6 +10,7 @@ from controller import tables
 from controller.model.forks import ForkKind
 from controller.model.formations import PROCESS_COUNT_MAX
 from controller.state.admission import usage
+from controller.state.cron import SCHEDULES_MAX
 from controller.state.domains import ALIAS_NODES_MAX, PLACEHOLDER_DOMAINS
 from controller.state.fleet.observed import Fleet
 from controller.state.fleet.ports import PortReservations
@@ -17,7 +18,6 @@ from controller.state.provisioning import ROUTES_PER_APP_MAX
 from controller.state.record_check import RecordCheck
 from controller.state.resources.records import is_visible
 from controller.state.review_apps import REVIEW_APPS_MAX
-from controller.state.schedules import SCHEDULES_MAX
 from discovery.client import Store
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor

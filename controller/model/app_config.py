@@ -8,12 +8,12 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from controller.model.apps import Link
+from controller.model.cron import NewSchedule
 from controller.model.extensions import ExtensionNames
 from controller.model.formations import NewAutoscaleRule
 from controller.model.grants import GrantList
 from controller.model.releases import PROCESS_FILES_MAX, PROCESS_TYPES_MAX, ProcessImage, Release
 from controller.model.routes import NewRoute
-from controller.model.schedules import NewSchedule
 from controller.model.volume_backups import NewVolumeBackupPolicy
 from discovery.wire.errors import ErrorBody
 from discovery.wire.limits import LineStr, Metadata, NameStr, TextStr, max_entries, max_items

@@ -10,6 +10,7 @@ from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
+from controller.model.programs import python_arguments
 from discovery.wire.errors import Invalid, NotFound
 from discovery.wire.limits import LineStr, Metadata, NameStr, TextStr, max_entries, max_items
 from hostd.types.limits import ArgumentList, Variables
@@ -22,14 +23,14 @@ _FORBIDDEN_IN_BRANCH = re.compile(r"[ ~^:?*\[\\]|\.\.|@\{|//|(^|/)\.|\.lock(/|$)
 
 DEPLOY_JOB_TIMEOUT_S = 1800.0
 """The time limit of each job of a deploy: fetch, pull, build, release command and postdeploy script."""
-BUILD_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.builder.compile")
+BUILD_COMMAND = ("/usr/bin/python3", "-P", *python_arguments("build"))
 BUILD_MEMORY_META_KEY = "build.memory_bytes"
 """Metadata key of an app: the memory limit of its builds. Without it, the limit depends on the node."""
 COMPOSE_ARGS_VARIABLE = "DOCKERFILE_COMPOSE_ARGS"
 """An app variable with a compose service's build arguments, as a JSON object. Jobs do not receive it."""
 IMAGE_PORT_LABEL = "flynn.own-port"
 """An image's label with its own `PORT`. If that is empty, the builder may have set `PORT` to an exposed port."""
-PULL_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.builder.pull.job")
+PULL_COMMAND = ("/usr/bin/python3", "-P", *python_arguments("pull"))
 PULL_VARIABLES = frozenset({"PULL_IMAGE", "PULL_BASES", "BLOBSTORE_CA", "KNOWN_LAYERS", "LAYERS_URL", "RESULT_URL"})
 """The only variables that a client may set for a job that gets the registry passwords."""
 

@@ -28,6 +28,7 @@ from controller.model.apps import (
     is_allowed_to,
     is_worker,
 )
+from controller.model.cron import NewSchedule, Schedule
 from controller.model.errors import AppNotFound, BudgetExceeded, NoRelease, ScheduleExists
 from controller.model.forks import FORKS_MAX, ForkAllowance, ForkKind, ForkOrigin, ForkSettings, NewFork, StoredFork
 from controller.model.formations import DEFAULT_SLEEP_AFTER_S
@@ -37,10 +38,10 @@ from controller.model.history import RestorePart, RestorePlan
 from controller.model.names import is_web
 from controller.model.releases import OWN_KEYS, RELEASE_PROCESS, NewRelease, Release, inherited_values, team_references
 from controller.model.resources import Appliance, CopySource, Inventory, NewAttachment, NewResource, Resource
-from controller.model.schedules import NewSchedule, Schedule
 from controller.state import fork_settings, validation
 from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.usage import AppFootprint, mount_sizes
+from controller.state.cron import ScheduleStore
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.volumes import AppVolumes
 from controller.state.fork_settings import Selection
@@ -50,7 +51,6 @@ from controller.state.provisioning import AppProvisioner
 from controller.state.resources import records
 from controller.state.resources.inventory import resource_url, with_app_logins
 from controller.state.resources.service import ResourceService
-from controller.state.schedules import ScheduleStore
 from controller.state.shared_variables import with_own_values
 from controller.state.store import ControllerStore, add_app, event_put, outcome_put, require_app
 from discovery import clock

@@ -17,14 +17,14 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.model.apps import DELETED_APP_RETENTION_S, App, AppRestored, DeletedApp, ParkedRecord
+from controller.model.cron import Schedule
 from controller.model.deployments import RenamePlan
 from controller.model.errors import AppExists, AppNotFound
 from controller.model.formations import Formation
 from controller.model.names import parse_app_name
-from controller.model.schedules import Schedule
 from controller.state import history_records, ownership
+from controller.state.cron import next_due_at
 from controller.state.rename import renamed_route
-from controller.state.schedules import next_due_at
 from controller.state.store import (
     ControllerStore,
     deployment_deletes,

@@ -1,4 +1,4 @@
-"""The dashboard, which runs as an unprivileged job: `python3 -m controller.web.daemon`.
+"""The dashboard, which runs as an unprivileged job: `python3 -m controller.start dashboard`.
 
 Environment variables, all required:
     PORT: Port to serve HTTPS on.

@@ -58,6 +58,15 @@ JOB_CODE_PATHS = (
 Only the public API of hostd and discovery is included. Otherwise every change to hostd would change the image, and an
 update would replace all of these jobs.
 """
+FORWARDING_MODULES = {
+    "controller.resources.job.agent": "database-agent",
+    "controller.resources.job.task": "database-task",
+    "controller.resources.volume_backups.job": "volume-backup",
+    "controller.server.changes.catalog.job": "catalog",
+    "controller.server.changes.compose.job": "compose",
+}
+"""Modules of release 1.0.0 that exist only in the images, each with the program that it passes to the entry point."""
+_FORWARDING_SOURCE = "import sys\nfrom controller.start import run_program\nrun_program({!r}, sys.argv[1:])\n"
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 _CODE_ROOT, _DEPS_ROOT = "opt/hostd/code", "opt/hostd/deps"
 _EXCLUDED_SUFFIXES = frozenset({".c", ".h", ".pxd", ".pyc", ".pyi", ".pyx"})
@@ -79,6 +88,10 @@ def code_files(root: Path) -> list[LayerFile]:
         if not (root / name).exists():
             raise ImageBuildFailed(f"{root} has no {name}", hint="pass the repository or a site-packages directory")
         files += [(f"{_CODE_ROOT}/{path.relative_to(root)}", *_content_and_mode(path)) for path in _walk(root / name)]
+    for module, program in FORWARDING_MODULES.items():
+        files.append(
+            (f"{_CODE_ROOT}/{module.replace('.', '/')}.py", _FORWARDING_SOURCE.format(program).encode(), 0o644)
+        )
     return files
 
 

@@ -24,20 +24,20 @@ import msgspec
 import pytest
 
 from controller.cli.compose.catalog import format_template_plan
+from controller.compose import job
+from controller.compose.catalog.fetch import fetch_blueprint, fetch_index
+from controller.compose.catalog.render import render_template
+from controller.compose.catalog.types import RenderOrder
+from controller.compose.types import ComposeReply, ProjectTranslation, TranslateOrder
 from controller.model.catalog import AppTemplate, InstalledTemplate, TemplateOptions, catalog_url, default_project_name
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.base import JsonCall
 from controller.model.endpoints.cluster import GET_CLUSTER
 from controller.model.errors import AppNotFound
 from controller.server.changes.caller import CallerApi
-from controller.server.changes.catalog.fetch import fetch_blueprint, fetch_index
 from controller.server.changes.catalog.installation import build_resolution
-from controller.server.changes.catalog.render import render_template
-from controller.server.changes.catalog.types import RenderOrder
-from controller.server.changes.compose import job
 from controller.server.changes.compose.planner import ProjectPlanner
 from controller.server.changes.compose.sandbox import ComposeSandbox
-from controller.server.changes.compose.types import ComposeReply, ProjectTranslation, TranslateOrder
 from discovery.wire.errors import Invalid, ServiceError
 from tests.controller.catalog_checks import omissions
 from tests.support.compose import install_compose

@@ -13,9 +13,9 @@ from typing import Any
 
 import yaml
 
+from controller.compose.types import ProjectTranslation
 from controller.model.app_config import AppConfig, ProcessConfig
 from controller.model.catalog import AppTemplate
-from controller.server.changes.compose.types import ProjectTranslation
 
 UNCOMPARED_KEYS = {"restart", "init", "networks", "links", "deploy", "ulimits", "exclude_from_hc", "env_file"}
 COMPARED_KEYS = {"image", "environment", "volumes", "ports", "expose", "depends_on", "command", "entrypoint"}

@@ -20,6 +20,8 @@ from buildpack.receive.pipeline import images
 from controller import tables
 from controller.blobstore.types import Blob
 from controller.client.asynchronous import ControllerClient
+from controller.compose import job
+from controller.compose.catalog import job as catalog_job
 from controller.model.apps import App
 from controller.model.builds import (
     SOURCE_DIGEST_META_KEY,
@@ -32,9 +34,7 @@ from controller.model.builds import (
 from controller.model.endpoints.artifacts import CREATE_ARTIFACT
 from controller.model.rehearsals import OBSERVER_FINISHED, OBSERVER_READY
 from controller.model.releases import Artifact, NewArtifact, Release
-from controller.server.changes.catalog import job as catalog_job
 from controller.server.changes.catalog.service import CATALOG_JOB_COMMAND
-from controller.server.changes.compose import job
 from controller.server.changes.compose.sandbox import JOB_COMMAND
 from controller.state.builds import BUILD_SERVICE
 from controller.state.store import ControllerStore

@@ -29,7 +29,7 @@ from router.tables import PORTS_REQUEST
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release
 from tests.controller.fake_host import LAYERS, FakeHost
-from tests.controller.loops.backups.test_manager import BUCKET
+from tests.controller.loops.volume_backups.test_manager import BUCKET
 from tests.controller.server.changes.helpers import outcome_of
 from tests.controller.state.resources.inventories import applied_status
 from tests.support.waiting import async_wait_until
@@ -60,7 +60,7 @@ class FakeAgents:
                 if "task" in labels and self.copy_status is not None:
                     status = "crashed" if self.copy_status else "done"
                     self._host.end(job.spec.id, status=status, exit_status=self.copy_status)
-                elif "controller.appliances.volume_copy" in job.spec.args:
+                elif "volume-copy" in job.spec.args:
                     self._host.end(job.spec.id, status="done", exit_status=0)
                 elif (server := inventory.appliances.get(labels["app_name"])) and labels["type"]:
                     (resource,) = inventory.resources_in(server)

@@ -26,7 +26,7 @@ from vagrant.lab.machine import Machine, cut_power
 DURATION_S, SEED = float(os.environ.get("DURATION_S", "120")), int(os.environ.get("SEED", "1"))
 STEP_TIMEOUT_S = 120.0
 ROUND_PAUSE_S = 15.0
-DAEMON_COMMANDS = ("controller.daemon", "discovery.daemon", "hostd.cli daemon")
+DAEMON_COMMANDS = ("controller.start controller", "discovery.daemon", "hostd.cli daemon")
 DAEMON_MEMORY_MAX_MIB = 512
 """Half of the controller's memory limit."""
 PUSH_SCRIPT = """

@@ -9,9 +9,8 @@ from typing import Any
 import pytest
 
 from controller.cli.compose.project import LocalProject
-from controller.server.changes.compose.reader import decode_project, resolve_project
-from controller.server.changes.compose.report import remark_lines
-from controller.server.changes.compose.types import ComposeProject
+from controller.compose.reader import decode_project, resolve_project
+from controller.compose.types import ComposeProject, remark_lines
 from vagrant.lab.debian import debian13_program
 
 

@@ -42,7 +42,7 @@ require("http").createServer((request, response) => {
 """
 SERVER_PATTERNS = (
     "^haproxy",
-    "^python3 -m router",
+    "^python3 -m controller.start router",
     "/hostd daemon$",
     "^[^ ]*/postgres -D /data",
     "^postgres: .*checkpointer",

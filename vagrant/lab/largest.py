@@ -21,6 +21,8 @@ import asyncssh
 import msgspec
 from msgspec import inspect
 
+from controller.compose.catalog.types import ENTRIES_MAX
+from controller.compose.types import SERVICES_MAX
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, REVIEW_TEMPLATE_META_KEY
 from controller.model.changes import Change
 from controller.model.deployments import Deployment
@@ -28,8 +30,6 @@ from controller.model.errors import BudgetExceeded, LimitExceeded
 from controller.model.releases import Release
 from controller.server.api.app import BODY_MAX_BYTES, ENDPOINTS
 from controller.server.api.routing import ApiEndpoint
-from controller.server.changes.catalog.types import ENTRIES_MAX
-from controller.server.changes.compose.types import SERVICES_MAX
 from controller.state.webhooks.forges import FORM_MAX_BYTES
 from discovery.wire.errors import DeadlineExceeded, ErrorBody, Invalid, NotFound, ServiceError
 from discovery.wire.http.client import HttpClient

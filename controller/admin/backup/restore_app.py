@@ -50,11 +50,11 @@ from controller.model.history import DRY_RUN_NOTICE, EntryKind
 from controller.state import history_records, ownership
 from controller.state.admission.usage import mount_sizes
 from controller.state.app_lock import hold_app_lock
+from controller.state.cron import next_due_at
 from controller.state.drill import refuse_in_drill
 from controller.state.fleet.volumes import new_volume_id
 from controller.state.grants import held_grants
 from controller.state.missing_blobs import find_missing, needed_blobs
-from controller.state.schedules import next_due_at
 from controller.state.store import ControllerStore, event_put
 from discovery import clock
 from discovery.client import compare_exists, compare_missing, compare_revision

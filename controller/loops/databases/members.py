@@ -21,6 +21,7 @@ from controller.loops.databases.planning import plan_restarts, restart_blockers
 from controller.model.apps import APPLIANCE_META_KEY, DISPOSABLE_META_KEY, App, NewApp
 from controller.model.errors import AppNotFound
 from controller.model.formations import Formation
+from controller.model.programs import python_arguments
 from controller.model.releases import ProcessType, Release
 from controller.model.resources import JOB_UID, Appliance
 from controller.state import validation
@@ -52,7 +53,7 @@ def member_release(appliance: Appliance, number: int, artifact_ids: tuple[str, .
     # The member's heartbeat reports its health, so the port needs no check.
     client_port = Port(service=appliance.name, check=HealthCheck(kind="none"))
     process = ProcessType(
-        args=("python3", "-m", "controller.resources.job.agent"),
+        args=("python3", *python_arguments("database-agent")),
         env={
             "MEMBER": str(number),
             "MEMORY_BYTES": str(appliance.memory_bytes),

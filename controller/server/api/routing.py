@@ -54,6 +54,7 @@ from controller.state.alerts.channels import AlertChannels
 from controller.state.audit.draft import AuditDraft
 from controller.state.audit.recorder import AuditRecorder
 from controller.state.builds import BuildClient
+from controller.state.cron import ScheduleStore
 from controller.state.deployments import DeploymentStore
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.volumes import AppVolumes
@@ -61,7 +62,6 @@ from controller.state.jobs.service import AppJobs
 from controller.state.provisioning import AppProvisioner
 from controller.state.resources.service import ResourceService
 from controller.state.review_apps import ReviewApps
-from controller.state.schedules import ScheduleStore
 from controller.state.store import ControllerStore, app_not_found
 from controller.state.trash import AppTrash
 from controller.state.webhooks.service import WebhookService
@@ -74,7 +74,7 @@ from router.routes import Routes
 
 if TYPE_CHECKING:
     from controller.server.changes.catalog.service import TemplateCatalogs
-    from controller.state.data_rollbacks import DataRollbacks
+    from controller.server.data_rollbacks import DataRollbacks
     from controller.state.forks import ForkService
 
 
@@ -152,7 +152,7 @@ class ApiBackend:
     @cached_property
     def data_rollbacks(self) -> DataRollbacks:
         """It is loaded on first use, to save memory."""
-        from controller.state.data_rollbacks import DataRollbacks
+        from controller.server.data_rollbacks import DataRollbacks
 
         return DataRollbacks(self.store, self.hosts, self.jobs)
 

@@ -38,7 +38,7 @@ from controller.model.releases import (
 from controller.model.routes import AppProbe
 from controller.server.changes import operations
 from controller.server.changes.caller import CallerApi
-from controller.server.changes.declared_schedules import apply_schedules
+from controller.server.changes.declared_cron import apply_schedules
 from controller.server.changes.pipeline import DeployPipeline
 from controller.server.changes.records import NewChange
 from controller.server.changes.run import ChangeRun, ChangeStep

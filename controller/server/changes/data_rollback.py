@@ -16,7 +16,7 @@ from controller.server.changes import operations
 from controller.server.changes.caller import CallerApi
 from controller.server.changes.records import NewChange
 from controller.server.changes.run import ChangeRun, ChangeStep
-from controller.state.data_rollbacks import DataRollbacks
+from controller.server.data_rollbacks import DataRollbacks
 from discovery.wire.errors import ServiceError
 
 

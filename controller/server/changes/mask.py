@@ -14,6 +14,7 @@ from controller.model.errors import AppJobNotFound, ChangeFailed
 from controller.model.forks import MASK_TIMEOUT_S
 from controller.model.jobs import AppJob, NewJob
 from controller.model.masking import shorten_output
+from controller.model.programs import python_arguments
 from controller.model.releases import Release
 from controller.server.changes import operations
 from controller.server.changes.run import ChangeRun
@@ -27,7 +28,7 @@ from hostd.types.jobs import JobSpec
 from hostd.types.volumes import VolumeMount
 
 _SOURCE_DIR, _TARGET_DIR = "/volumes/source", "/volumes/target"
-_COPY_ARGS = ("python3", "-m", "controller.appliances.volume_copy", _SOURCE_DIR, _TARGET_DIR)
+_COPY_ARGS = ("python3", *python_arguments("volume-copy"), _SOURCE_DIR, _TARGET_DIR)
 
 
 def mask_volumes(release: Release) -> tuple[VolumeMount, ...]:

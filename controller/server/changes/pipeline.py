@@ -156,7 +156,7 @@ class DeployPipeline:
         if is_new_code:
             await operations.run_release_command(run, release)
         if is_new_code and RELEASE_PROCESS in release.processes and not self._record.is_migrated:
-            from controller.state.restore_points import record_migration_end  # Many clusters have no release command.
+            from controller.server.restore_points import record_migration_end  # Many clusters have no release command.
 
             await record_migration_end(run.api.store, self.app, release.id)
             await self._save(is_migrated=True)

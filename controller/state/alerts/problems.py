@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from controller.model.alerts import Problem
 from controller.model.apps import App, is_system
 from controller.model.ci import Delivery
+from controller.model.cron import Schedule
 from controller.model.deployments import Deployment
 from controller.model.problem_kinds import PROBLEM_KINDS
 from controller.model.release_history import REBASE_ID_PREFIX
-from controller.model.schedules import Schedule
 from hostd.types.conditions import Condition, node_cause, server_cause
 from hostd.types.jobs import Job
 

@@ -9,6 +9,7 @@ from controller.appliances.providers.registry import appliance_image, find_provi
 from controller.model.apps import App
 from controller.model.errors import ResourceNotReady
 from controller.model.jobs import DATABASE_OPERATION_LABEL, NewJob
+from controller.model.programs import python_arguments
 from controller.model.resources import JOB_UID, TASK_REQUEST_PATH, Appliance, TaskRequest
 from controller.state.jobs.service import AppJobs
 from controller.state.resources.images import ApplianceImages
@@ -17,7 +18,7 @@ from discovery.kit.stored_task import Attempt
 from hostd.types.jobs import Job, JobSpec, SecretFile
 from hostd.types.limits import MIB, Resources
 
-_TASK_ARGS = ("python3", "-m", "controller.resources.job.task")
+_TASK_ARGS = ("python3", *python_arguments("database-task"))
 _TEMP_DISK_MAX_BYTES = 2**20 * MIB
 
 

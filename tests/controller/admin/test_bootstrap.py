@@ -92,7 +92,7 @@ async def bootstrap_host(
     if not request.node.get_closest_marker("real_time"):
         host_type = InProcessControllerHost
         monkeypatch.setattr(actions, "POLL_INTERVAL_S", 1.0)  # Each poll costs a TLS handshake.
-    fake_host = host_type("one", discovery.directory, discovery.address, programs=["controller.daemon"])
+    fake_host = host_type("one", discovery.directory, discovery.address, programs=["controller"])
     async with fake_host.serve(), fake_host.register():
         yield fake_host
 
@@ -276,9 +276,11 @@ async def test_controller_that_cannot_decode_the_new_release_is_replaced(
 
         return BootstrapManifest(steps=tuple(map(change_step, manifest.steps)))  # type: ignore[arg-type]
 
-    await run_bootstrap(discovery, with_controller(("python3", "-c", OLDER_CONTROLLER_SCRIPT, "controller.daemon"), {}))
+    await run_bootstrap(discovery, with_controller(("python3", "-c", OLDER_CONTROLLER_SCRIPT, "controller"), {}))
     jobs_before = running_jobs(bootstrap_host)
-    await run_bootstrap(discovery, with_controller(("python3", "-m", "controller.daemon"), {"NEW_FIELD": "1"}))
+    await run_bootstrap(
+        discovery, with_controller(("python3", "-m", "controller.start", "controller"), {"NEW_FIELD": "1"})
+    )
     jobs_after = running_jobs(bootstrap_host)
     assert {app for app in jobs_after if jobs_after[app] != jobs_before[app]} == {"controller"}
 
@@ -306,7 +308,7 @@ async def test_failed_step_is_reported_and_the_next_run_resumes(
     manifest: BootstrapManifest,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    args = b'["python3","-m","discovery.kit.activator","controller.blobstore.daemon"]'
+    args = b'["python3","-m","controller.start","blobstore"]'
     text = msgspec.json.encode(manifest).replace(args, b'["launch-error"]')
     with pytest.raises(StepFailed, match="blobstore was not up"):
         await run_bootstrap(discovery, parse_manifest(text))

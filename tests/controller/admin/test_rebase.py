@@ -112,7 +112,7 @@ async def node(
     discovery: MemoryDiscovery, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[PatchingHost]:
     monkeypatch.setattr(actions, "POLL_INTERVAL_S", 1.0)  # Each poll costs a TLS handshake.
-    host = PatchingHost("one", discovery.directory, discovery.address, programs=["controller.daemon"])
+    host = PatchingHost("one", discovery.directory, discovery.address, programs=["controller"])
     host.images = {name: replace(image, layers=(layer("base"), layer(name))) for name, image in host.images.items()}
     host.set_image("base", (layer("base"),))
     steps = load_manifest(MANIFEST_PATH).without_dashboard().steps

@@ -17,11 +17,11 @@ from controller.admin.backup.selection import BackupRecord, portable_records
 from controller.admin.rootcommand import RootClients
 from controller.blobstore.client import BlobClient
 from controller.model.apps import App, NewApp, PortReservation, ProcessNetworks, RestoreJournal
+from controller.model.cron import Schedule, ScheduleRun
 from controller.model.deployments import Deployment, NewDeployment
 from controller.model.formations import AutoscaleRule, Formation
 from controller.model.releases import Artifact, ProcessType
 from controller.model.routes import NewRoute, RouteChange
-from controller.model.schedules import Schedule, ScheduleRun
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.client import Services, Store

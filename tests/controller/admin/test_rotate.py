@@ -57,7 +57,7 @@ class RotatingHost(InProcessControllerHost):
     """A host that records the steps of a rotation, and its router, which accepts the `accepted_keys`."""
 
     def __init__(self, discovery: MemoryDiscovery, store: Store) -> None:
-        super().__init__("one", discovery.directory, discovery.address, programs=["controller.daemon"])
+        super().__init__("one", discovery.directory, discovery.address, programs=["controller"])
         self.store = store
         self.nodes = [NODE]
         self.steps: list[tuple[str, NewCa | None]] = []

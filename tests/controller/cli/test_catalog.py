@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from controller import tables
+from controller.compose.catalog import fetch
 from controller.daemon import ControllerDaemon
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, LEGACY_PARENT_META_KEY, App, NewApp, NewAppRestore
 from controller.model.auth import RoleGrant
@@ -23,7 +24,6 @@ from controller.model.endpoints.catalog import (
 )
 from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, DEPLOY_PROJECT, PLAN_PROJECT, RESOLVE_PROJECT
 from controller.model.endpoints.deletion import DELETE_APP, RESTORE_APP
-from controller.server.changes.catalog import fetch
 from controller.state.store import ControllerStore
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Conflict, Forbidden

@@ -13,6 +13,7 @@ import pytest
 
 from controller import tables
 from controller.cli.compose.project import LocalProject
+from controller.compose import network
 from controller.daemon import ControllerDaemon
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, AppChange, NewApp, NewAppRestore
 from controller.model.auth import RoleGrant
@@ -26,7 +27,7 @@ from controller.model.endpoints.routes import LIST_ROUTES, REMOVE_ROUTE
 from controller.model.errors import ChangeFailed
 from controller.model.quotas import Quota
 from controller.server.changes import records
-from controller.server.changes.compose import network, sandbox, verification
+from controller.server.changes.compose import sandbox, verification
 from discovery.wire.errors import Conflict, Invalid
 from tests.controller import compose_cluster
 from tests.controller.cli import test_integration

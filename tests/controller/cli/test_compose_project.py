@@ -12,8 +12,8 @@ import pytest
 
 from controller.cli.compose.paths import to_local, to_posix
 from controller.cli.compose.project import LocalProject
+from controller.compose.reader import resolve_project
 from controller.model.compose import PROJECT_MAX_BYTES, ComposeInputs, ComposeResolution, ResolvedProject
-from controller.server.changes.compose.reader import resolve_project
 from discovery.wire.errors import Forbidden, Invalid
 from tests.support.compose import install_compose, read_project
 

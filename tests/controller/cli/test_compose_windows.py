@@ -11,10 +11,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from controller.compose.reader import decode_project
+from controller.compose.types import ResolveOrder
 from controller.model.compose import ComposeInputs, LocalFile, ResolvedProject
-from controller.server.changes.compose.reader import decode_project
-from controller.server.changes.compose.sandbox import JOB_COMMAND
-from controller.server.changes.compose.types import ResolveOrder
 from tests.support import machine
 from tests.support.compose import install_compose
 from tests.support.wine import start_windows
@@ -68,7 +67,7 @@ def test_windows_paths_reach_the_translation(tmp_path: Path, monkeypatch: pytest
         (windows.work_dir / "collect.py").write_text(SCRIPT)
         inputs = msgspec.json.decode(windows.run("python", "collect.py").stdout, type=ComposeInputs)
         order = msgspec.json.encode(ResolveOrder(inputs))
-        reply = subprocess.check_output([sys.executable, *JOB_COMMAND[1:]], input=order)
+        reply = subprocess.check_output([sys.executable, "-m", "controller.start", "compose"], input=order)
         output = windows.run("python", "collect.py", stdin=reply).stdout
     resolved, contexts = msgspec.json.decode(output, type=tuple[ResolvedProject, list[str]])
     project = decode_project(resolved)

@@ -21,10 +21,10 @@ from controller.model.audit import AuditEntry, AuditPage
 from controller.model.auth import TOKEN_PREFIX, PrincipalKind
 from controller.model.builds import ImageRegistry
 from controller.model.ci import Delivery, DeliveryLog, WebhookInfo, WebhookOptions
+from controller.model.cron import Schedule, ScheduleRun
 from controller.model.logs import AccessLogSetting, LogDrainInfo
 from controller.model.resources import StoredBackup
 from controller.model.routes import CaCertificate, CertificateInfo, RouteUrl
-from controller.model.schedules import Schedule, ScheduleRun
 from controller.model.volume_backups import VolumeBackupReport
 from controller.model.volumes import AppVolume
 from discovery import clock

@@ -16,13 +16,11 @@ from controller.daemon import ControllerDaemon
 from controller.loops import cron
 from controller.loops.cron import Cron
 from controller.model.apps import App, NewApp
+from controller.model.cron import NewSchedule, Schedule, ScheduleRun
 from controller.model.deployments import NewDeployment
 from controller.model.errors import ScheduleExists, ScheduleNotFound
 from controller.model.resources import MemberReport, NewResource
-from controller.model.schedules import NewSchedule, Schedule, ScheduleRun
-from controller.state.jobs.service import AppJobs
-from controller.state.jobs.tasks import LOST_JOB_TIMEOUT_S, start_task_runner
-from controller.state.schedules import (
+from controller.state.cron import (
     SCHEDULES_MAX,
     ScheduleStore,
     build_schedule,
@@ -30,6 +28,8 @@ from controller.state.schedules import (
     next_due_at,
     with_run,
 )
+from controller.state.jobs.service import AppJobs
+from controller.state.jobs.tasks import LOST_JOB_TIMEOUT_S, start_task_runner
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.kit.stored_task import RESYNC_INTERVAL_S

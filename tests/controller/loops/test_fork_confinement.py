@@ -15,10 +15,10 @@ from controller.model.forks import ForkAllowance, ForkSettings
 from controller.model.jobs import NewJob
 from controller.model.releases import ProcessType, Release
 from controller.model.resources import Appliance, CopySource, Inventory
+from controller.state.cron import build_schedule, record_name
 from controller.state.fleet import translate
 from controller.state.network_access import team_client
 from controller.state.resources import records
-from controller.state.schedules import build_schedule, record_name
 from controller.state.store import ControllerStore
 from discovery import clock
 from hostd.runtime.network.isolation import is_confined

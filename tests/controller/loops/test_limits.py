@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from controller import tables
 from controller.loops import limits
 from controller.model.apps import LEGACY_PARENT_META_KEY
+from controller.model.cron import NewSchedule
 from controller.model.jobs import NewJob
 from controller.model.resources import SessionUsage
-from controller.model.schedules import NewSchedule
-from controller.state.schedules import build_schedule
+from controller.state.cron import build_schedule
 from discovery import clock
 from discovery.client import Store
 from hostd.client import NodeRecords

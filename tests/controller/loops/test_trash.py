@@ -13,15 +13,15 @@ from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.loops.scheduler import gc
 from controller.model.apps import App, AppChange, Link, NewApp
+from controller.model.cron import NewSchedule
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.apps import UPDATE_APP
 from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.errors import AppExists, AppNotFound
 from controller.model.releases import PLACEHOLDER_PROCESS, ProcessType
 from controller.model.routes import NewRoute
-from controller.model.schedules import NewSchedule
 from controller.state import trash
-from controller.state.schedules import ScheduleStore
+from controller.state.cron import ScheduleStore
 from controller.state.store import ControllerStore
 from controller.state.trash import AppTrash
 from discovery import clock

@@ -12,11 +12,13 @@ from typing import TypeVar
 
 from controller.client.asynchronous import ControllerClient
 from controller.model.apps import NewApp, NewAppRestore
+from controller.model.cron import NewSchedule
 from controller.model.deployments import AppRename, NewDeployment, NewRestart
 from controller.model.endpoints.apps import CREATE_APP, RENAME_APP
 from controller.model.endpoints.artifacts import CREATE_ARTIFACT
 from controller.model.endpoints.autoscaling import SET_AUTOSCALE_RULE
 from controller.model.endpoints.base import JsonCall
+from controller.model.endpoints.cron import ADD_SCHEDULE, RUN_SCHEDULE
 from controller.model.endpoints.deletion import DELETE_APP, RESTORE_APP
 from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, RESTART_JOBS
 from controller.model.endpoints.formations import SCALE_APP
@@ -25,14 +27,12 @@ from controller.model.endpoints.nodes import DRAIN_NODE, UNDRAIN_NODE
 from controller.model.endpoints.releases import CREATE_RELEASE
 from controller.model.endpoints.resources import ADD_RESOURCE
 from controller.model.endpoints.routes import ADD_ROUTE, REMOVE_ROUTE
-from controller.model.endpoints.schedules import ADD_SCHEDULE, RUN_SCHEDULE
 from controller.model.endpoints.volumes import MOVE_VOLUME
 from controller.model.formations import NewAutoscaleRule, Scale
 from controller.model.jobs import NewJob
 from controller.model.releases import NewArtifact, NewRelease, ProcessType
 from controller.model.resources import NewResource
 from controller.model.routes import NewRoute
-from controller.model.schedules import NewSchedule
 from controller.model.volumes import MoveVolume
 from discovery.wire.errors import AlreadyExists, ServiceError
 from hostd.types.volumes import VolumeMount

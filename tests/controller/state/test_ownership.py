@@ -11,6 +11,7 @@ import pytest
 
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App, AppChange, Link, NewApp, NewReviewApp
+from controller.model.cron import NewSchedule
 from controller.model.deployments import NewDeployment, RenamePlan
 from controller.model.errors import AppProtected, TlsRequired
 from controller.model.formations import Scale
@@ -18,7 +19,6 @@ from controller.model.jobs import NewJob
 from controller.model.permissions import Permission
 from controller.model.releases import NewRelease, ProcessType, Release, ReleaseRef
 from controller.model.routes import NewRoute, RouteChange
-from controller.model.schedules import NewSchedule
 from controller.model.volumes import MoveVolume
 from controller.server.api.app import ENDPOINTS
 from controller.state import ownership, validation

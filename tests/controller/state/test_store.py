@@ -12,14 +12,14 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.model.apps import App
+from controller.model.cron import NewSchedule
 from controller.model.deployments import Deployment, RenamePlan
 from controller.model.errors import AppExists, AppNotFound, ArtifactNotFound, ReleaseNotFound
 from controller.model.formations import Formation
 from controller.model.releases import Artifact, Release
-from controller.model.schedules import NewSchedule
+from controller.state.cron import ScheduleStore
 from controller.state.deployments import DeploymentStore
 from controller.state.leader import FencedStore
-from controller.state.schedules import ScheduleStore
 from controller.state.store import ControllerStore, event_put, outcome_put
 from controller.state.trash import AppTrash
 from discovery.tables import SERVICES

@@ -16,11 +16,11 @@ from controller.appliances.store_keys import INVENTORY_PREFIX
 from controller.daemon import ControllerDaemon
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, NewApp
 from controller.model.auth import RoleGrant
+from controller.model.cron import Schedule
 from controller.model.formations import Scale
 from controller.model.releases import ProcessType
 from controller.model.resources import ImageStatus, MemberReport, NewResource, ResourceInfo
 from controller.model.routes import CertificateInfo
-from controller.model.schedules import Schedule
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from hostd.types.limits import MIB

@@ -10,12 +10,12 @@ import pytest
 from playwright.async_api import expect
 
 from controller import tables
+from controller.compose.reader import decode_project, resolve_project
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App
 from controller.model.auth import RoleGrant
 from controller.model.builds import BuildEvent, BuildOutcome, GitBranch, NewBuild
 from controller.model.endpoints.releases import GET_CURRENT_RELEASE
-from controller.server.changes.compose.reader import decode_project, resolve_project
 from controller.web.drafts import KEPT_MAX, RETENTION_S, AppDraft, AppDrafts
 from controller.web.views.new_app import pasted_inputs
 from discovery.wire.errors import Invalid

@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from controller import tables
+from controller.model.programs import python_arguments
 from controller.state.fleet import translate
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.placement import PlacementConstraints, place
@@ -127,7 +128,7 @@ class AcmeJobs(JobExecutor):
         return JobSpec(
             id=request.job_id,
             layers=translate.layers_of(artifacts),
-            args=("python3", "-m", "router.certs.acme.job"),
+            args=("python3", *python_arguments("acme")),
             env={"PATH": translate.DEFAULT_PATH, "TZ": "UTC"} | translate.config_of(artifacts).env,
             user=f"{_JOB_UID}:{_JOB_UID}",
             secrets=(SecretFile(path=ACME_REQUEST_PATH, content=content, uid=_JOB_UID, gid=_JOB_UID),),

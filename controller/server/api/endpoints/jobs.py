@@ -42,7 +42,7 @@ async def run_job(request: ApiRequest[NewJob]) -> AppJob:
     timeout_s = DEPLOY_JOB_TIMEOUT_S if is_deploy_job else 0
     notices = []
     if request.body.labels.get("purpose") == RELEASE_PROCESS:
-        from controller.state.restore_points import record_restore_point  # Many clusters have no release command.
+        from controller.server.restore_points import record_restore_point  # Many clusters have no release command.
 
         notices = await record_restore_point(request.backend.store, request.app, request.body.release_id)
     is_migration = is_script or (request.is_local and bool(new.process_type))  # A change runs compose's tasks.

@@ -32,8 +32,8 @@ from controller.server.volume_backups import check_policy
 from controller.state import ownership, validation
 from controller.state.admission import specs
 from controller.state.autoscaling.records import validate_rule
+from controller.state.cron import SCHEDULES_MAX, build_schedule
 from controller.state.resources import records
-from controller.state.schedules import SCHEDULES_MAX, build_schedule
 from discovery import clock
 from discovery.wire.errors import Invalid, NotFound
 from rootfs.errors import NameInvalid

@@ -17,11 +17,11 @@ from controller.model.endpoints.access_log import GET_ACCESS_LOG_SETTING
 from controller.model.endpoints.apps import GET_APP, LIST_APPS
 from controller.model.endpoints.autoscaling import LIST_AUTOSCALE_RULES
 from controller.model.endpoints.cluster import GET_CLUSTER
+from controller.model.endpoints.cron import LIST_SCHEDULES
 from controller.model.endpoints.formations import LIST_FORMATIONS
 from controller.model.endpoints.releases import GET_RELEASE
 from controller.model.endpoints.resources import LIST_APP_RESOURCES, LIST_RESOURCES
 from controller.model.endpoints.routes import LIST_ALL_ROUTES
-from controller.model.endpoints.schedules import LIST_SCHEDULES
 from controller.model.endpoints.sleep import GET_SLEEP
 from controller.model.endpoints.volumes import LIST_VOLUME_BACKUPS
 from controller.model.errors import AppNotFound

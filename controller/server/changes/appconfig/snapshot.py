@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from controller.model.app_config import NO_RELEASE, AppConfig, ProcessConfig, ResourceConfig, ReviewConfig, SourceConfig
 from controller.model.apps import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App
 from controller.model.builds import BUILD_MEMORY_META_KEY
+from controller.model.cron import NewSchedule, Schedule
 from controller.model.formations import AutoscaleRule, NewAutoscaleRule
 from controller.model.names import service_name
 from controller.model.releases import IMAGE_REFERENCE_META_KEY, RELEASE_PROCESS, NewRelease, ProcessType, Release
 from controller.model.resources import ResourceInfo
 from controller.model.routes import NewRoute
-from controller.model.schedules import NewSchedule, Schedule
 from controller.model.volume_backups import NewVolumeBackupPolicy, VolumeBackupReport
 from controller.server.changes.appconfig.diff import complete_ports
 from controller.state.ownership import qualify_volumes

@@ -21,13 +21,13 @@ from controller.model.endpoints.apps import GET_APP, UPDATE_APP
 from controller.model.endpoints.autoscaling import REMOVE_AUTOSCALE_RULE, SET_AUTOSCALE_RULE
 from controller.model.endpoints.base import EndpointCall, JsonCall
 from controller.model.endpoints.builds import CREATE_BUILD
+from controller.model.endpoints.cron import ADD_SCHEDULE, REMOVE_SCHEDULE
 from controller.model.endpoints.deployments import CREATE_DEPLOYMENT
 from controller.model.endpoints.formations import SCALE_APP
 from controller.model.endpoints.grants import EDIT_GRANTS
 from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.endpoints.resources import ADD_RESOURCE, ATTACH_RESOURCE, LIST_APP_RESOURCES, RESIZE_RESOURCE
 from controller.model.endpoints.routes import ADD_ROUTE, REMOVE_ROUTE, UPDATE_ROUTE
-from controller.model.endpoints.schedules import ADD_SCHEDULE, REMOVE_SCHEDULE
 from controller.model.endpoints.sleep import SET_SLEEP
 from controller.model.endpoints.volumes import ENABLE_VOLUME_BACKUPS, RESIZE_VOLUME
 from controller.model.errors import ChangeFailed

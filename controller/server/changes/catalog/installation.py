@@ -6,6 +6,7 @@ from collections.abc import Collection
 
 from msgspec.structs import asdict, replace
 
+from controller.compose.catalog.types import RenderedTemplate
 from controller.model.catalog import (
     InstalledTemplate,
     TemplateOptions,
@@ -14,7 +15,6 @@ from controller.model.catalog import (
 )
 from controller.model.compose import ComposeRequest, TemplateResolution
 from controller.server.changes.catalog.service import TemplateCatalogs
-from controller.server.changes.catalog.types import RenderedTemplate
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.limits import check_maxima
 

@@ -6,8 +6,7 @@ import asyncio
 
 from msgspec.structs import replace
 
-from controller.model.catalog import AppTemplate, CatalogEntry, TemplateDetails, default_project_name
-from controller.server.changes.catalog.types import (
+from controller.compose.catalog.types import (
     ENTRIES_MAX,
     BlueprintOrder,
     CatalogIndex,
@@ -15,11 +14,13 @@ from controller.server.changes.catalog.types import (
     RenderedTemplate,
     RenderOrder,
 )
+from controller.compose.types import ComposeReply
+from controller.model.catalog import AppTemplate, CatalogEntry, TemplateDetails, default_project_name
+from controller.model.programs import python_arguments
 from controller.server.changes.compose.sandbox import ComposeSandbox
-from controller.server.changes.compose.types import ComposeReply
 from discovery.wire.errors import Invalid, NotFound
 
-CATALOG_JOB_COMMAND = ("python3", "-m", "controller.server.changes.catalog.job")
+CATALOG_JOB_COMMAND = ("python3", *python_arguments("catalog"))
 SEARCH_WORDS_MAX = 8
 CACHE_S = 600.0
 CACHED_CATALOGS_MAX = 3

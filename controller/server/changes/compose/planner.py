@@ -10,6 +10,16 @@ from collections.abc import Collection, Sequence
 from msgspec.structs import replace
 
 from controller import tables
+from controller.compose.isolation import network_changes
+from controller.compose.routes import ROUTES_META_KEY
+from controller.compose.types import (
+    DeployedApp,
+    ProjectState,
+    ProjectTranslation,
+    ServiceStep,
+    TranslateOrder,
+    remark_lines,
+)
 from controller.model.app_config import AppConfig, ConfigChange
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
 from controller.model.compose import ComposeContext, ComposePlan, ComposeRequest, project_apps
@@ -25,18 +35,9 @@ from controller.server.changes.appconfig.planning import ConfigPlan
 from controller.server.changes.appconfig.reading import plan_config, read_config
 from controller.server.changes.caller import CallerApi
 from controller.server.changes.compose.images import pending_images, source_name
-from controller.server.changes.compose.isolation import network_changes
-from controller.server.changes.compose.report import format_plan, remark_lines, replaces_jobs
-from controller.server.changes.compose.routes import ROUTES_META_KEY
+from controller.server.changes.compose.report import format_plan, replaces_jobs
 from controller.server.changes.compose.sandbox import ComposeSandbox
 from controller.server.changes.compose.tasks import has_run
-from controller.server.changes.compose.types import (
-    DeployedApp,
-    ProjectState,
-    ProjectTranslation,
-    ServiceStep,
-    TranslateOrder,
-)
 from controller.server.changes.records import digest
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.limits import check_maxima

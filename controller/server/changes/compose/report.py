@@ -7,18 +7,13 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from controller.compose.isolation import describe_networks
+from controller.compose.types import ProjectTranslation, ServiceStep
 from controller.model.app_config import AppConfig
 from controller.model.releases import PLACEHOLDER_PROCESS
 from controller.model.routes import NewRoute
 from controller.server.changes.appconfig.planning import GRANTS_SECTION, ConfigPlan
 from controller.server.changes.compose.images import pending_images
-from controller.server.changes.compose.isolation import describe_networks
-from controller.server.changes.compose.types import ProjectTranslation, ServiceStep
-
-
-def remark_lines(remarks: Mapping[str, Collection[str]]) -> tuple[str, ...]:
-    """Return one line for each note or refusal, starting with the services that it concerns."""
-    return tuple(f"{', '.join(sorted(subjects))}: {text}" for text, subjects in remarks.items())
 
 
 def format_plan(

@@ -17,15 +17,16 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from controller import tables
-from controller.model.compose import ComposeInputs, ComposeResolution
-from controller.model.errors import NoHosts
-from controller.server.changes.compose.types import (
+from controller.compose.types import (
     ComposeReply,
     ProjectTranslation,
     ResolveOrder,
     TranslateOrder,
     check_service_count,
 )
+from controller.model.compose import ComposeInputs, ComposeResolution
+from controller.model.errors import NoHosts
+from controller.model.programs import python_arguments
 from controller.state.dashboard import dashboard_app
 from controller.state.fleet import translate
 from controller.state.fleet.hosts import HostTracker
@@ -45,7 +46,7 @@ from hostd.types.limits import MIB, Resources
 
 T = TypeVar("T")
 
-JOB_COMMAND = ("python3", "-m", "controller.server.changes.compose.job")
+JOB_COMMAND = ("python3", *python_arguments("compose"))
 JOBS_MAX = 4
 TIMEOUT_S = 60.0
 REPLY_MAX_BYTES = 4 * MIB

@@ -6,12 +6,12 @@ starting a second one beside it.
 
 from __future__ import annotations
 
+from controller.compose.types import ServiceStep
 from controller.model.apps import App, AppChange
 from controller.model.endpoints.apps import GET_APP, UPDATE_APP
 from controller.model.endpoints.jobs import LIST_JOBS, RUN_JOB
 from controller.model.errors import ChangeFailed
 from controller.model.jobs import NewJob
-from controller.server.changes.compose.types import ServiceStep
 from controller.server.changes.operations import follow_job, job_failure
 from controller.server.changes.run import ChangeRun
 from controller.state.fleet.hosts import HostTracker

@@ -15,6 +15,8 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from controller.compose.routes import ROUTES_META_KEY
+from controller.compose.types import ServiceStep, remark_lines
 from controller.model.app_config import AppConfig
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, App, AppChange, NewApp
 from controller.model.compose import ComposeRequest, project_apps, refuse_project
@@ -45,11 +47,9 @@ from controller.server.changes.compose.fetched import FetchedSources
 from controller.server.changes.compose.images import hold_image, pending_images, without_pending_images
 from controller.server.changes.compose.planner import ProjectPlan, ProjectPlanner, plan_key, read_image
 from controller.server.changes.compose.rehearsal import rehearse_project, wants_rehearsal, with_rehearsed_image
-from controller.server.changes.compose.report import remark_lines, replaces_jobs
-from controller.server.changes.compose.routes import ROUTES_META_KEY
+from controller.server.changes.compose.report import replaces_jobs
 from controller.server.changes.compose.sandbox import ComposeSandbox
 from controller.server.changes.compose.tasks import has_run, run_task
-from controller.server.changes.compose.types import ServiceStep
 from controller.server.changes.compose.verification import verify_project
 from controller.server.changes.records import NewChange
 from controller.server.changes.run import ChangeRun, ChangeStep

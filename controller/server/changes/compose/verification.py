@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 
+from controller.compose.network import HTTP_PORT_LABEL, START_TIMEOUT_S
+from controller.compose.routes import route_key
+from controller.compose.types import ProjectTranslation
 from controller.model.app_config import AppConfig
 from controller.model.endpoints.cluster import GET_CLUSTER
 from controller.model.endpoints.jobs import LIST_JOBS
 from controller.model.endpoints.routes import LIST_ROUTES
 from controller.model.jobs import AppJob
 from controller.model.routes import AppProbe, NewRoute
-from controller.server.changes.compose.network import HTTP_PORT_LABEL, START_TIMEOUT_S
-from controller.server.changes.compose.routes import route_key
-from controller.server.changes.compose.types import ProjectTranslation
 from controller.server.changes.operations import not_serving, probe_app, serving_warning
 from controller.server.changes.run import ChangeRun
 from router.types import Route

@@ -6,9 +6,9 @@ import shlex
 
 from starlette.responses import Response
 
-from controller.model.endpoints.schedules import ADD_SCHEDULE, LIST_SCHEDULES, REMOVE_SCHEDULE, RUN_SCHEDULE
+from controller.model.cron import NewSchedule
+from controller.model.endpoints.cron import ADD_SCHEDULE, LIST_SCHEDULES, REMOVE_SCHEDULE, RUN_SCHEDULE
 from controller.model.permissions import Permission
-from controller.model.schedules import NewSchedule
 from controller.web.pages import PageGroup, PageRequest, fill_path
 from discovery.wire.errors import Invalid
 

@@ -17,11 +17,11 @@ from buildpack.receive.setup.apply import apply_app_json
 from controller.client.asynchronous import ControllerClient
 from controller.model.apps import LEGACY_PARENT_META_KEY, App
 from controller.model.config_patch import ConfigPatch, HealthCheckEdit
+from controller.model.cron import NewSchedule
 from controller.model.endpoints.changes import PATCH_CONFIG, WATCH_CHANGE
-from controller.model.endpoints.schedules import ADD_SCHEDULE, LIST_SCHEDULES
+from controller.model.endpoints.cron import ADD_SCHEDULE, LIST_SCHEDULES
 from controller.model.errors import AppNotServing, DeploymentFailed
 from controller.model.routes import AppProbe
-from controller.model.schedules import NewSchedule
 from tests.buildpack.receive.pipeline.conftest import ProgressLines, built_image, new_source, next_job
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import FakeHost

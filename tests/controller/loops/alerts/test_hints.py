@@ -16,7 +16,7 @@ from controller import tables
 from controller.admin import acme
 from controller.model.apps import App
 from controller.model.deployments import NewDeployment
-from controller.model.endpoints.schedules import RUN_SCHEDULE
+from controller.model.endpoints.cron import RUN_SCHEDULE
 from controller.model.formations import Scale
 from controller.model.logs import NewLogDrain
 from controller.model.resources import BackupHistory, StoredBackup
@@ -41,11 +41,11 @@ from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.loops.alerts.conftest import Operator
 from tests.controller.loops.alerts.test_outages import add_server, lose_node_two
-from tests.controller.loops.backups.test_manager import BackedUpShop, shorten_grace_period
-from tests.controller.loops.backups.test_manager import shop as shop
 from tests.controller.loops.certificates.test_certificates import new_certificate
 from tests.controller.loops.databases.test_manager import ManagedServers, finish_task
 from tests.controller.loops.databases.test_manager import servers as servers
+from tests.controller.loops.volume_backups.test_manager import BackedUpShop, shorten_grace_period
+from tests.controller.loops.volume_backups.test_manager import shop as shop
 from tests.controller.state.certificates.acme.test_planning import PUBLIC, failed, record
 from tests.controller.state.fleet.test_volumes import FakeCluster
 from tests.controller.state.fleet.test_volumes import cluster as cluster

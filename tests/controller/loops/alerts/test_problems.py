@@ -17,14 +17,14 @@ from controller.loops.alerts.nodes import NodeChecker
 from controller.model.alerts import NodeJob, NodeUsage, Problem
 from controller.model.apps import App
 from controller.model.ci import Delivery, DeliveryQueue
+from controller.model.cron import NewSchedule, Schedule, ScheduleRun
 from controller.model.deployments import Deployment, NewDeployment, RestartPlan
 from controller.model.endpoints.alerts import LIST_PROBLEMS
+from controller.model.endpoints.cron import ADD_SCHEDULE, RUN_SCHEDULE
 from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.nodes import DRAIN_NODE, LIST_NODES, UNDRAIN_NODE
-from controller.model.endpoints.schedules import ADD_SCHEDULE, RUN_SCHEDULE
 from controller.model.events import Event
 from controller.model.formations import Scale
-from controller.model.schedules import NewSchedule, Schedule, ScheduleRun
 from controller.server.cluster_status import current_problems, describe_nodes, set_draining
 from controller.state.alerts.problems import failed_deploys, failed_runs, from_condition, from_conditions, merge_by_id
 from controller.state.store import ControllerStore

@@ -56,7 +56,7 @@ from hostd.types.logs import LogLine
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.loops.backups.test_manager import BUCKET
+from tests.controller.loops.volume_backups.test_manager import BUCKET
 from tests.controller.state.resources.inventories import add_appliance, add_resource, applied_status
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in

@@ -14,6 +14,7 @@ from controller.daemon import ControllerDaemon
 from controller.loops.scheduler import gc, loop
 from controller.model.apps import App
 from controller.model.auth import RoleGrant
+from controller.model.cron import NewSchedule
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.alerts import LIST_PROBLEMS
 from controller.model.endpoints.formations import GET_WAITING_REASONS
@@ -21,9 +22,8 @@ from controller.model.errors import AppSuspended
 from controller.model.formations import Scale
 from controller.model.jobs import NewJob
 from controller.model.releases import Artifact, ProcessType
-from controller.model.schedules import NewSchedule
+from controller.state.cron import ScheduleStore
 from controller.state.rename import begin_rename
-from controller.state.schedules import ScheduleStore
 from controller.state.store import ControllerStore
 from controller.state.trash import AppTrash
 from discovery.client import Services

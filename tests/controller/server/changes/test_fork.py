@@ -16,6 +16,7 @@ from controller.daemon import ControllerDaemon
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, AppChange, Link, NewApp
 from controller.model.auth import NewToken, RoleGrant
 from controller.model.compose import project_apps
+from controller.model.cron import NewSchedule
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.apps import UPDATE_APP
 from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES
@@ -43,7 +44,6 @@ from controller.model.quotas import Quota
 from controller.model.releases import NewArtifact, NewRelease, ProcessType
 from controller.model.resources import CopySource, NewAttachment, NewResource
 from controller.model.routes import NewRoute, RouteChange
-from controller.model.schedules import NewSchedule
 from controller.model.shared_variables import SharedEnvEdit
 from controller.state import forks as fork_state
 from controller.state.store import ControllerStore

@@ -14,11 +14,11 @@ from controller.loops.rollouts import rollout
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App
 from controller.model.auth import RoleGrant
 from controller.model.builds import BUILD_COMMAND, PULL_COMMAND
+from controller.model.cron import Schedule
 from controller.model.deployments import NewDeployment
 from controller.model.errors import AppSuspended, BudgetExceeded, LimitExceeded
 from controller.model.formations import Scale
 from controller.model.releases import NewArtifact, NewRelease, ProcessType
-from controller.model.schedules import Schedule
 from controller.state.admission import usage
 from controller.state.record_check import RecordCheck
 from discovery import clock

@@ -10,12 +10,12 @@ import pytest
 from controller import tables
 from controller.cli.limit import amount_texts, with_amounts
 from controller.daemon import ControllerDaemon
+from controller.model.cron import Schedule
 from controller.model.deployments import NewDeployment
 from controller.model.errors import LimitExceeded
 from controller.model.formations import Scale
 from controller.model.quotas import Quota, QuotaStatus
 from controller.model.releases import ProcessType
-from controller.model.schedules import Schedule
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Invalid

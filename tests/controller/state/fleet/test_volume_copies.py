@@ -32,8 +32,8 @@ from hostd.types.volumes import CloneSpace, VolumeMove
 from tests.controller import fork_cluster
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
-from tests.controller.loops.backups.test_manager import BackedUpShop
-from tests.controller.loops.backups.test_manager import shop as shop
+from tests.controller.loops.volume_backups.test_manager import BackedUpShop
+from tests.controller.loops.volume_backups.test_manager import shop as shop
 from tests.controller.server.changes.helpers import outcome_of
 from tests.controller.server.changes.test_leader_loss import SET_VARIABLE
 from tests.controller.state.fleet.test_volumes import WEB_PROCESSES, FakeCluster, mounted_volumes

@@ -9,10 +9,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from controller.compose.translate import translate_project
+from controller.compose.types import ComposePort, ComposeProject, ComposeService, ProjectState
 from controller.model.jobs import AppJob
 from controller.model.routes import AppProbe, RouteUrl
-from controller.server.changes.compose.translate import translate_project
-from controller.server.changes.compose.types import ComposePort, ComposeProject, ComposeService, ProjectState
 from controller.server.changes.compose.verification import app_problem
 from controller.server.changes.operations import WARM_UP_S, probe_app
 from discovery import clock

@@ -1,0 +1,165 @@
+"""Resolve a project's files through `docker compose config`, and decode the result.
+
+Compose resolves variables, `env_file`, `extends`, `include`, profiles and overrides. It needs no daemon for that. A
+project can make it open any file, so this module must run only in the job of `sandbox.py`.
+"""
+
+from __future__ import annotations
+
+import json
+import posixpath
+import re
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+import msgspec
+
+from controller.compose.types import ComposeProject, OtherKey, check_service_count
+from controller.model.compose import ComposeInputs, ComposeResolution, LocalPath, ResolvedProject, is_system_path
+from discovery.wire.errors import Invalid, NotFound
+
+_LOG_LINE = re.compile(r'time="[^"]*" level=\w+ msg="(.*)"')
+
+
+def resolve_project(inputs: ComposeInputs) -> ComposeResolution:
+    """Run Compose on a copy of the client's files. Raises `Invalid` or `NotFound`."""
+    if not inputs.files:
+        raise Invalid("the request names no compose file")
+    directory = posixpath.dirname(inputs.files[0])
+    with tempfile.TemporaryDirectory() as root:
+        _write_files(root, inputs)
+        options = [f"--file={root}{path}" for path in inputs.files]
+        options += [f"--profile={profile}" for profile in inputs.profiles]
+        output, warnings = _run_config(root, inputs, [*options, f"--project-name={inputs.name}"])
+        document = json.loads(_client_paths(root, output))
+        relative_paths = [path for path in _mounted_paths(_convert(json.loads(output))) if path.startswith(root)]
+        project = _convert(document)
+        sources = [*project.secrets.values(), *project.configs.values()]
+        variables = _read_variables(root, inputs, [item.environment for item in sources if item.environment])
+    builds = [service.build for service in project.services.values() if service.build]
+    local_builds = {(posixpath.normpath(item.context), item.dockerfile) for item in builds if item.context[:1] == "/"}
+    text = msgspec.json.encode(document).decode()
+    return ComposeResolution(
+        project=ResolvedProject(
+            name=project.name,
+            directory=directory,
+            document=text,
+            variables=variables,
+            relative_mounts=tuple(sorted(_client_paths(root, path) for path in relative_paths)),
+        ),
+        mounts=tuple(sorted(set(map(posixpath.normpath, _mounted_paths(project))))),
+        builds=tuple(sorted(local_builds)),
+        warnings=warnings,
+    )
+
+
+def decode_project(resolved: ResolvedProject) -> ComposeProject:
+    """Combine Compose's document with the client's files. Raises `Invalid`."""
+    try:
+        document = msgspec.json.decode(resolved.document, type=dict[str, Any])
+    except msgspec.DecodeError as error:
+        raise Invalid(f"the project's document is not the output of Compose: {error}") from error
+    project, uploaded = _convert(document), dict(resolved.paths)
+    builds = [service.build for service in project.services.values() if service.build]
+    paths = {}
+    for path in _mounted_paths(project) | {str(PurePosixPath(item.context, item.dockerfile)) for item in builds}:
+        source = posixpath.normpath(path)
+        default = LocalPath("system" if is_system_path(source, resolved.directory) else "missing")
+        paths[path] = uploaded.get(source, default)
+    return msgspec.structs.replace(
+        project,
+        name=resolved.name,
+        directory=resolved.directory,
+        paths=paths,
+        variables=resolved.variables,
+        relative_mounts=resolved.relative_mounts,
+        other_keys=tuple(_other_keys(document, msgspec.to_builtins(project))),
+    )
+
+
+def _convert(document: dict[str, Any]) -> ComposeProject:
+    try:
+        project = msgspec.convert(document, ComposeProject, strict=False)
+    except msgspec.ValidationError as error:
+        raise Invalid(f"the compose file has an unsupported value: {error}") from error
+    check_service_count(len(project.services))
+    return project
+
+
+def _mounted_paths(project: ComposeProject) -> set[str]:
+    mounts = [mount for service in project.services.values() for mount in service.volumes]
+    sources = [*project.secrets.values(), *project.configs.values()]
+    return {mount.source for mount in mounts if mount.type == "bind"} | {item.file for item in sources if item.file}
+
+
+def _write_files(root: str, inputs: ComposeInputs) -> None:
+    contents = dict(inputs.contents)
+    for path in (*inputs.directories, *contents):
+        if not posixpath.isabs(path) or posixpath.normpath(path) != path or "\0" in path:
+            raise Invalid(f"{path[:200]!r} is not a normalized absolute path")
+        copy = Path(root + path)
+        try:
+            (copy.parent if path in contents else copy).mkdir(parents=True, exist_ok=True)
+            if path in contents:
+                copy.write_bytes(contents[path])
+        except OSError as error:
+            raise Invalid(f"cannot store a copy of {path[:200]}: {error.strerror}") from error
+
+
+def _client_paths(root: str, text: str) -> str:
+    return re.sub(f"{re.escape(root)}/?", "/", text)
+
+
+def _run_config(
+    root: str, inputs: ComposeInputs, options: Sequence[str], stdin: bytes = b""
+) -> tuple[str, tuple[str, ...]]:
+    """Return Compose's canonical document as JSON, in which relative paths start with `root`, and its warnings."""
+    if (program := shutil.which("docker-compose")) is None:
+        raise NotFound("the image system-dashboard lacks Compose", hint="run `hostd update` on a node")
+    env_options = [f"--env-file={root}{path}" for path in inputs.env_files]
+    args = [program, *env_options, *options, "config", "--format=json"]
+    cwd = root + posixpath.dirname(inputs.files[0])
+    result = subprocess.run(args, input=stdin, env=inputs.variables, cwd=cwd, capture_output=True, check=False)
+    lines = _client_paths(root, result.stderr.decode(errors="replace")).splitlines()
+    if result.returncode:
+        reason = " ".join(line.strip() for line in lines if not _LOG_LINE.fullmatch(line))[:2000]
+        message = f"cannot read the compose file: {reason or 'Compose was killed, probably for lack of memory'}"
+        raise Invalid(message, hint="correct the file")
+    warnings = {match[1].replace('\\"', '"') for line in lines if (match := _LOG_LINE.fullmatch(line))}
+    # The output is itself a compose file, so every dollar sign is doubled.
+    return result.stdout.decode(errors="replace").replace("$$", "$"), tuple(sorted(warnings))
+
+
+def _read_variables(root: str, inputs: ComposeInputs, names: Sequence[str]) -> dict[str, str]:
+    """Look up variables as Compose does, including `.env`. Version 2.26 lacks `config --environment`."""
+    if not names:
+        return {}
+    query = {"name": "query", "services": {"query": {"image": "query", "environment": dict.fromkeys(names)}}}
+    output, _ = _run_config(root, inputs, ["--file=-"], json.dumps(query).encode())
+    return _convert(json.loads(output)).services["query"].env
+
+
+def _other_keys(document: dict[str, Any], decoded: dict[str, Any]) -> Iterator[OtherKey]:
+    for section, entries in document.items():
+        if isinstance(entries, dict) and not section.startswith("x-"):
+            for name, entry in entries.items():
+                for path, value in _missing_keys(entry, decoded.get(section, {}).get(name, {})):
+                    yield OtherKey(section, name, ".".join(path), value)
+
+
+def _missing_keys(original: Any, decoded: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Yield the path and the value of each non-empty setting that decoding has dropped."""
+    if isinstance(original, dict):
+        for key, value in original.items():
+            if not key.startswith("x-"):
+                yield from _missing_keys(value, (decoded or {}).get(key), (*path, key))
+    elif decoded is None:
+        if original:
+            yield path, original
+    elif isinstance(original, list):
+        for item, decoded_item in zip(original, decoded, strict=True):
+            yield from _missing_keys(item, decoded_item, path)
