@@ -1,6 +1,6 @@
 # Run `make help` for the list of targets.
 SHELL := /bin/bash
-PROVISION := vagrant/provision.sh
+PROVISION := packaging/provision.sh
 VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
 TIER := $(VENV)/bin/python -m tests.tiers
@@ -22,7 +22,7 @@ purge: ## Run make down, then delete the data, images and installed code
 release: ## Build a signed release file in dist/ (root; KEY=ssh-private-key AUDIT=warn IMAGE_CACHE=/var/cache/hostd/images)
 	@$(PROVISION) packages compiler
 	@$(PROVISION) venv build/release-venv
-	@build/release-venv/bin/python -m vagrant.release $(if $(KEY),--key $(KEY)) $(if $(AUDIT),--audit $(AUDIT)) $(if $(IMAGE_CACHE),--image-cache $(IMAGE_CACHE))
+	@PYTHONPATH=packaging build/release-venv/bin/python -m release_builder $(if $(KEY),--key $(KEY)) $(if $(AUDIT),--audit $(AUDIT)) $(if $(IMAGE_CACHE),--image-cache $(IMAGE_CACHE))
 
 deps: ## Install the test dependencies
 	@$(PROVISION) packages test

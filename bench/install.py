@@ -10,11 +10,11 @@ from pathlib import Path
 from bench.idle import BASELINE_RELEASE
 from bench.measure import Row, row
 from bench.support.interrupts import forward_interrupts, raise_if_interrupted
+from release_builder.archive import create_key
 from rootfs.build.images import CACHE_DIR
 from vagrant.lab.fresh_debian import debian_command, fresh_debian
 from vagrant.lab.releases import export_release
 from vagrant.lab.sandbox import sh
-from vagrant.release.archive import create_key
 
 TIMEOUT_S = 1800
 
@@ -41,7 +41,7 @@ def measure(rounds: int) -> list[Row]:
         key_file, dist_dir = Path(directory, "key"), Path(directory, "dist")
         create_key(key_file)
         options = [f"--key={key_file}", f"--output={dist_dir}", f"--image-cache={CACHE_DIR}", "--audit=skip"]
-        sh(sys.executable, "-m", "vagrant.release", *options, timeout_s=TIMEOUT_S)
+        sh(sys.executable, "-m", "release_builder", *options, timeout_s=TIMEOUT_S)
         checkout = export_release(BASELINE_RELEASE, Path(directory, "baseline"))
         times_s, baseline_times_s = [], []
         for _ in range(rounds):

@@ -121,7 +121,7 @@ def test_index_links_to_every_guide() -> None:
 
 
 def test_pages_mentioned_in_the_code_exist() -> None:
-    sources = checkout_files(*PACKAGES, "vagrant", "bench", "Makefile", "*.md")
+    sources = checkout_files(*PACKAGES, "packaging", "vagrant", "bench", "Makefile", "*.md")
     mentions = {
         (name, page)
         for name in sources

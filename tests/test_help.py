@@ -17,9 +17,9 @@ SCRIPTS = (
     ".ci/run",
     "bench/run",
     "bench/run job_start",
-    "vagrant/install.sh",
-    "vagrant/provision.sh",
-    "vagrant/provision.sh packages test",
+    "packaging/install.sh",
+    "packaging/provision.sh",
+    "packaging/provision.sh packages test",
     *sorted(f"findings/{path.name}" for path in ROOT.glob("findings/*.sh")),
 )
 MODULES_WITHOUT_HELP = {"tests.store_keys", "tests.hostd.cli.reference", "bench.support.store_member"}

@@ -60,7 +60,7 @@ UNWARNED_VALUES = {
 def warned_values() -> dict[Limit, list[int]]:
     steps = json.loads((ROOT / "controller/admin/bootstrap/manifest.json").read_text())["steps"]
     (router,) = (step["app"]["processes"]["web"]["resources"] for step in steps if step["id"] == "router")
-    (unit_files,) = re.findall(r"LimitNOFILE=(\d+)", (ROOT / "vagrant/hostd.service").read_text())
+    (unit_files,) = re.findall(r"LimitNOFILE=(\d+)", (ROOT / "packaging/hostd.service").read_text())
     port_low, port_high = (int(str(item.default)) for item in SETTINGS if item.name in ("port_low", "port_high"))
     base_bytes, defaults = PLATFORM_BASE_MEMORY_BYTES, Resources()
     return {

@@ -27,7 +27,7 @@ def type_names(path: Path) -> list[str]:
 
 def test_class_names_are_unique() -> None:
     modules_by_name = defaultdict(list)
-    for package in (*PACKAGES, "bench", "tests", "vagrant"):
+    for package in (*PACKAGES, "bench", "packaging", "tests", "vagrant"):
         for path in (ROOT / package).rglob("*.py"):
             if not any(path.is_relative_to(ROOT / samples) for samples in ("tests/apps", "tests/scaffolds/forms")):
                 for name in type_names(path):

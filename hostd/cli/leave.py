@@ -70,7 +70,7 @@ def purge(target: DaemonTarget, yes: bool) -> None:
 
     background.require_root()
     config = target.local_config()
-    script = self_update.SOURCE_DIR / "vagrant" / "provision.sh"
+    script = self_update.provision_script(self_update.SOURCE_DIR)
     if not script.exists():
         raise Unavailable("this hostd runs from a checkout and is not installed", hint="run `make purge` there")
     print(f"This stops every job and deletes {config.state_dir}, {config.cache_dir} and {self_update.INSTALL_PREFIX}.")

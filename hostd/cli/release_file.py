@@ -33,12 +33,18 @@ def install(location: str, state_dir: Path, *, allows_downgrade: bool) -> str:
     if location.startswith("-") or not location:
         location = f"./{location}"
     with _work_directory() as directory:
-        unpack_command = ["sh", str(self_update.SOURCE_DIR / "vagrant/install.sh"), "--unpack-to", directory, location]
+        unpack_command = [
+            "sh",
+            str(self_update.SOURCE_DIR / "packaging/install.sh"),
+            "--unpack-to",
+            directory,
+            location,
+        ]
         result = subprocess.run(unpack_command, env=environment, stderr=subprocess.PIPE, errors="replace", check=False)
         if result.returncode != 0:
             raise Invalid(result.stderr.strip(), hint="nothing was changed")
         check_downgrade(Path(directory), state_dir, allows_downgrade=allows_downgrade)
-        provision = ["bash", f"{directory}/source/vagrant/provision.sh"]
+        provision = ["bash", str(self_update.provision_script(Path(directory, "source")))]
         if subprocess.run([*provision, "install"], env=environment, check=False).returncode != 0:
             raise Internal("cannot install the release", hint="fix the cause that is printed above, and try again")
         return subprocess.check_output([*provision, "version-id"], env=environment, text=True).strip()

@@ -165,7 +165,7 @@ class VersionSwitch:
                 await self._download(Path(directory, "source.tar.zst"))
                 unpack_command = ("tar", "--zstd", "-xf", f"{directory}/source.tar.zst", "-C", directory)
                 await _run_command("cannot unpack the source", *unpack_command, timeout_s=60)
-                script = f"{directory}/source/vagrant/provision.sh"
+                script = str(self_update.provision_script(Path(directory, "source")))
                 await _run_command(
                     f"cannot install version {self._target_version}",
                     "bash",
@@ -318,7 +318,7 @@ class VersionSwitch:
         await self._reload_systemd()
 
     async def _activate(self, version_id: str) -> None:
-        script = self_update.version_dir(version_id) / "source/vagrant/provision.sh"
+        script = self_update.provision_script(self_update.version_dir(version_id) / "source")
         await _run_command(f"cannot activate version {version_id}", "bash", script, "activate", timeout_s=60)
 
     # hostd

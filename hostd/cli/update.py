@@ -263,7 +263,7 @@ class ClusterUpdate:
 
     async def _deploy_platform(self, version_id: str) -> None:
         self._is_platform_changed = True
-        script = self_update.version_dir(version_id) / "source/vagrant/provision.sh"
+        script = self_update.provision_script(self_update.version_dir(version_id) / "source")
         process = await asyncio.create_subprocess_exec("bash", script, "platform")
         if await process.wait():
             raise Internal(

@@ -1,7 +1,7 @@
 """Locate the platform versions that are installed on this node, and serve them to other nodes.
 
 A version is one build of the platform. Its ID is a hash of its source, so several versions can share a release
-number (`VERSION`). `vagrant/provision.sh` installs it:
+number (`VERSION`). `packaging/provision.sh` installs it:
 
     INSTALL_PREFIX/programs/ID          a virtual environment with the platform's packages, and `source` for other nodes
     INSTALL_PREFIX/libraries/HASH       the pinned libraries and compiled C programs of all versions with one lock file
@@ -54,6 +54,11 @@ def version_dir(version_id: str) -> Path:
             f"{version_id[:40]!r} is not a version ID", hint="`hostd status` shows the ID of the running version"
         )
     return INSTALL_PREFIX / "programs" / version_id
+
+
+def provision_script(source_dir: Path) -> Path:
+    """Return the script that installs a version's source. Release 1.0.0 has it in another directory."""
+    return source_dir / ("packaging" if (source_dir / "packaging").is_dir() else "vagrant") / "provision.sh"
 
 
 def is_installed(version_id: str) -> bool:

@@ -602,7 +602,7 @@ def test_up_with_new_version_replaces_system_jobs_without_affecting_apps(
     sandbox: Sandbox, faulty_app: VersionedApp
 ) -> None:
     tree = sandbox.directory / "tree"
-    packages = ("hostd", "netns", "discovery", "controller", "router", "buildpack", "rootfs", "vagrant")
+    packages = ("hostd", "netns", "discovery", "controller", "router", "buildpack", "rootfs", "packaging")
     tree.mkdir()
     for name in (*packages, "pyproject.toml", "requirements.lock", "README.md", "Makefile"):
         sh("cp", "-r", str(ROOT / name), str(tree))

@@ -30,7 +30,7 @@ def test_concurrent_runs_are_serialized(tmp_path: Path) -> None:
     with (tmp_path / "run.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         second_run = subprocess.Popen(
-            [ROOT / "vagrant/provision.sh", "down"],
+            [ROOT / "packaging/provision.sh", "down"],
             env=environment | {"HOSTD_RUN_DIR": str(tmp_path / "run")},
             stdout=subprocess.PIPE,
             text=True,
@@ -45,7 +45,7 @@ def test_concurrent_runs_are_serialized(tmp_path: Path) -> None:
 
 def test_progress_has_one_line_per_step_and_a_bar_on_a_terminal(tmp_path: Path) -> None:
     log, steps = tmp_path / "up.log", "----- First\n1/4 base: done\nbase sha256:1\n----- Second\nerror"
-    load_function = "eval \"$(sed -n '/^show_progress()/,/^}/p' vagrant/provision.sh)\""
+    load_function = "eval \"$(sed -n '/^show_progress()/,/^}/p' packaging/provision.sh)\""
     script = f"set -eu; {load_function}; printf %s '{steps}' | show_progress {log}"
     piped_output = subprocess.run(["bash", "-c", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     assert re.fullmatch(r"First +\d+ s  done\nSecond +\d+ s  FAILED\n", piped_output)
@@ -90,7 +90,7 @@ def test_purge_empties_a_state_directory_that_is_a_mount_point(tmp_path: Path) -
             "sh",
             "-c",
             f'{mount_script} && mkdir volumes && "$0" purge >&2 && ls -A',
-            ROOT / "vagrant/provision.sh",
+            ROOT / "packaging/provision.sh",
         ],
         env=environment | directories | {"HOSTD_BIN_DIR": str(tmp_path / "bin")},
         capture_output=True,

@@ -15,7 +15,7 @@ from netns import syscalls
 from vagrant.lab.sandbox import ROOT
 
 pytestmark = pytest.mark.needs_root
-PREFLIGHT = "vagrant/provision.sh preflight"
+PREFLIGHT = "packaging/provision.sh preflight"
 
 
 def run_isolated(script: str, *namespaces: str) -> subprocess.CompletedProcess[str]:
@@ -45,7 +45,7 @@ def test_everything_that_is_missing_is_named_at_once(tmp_path: Path, command: st
         umount --lazy /sys/fs/cgroup
         mount -t tmpfs tmpfs /run
         mkdir -p /run/systemd/system
-        HOSTD_NO_SYSTEMD= setarch linux32 --uname-2.6 vagrant/provision.sh {command}
+        HOSTD_NO_SYSTEMD= setarch linux32 --uname-2.6 packaging/provision.sh {command}
     """)
     expected = ["Linux on x86_64", "Python 3.11", "a systemd", "Linux 5.19", "a writable cgroup"]
     for line, start in zip(missing_requirements(result), expected, strict=True):
@@ -72,10 +72,10 @@ def test_purge_keeps_the_command_until_the_data_is_deleted(tmp_path: Path) -> No
         cp /bin/true $HOSTD_PREFIX/venv/bin/hostd
         ln -s $HOSTD_PREFIX/venv/bin/hostd $HOSTD_BIN_DIR
         mount -t tmpfs tmpfs $HOSTD_STATE_DIR/busy
-        if vagrant/provision.sh purge; then exit 1; fi
+        if packaging/provision.sh purge; then exit 1; fi
         $HOSTD_BIN_DIR/hostd
         umount $HOSTD_STATE_DIR/busy
-        vagrant/provision.sh purge
+        packaging/provision.sh purge
     """)
     assert result.returncode == 0, result.stderr
     assert {path.name for path in tmp_path.rglob("*")} == {"BIN_DIR", "RUN_DIR.lock"}
@@ -114,7 +114,7 @@ def test_apt_waits_for_another_package_manager(tmp_path: Path, command: str, loc
     (tmp_path / "status").touch()
     directories = {"Etc": "", "Cache": "", "State": "", "State::status": "status"}
     (tmp_path / "config").write_text("".join(f'Dir::{key} "{tmp_path / name}";\n' for key, name in directories.items()))
-    load_function = "eval \"$(sed -n '/^apt_get()/,/^}/p' vagrant/provision.sh)\""
+    load_function = "eval \"$(sed -n '/^apt_get()/,/^}/p' packaging/provision.sh)\""
     arguments = ["bash", "-euc", f"apt_output=/dev/stdout; {load_function}; apt_get {command}"]
     environment = os.environ | {"APT_CONFIG": str(tmp_path / "config")}
     with (tmp_path / lock_name).open("w") as lock:
@@ -135,5 +135,5 @@ def test_steps_do_not_depend_on_the_callers_directory_umask_or_path(tmp_path: Pa
     program.write_text("#!/bin/sh\npwd; umask; command -v nft\n")
     program.chmod(0o755)
     settings = f"PATH=/usr/bin:/bin HOSTD_NO_SYSTEMD=1 HOSTD_PREFIX={tmp_path} HOSTD_RUN_DIR={tmp_path}/run"
-    result = run_isolated(f"umask 077; {settings} vagrant/provision.sh down")
+    result = run_isolated(f"umask 077; {settings} packaging/provision.sh down")
     assert result.stdout.split() == ["/", "0022", "/usr/sbin/nft"], result.stderr

@@ -18,7 +18,7 @@ from vagrant.lab.sandbox import Sandbox, network_state, sh
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(2400)]
 
 BECOME_UBUNTU_SCRIPT = """
-vagrant/provision.sh packages # Ubuntu's own archive would have these
+packaging/provision.sh packages # Ubuntu's own archive would have these
 rm -rf /etc/os-release /etc/apt/sources.list* /etc/apt/trusted.gpg.d/* /usr/share/keyrings/* /var/lib/apt/lists/*
 printf 'PRETTY_NAME="Ubuntu 24.04.3 LTS"\\nID=ubuntu\\nVERSION_ID="24.04"\\nVERSION_CODENAME=noble\\n' >/etc/os-release
 """

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import psutil
 
+from controller.model.programs import PROGRAMS
 from vagrant.lab.machine import Machine
 
 GROWTH_MAX = 0.05
@@ -53,7 +54,8 @@ def _program_name(name: str, args: Sequence[str]) -> str:
     if not name.startswith("python"):
         return name
     if "-m" in args:
-        return args[args.index("-m") + 1]
+        module, *arguments = args[args.index("-m") + 1 :]
+        return PROGRAMS[arguments[0]][0] if module == "controller.start" else module
     return "spawner" if "--zygote" in args else name
 
 

@@ -21,7 +21,7 @@ from vagrant.lab.cluster import BASE_IMAGE, HOST_CACHE_DIR, Lab
 from vagrant.lab.machine import Machine, copy_disk, cut_power
 
 SNAPSHOTS_DIR = Path("/", HOST_CACHE_DIR, "lab-snapshots")
-INPUT_PATHS = (*PACKAGES, "vagrant", "requirements.lock", "pyproject.toml", "tests/lab/snapshots.py")
+INPUT_PATHS = (*PACKAGES, "packaging", "vagrant", "requirements.lock", "pyproject.toml", "tests/lab/snapshots.py")
 KEPT_VERSION_COUNT = 3
 """Several checkouts may run tests on one machine."""
 INSTALL_TIME_MAX_S = 900.0

@@ -16,6 +16,7 @@ import pytest
 from discovery import clock
 from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.types.jobs import Job
+from release_builder.archive import create_key
 from tests.lab import database_failover as failover
 from tests.lab.database_failover import RELEASE_DIR
 from tests.lab.database_sessions import InsertWorkload
@@ -41,7 +42,6 @@ from vagrant.lab.databases import member_jobs
 from vagrant.lab.machine import Machine
 from vagrant.lab.releases import export_release
 from vagrant.lab.sandbox import ROOT
-from vagrant.release.archive import create_key
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -158,7 +158,7 @@ def test_cluster_returns_to_the_release_after_the_new_controllers_have_run(lab: 
     node, old_releases = lab["a"], member_releases(workload)
     old_version = versions(node)[0]
     copy_checkout(node)
-    with (node.root / CHECKOUT_DIR.removeprefix("/") / "vagrant/provision.sh").open("a") as script:
+    with (node.root / CHECKOUT_DIR.removeprefix("/") / "packaging/provision.sh").open("a") as script:
         script.write(FAIL_AFTER_DEPLOY_SCRIPT)
     with socket.create_server((lab.gateway, 8514)):  # The drain fails once this is closed.
         node.run("flynn", "-a", "hello", "drain", "add", f"http://{lab.gateway}:8514/")

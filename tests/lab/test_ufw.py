@@ -44,7 +44,7 @@ def test_cluster_works_after_the_commands_that_hostd_prints(lab: Lab, has_mesh: 
     assert not is_reachable(second, first, 80)
     assert "ufw allow 80,443,2222/tcp" in first.try_run("hostd", "status").text
     assert run_hints(first, installation.err) == ["80,443,2222/tcp"]
-    assert "ufw" not in first.try_run(str(ROOT / "vagrant/provision.sh"), "preflight").text
+    assert "ufw" not in first.try_run(str(ROOT / "packaging/provision.sh"), "preflight").text
 
     token = first.try_run("hostd", "token", "--json", *(["--mesh"] if has_mesh else []))
     ports = (80, 443, 2222, 1113, 1114, 1115, 4001)

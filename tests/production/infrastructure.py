@@ -22,7 +22,7 @@ from vagrant.lab.cluster import BASE_IMAGE, Lab, create_base_image
 from vagrant.lab.machine import MACHINE_NAMES, Machine
 
 PREPARED_IMAGES = ("stack", "postgres", "valkey", "restic")
-PREPARED_INPUTS = ("rootfs/recipes", "requirements.lock", "vagrant/build.lock", "pyproject.toml")
+PREPARED_INPUTS = ("rootfs/recipes", "requirements.lock", "packaging/build.lock", "pyproject.toml")
 OPEN_FIREWALL = "flush ruleset\ntable inet filter { chain input { type filter hook input priority filter; }; }\n"
 """Like Debian's own /etc/nftables.conf."""
 

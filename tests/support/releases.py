@@ -19,16 +19,16 @@ import msgspec
 
 from discovery.wire.version import VERSION
 from hostd.node.compatibility import VERSION_FILE
+from release_builder import archive
 from rootfs.build.images import CACHE_DIR
 from rootfs.prebuilt import MANIFEST_PATH, PrebuiltManifest
 from tests.support.checkout import PACKAGES, checkout_files, content_digest
 from vagrant.lab.sandbox import ROOT, sh
-from vagrant.release import archive
 
 RELEASES_DIR = CACHE_DIR.parent / "test-releases"
 KEY_FILE = RELEASES_DIR / "key"
 KEPT_RELEASE_COUNT = 4
-INPUT_PATHS = (*PACKAGES, "vagrant", "examples", "requirements.lock", "pyproject.toml", "README.md", "LICENSE")
+INPUT_PATHS = (*PACKAGES, "packaging", "examples", "requirements.lock", "pyproject.toml", "README.md", "LICENSE")
 
 
 @contextmanager
@@ -54,7 +54,8 @@ def release_file(version: str = VERSION) -> Path:
         if not (output_dir / "SHA256SUMS").exists():
             options = [f"--key={KEY_FILE}", f"--output={output_dir}", f"--image-cache={CACHE_DIR}", "--audit=skip"]
             with checkout_copy(version) as checkout:
-                sh("env", "-C", str(checkout), sys.executable, "-m", "vagrant.release", *options, timeout_s=1800)
+                builder = ("PYTHONPATH=packaging", sys.executable, "-m", "release_builder")
+                sh("env", "-C", str(checkout), *builder, *options, timeout_s=1800)
         output_dir.touch()
         for old_dir in sorted(RELEASES_DIR.glob("*-*"), key=os.path.getmtime)[:-KEPT_RELEASE_COUNT]:
             shutil.rmtree(old_dir)

@@ -86,7 +86,7 @@ def is_running(node: SystemdNode, name: str) -> bool:
 def test_unit_starts_hostd_and_waits_for_readiness(node: SystemdNode) -> None:
     STATE_DIR.mkdir(mode=0o700)
     copy_images(STATE_DIR)
-    UNIT_FILE.write_text((ROOT / "vagrant/hostd.service").read_text().replace("@VENV@", str(ROOT / ".venv")))
+    UNIT_FILE.write_text((ROOT / "packaging/hostd.service").read_text().replace("@VENV@", str(ROOT / ".venv")))
     Path("/etc/hostd").mkdir()
     Path("/etc/hostd/hostd.toml").write_text(f'state_dir = "{STATE_DIR}"\nhost_ip = "192.0.2.1"\nhost_id = "testvm"\n')
     drop_in_dir = UNIT_FILE.with_name("hostd.service.d")

@@ -32,4 +32,4 @@ if [ -e "$version_dir/.program" ]; then # installed by an earlier attempt, or by
 else
     echo "user=join:$JOIN_TOKEN" | curl -fsS -K - --speed-time 60 --cacert "$JOIN_CA" "$JOIN_URL/source" | tar --zstd -x -C "$install_prefix"
 fi
-exec bash "$install_prefix/source/vagrant/provision.sh" join
+exec bash "$install_prefix/source/packaging/provision.sh" join

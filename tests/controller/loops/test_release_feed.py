@@ -18,13 +18,13 @@ from controller.model.release_feed import FeedEntry, FeedSettings, FeedStatus
 from discovery.client import Store
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.tables import DRILL, PROBLEMS
+from release_builder.feed import write_feed
 from tests.controller.cli.conftest import home as home
 from tests.controller.loops.alerts.conftest import Operator
 from tests.controller.loops.alerts.conftest import operator as operator
 from tests.controller.loops.alerts.test_hints import run_hostd as run_hostd
 from tests.support.hints import ends_problem, hint_command
 from tests.support.virtual_time import real_time
-from vagrant.release.feed import write_feed
 
 OK = b"HTTP/1.0 200 OK\r\n\r\n"
 RELEASE_FILE = f"hostd-90.10.0-{os.uname().machine}.run"

@@ -52,7 +52,7 @@ async def test_purge_lists_the_volumes_and_passes_this_nodes_paths_to_the_instal
     monkeypatch.chdir(stand_in.directory)  # restores the directory that `purge` changes
     monkeypatch.setattr(os, "execve", lambda _, args, env: executions.append((args, env)))
     stand_in.install(running=OLD, boot=OLD)
-    script = self_update.SOURCE_DIR / "vagrant/provision.sh"
+    script = self_update.SOURCE_DIR / "packaging/provision.sh"
     write_script(script, "")
     for name in ("data", ".new-1"):
         (config.state_dir / "volumes" / name).mkdir(parents=True)
@@ -82,7 +82,7 @@ async def test_purge_of_a_sole_or_retired_node_needs_no_removal(
 ) -> None:
     stand_in.install(running=OLD, boot=OLD)
     assert "is not installed" in (await stand_in.hostd("purge")).stderr
-    write_script(self_update.SOURCE_DIR / "vagrant/provision.sh", "exit 1")
+    write_script(self_update.SOURCE_DIR / "packaging/provision.sh", "exit 1")
     rosters.write(stand_in.config, Roster(nodes={id: Node(id=id, address="192.0.2.1") for id in node_ids}))
     if is_retired:
         identity.retire(stand_in.config, "left")

@@ -19,10 +19,10 @@ from hostd.cluster_lock import LockHolder
 from hostd.node import self_update
 from hostd.node.compatibility import VERSION_FILE
 from hostd.tables import CLUSTER_LOCK
+from release_builder import archive
 from tests.hostd.stand_in import OLD, StandInNode
 from tests.support.releases import download_site, flip_bit, sign_tree
 from vagrant.lab.sandbox import ROOT
-from vagrant.release import archive
 
 
 class ReleaseSite:
@@ -42,7 +42,7 @@ class ReleaseSite:
     ) -> Path:
         for name, text in (
             (VERSION_FILE, f'VERSION = "{version}"\nMAX_CLUSTER_VERSION = {supports}\n'),
-            ("vagrant/provision.sh", self.script),
+            ("packaging/provision.sh", self.script),
         ):
             path = self.directory / "my release/source" / name
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -193,7 +193,7 @@ def test_next_run_removes_the_files_of_a_killed_installer(site: ReleaseSite) -> 
 
 @pytest.mark.needs_root
 def test_concurrent_run_keeps_the_files_of_a_running_installer(site: ReleaseSite) -> None:
-    site.script += f'; sh {ROOT}/vagrant/install.sh /nonexistent; test -e "$0"'
+    site.script += f'; sh {ROOT}/packaging/install.sh /nonexistent; test -e "$0"'
     site.update(site.publish())
     subprocess.run(["sh", site.publish()], check=True)
 

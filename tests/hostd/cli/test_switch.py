@@ -61,7 +61,7 @@ class SwitchRig:
         write_script(root / "source" / compatibility.VERSION_FILE, f"MAX_CLUSTER_VERSION = {MAX_CLUSTER_VERSION}")
         write_script(root / "bin/python3", f"set import; {record}; {fail}")
         write_script(root / "bin/hostd", f'{record}; {fail}; [ $1 != up ] || echo "{version} $$" >hostd-process')
-        write_script(root / "source/vagrant/provision.sh", f"{record}; ln -sfn programs/{version} venv; {fail}")
+        write_script(root / "source/packaging/provision.sh", f"{record}; ln -sfn programs/{version} venv; {fail}")
 
     def _fault(self, name: str, version: str) -> bool:
         return version == NEW and f"{name} new" in self.faults
@@ -246,7 +246,7 @@ async def test_missing_version_is_installed_from_a_node_that_has_it(
 ) -> None:
     marker_file = self_update.version_dir(NEW) / ".program"
     marker_file.unlink()
-    write_script(tmp_path / "source/vagrant/provision.sh", f"[ $1 = install ] && {install_command} {marker_file}")
+    write_script(tmp_path / "source/packaging/provision.sh", f"[ $1 = install ] && {install_command} {marker_file}")
     archive = await asyncio.to_thread(lambda: subprocess.check_output(["tar", "--zstd", "-cC", tmp_path, "source"]))
     rosters.write(rig.node.config, Roster(nodes={id: Node(id=id, address="192.0.2.1") for id in "abc"}))
     await rig.node.add_peer("b", {})

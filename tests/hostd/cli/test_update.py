@@ -74,7 +74,7 @@ class UpdateRig:
 
     def install(self, version: str, *, deploy_status: int = 0) -> None:
         """Install a version whose script changes the platform's apps, and then exits with `deploy_status`."""
-        script = self_update.version_dir(version) / "source/vagrant/provision.sh"
+        script = self_update.version_dir(version) / "source/packaging/provision.sh"
         script.parent.mkdir(parents=True, exist_ok=True)
         script.write_text(f"printf {version} >{self._platform_file}; exit {deploy_status}")
 
@@ -191,7 +191,7 @@ async def test_local_update_of_the_only_node_deploys_the_platform(
     store = stand_in.store
     stand_in.install(running=NEW, boot=OLD)
     stand_in.end_updates_with(outcome)
-    write_script(self_update.SOURCE_DIR / "vagrant/provision.sh", f"touch {stand_in.directory}/$1")
+    write_script(self_update.SOURCE_DIR / "packaging/provision.sh", f"touch {stand_in.directory}/$1")
     await ClusterUpdate(stand_in.config, store).update_local_node(NEW)
     assert capsys.readouterr().out.splitlines() == [result, f"The cluster runs version {NEW}."]
     assert (stand_in.directory / "platform").exists()
@@ -266,7 +266,7 @@ async def test_local_rerun_switches_only_if_needed_and_deploys_despite_an_outdat
 ) -> None:
     stand_in.install(running=NEW, boot=boot)
     starts_file = stand_in.end_updates_with("updated")
-    write_script(self_update.SOURCE_DIR / "vagrant/provision.sh", f"touch {stand_in.directory}/$1")
+    write_script(self_update.SOURCE_DIR / "packaging/provision.sh", f"touch {stand_in.directory}/$1")
     rosters.write(stand_in.config, Roster(nodes={"b": Node(id="b", address="192.0.2.2")}))
     outdated = UpdateStatus(running_version=OLD, boot_version=OLD, last_attempt=UpdateAttempt())
     await stand_in.add_peer("b", {"GET /update": outdated})
@@ -284,10 +284,10 @@ async def test_local_update_announces_database_restarts_unless_it_is_rolled_back
     stand_in.end_updates_with("updated")
     await stand_in.add_database("a")
     stand_in.api.responses["GET /update"] = Unavailable("down")
-    write_script(self_update.version_dir(OLD) / "source/vagrant/provision.sh", "")
+    write_script(self_update.version_dir(OLD) / "source/packaging/provision.sh", "")
     with pytest.raises(Internal, match=f"was rolled back to version {OLD}"):
         await ClusterUpdate(stand_in.config, stand_in.store).update_local_node(NEW)
-    write_script(self_update.SOURCE_DIR / "vagrant/provision.sh", "")
+    write_script(self_update.SOURCE_DIR / "packaging/provision.sh", "")
     await ClusterUpdate(stand_in.config, stand_in.store).update_local_node(NEW)
     assert capsys.readouterr().out.count("Databases now restart") == 1
 

@@ -138,7 +138,7 @@ def test_installer_refuses_a_node_with_a_release_before_1_0_0(tmp_path: Path) ->
     prefix = tmp_path / "opt"
     write_script(prefix / "venv/source" / compatibility.VERSION_FILE, OLD_VERSION_SOURCE)
     env = os.environ | {f"HOSTD_{name}_DIR": str(tmp_path / name) for name in ("RUN", "STATE", "CACHE")}
-    command = ["env", f"HOSTD_PREFIX={prefix}", "bash", f"{ROOT}/vagrant/provision.sh", "install"]
+    command = ["env", f"HOSTD_PREFIX={prefix}", "bash", f"{ROOT}/packaging/provision.sh", "install"]
     result = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
     assert result.returncode != 0
     assert "Update to 1.0.0 first" in result.stderr

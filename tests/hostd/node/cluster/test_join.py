@@ -89,8 +89,8 @@ async def test_printed_command_fetches_the_installer_with_the_pinned_key(rig: Jo
 @pytest.mark.needs_root
 async def test_installer_does_not_download_a_version_that_is_installed(rig: JoinRig, tmp_path: Path) -> None:
     version_dir = tmp_path / "joining/programs" / OLD
-    (version_dir / "source/vagrant").mkdir(parents=True)
-    (version_dir / "source/vagrant/provision.sh").write_text("echo local $1")
+    (version_dir / "source/packaging").mkdir(parents=True)
+    (version_dir / "source/packaging/provision.sh").write_text("echo local $1")
     (version_dir / ".program").touch()
     command = f"export no_proxy='*' HOSTD_PREFIX={tmp_path}/joining; {rig.token.command}"
     assert await asyncio.to_thread(subprocess.getoutput, command) == "local join"

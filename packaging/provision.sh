@@ -15,7 +15,7 @@
 #   provision.sh down               stop all jobs and daemons, and remove their kernel state
 #   provision.sh purge              run down, then delete the data and the installed code
 #
-# In a release file, the directory `prebuilt` replaces the compiler, PyPI and npm (see vagrant/release/contents.py).
+# In a release file, the directory `prebuilt` replaces the compiler, PyPI and npm (see packaging/release_builder/contents.py).
 # Every step is idempotent, so it is safe to interrupt the script and run it again.
 # Environment: CLUSTER_DOMAIN (default flynn.test), HOSTD_PREFIX (default /opt/hostd), HOSTD_* settings,
 # HOSTD_UP_LOG (default /var/log/hostd-up.log), VERBOSE=1 (`up` prints its log instead of the progress display).
@@ -45,7 +45,7 @@ test_packages=(etcd-server postgresql haproxy nginx-light docker-registry git-lf
 vm_packages=(qemu-system-x86 qemu-system-arm qemu-utils kmod)
 vagrant_packages=(vagrant vagrant-libvirt libvirt-daemon-system libvirt-clients dnsmasq-base qemu-system-x86 qemu-utils rsync fdisk libfaketime)
 python_packages=(hostd netns discovery controller router buildpack rootfs)
-sources=("${python_packages[@]}" vagrant/{provision,install}.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
+sources=("${python_packages[@]}" packaging/{provision,install}.sh packaging/hostd.service packaging/{build,legacy}.lock requirements.lock pyproject.toml)
 commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-recover hostd-rebase hostd-rotate hostd-blobstore hostd-kit hostd-feed hostd-domain hostd-router hostd-acme hostd-signin flynn)
 release_only_sources=(examples LICENSE)
 prebuilt_dir=$source_dir/prebuilt
@@ -246,7 +246,7 @@ install_packages() {
         [ "$(dpkg-query -W -f '${db:Status-Status}' "$name" 2>/dev/null)" = installed ] || missing+=("$name")
     done
     [ ${#missing[@]} -gt 0 ] || return 0
-    [[ ${1:-} != test || $(id -u) = 0 ]] || die "the tests need Debian packages that only root can install: ${missing[*]}. Run once: sudo vagrant/provision.sh packages test"
+    [[ ${1:-} != test || $(id -u) = 0 ]] || die "the tests need Debian packages that only root can install: ${missing[*]}. Run once: sudo packaging/provision.sh packages test"
     require_root
     log_step "Installing Debian packages"
     echo "${missing[*]}"
@@ -272,7 +272,7 @@ pinned_requirements() { awk -v names="^($1)==" '/^[^ #]/ { is_named = $0 ~ names
 # Running pip takes seconds even if nothing is missing, so skip it when the hash of its inputs is unchanged.
 ensure_venv() {
     local dir=$1 extra=${2:-} inputs_hash
-    inputs_hash=$(cat "$source_dir/vagrant/build.lock" "$source_dir/requirements.lock" "$source_dir/pyproject.toml" <(echo "$extra $dir"; $python --version) | sha256sum)
+    inputs_hash=$(cat "$source_dir/packaging/build.lock" "$source_dir/requirements.lock" "$source_dir/pyproject.toml" <(echo "$extra $dir"; $python --version) | sha256sum)
     if [ "$(cat "$dir/.stamp" 2>/dev/null)" != "$inputs_hash" ]; then
         log_step "Installing Python libraries"
         $python -m venv --without-pip "$dir" # also repairs an environment from an older Debian release and Python
@@ -287,10 +287,13 @@ install_from_index() {
     # Unpacking Debian's pip wheel is equivalent to ensurepip and takes a tenth of the time.
     [ -d "$(site_packages "$dir")/pip" ] || $python -m zipfile -e /usr/share/python-wheels/pip-*.whl "$(site_packages "$dir")"
     # Since Python 3.12 a new environment has no setuptools. Install the pinned version first, for all builds.
-    pip_install "$dir" --no-compile -r "$source_dir/vagrant/build.lock" -r <(pinned_requirements 'click|msgspec|zstandard')
+    pip_install "$dir" --no-compile -r "$source_dir/packaging/build.lock" -r <(pinned_requirements 'click|msgspec|zstandard')
     if [ -z "$extra$skips_image_build" ]; then start_image_build; fi
     pip_install "$dir" --no-deps --no-build-isolation -r "$source_dir/requirements.lock"
-    [ -z "$extra" ] || pip_install "$dir" -e "$source_dir[$extra]"
+    [ -n "$extra" ] || return 0
+    pip_install "$dir" -e "$source_dir[$extra]"
+    # packaging/ cannot be a Python package, because a library has that name.
+    echo "$source_dir/packaging" >"$(site_packages "$dir")/release_builder.pth"
 }
 
 # None of the wheels has a script or data file that a node needs, so unpacking installs them (PEP 427).
@@ -320,7 +323,7 @@ install_legacy_backend() {
         "$libraries_dir/bin/python" -c 'import iptc' 2>/dev/null && return
         log_step "Installing python-iptables"
         apt_get install gcc libc6-dev python3-dev
-        pip_install "$libraries_dir" --no-build-isolation -r "$source_dir/vagrant/legacy.lock"
+        pip_install "$libraries_dir" --no-build-isolation -r "$source_dir/packaging/legacy.lock"
         ;;
     esac
 }
@@ -334,7 +337,7 @@ identify_version() {
 }
 
 identify_libraries() {
-    libraries_dir=$(cat "$source_dir/vagrant/build.lock" "$source_dir/requirements.lock" "$source_dir/pyproject.toml" <($python --version) | sha256sum)
+    libraries_dir=$(cat "$source_dir/packaging/build.lock" "$source_dir/requirements.lock" "$source_dir/pyproject.toml" <($python --version) | sha256sum)
     libraries_dir=$install_prefix/libraries/${libraries_dir:0:12}
 }
 
@@ -350,6 +353,7 @@ install_version() {
     ln -s "$libraries_dir" "$version_dir/libraries"
     mkdir "$version_dir/source"
     (cd "$source_dir" && tar -ch --exclude=__pycache__ "${sources[@]}" README.md) | tar -x --no-same-owner -C "$version_dir/source"
+    ln -s packaging "$version_dir/source/vagrant" # where release 1.0.0 looks for this script
     copy_packages "$site_packages_dir"
     # Most modules of the libraries run only in jobs. Compile those of the daemons here, so that it costs them no memory.
     ! is_release || "$version_dir/bin/python" -I -c 'import hostd.daemon, discovery.daemon, controller.cli.main'
@@ -447,7 +451,7 @@ install_command() {
 import os
 import sys
 if not any(os.path.exists(f"{path}/libraries.pth") for path in sys.path):
-    repair = ["bash", "$version_dir/source/vagrant/provision.sh", "repair"]
+    repair = ["bash", "$version_dir/source/packaging/provision.sh", "repair"]
     if os.spawnve(os.P_WAIT, "/bin/bash", repair, os.environ | {"HOSTD_PREFIX": "$install_prefix"}):
         sys.exit(1)
     os.execv(sys.executable, sys.orig_argv)
@@ -517,7 +521,7 @@ activate() {
     done
     fsync "$bin_dir"
     if has_systemd; then
-        sed "s|@VENV@|$boot_venv|g" "$source_dir/vagrant/hostd.service" >/etc/systemd/system/hostd.service.new
+        sed "s|@VENV@|$boot_venv|g" "$source_dir/packaging/hostd.service" >/etc/systemd/system/hostd.service.new
         fsync /etc/systemd/system/hostd.service.new
         mv /etc/systemd/system/hostd.service.new /etc/systemd/system/hostd.service
         rm -f /run/systemd/system/hostd.service.d/update.conf
@@ -551,7 +555,7 @@ start_stopped_node() {
     activate
     (start_daemon) && return
     if [ -n "$previous_version" ] && [ "$previous_version" != "programs/$version_id" ]; then
-        bash "$install_prefix/$previous_version/source/vagrant/provision.sh" activate
+        bash "$install_prefix/$previous_version/source/vagrant/provision.sh" activate # it may be 1.0.0
         die "version $version_id did not start. The node keeps version ${previous_version##*/}. Run \`hostd up\` to start it."
     fi
     exit 1
@@ -569,7 +573,7 @@ acquire_lock() {
     [ -z "${PROVISION_HAS_LOCK:-}" ] || return 0
     flock --nonblock "$lock_file" true || log_step "Waiting for another make up, down or purge to finish"
     cd / # `python -m` and `python -c` import from the working directory, and anyone can write to one such as /tmp
-    PROVISION_HAS_LOCK=yes exec flock --close "$lock_file" bash "$source_dir/vagrant/provision.sh" "$1"
+    PROVISION_HAS_LOCK=yes exec flock --close "$lock_file" bash "$source_dir/packaging/provision.sh" "$1"
 }
 
 install_new_node() {

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import zstandard
 
+from release_builder.sbom import bill_of_materials
 from rootfs.errors import ImageBuildFailed
-from vagrant.release.sbom import bill_of_materials
 
 STATUS = """\
 Package: libstdc++6

@@ -24,7 +24,7 @@ from rootfs.build.python_layers import pinned_requirements
 from rootfs.errors import ImageBuildFailed
 
 _ROOT = Path(__file__).parents[2]
-_LOCK_FILES = ("requirements.lock", "vagrant/build.lock", "vagrant/legacy.lock")
+_LOCK_FILES = ("requirements.lock", "packaging/build.lock", "packaging/legacy.lock")
 _DPKG_STATUS, _OS_RELEASE = "var/lib/dpkg/status", "usr/lib/os-release"
 
 

@@ -153,7 +153,9 @@ main() {
     unpack "${unpack_dir:-$work_dir}"
     [ -z "$unpack_dir" ] || return 0
     [ -n "$allows_downgrade" ] || refuse_downgrade
-    bash "$work_dir/source/vagrant/provision.sh" $action 9<&- # the daemons must not inherit the lock
+    script=$work_dir/source/packaging/provision.sh
+    [ -e "$script" ] || script=$work_dir/source/vagrant/provision.sh # release 1.0.0
+    bash "$script" $action 9<&- # the daemons must not inherit the lock
 }
 
 # A truncated download runs nothing, and no step reads the rest of a piped script.

@@ -17,7 +17,9 @@ PACKAGES = ("hostd", "netns", "discovery", "controller", "router", "buildpack", 
 FILES = {
     **{f"{package}/__init__.py": "" for package in PACKAGES},
     **dict.fromkeys(("hostd/daemon.py", "discovery/daemon.py", "controller/cli/main.py", "examples/app"), ""),
-    **dict.fromkeys(("vagrant/install.sh", "vagrant/hostd.service", "vagrant/build.lock", "vagrant/legacy.lock"), ""),
+    **dict.fromkeys(
+        ("packaging/install.sh", "packaging/hostd.service", "packaging/build.lock", "packaging/legacy.lock"), ""
+    ),
     **dict.fromkeys(("requirements.lock", "pyproject.toml", "README.md", "LICENSE", "prebuilt/libexec/init"), ""),
     **{f"prebuilt/wheels/3.{minor}.txt": "library.whl\n" for minor in range(11, 20)},
     "hostd/cli/main.py": "import sys, library\ndef main(): print(*sys.argv[1:], sys.stdin.read())",
@@ -39,7 +41,7 @@ def version_dir(tmp_path: Path) -> Path:
         (source_dir / name).write_text(text)
     with zipfile.ZipFile(source_dir / "prebuilt/wheels/library.whl", "w") as wheel:
         wheel.writestr("library.py", "")
-    script = shutil.copy(ROOT / "vagrant/provision.sh", source_dir / "vagrant")
+    script = shutil.copy(ROOT / "packaging/provision.sh", source_dir / "packaging")
     install = f'HOSTD_PREFIX={prefix}; source {script} version-id; ensure_venv "$libraries_dir"; install_version'
     assert (result := run(prefix, "bash", "-c", install)).returncode == 0, result.stderr
     (version_dir,), (libraries_dir,) = prefix.glob("programs/*"), prefix.glob("libraries/*")

@@ -17,9 +17,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from release_builder.sbom import ShippedPackage, npm_packages, python_packages
 from rootfs.build.npm import unpack_node
 from rootfs.errors import ImageBuildFailed
-from vagrant.release.sbom import ShippedPackage, npm_packages, python_packages
 
 PYTHON_CANARY = ShippedPackage("pypi", "jinja2", "2.10")  # CVE-2019-10906
 NPM_CANARY = ShippedPackage("npm", "lodash", "4.17.4")  # CVE-2018-3721

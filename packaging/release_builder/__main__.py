@@ -12,11 +12,11 @@ import click
 
 from discovery.wire.errors import ServiceError
 from discovery.wire.version import VERSION
+from release_builder import archive, contents
+from release_builder.audit import audit
+from release_builder.feed import write_feed
 from rootfs.build.client import build_wheel
 from rootfs.errors import RootfsError
-from vagrant.release import archive, contents
-from vagrant.release.audit import audit
-from vagrant.release.feed import write_feed
 
 DEFAULT_KEY_FILE = Path.home() / ".config/hostd/release-key"
 _DIRECTORY = click.Path(file_okay=False, resolve_path=True, path_type=Path)

@@ -1,4 +1,4 @@
-"""Write and sign a release file. `vagrant/install.sh` describes the format, and is its only reader.
+"""Write and sign a release file. `packaging/install.sh` describes the format, and is its only reader.
 
 Source: OpenSSH's PROTOCOL.sshsig. Ed25519 signatures are deterministic (RFC 8032), and so is the whole file.
 """

@@ -19,6 +19,8 @@ from packaging.utils import parse_wheel_filename
 
 from discovery.wire.version import VERSION
 from hostd.runtime.spawner import native
+from release_builder.archive import SOURCE_DATE_EPOCH
+from release_builder.sbom import bill_of_materials
 from rootfs.build import python_layers, recipes
 from rootfs.build.client import PYTHON_VERSIONS
 from rootfs.build.images import build_images
@@ -26,12 +28,10 @@ from rootfs.build.sources import DEFAULT_MIRROR
 from rootfs.oci.store import ImageStore
 from rootfs.prebuilt import MANIFEST_PATH, PrebuiltManifest
 from rootfs.types import DEBIAN_SUITE, ReportProgress, StoredLayer, digest_hex
-from vagrant.release.archive import SOURCE_DATE_EPOCH
-from vagrant.release.sbom import bill_of_materials
 
 ROOT = Path(__file__).parents[2]
 SBOM_PATH = "source/prebuilt/sbom.cdx.json"
-_LOCK_FILES = (ROOT / "requirements.lock", ROOT / "vagrant/build.lock")
+_LOCK_FILES = (ROOT / "requirements.lock", ROOT / "packaging/build.lock")
 
 
 def assemble(tree: Path, image_cache_dir: Path, progress: ReportProgress) -> None:
@@ -57,11 +57,12 @@ def assemble(tree: Path, image_cache_dir: Path, progress: ReportProgress) -> Non
 
 def _copy_source(source_dir: Path) -> None:
     """Copy only the files that git tracks, so that no stray key or note is published."""
-    paths = subprocess.check_output([ROOT / "vagrant/provision.sh", "release-sources"], text=True).split()
+    paths = subprocess.check_output([ROOT / "packaging/provision.sh", "release-sources"], text=True).split()
     names = subprocess.check_output(["git", "ls-files", "-z", *paths], cwd=ROOT, text=True)
     for name in filter(None, names.split("\0")):
         (source_dir / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, source_dir / name)
+    (source_dir / "vagrant").symlink_to("packaging")  # where release 1.0.0 looks for provision.sh
 
 
 def _collect_wheels(wheels_dir: Path) -> None:

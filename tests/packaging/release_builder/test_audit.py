@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from vagrant.release import audit
-from vagrant.release.sbom import ShippedPackage
+from release_builder import audit
+from release_builder.sbom import ShippedPackage
 
 PACKAGES = [ShippedPackage("pypi", "a", "1"), ShippedPackage("pypi", "b", "2")]
 
