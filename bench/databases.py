@@ -36,7 +36,7 @@ from vagrant.lab.timeouts import wait_until
 
 T = TypeVar("T")
 APP_NAME = "bench"
-BASELINE_NAME = "stock Patroni 4.1.5"
+BASELINE_NAME = "stock Patroni"
 BUILD_TIMEOUT_S = 2400.0
 WAIT_TIMEOUT_S = 300.0
 POLL_INTERVAL_S = 0.02

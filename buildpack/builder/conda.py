@@ -10,7 +10,7 @@ from pathlib import Path
 
 from buildpack.builder import context, output
 
-RATTLER_REQUIREMENT = "py-rattler==0.28.0"
+RATTLER_REQUIREMENT = "py-rattler==0.30.2"
 INSTALL_SCRIPT = """
 import asyncio, os, sys
 import rattler

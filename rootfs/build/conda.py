@@ -12,9 +12,9 @@ from rootfs.build.recipes import CondaPackage
 from rootfs.errors import ImageBuildFailed
 
 _RATTLER_REQUIREMENT = (
-    "py-rattler==0.28.0"
-    " --hash=sha256:4f4ab1d34d5394e7ce130a86e59009c95ace4f5757d9c3af04de1351bcea47eb"
-    " --hash=sha256:61b24202374188e72130f1b3dc63b455befaafc3e49e5481a38b6a6c8828c1e0"
+    "py-rattler==0.30.2"
+    " --hash=sha256:6dfcae2273c57529c87c8a54c3a6cf3c4c0dcb152ce5ad1d912837acbaab40ba"
+    " --hash=sha256:9a6310f18273e77d0710940b036b119d40587e9551baf9f60c96fad5491de030"
 )
 _TIMEOUT_S = 300
 _EXTRACT_SCRIPT = """

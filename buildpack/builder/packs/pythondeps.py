@@ -20,7 +20,7 @@ from buildpack.builder.inputs import existing_paths, strings_in
 _PIP_INSTALL = ("uv", "pip", "install", "--compile-bytecode")
 # Search all indexes, as pip and Poetry do. The lock file's hashes verify the result.
 _INDEX_STRATEGY = "--index-strategy=unsafe-best-match"
-_TOOLS = {"pipenv": "pipenv==2026.14.2", "poetry": "poetry==2.5.3"}
+_TOOLS = {"pipenv": "pipenv==2027.0.6", "poetry": "poetry==2.5.4"}
 _PIPENV = f"uvx --python /usr/bin/python3 {_TOOLS['pipenv']}"
 _EXPORT_COMMANDS = {
     "poetry.lock": f"uvx --python /usr/bin/python3 --from {_TOOLS['poetry']} --with poetry-plugin-export==1.10.1 "

@@ -113,7 +113,7 @@ def test_previous_stack_layers_survive_a_rebuild(tmp_path: Path, source_dir: Pat
 
 ON_DEMAND_CHECKS = {
     "postgres": [
-        "python3 -m patroni --version | grep -q 4.1.5",
+        "python3 -m patroni --version | grep -q 4.1.6",
         'python3 -c "import patroni.ctl, patroni.dcs.etcd3, patroni.ha, psycopg2"',
         "pgbackrest info --repo1-path=/tmp",
         "/usr/lib/postgresql/17/bin/initdb --no-sync --locale en_US.UTF-8 /tmp/data",
