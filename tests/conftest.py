@@ -9,6 +9,7 @@ import random
 import signal
 import sys
 from collections.abc import Generator
+from pathlib import Path
 from typing import Any
 
 import hypothesis
@@ -17,6 +18,10 @@ import pytest_timeout  # type: ignore[import-untyped]
 
 TEARDOWN_TIMEOUT_S = 90.0
 MAX_FLAKY_TESTS = 5
+
+# pytest explains a failed assertion only in test files, plugins and the modules that are named here.
+for _path in Path(__file__).parent.rglob("*support.py"):
+    pytest.register_assert_rewrite(".".join(_path.relative_to(Path(__file__).parents[1]).with_suffix("").parts))
 
 # Hypothesis's own time limits would fail correct tests on a busy machine.
 hypothesis.settings.register_profile("untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])

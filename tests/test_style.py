@@ -7,7 +7,7 @@ import re
 from collections import defaultdict
 from pathlib import Path
 
-from tests.support.checkout import PACKAGES
+from tests.support.checkout import PACKAGES, checkout_files, imported_modules
 
 ROOT = Path(__file__).parent.parent
 FUNCTION_LINES_MAX = 50
@@ -33,6 +33,16 @@ def test_class_names_are_unique() -> None:
                 for name in type_names(path):
                     modules_by_name[name].append(str(path.relative_to(ROOT)))
     assert not {name: modules for name, modules in modules_by_name.items() if len(modules) > 1}
+
+
+def test_no_module_imports_a_test_file() -> None:
+    """Put shared helpers in the directory's support.py, or in tests/support/."""
+    modules = [
+        (name, module)
+        for name in checkout_files("*.py", ":!examples", ":!tests/apps", ":!tests/scaffolds/forms")
+        for module in imported_modules((ROOT / name).read_bytes())
+    ]
+    assert not [(name, module) for name, module in modules if re.fullmatch(r"tests(\.\w+)*\.test_\w+", module)]
 
 
 def test_long_functions_are_rare() -> None:

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from controller.model.app_config import NO_RELEASE
-from tests.buildpack.builder.test_choices import hinted_variables
+from tests.buildpack.builder.support import hinted_variables
 from tests.buildpack.conftest import GitTestServer
 from tests.buildpack.image_chroot import ImageChroot, push, request_paths, unpack_slug
 

@@ -12,7 +12,7 @@ import pytest
 
 from controller.model.releases import Release
 from tests.buildpack.conftest import TIMEOUT_S, Git, GitTestServer
-from tests.buildpack.receive.test_daemon import STATIC_SITE_FILES
+from tests.buildpack.receive.support import STATIC_SITE_FILES
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 

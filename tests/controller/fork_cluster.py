@@ -29,7 +29,7 @@ from router.tables import PORTS_REQUEST
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release
 from tests.controller.fake_host import LAYERS, FakeHost
-from tests.controller.loops.volume_backups.test_manager import BUCKET
+from tests.controller.loops.volume_backups.support import BUCKET
 from tests.controller.server.changes.helpers import outcome_of
 from tests.controller.state.resources.inventories import applied_status
 from tests.support.waiting import async_wait_until

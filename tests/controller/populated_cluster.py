@@ -29,7 +29,7 @@ from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import LAYERS, FakeHost
-from tests.controller.loops.volume_backups.test_manager import BUCKET
+from tests.controller.loops.volume_backups.support import BUCKET
 from tests.controller.state.resources.inventories import applied_status
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in

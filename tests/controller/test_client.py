@@ -21,7 +21,7 @@ from discovery.client import service_of
 from discovery.wire.errors import Invalid, Unavailable
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_hosts import report_jobs, web_job
+from tests.controller.state.fleet.support import report_jobs, web_job
 from tests.support.web import serving
 
 KEY = "0123456789abcdef"

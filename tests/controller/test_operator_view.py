@@ -20,7 +20,7 @@ from router.errors import InvalidRoute
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.loops.scheduler.test_many_hosts import deploy_app
+from tests.controller.loops.scheduler.support import deploy_app
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 

@@ -30,8 +30,8 @@ from router.tables import ROUTES
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, new_release, running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.loops.rollouts.test_rollout import wait_finished
-from tests.controller.state.fleet.test_hosts import tracking, web_job
+from tests.controller.loops.rollouts.support import wait_finished
+from tests.controller.state.fleet.support import tracking, web_job
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from discovery.client import Store
 from discovery.wire.errors import ServiceError
-from tests.discovery.raft.test_cluster import DaemonProcessCluster
+from tests.discovery.raft.support import DaemonProcessCluster
 
 _RETRY_DELAY_S = 0.01
 _REQUEST_TIMEOUT_S = 2.0

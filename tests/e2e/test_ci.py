@@ -13,14 +13,13 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.test_walkthrough import jobs_of, kill_main_process
+from tests.e2e.support import BUILD_TIMEOUT_S, kill_main_process, up_jobs_of
 from tests.support.forge import TOKEN, ForgeRequest, ServedRepository, pull_event, push_event, serve_repository
 from tests.support.waiting import wait_until
 from vagrant.lab.sandbox import Sandbox
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow]
 FLYNN = ("flynn", "-a", "ci")
-BUILD_TIMEOUT_S = 180
 
 
 @pytest.fixture
@@ -137,7 +136,7 @@ def test_interrupted_and_queued_deliveries_are_resumed(sandbox: Sandbox, forge: 
     wait_until("the release command runs", lambda: is_sleeping(sandbox), BUILD_TIMEOUT_S)
     forge.repository.commit({"index.html": "two", "Procfile": "release: true"})
     second = forge.send(push_event())["number"]
-    kill_main_process(jobs_of(sandbox, service)[0])
+    kill_main_process(up_jobs_of(sandbox, service)[0])
     assert [forge.wait_for_result(number)["state"] for number in (first, second)] == ["deployed", "skipped"]
     assert sandbox.curl("ci.flynn.test").out == "two"
     assert not is_sleeping(sandbox)

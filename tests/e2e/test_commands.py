@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_faults import VersionedApp
+from tests.e2e.support import VersionedApp
 from tests.support.http_load import HttpLoad
 from tests.support.waiting import wait_until
 from vagrant.lab.sandbox import ProcessResult, Sandbox, sh

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.hostd.test_podman_differential import base_rootfs
+from tests.hostd.podman_support import base_rootfs
 from vagrant.lab.apps import commit
 from vagrant.lab.sandbox import Sandbox
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.controller.appliances.providers.test_postgres_schemas import UNLOADABLE_SQL
-from tests.e2e.test_data_rollback import DeployedShop
+from tests.controller.appliances.providers.postgres_support import UNLOADABLE_SQL
+from tests.e2e.rollback_support import DeployedShop
 from tests.support.waiting import wait_until
 from vagrant.lab.sandbox import Sandbox
 

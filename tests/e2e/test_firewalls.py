@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.test_faults import DOMAIN, VersionedApp
+from tests.e2e.support import DOMAIN, VersionedApp
 from tests.netns import firewalls
 from tests.support.hints import ends_problem
 from tests.support.waiting import wait_until

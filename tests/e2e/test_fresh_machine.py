@@ -13,15 +13,11 @@ import pytest
 
 from rootfs.build import debian
 from tests.e2e.readme import README_PATH, shell_script
+from tests.e2e.support import USER_SETUP
 from vagrant.lab.fresh_debian import debian_command, fresh_debian
 from vagrant.lab.sandbox import ROOT, cgroups, network_state
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root]
-USER_SETUP = """
-ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
-export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'
-"""
-"""Give the user an SSH key and a git identity, and accept the server's host key."""
 
 
 def test_concurrent_runs_are_serialized(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_ci import BUILD_TIMEOUT_S
+from tests.e2e.support import BUILD_TIMEOUT_S
 from tests.support.mcp_client import coding_agent
 from tests.support.waiting import async_wait_until
 from vagrant.lab.sandbox import Sandbox

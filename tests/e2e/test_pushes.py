@@ -13,7 +13,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.e2e.apps import sample_app
-from tests.e2e.test_faults import DOMAIN, VersionedApp, job_label, list_jobs
+from tests.e2e.support import DOMAIN, VersionedApp, job_label, list_jobs
 from tests.support.http_load import HttpLoad
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit

@@ -10,7 +10,7 @@ import pytest
 
 from rootfs.build import recipes
 from rootfs.build.images import CACHE_DIR
-from tests.e2e.test_fresh_machine import USER_SETUP
+from tests.e2e.support import USER_SETUP
 from tests.support.releases import KEY_FILE, checkout_copy, download_site, release_file
 from vagrant.lab.fresh_debian import debian_command, fresh_debian
 from vagrant.lab.sandbox import Sandbox, network_state, sh

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 
 import pytest
 
-from tests.e2e.test_faults import DOMAIN, VersionedApp
+from tests.e2e.support import DOMAIN, VersionedApp
 from tests.support.http_load import HttpLoad
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import fcntl
 import json
 import os
@@ -16,12 +15,13 @@ import subprocess
 import termios
 import time
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
+from tests.e2e.support import kill_main_process, pids_named, up_jobs_of
 from tests.support.http_load import HttpLoad
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit, new_app, set_up_user
@@ -207,28 +207,12 @@ def test_crashing_release_is_reported_and_old_release_keeps_serving(sandbox: San
     commit(sandbox, directory, "Fix it")
 
 
-def jobs_of(sandbox: Sandbox, app: str) -> list[dict[str, object]]:
-    jobs = json.loads(sandbox.run("hostd", "ps", "--json").out)
-    return [
-        job
-        for job in jobs
-        if job["spec"]["labels"].get("app_name") == app and job["status"] == "running" and job["is_up"]
-    ]
-
-
-def kill_main_process(job: dict[str, object]) -> None:
-    """Send SIGKILL to the job's main process: the child of its init, or its only process."""
-    pid = int(str(job["pid"]))
-    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    os.kill(int(children[0]) if children else pid, signal.SIGKILL)
-
-
 def test_killed_web_process_is_replaced(sandbox: Sandbox) -> None:
-    before = {str(job["spec"]["id"]) for job in jobs_of(sandbox, "example")}  # type: ignore[index]
-    kill_main_process(jobs_of(sandbox, "example")[0])
+    before = {str(job["spec"]["id"]) for job in up_jobs_of(sandbox, "example")}  # type: ignore[index]
+    kill_main_process(up_jobs_of(sandbox, "example")[0])
     wait_until(
         "the killed job is replaced",
-        lambda: len(ids := {str(j["spec"]["id"]) for j in jobs_of(sandbox, "example")}) == 3 and ids != before,  # type: ignore[index]
+        lambda: len(ids := {str(j["spec"]["id"]) for j in up_jobs_of(sandbox, "example")}) == 3 and ids != before,  # type: ignore[index]
         10,
     )
     ps_lines = sandbox.run("flynn", "-a", "example", "ps").out.splitlines()
@@ -237,31 +221,20 @@ def test_killed_web_process_is_replaced(sandbox: Sandbox) -> None:
 
 @pytest.mark.parametrize("app", ["controller", "gitreceive", "blobstore"])
 def test_killed_system_job_restarts_within_5_s_without_failed_requests(sandbox: Sandbox, app: str) -> None:
-    before = {str(job["spec"]["id"]) for job in jobs_of(sandbox, app)}  # type: ignore[index]
+    before = {str(job["spec"]["id"]) for job in up_jobs_of(sandbox, app)}  # type: ignore[index]
     assert before
     with HttpLoad(sandbox, "www.example.test") as client:
-        kill_main_process(jobs_of(sandbox, app)[0])
+        kill_main_process(up_jobs_of(sandbox, app)[0])
         wait_until(
             f"{app} has restarted",
-            lambda: {str(j["spec"]["id"]) for j in jobs_of(sandbox, app)} - before,  # type: ignore[index]
+            lambda: {str(j["spec"]["id"]) for j in up_jobs_of(sandbox, app)} - before,  # type: ignore[index]
             5,
         )
     assert set(client.codes) == {"200"}, client.codes
 
 
-def pids_named(comm: str, *, job: Mapping[str, object]) -> list[int]:
-    """Return the PIDs of a job's processes that have this name."""
-    pids = []
-    for entry in Path("/proc").iterdir():
-        with contextlib.suppress(OSError):
-            in_job = entry.name.isdigit() and os.readlink(entry / "ns/pid") == os.readlink(f"/proc/{job['pid']}/ns/pid")
-            if in_job and (entry / "comm").read_text() == comm + "\n":
-                pids.append(int(entry.name))
-    return pids
-
-
 def test_killed_haproxy_serves_again_within_5_s(sandbox: Sandbox) -> None:
-    router = jobs_of(sandbox, "router")[0]
+    router = up_jobs_of(sandbox, "router")[0]
     pids = pids_named("haproxy", job=router)
     assert pids
     for pid in pids:
@@ -436,7 +409,7 @@ def test_down_cleans_up_and_up_restarts_the_app(installation: Installation) -> N
     assert up_result.status == 0, up_result.text
     wait_until("the app serves without a push", lambda: sandbox.http_status("www.example.test") == 200, 60)
     assert "Hullo" in sandbox.curl("www.example.test").out
-    wait_until("three jobs are up", lambda: len(jobs_of(sandbox, "example")) == 3, 30)
+    wait_until("three jobs are up", lambda: len(up_jobs_of(sandbox, "example")) == 3, 30)
 
 
 def test_up_recovers_after_hostd_and_spawner_are_killed(installation: Installation) -> None:

@@ -16,12 +16,11 @@ from hostd.admission import check, check_exec, exec_id, groups_of, is_job_id, us
 from hostd.errors import InvalidSpec
 from hostd.types.health import HealthCheck
 from hostd.types.images import LayerRef
-from hostd.types.jobs import ExecSpec, JobSpec, SecretFile
+from hostd.types.jobs import ExecSpec, SecretFile
 from hostd.types.limits import MIB, Resources
 from hostd.types.network import JobLink, Port
 from hostd.types.volumes import BindMount, VolumeMount
-
-VALID_SPEC = JobSpec(id="web-1", layers=(LayerRef(digest="sha256:" + "a" * 64, size_bytes=1),), args=("/bin/true",))
+from tests.hostd.support import VALID_SPEC
 
 
 def test_valid_spec_is_accepted() -> None:

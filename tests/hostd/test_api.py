@@ -30,8 +30,8 @@ from hostd.types.limits import MIB
 from hostd.types.logs import LOG_BUFFER_MIN_BYTES, LogPeriod
 from hostd.types.stats import Stats
 from hostd.types.volumes import VOLUME_MIN_BYTES, VolumeMount, VolumeSnapshot, VolumeSource
+from tests.hostd.daemon_support import open_host, open_jobs, open_supervisor, write_cgroup
 from tests.hostd.stand_in import NEW, OLD, StandInNode, make_job
-from tests.hostd.test_daemon import open_host, open_jobs, open_supervisor, write_cgroup
 from tests.support.virtual_time import real_time, step_wall_clock
 
 

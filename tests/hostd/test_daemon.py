@@ -3,20 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import gc
 import os
 import signal
-import socket
-import threading
 from collections.abc import Callable
-from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from discovery import clock
-from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Internal, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import listen_unix
@@ -24,106 +18,26 @@ from discovery.wire.tls.identity import GRANTS_PREFIX
 from hostd import daemon
 from hostd.conditions import Conditions
 from hostd.config import HostdConfig, with_host_ip
-from hostd.jobs.context import HostContext
-from hostd.jobs.execs import ExecManager
-from hostd.jobs.jobs import JobManager
-from hostd.jobs.recovery import JobRecovery
-from hostd.jobs.store import JobStore
 from hostd.node import ca, identity, systemd
 from hostd.node.cluster.probes import PeerProber
-from hostd.node.discovery_process import DiscoveryProcess
-from hostd.runtime.cgroup.v2 import CgroupV2
-from hostd.runtime.launch import Launcher
 from hostd.runtime.network.manager import NetworkStep
-from hostd.runtime.spawner.client import Spawner
-from hostd.runtime.spawner.messages import SpawnerListing
 from hostd.tables import CLUSTER_VERSION, ROUTED_TCP_PORTS, UPDATE_VERSION
 from hostd.types.cluster import Node
-from hostd.types.images import LayerRef
-from hostd.types.jobs import JobSpec
 from hostd.types.limits import MIB
 from hostd.types.platform import HOST_SERVICE
 from hostd.types.stats import NODE_SERIES
 from rootfs.oci.importer import import_images
+from tests.hostd.daemon_support import (
+    do_nothing,
+    open_host,
+    pending_spec,
+    start_daemon,
+    write_cgroup,
+)
 from tests.hostd.stand_in import OLD, StandInNode, create_identity, make_job
 from tests.rootfs.ociimages import image, write_layout
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
-
-
-class VirtualTimeJobStore(JobStore):
-    """The real database. Each save occupies a worker thread, so that virtual time stands still until it is written."""
-
-    def save(self, *args: Any, **options: Any) -> asyncio.Future[None]:
-        saved, is_done = super().save(*args, **options), threading.Event()
-        saved.add_done_callback(lambda _: is_done.set())
-        asyncio.get_running_loop().run_in_executor(None, is_done.wait)
-        return saved
-
-
-async def do_nothing(*_: object) -> None:
-    pass
-
-
-async def open_host(node: StandInNode) -> HostContext:
-    """Open the real components without changing the kernel's state.
-
-    The cgroups are plain files, the spawner is disconnected, and jobs stay pending for lack of a launch slot.
-    """
-    connection, peer = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    peer.close()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Spawner, "open", lambda *_, **__: asyncio.sleep(0, Spawner(connection)))
-        patch.setattr(daemon, "open_cgroups", lambda *_, **__: CgroupV2(node.directory / "cgroup", "jobs"))
-        patch.setattr(daemon, "JobStore", VirtualTimeJobStore)
-        context = await node.enter(daemon.open_context(node.config))
-    context.storage.volumes.open()
-    context.storage.layers.open()
-    (node.config.state_dir / "jobs").mkdir()
-    return dataclasses.replace(context, launch_slots=asyncio.Semaphore(0), download_slots=asyncio.Semaphore(0))
-
-
-def write_cgroup(node: StandInNode, path: str, files: dict[str, object]) -> None:
-    directory = node.directory / "cgroup" / path
-    directory.mkdir(parents=True, exist_ok=True)
-    for name, value in files.items():
-        (directory / name).write_text(f"{value}\n")
-
-
-async def open_supervisor(node: StandInNode) -> Supervisor:
-    """Return a supervisor that is cancelled when the test ends."""
-    opened = asyncio.Future[Supervisor]()
-    node.supervise(opened.set_result)
-    return await opened
-
-
-async def open_jobs(node: StandInNode, context: HostContext) -> JobManager:
-    supervisor = await open_supervisor(node)
-    jobs = JobManager(context, ExecManager(context, supervisor), supervisor)
-    await jobs.open(SpawnerListing(children=(), netns=()), (), is_new_boot=False)
-    return jobs
-
-
-def pending_spec(job_id: str, **spec: Any) -> JobSpec:
-    return replace(make_job(job_id, **spec).spec, layers=(LayerRef(digest="sha256:" + "1" * 64, size_bytes=1),))
-
-
-async def start_daemon(node: StandInNode, context: HostContext, patch: pytest.MonkeyPatch) -> daemon.HostDaemon:
-    """Start the background tasks, except those that need the spawner or a network. Tests of real nodes cover those."""
-    patch.setattr(Launcher, "undo", do_nothing)
-    supervisor = await open_supervisor(node)
-    jobs = await open_jobs(node, context)
-    patch.setattr(daemon, "JobManager", lambda *_: jobs)
-    patch.setattr(JobRecovery, "open", do_nothing)
-    for component in (JobRecovery, DiscoveryProcess, context.network, context.network.link_forwarder):
-        patch.setattr(component, "start", lambda *_: None)
-    patch.setattr(context.network, "begin_epoch", do_nothing)
-    host_daemon = daemon.HostDaemon(context, supervisor)
-    await node.enter_closing(host_daemon.fence)
-    await host_daemon.open()
-    host_daemon.start(supervisor)
-    await asyncio.sleep(1)
-    return host_daemon
 
 
 async def test_daemon_records_usage_and_reclaims_disk_space(

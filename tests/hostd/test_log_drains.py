@@ -16,13 +16,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
-from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls import certificates
 from hostd.types.limits import MIB
 from hostd.types.logs import LogDrain, LogDrainProgress
+from tests.hostd.support import put_record
 from tests.netns import namespaces
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, sh, up_node
@@ -79,11 +78,6 @@ def rsyslog(netns_fd: int, directory: Path) -> Iterator[subprocess.Popen[bytes]]
             yield process
         finally:
             process.kill()
-
-
-def put_record(node: LabNode, key: str, record: object) -> None:
-    client = SyncHttpClient(f"unix://{node.run_dir}/discovery/discovery.sock")
-    client.request("POST", "/v3/kv/put", body={"key": key.encode(), "value": msgspec.json.encode(record)})
 
 
 def set_drain(node: LabNode, url: str, app_id: str = "shop", **fields: Any) -> Callable[[], LogDrainProgress]:

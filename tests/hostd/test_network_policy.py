@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from hostd.tables import APP_NETWORKS, NETWORK_POLICY
 from hostd.types.network import AppNetwork, ExtraPorts, JobLink, NetworkPolicy, Port
-from tests.hostd.test_log_drains import put_record
+from tests.hostd.support import put_record
 from tests.support.waiting import wait_until
 from vagrant.lab.node import sh, up_node
 

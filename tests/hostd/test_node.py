@@ -9,14 +9,13 @@ import sqlite3
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import msgspec
 import pytest
 
 from discovery import clock
-from discovery.client import Services
 from discovery.keyring import Keyring
 from discovery.wire.attach import frames as attach_frames
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
@@ -38,27 +37,14 @@ from hostd.types.network import Port
 from hostd.types.stats import Stats
 from hostd.types.volumes import VolumeMount
 from tests.hostd.runtime.isolation import HAS_EXIT_INFO
+from tests.hostd.support import module_node as module_node
+from tests.hostd.support import node as node
+from tests.hostd.support import registered_ports
 from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
-from vagrant.lab.node import LabNode, kernel_state, sh, up_node
+from vagrant.lab.node import LabNode, kernel_state, sh
 from vagrant.lab.node import node as new_node
 
 pytestmark = pytest.mark.needs_root
-
-
-@pytest.fixture(scope="module")
-def module_node() -> Iterator[LabNode]:
-    with up_node() as node:
-        yield node
-
-
-@pytest.fixture
-def node(module_node: LabNode) -> Iterator[LabNode]:
-    """Yield the module's node, and stop its jobs after the test."""
-    yield module_node
-    for job in module_node.jobs(active=""):
-        module_node.stop(job.spec.id)
-    assert module_node.jobs(active="") == []
-    wait_until("the files of ended jobs are deleted", lambda: not list((module_node.state_dir / "jobs").iterdir()))
 
 
 @pytest.fixture
@@ -69,15 +55,6 @@ async def client(node: LabNode) -> AsyncIterator[HostClient]:
 
 def is_alive(pid: int) -> bool:
     return Path(f"/proc/{pid}").exists()
-
-
-async def fetch_instance_ports(node: LabNode, service: str) -> dict[str, int]:
-    async with Services(f"unix://{node.run_dir}/discovery/discovery.sock") as services:
-        return {instance.meta["job_id"]: instance.port for instance in await services.instances(service)}
-
-
-def registered_ports(node: LabNode, service: str) -> dict[str, int]:
-    return asyncio.run(fetch_instance_ports(node, service))
 
 
 # job lifecycle

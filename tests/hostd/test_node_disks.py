@@ -19,7 +19,7 @@ from hostd.types.jobs import SignalRequest
 from hostd.types.limits import MIB, Resources
 from hostd.types.stats import Stats
 from hostd.types.volumes import VolumeMount
-from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
+from tests.hostd.runtime.storage.support import loop_devices_in
 from tests.support import machine
 from tests.support.disks import fill
 from tests.support.waiting import wait_until

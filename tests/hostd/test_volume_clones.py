@@ -15,9 +15,9 @@ from hostd.client import HostClient
 from hostd.errors import HostFull, PauseTooLong, ReflinkUnsupported, VolumeInUse
 from hostd.types.limits import MIB
 from hostd.types.volumes import VolumeMount
-from tests.hostd.test_instant_backups import IMAGE_BYTES, BackupRig
-from tests.hostd.test_instant_backups import file_system as file_system
-from tests.hostd.test_instant_backups import rig as rig
+from tests.hostd.backup_support import IMAGE_BYTES, BackupRig
+from tests.hostd.backup_support import file_system as file_system
+from tests.hostd.backup_support import rig as rig
 from tests.support import machine, sqlite_ledger
 from tests.support.disks import FILE_SYSTEMS
 from tests.support.waiting import async_wait_until, wait_until

@@ -5,11 +5,9 @@ from __future__ import annotations
 import json
 import shutil
 import socket
-import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -24,8 +22,7 @@ from hostd.types.jobs import Job
 from hostd.types.limits import MIB
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
 from tests.lab.snapshots import up_jobs
-from tests.lab.test_doctor import doctor_findings
-from tests.lab.test_rotate import ROTATE_AND_KILL_SCRIPT
+from tests.lab.support import ROTATE_AND_KILL_SCRIPT, hints_of, receiving
 from tests.support.hints import ends_problem, hint_command
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import connect_from, member_jobs
@@ -102,24 +99,6 @@ class WatchedCluster:
         gateway = node.request("api/hostd.sock", "/status", HostStatus).gateway
         with entered_namespace(node.link):
             return socket.create_connection((gateway, port), 30)
-
-
-@contextmanager
-def receiving(address: str, messages: list[dict[str, Any]]) -> Iterator[str]:
-    class RecordingHandler(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-            messages.append(message | {"received_s": time.monotonic()})
-            print(f"message: {message['text']!r}")
-            self.send_response_only(204)
-            self.end_headers()
-
-    with ThreadingHTTPServer((address, 0), RecordingHandler) as server:
-        threading.Thread(target=server.serve_forever).start()
-        try:
-            yield f"http://{address}:{server.server_port}/"
-        finally:
-            server.shutdown()
 
 
 @pytest.fixture(scope="module")
@@ -314,10 +293,6 @@ def test_loss_of_the_leader_with_two_databases_and_the_volume_sends_at_most_thre
         cluster.expect_outage(provider, lost_s)
     assert all(text in listing for text in ("is degraded", f"Start node {name}.", "Start the node."))
     assert len(cluster.messages) - count <= 3
-
-
-def hints_of(machine: Machine, kind: str) -> list[str]:
-    return [finding["hint"] for finding in doctor_findings(machine) if finding["kind"] == kind]
 
 
 @ends_problem("rotation")

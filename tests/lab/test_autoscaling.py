@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.hostd.host.test_usage import parse_metrics
+from tests.hostd.host.support import parse_metrics
 from tests.lab.observers import http_load
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.lab.snapshots import is_serving, start_empty_node
+from tests.lab.support import BACKUP_FILE, INTERRUPTED_RESTORE_SCRIPT, run_in_app
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1500)]
-BACKUP_FILE = "/root/cluster.tar.zst"
 USER_FILES = (".flynnrc", ".ssh", "hello")
 ADD_VOLUME_SCRIPT = """
 import msgspec
@@ -36,12 +36,6 @@ new = NewRelease(artifact_ids=current.artifact_ids, processes={"web": web})
 body = NewDeployment(release_id=session.send(CREATE_RELEASE(session.app, body=new)).id)
 assert watch_deployment(session, session.send(CREATE_DEPLOYMENT(session.app, body=body))) is None
 """
-INTERRUPTED_RESTORE_SCRIPT = """
-hostd restore "$1" >log 2>&1 &
-renice -n -19 $$ >/dev/null # otherwise a busy machine sends the signal after the restore has finished
-until grep -q "$2" log; do kill -0 $! || { cat log; exit 1; }; sleep 0.02; done
-kill -9 $!
-"""
 PUSH_SCRIPT = """
 set -e
 cd hello
@@ -49,13 +43,6 @@ echo Again >index.html
 EMAIL=me@lab.test git commit -qam Again
 GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=yes' git push flynn main
 """
-
-
-def run_in_app(machine: Machine, script: str) -> str:
-    """Run a script in a job of the app, on the node that has its volume."""
-    jobs = json.loads(machine.run("hostd", "ps", "--json"))
-    job_id = next(job["spec"]["id"] for job in jobs if job["spec"]["id"].startswith("hello-web"))
-    return machine.run("hostd", "exec", job_id, "--", "sh", "-c", script)
 
 
 @pytest.fixture(scope="module")

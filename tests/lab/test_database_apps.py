@@ -9,11 +9,11 @@ import pytest
 from hostd.types.jobs import Job
 from tests.e2e.apps import APPS_DIR
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
+from tests.lab.support import GIT_ENV
 from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
-GIT_ENV = ("env", "EMAIL=me@lab.test", "GIT_SSH_COMMAND=ssh -o StrictHostKeyChecking=accept-new")
 DEPLOY_SCRIPT = """
 set -e
 app=$1 provider=$2

@@ -19,8 +19,7 @@ from tests.lab.app_databases import DatabaseApp
 from tests.lab.database_counters import counting
 from tests.lab.database_sessions import InsertWorkload
 from tests.lab.snapshots import is_serving, start_empty_node
-from tests.lab.test_backup import BACKUP_FILE, INTERRUPTED_RESTORE_SCRIPT
-from tests.lab.test_doctor import expect_healthy
+from tests.lab.support import BACKUP_FILE, INTERRUPTED_RESTORE_SCRIPT, expect_healthy
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import connect_from, member_jobs

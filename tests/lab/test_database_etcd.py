@@ -12,7 +12,7 @@ import pytest
 from tests.discovery.etcd.cluster import TlsEtcdCluster, etcd_cluster
 from tests.lab.app_databases import DatabaseApp
 from tests.lab.database_sessions import InsertWorkload, split_brain_problems
-from tests.lab.test_etcd import configure_etcd_store
+from tests.lab.support import configure_etcd_store
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import member_jobs

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from controller.model.resources import ResourceInfo
-from tests.controller.appliances.providers.test_postgres_extensions import CRON_SQL, KILOMETERS_SQL, POSTGIS_SQL
+from tests.controller.appliances.providers.postgres_support import CRON_SQL, KILOMETERS_SQL, POSTGIS_SQL
 from tests.lab.app_databases import BUILD_TIMEOUT_S, CONNECT_TIMEOUT_S, DatabaseApp
 from tests.support.waiting import wait_until
 from vagrant.lab.databases import connect_from, member_jobs

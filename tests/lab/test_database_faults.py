@@ -22,8 +22,7 @@ from hostd.types.jobs import Job
 from hostd.types.limits import MIB
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
 from tests.lab.database_sessions import InsertWorkload, split_brain_problems
-from tests.lab.test_databases import active_jobs, newest_backup
-from tests.lab.test_doctor import doctor_findings
+from tests.lab.support import active_jobs, doctor_findings, newest_backup
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import connect_from, member_jobs, signal_supervisors

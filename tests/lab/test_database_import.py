@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from discovery.wire.tls import certificates
-from tests.discovery.etcd.test_patroni import POSTGRES_BIN_DIRS, UNPRIVILEGED_USER, start_unprivileged
+from tests.discovery.etcd.support import POSTGRES_BIN_DIRS, UNPRIVILEGED_USER, start_unprivileged
 from tests.lab.app_databases import DatabaseApp
 from tests.lab.snapshots import start_empty_node
 from tests.support.ports import free_port

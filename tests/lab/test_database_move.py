@@ -16,7 +16,7 @@ from controller.appliances.providers.postgres.client import libpq_env
 from tests.e2e.apps import APPS_DIR
 from tests.e2e.readme import command_blocks
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
-from tests.lab.test_database_apps import GIT_ENV
+from tests.lab.support import GIT_ENV
 from tests.support import machine
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab

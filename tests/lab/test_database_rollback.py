@@ -11,7 +11,7 @@ from tests.lab import database_failover as failover
 from tests.lab.app_databases import DatabaseApp
 from tests.lab.database_sessions import InsertWorkload
 from tests.lab.snapshots import up_jobs
-from tests.lab.test_update import CHECKOUT_DIR, copy_checkout, versions
+from tests.lab.update_support import CHECKOUT_DIR, copy_checkout, versions
 from vagrant.lab.cluster import Lab
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]

@@ -15,8 +15,7 @@ import pytest
 from tests.e2e.readme import command_blocks
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
 from tests.lab.snapshots import start_empty_node
-from tests.lab.test_databases import FILL_SQL, ITEMS_SQL, NEXT_SEGMENT_SQL, newest_backup
-from tests.lab.test_doctor import doctor_findings
+from tests.lab.support import FILL_SQL, ITEMS_SQL, NEXT_SEGMENT_SQL, doctor_findings, mark_time
 from tests.support.s3 import S3Server, s3_server
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
@@ -63,19 +62,6 @@ def state_before_s3(shop: DatabaseApp, s3: S3Server) -> tuple[datetime, list[Any
     assert "flynn resource backup-keys" in output
     wait_until_verified(shop)
     return state
-
-
-def mark_time(app: DatabaseApp, name: str) -> tuple[datetime, list[Any]]:
-    """Insert a row and return the time and all rows. Then change many rows."""
-    # pgBackRest records the end of a backup in whole seconds.
-    is_later_sql = f"SELECT clock_timestamp() > to_timestamp({newest_backup(app).finished_at + 1})"
-    with app.connect() as session:
-        wait_until("the backup is in the past", lambda: session.execute(is_later_sql).fetchall()[0][0], 10)
-        session.execute("INSERT INTO item (name) VALUES (%s)", (name,))
-        rows = session.execute(ITEMS_SQL).fetchall()
-        ((moment,),) = session.execute("SELECT clock_timestamp()").fetchall()
-        session.execute("UPDATE item SET name = %s WHERE mod(id, 30) = 0", (f"later than {name}",))
-    return moment, rows
 
 
 def wait_until_verified(app: DatabaseApp) -> None:

@@ -11,8 +11,14 @@ import pytest
 from tests.lab import database_failover as failover
 from tests.lab.database_sessions import InsertWorkload
 from tests.lab.snapshots import start_empty_node
-from tests.lab.test_doctor import expect_healthy
-from tests.lab.test_update import CHECKOUT_DIR, assert_cluster_runs, create_patched_checkout, versions
+from tests.lab.support import expect_healthy
+from tests.lab.update_support import (
+    CHECKOUT_DIR,
+    assert_cluster_runs,
+    create_patched_checkout,
+    member_releases,
+    versions,
+)
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import member_jobs
@@ -36,11 +42,6 @@ def workload(lab: Lab) -> Iterator[InsertWorkload]:
     finally:
         workload.stop.set()
         failover.print_member_logs(workload)
-
-
-def member_releases(workload: InsertWorkload) -> set[str]:
-    jobs = (job for machine in workload.machines for job in member_jobs(machine, workload.appliance))
-    return {job.spec.labels["release"] for job in jobs}
 
 
 def test_standby_takes_over_from_a_killed_primary(lab: Lab, workload: InsertWorkload) -> None:

@@ -14,15 +14,14 @@ import pytest
 
 from controller.appliances.providers.base import COPY_STARTED
 from controller.appliances.providers.postgres.provider import SHARED_CONNECTIONS_MAX
-from controller.model.resources import JOB_UID, StoredBackup, format_time
+from controller.model.resources import JOB_UID, format_time
 from discovery import clock
-from hostd.types.jobs import Job
 from hostd.types.limits import MIB
-from tests.controller.appliances.providers.test_postgres_schemas import BOUND_TO_NAME_SQL
+from tests.controller.appliances.providers.postgres_support import BOUND_TO_NAME_SQL
 from tests.e2e.readme import README_PATH, command_blocks
 from tests.lab.app_databases import BUILD_TIMEOUT_S, CONNECT_TIMEOUT_S, DatabaseApp
 from tests.lab.snapshots import is_serving
-from tests.lab.test_doctor import doctor_findings
+from tests.lab.support import FILL_SQL, ITEMS_SQL, NEXT_SEGMENT_SQL, active_jobs, doctor_findings, newest_backup
 from tests.support.hints import ends_problem, hint_command
 from tests.support.waiting import wait_until
 from vagrant.lab.databases import connect_from, member_jobs
@@ -30,13 +29,6 @@ from vagrant.lab.machine import Machine
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(900)]
 GAP_MAY_BE_REPAIRED = pytest.mark.flaky(reason="within five minutes, the primary detects a gap and takes a new backup")
-ITEMS_SQL = "SELECT * FROM item ORDER BY id"
-FILL_SQL = """
-CREATE TABLE item (id serial PRIMARY KEY, name text NOT NULL);
-INSERT INTO item (name) SELECT md5(n::text) FROM generate_series(1, 20000) AS n;
-"""
-NEXT_SEGMENT_SQL = f"SELECT pg_walfile_name(pg_logical_emit_message(true, 'padding', repeat('x', {17 * MIB})))"
-"""Write more than one WAL segment, because only a superuser may switch segments. Returns the new current segment."""
 WIDE_TABLE_SQL = """
 CREATE UNLOGGED TABLE wide AS SELECT id, repeat('x', 1000) AS padding FROM generate_series(1, 100000) AS id;
 ANALYZE wide;
@@ -78,11 +70,6 @@ def shop(hello: DatabaseApp) -> DatabaseApp:
     return app
 
 
-def active_jobs(node: Machine, app_prefix: str) -> list[Job]:
-    jobs = node.request("api/hostd.sock", "/jobs?active", list[Job])
-    return [job for job in jobs if job.spec.labels.get("app_name", "").startswith(app_prefix)]
-
-
 def is_login_refused(node: Machine, url: str, **parameters: str) -> bool:
     try:
         connect_from(node, url, connect_timeout=CONNECT_TIMEOUT_S, **parameters).close()
@@ -111,10 +98,6 @@ def reconnecting_clients(node: Machine, url: str, sql: str) -> Iterator[None]:
             is_done.set()
         for client in clients:
             client.result()
-
-
-def newest_backup(app: DatabaseApp) -> StoredBackup:
-    return wait_until("there is a backup", lambda: app.backups().backups, 120)[-1]
 
 
 def run_in_repository(node: Machine, script: str, directory: str = "/data/*/pgbackrest") -> str:

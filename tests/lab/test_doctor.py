@@ -2,27 +2,20 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
 from hostd.types.conditions import Condition
 from hostd.types.jobs import Job
+from tests.lab.support import doctor_findings, expect_healthy
 from tests.support.hints import ends_problem
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(900)]
-
-
-def doctor_findings(machine: Machine) -> list[dict[str, Any]]:
-    report: list[dict[str, Any]] = json.loads(machine.try_run("hostd", "doctor", "--json", timeout_s=30).out)
-    assert "force-new-cluster" not in str(report)
-    return report
 
 
 def condition_kinds(machine: Machine) -> list[str]:
@@ -39,17 +32,6 @@ def expect_finding(machine: Machine, node: str, *kinds: str) -> None:
         wait_until(f"{machine.name} reports {kinds} of {node}", is_reported, 40)
     finally:
         print(f"after {time.monotonic() - started_s:.1f} s:\n{machine.try_run('hostd', 'doctor').text}")
-
-
-def expect_healthy(lab: Lab) -> None:
-    started_s = time.monotonic()
-    try:
-        wait_until("no node has a finding", lambda: not any(map(doctor_findings, lab.machines())), 120)
-    except AssertionError:
-        for machine in lab.machines():
-            print(doctor_findings(machine), machine.run("tail", "-n", "30", "/var/lib/hostd/hostd.log"))
-        raise
-    print(f"healthy after {time.monotonic() - started_s:.1f} s")
 
 
 @pytest.fixture(scope="module")

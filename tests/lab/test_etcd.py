@@ -12,6 +12,7 @@ from hostd.types.cluster import NodeStatus
 from tests.discovery.etcd.cluster import TlsEtcdCluster, etcd_cluster
 from tests.e2e.readme import README_PATH, command_blocks
 from tests.lab.snapshots import is_serving
+from tests.lab.support import configure_etcd_store
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
@@ -30,17 +31,6 @@ git config --global user.name Me
 def etcd(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsEtcdCluster]:
     with etcd_cluster(tmp_path_factory.mktemp("etcd"), lab.gateway) as cluster:
         yield cluster
-
-
-def write_file(machine: Machine, path: str, text: str) -> None:
-    machine.run("sh", "-c", f"mkdir -p $(dirname {path}) && cat >{path}", stdin=text)
-
-
-def configure_etcd_store(machine: Machine, etcd: TlsEtcdCluster) -> None:
-    write_file(machine, "/etc/hostd/etcd-ca.pem", etcd.ca.read_text())
-    write_file(machine, "/etc/hostd/etcd.pem", etcd.client.read_text())
-    tls_settings = 'store_ca = "/etc/hostd/etcd-ca.pem"\nstore_cert = "/etc/hostd/etcd.pem"\n'
-    write_file(machine, "/etc/hostd/hostd.toml", f'store = "{",".join(etcd.urls)}"\n{tls_settings}')
 
 
 def run_lines(machine: Machine, lines: Sequence[str], cwd: str) -> str:

@@ -12,8 +12,7 @@ from controller.appliances import idle
 from hostd.types.jobs import Job
 from tests.lab.app_databases import BUILD_TIMEOUT_S
 from tests.lab.snapshots import blobs_on, is_serving, up_jobs
-from tests.lab.test_databases import active_jobs
-from tests.lab.test_doctor import doctor_findings
+from tests.lab.support import active_jobs, doctor_findings
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine

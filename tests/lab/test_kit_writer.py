@@ -14,8 +14,7 @@ from controller import tables
 from controller.state.recovery_kit.keys import RecoveryKey
 from controller.state.recovery_kit.reader import RecoveryKit, open_kit
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
-from tests.lab.test_database_s3 import mark_time
-from tests.lab.test_databases import FILL_SQL, ITEMS_SQL, NEXT_SEGMENT_SQL
+from tests.lab.support import FILL_SQL, ITEMS_SQL, NEXT_SEGMENT_SQL, mark_time
 from tests.support.hints import ends_problem, hint_command
 from tests.support.s3 import S3Server, best_engine, s3_server
 from tests.support.waiting import wait_until

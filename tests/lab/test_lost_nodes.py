@@ -18,8 +18,7 @@ import pytest
 from controller.model.resources import BackupReport
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
 from tests.lab.snapshots import blobs_on, is_serving, up_jobs
-from tests.lab.test_volume_backups import backup_report
-from tests.lab.test_volumes import run_in_app
+from tests.lab.volume_support import backup_report, run_in_app
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine

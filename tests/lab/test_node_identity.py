@@ -17,7 +17,7 @@ from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.types.cluster import HostStatus, JoinRequest, NodeStatus, Roster
 from tests.lab.snapshots import is_serving
-from tests.lab.test_doctor import doctor_findings
+from tests.lab.support import doctor_findings
 from tests.support.hints import ends_problem, hint_command
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab

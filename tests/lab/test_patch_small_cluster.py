@@ -6,8 +6,8 @@ import time
 
 import pytest
 
+from tests.lab.patch_support import SETUP_SCRIPT, installed, node_states, power_off_on_request, publish
 from tests.lab.snapshots import is_serving
-from tests.lab.test_patch import SETUP_SCRIPT, installed, node_states, power_off_on_request, publish
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine

@@ -27,8 +27,8 @@ from discovery.wire.tls.certificates import create_self_signed
 from hostd.types.cluster import HostStatus
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
 from tests.lab.snapshots import is_serving, start_empty_node, start_node, start_three_nodes, up_jobs, wait_for_platform
+from tests.lab.support import run_in_app
 from tests.lab.temporary import task_bugs_on
-from tests.lab.test_backup import run_in_app
 from tests.support.s3 import S3Engine, S3Server, best_engine, s3_server
 from tests.support.secret_scan import find_secrets
 from tests.support.waiting import wait_until

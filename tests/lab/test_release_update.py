@@ -22,15 +22,14 @@ from tests.lab.database_failover import RELEASE_DIR
 from tests.lab.database_sessions import InsertWorkload
 from tests.lab.planted_secrets import DUMP_STORE_COMMAND, state_files
 from tests.lab.snapshots import DEPLOY_HELLO_SCRIPT, is_serving, up_jobs, wait_for_platform
-from tests.lab.test_database_update import member_releases
-from tests.lab.test_doctor import doctor_findings, expect_healthy
-from tests.lab.test_team_isolation import PROBE, move, results
-from tests.lab.test_update import (
+from tests.lab.support import PROBE, doctor_findings, expect_healthy, move, results
+from tests.lab.update_support import (
     CHECKOUT_DIR,
     app_jobs,
     assert_app_unaffected,
     assert_cluster_runs,
     copy_checkout,
+    member_releases,
     versions,
 )
 from tests.support.hints import hint_command

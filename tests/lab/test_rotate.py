@@ -13,6 +13,7 @@ from hostd.types.jobs import Job
 from tests.lab.observers import http_load
 from tests.lab.planted_secrets import current_key_id, plant_secrets, state_files
 from tests.lab.snapshots import is_serving, wait_for_platform
+from tests.lab.support import ROTATE_AND_KILL_SCRIPT
 from tests.support.keyring import uses_key
 from tests.support.secret_scan import find_secrets
 from tests.support.waiting import wait_until
@@ -30,12 +31,6 @@ EMAIL=me@lab.test git commit -qam Again
 rm -f ~/.ssh/known_hosts
 GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new' git push -q flynn main
 test "$(curl -s -H 'Host: hello.flynn.test' http://127.0.0.1/stamp.html)" = "$(cat stamp.html)"
-"""
-ROTATE_AND_KILL_SCRIPT = """
-hostd rotate >log 2>&1 &
-until grep -qF "$1" log; do kill -0 $! || { cat log; exit 1; }; sleep 0.02; done
-sleep 0.3
-kill -9 $!
 """
 HANDSHAKE_SCRIPT = """
 import socket, ssl, sys

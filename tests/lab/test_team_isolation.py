@@ -10,20 +10,12 @@ import pytest
 
 from hostd.types.cluster import NodeStatus
 from hostd.types.jobs import Job
+from tests.lab.support import PROBE, move, results
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(1800)]
-PROBE = ("bash", "-c", 'for target; do (exec 3<>"/dev/tcp/$target") && echo open || echo closed; done', "probe")
-
-
-def move(node: Machine, app: str, team: str) -> None:
-    node.run("flynn", "-a", app, "team", "move", team)
-
-
-def results(node: Machine, app: str, *command: str) -> set[str]:
-    return set(node.run("flynn", "-a", app, *command).split()) & {"open", "closed"}
 
 
 @pytest.fixture(scope="module", autouse=True)

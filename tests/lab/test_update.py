@@ -2,34 +2,33 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from functools import partial
-from typing import TypeVar
 
 import pytest
 
-from discovery.types import StoreStatus
-from discovery.wire.errors import ServiceError
-from hostd.node.updates import UpdateStatus
-from hostd.types.cluster import NodeStatus
-from tests.lab.observers import http_load
 from tests.lab.snapshots import is_serving
+from tests.lab.update_support import (
+    CHECKOUT_DIR,
+    app_jobs,
+    assert_app_unaffected,
+    assert_cluster_runs,
+    create_patched_checkout,
+    node_list,
+    versions,
+)
 from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import ROOT, ProcessResult
+from vagrant.lab.sandbox import ProcessResult
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1200)]
 
-T = TypeVar("T")
 FAILURE_TIMEOUT_S = 90
 HOSTD_SOURCE, STORE_SOURCE = "hostd/daemon.py", "discovery/daemon.py"
 FAIL_STATEMENT = "raise RuntimeError('injected failure')"
 FAIL_IF_JOINED = f"if os.uname().nodename != 'a': {FAIL_STATEMENT}"
-CHECKOUT_DIR = "/root/checkout"
 
 
 @pytest.fixture(scope="module")
@@ -49,73 +48,11 @@ def print_logs(cluster: Sequence[Machine]) -> Iterator[None]:
             print(machine.name, machine.try_run("sh", "-c", "cd /var/lib/hostd; tail -n 25 *.log").text)
 
 
-def request_daemon(machine: Machine, socket: str, path: str, into: type[T]) -> T:
-    """Send a request to a daemon. A failure is an `AssertionError`, which `wait_until` retries."""
-    try:
-        return machine.request(socket, path, into)
-    except ServiceError as error:
-        raise AssertionError(f"{machine.name}: {error.message}") from error
-
-
-def node_list(machine: Machine) -> list[NodeStatus]:
-    return request_daemon(machine, "api/hostd.sock", "/nodes", list[NodeStatus])
-
-
-def copy_checkout(machine: Machine) -> None:
-    copy_command = (
-        f"rm -rf {CHECKOUT_DIR}; mkdir {CHECKOUT_DIR}; "
-        f"tar -c --exclude='./.*' --exclude=./tests . | tar -x -C {CHECKOUT_DIR}"
-    )
-    machine.run("sh", "-c", copy_command, cwd=str(ROOT))
-
-
-def create_patched_checkout(machine: Machine, path: str, statement: str) -> None:
-    """Copy the checkout, and add a statement to the start of one daemon's `main`."""
-    copy_checkout(machine)
-    file, anchor = machine.root / CHECKOUT_DIR[1:] / path, "    wire_logging.configure()\n"
-    assert anchor in file.read_text()
-    file.write_text(file.read_text().replace(anchor, f"{anchor}    {statement}\n"))
-
-
 def run_in_checkout(machine: Machine, *command: str) -> ProcessResult:
     started_s = time.monotonic()
     result = machine.try_run(*command, cwd=CHECKOUT_DIR, timeout_s=300)
     print(f"$ {' '.join(command)}  # {time.monotonic() - started_s:.1f} s\n{result.text}")
     return result
-
-
-def versions(machine: Machine) -> tuple[str, str, str]:
-    """Return hostd's running version, the store's running version and the node's boot version."""
-    status = request_daemon(machine, "api/hostd.sock", "/update", UpdateStatus)
-    store_version = machine.run("pgrep", "-af", "discovery[.]daemon").split("/programs/")[1][:12]
-    return status.running_version, store_version, status.boot_version
-
-
-def assert_cluster_runs(cluster: Sequence[Machine], version: str) -> None:
-    for machine in cluster:
-        assert versions(machine) == (version,) * 3, machine.name
-        assert request_daemon(machine, "discovery/discovery.sock", "/status", StoreStatus).leader_id
-    assert all(node.is_up for node in node_list(cluster[0]))
-
-
-def app_jobs(machine: Machine) -> dict[str, str]:
-    """Return the node of each job that is up."""
-    jobs = json.loads(machine.run("flynn", "-a", "hello", "ps", "--json"))
-    return {job["id"]: job["host_id"] for job in jobs if job["state"] == "up"}
-
-
-@contextmanager
-def assert_app_unaffected(cluster: Sequence[Machine], *, jobs_may_move: bool = False) -> Iterator[None]:
-    jobs_before = app_jobs(cluster[0])
-    with http_load("hello", [machine.address for machine in cluster]) as requests:
-        yield
-    print(f"{len(requests)} requests")
-    assert requests
-    assert not [request for request in requests if request.failure]
-    if jobs_may_move:
-        wait_until("the app has one job on each node", lambda: sorted(app_jobs(cluster[0]).values()) == [*"abc"], 120)
-    else:
-        assert app_jobs(cluster[0]) == jobs_before
 
 
 @pytest.mark.parametrize(

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import json
-from typing import Any
-
 import pytest
 
 from tests.lab.snapshots import is_serving
-from tests.lab.test_volumes import FLYNN_COMMAND, run_in_app, volume_copies
+from tests.lab.volume_support import FLYNN_COMMAND, backup_report, run_in_app, volume_copies
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
@@ -30,10 +27,6 @@ find . -printf '%p %U:%G %m %y %n %l\\n' | sort
 sha256sum private/file
 python3 -c "import os; print(os.getxattr('private/file', 'user.key'))"
 """
-
-
-def backup_report(node: Machine) -> Any:
-    return json.loads(node.run(*FLYNN_COMMAND, "volume", "backups", "data", "--json"))[0]
 
 
 def test_volume_is_restored_and_fails_over(lab: Lab, node: Machine) -> None:

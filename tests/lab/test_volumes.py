@@ -3,25 +3,16 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 
 import pytest
 
 from tests.lab.snapshots import is_serving
+from tests.lab.volume_support import FLYNN_COMMAND, run_in_app, volume_copies
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1500)]
-FLYNN_COMMAND = ("flynn", "-a", "hello")
-
-
-def volume_copies(machine: Machine) -> list[Path]:
-    return list(Path(f"/proc/{machine.pid}/root/var/lib/hostd/volumes").glob("hello.data+*"))
-
-
-def run_in_app(node: Machine, script: str) -> str:
-    return node.run(*FLYNN_COMMAND, "run", "--", "sh", "-c", script)
 
 
 def test_volume_moves_and_is_never_silently_replaced(lab: Lab, node: Machine) -> None:

@@ -22,13 +22,16 @@ from netns.nat import (
     Transport,
 )
 from netns.nat_backends import open_nat
-from tests.netns import namespaces, test_nat, topology
-from tests.netns.test_nat import CONFIG, GATEWAY_IP, BridgedJobs, list_rules
+from tests.netns import namespaces, topology
+from tests.netns.support import CONFIG, GATEWAY_IP, BridgedJobs, list_rules
+from tests.netns.support import backend as backend
+from tests.netns.support import external_network as external_network
+from tests.netns.support import jobs as jobs
 from tests.netns.topology import MEMBER_IP, NODE_IP, NON_MEMBER_IP, ExternalNetwork
 from vagrant.lab.sandbox import sh
 
 pytestmark = pytest.mark.needs_root
-backend, external_network, jobs = test_nat.backend, test_nat.external_network, test_nat.jobs
+
 
 CLIENT_IP, SERVER_IP = IPv4Address("100.100.0.2"), IPv4Address("100.100.0.3")
 PORT, FIXED_PORT, DATABASE_PORT = 57008, 5000, 15700

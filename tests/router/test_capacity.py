@@ -16,7 +16,7 @@ from router import capacity, udp
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
 from tests.router.helpers import port_route, router_harness
-from tests.router.test_udp import client, udp_server, wait_for_reply
+from tests.router.support import client, udp_server, wait_for_reply
 from tests.support.memory_store import memory_discovery
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until

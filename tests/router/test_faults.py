@@ -34,9 +34,9 @@ from router.routes import Routes, request_backend_ports
 from router.settings import update_policy, update_settings
 from router.sleep import load
 from router.types import UNKNOWN_OWNER, AppPages, AppPolicy, EdgeSettings, SleepState
-from tests.router import test_udp
-from tests.router.certs.test_loader import CertificateRig, new_record
+from tests.router.certs.support import CertificateRig, new_record
 from tests.router.helpers import backend, get, port_route, route, wait_for_status
+from tests.router.support import client, nginx_pids, udp_server, wait_for_reply
 from tests.support.memory_store import memory_discovery
 from tests.support.ports import free_port
 from tests.support.task_faults import task_faults
@@ -92,7 +92,7 @@ class FaultRig(CertificateRig):
         return [(await get(self.settings, host, f"/{path}"))[0] for host, _, path in parts]
 
     async def wait_ready(self) -> None:
-        await async_wait_until("all proxies run", lambda: self.router._haproxy.pid and test_udp.nginx_pids())
+        await async_wait_until("all proxies run", lambda: self.router._haproxy.pid and nginx_pids())
 
     async def check_serving(self) -> tuple[int, ...]:
         """Send a request of every kind, and return the IDs of the proxies' processes."""
@@ -100,9 +100,9 @@ class FaultRig(CertificateRig):
         assert await self.served("shop.c.test") == CERTIFICATE.certificate
         async with HttpSession().get(f"http://127.0.0.1:{self.tcp_port}/") as response:
             assert response.status == 200
-        with test_udp.client(self.udp_port) as sock:
-            await test_udp.wait_for_reply(sock)
-        return self.pid, *test_udp.nginx_pids()
+        with client(self.udp_port) as sock:
+            await wait_for_reply(sock)
+        return self.pid, *nginx_pids()
 
     async def damage(self, table: Table[Any], kind: str, name: str = "") -> list[str]:
         """Damage the records whose names start with `name`, and return the keys of those that became unreadable."""
@@ -144,7 +144,7 @@ async def rig() -> AsyncIterator[FaultRig]:
             Store(discovery.address) as store,
             Services(discovery.address) as services,
             backend("web") as instance,
-            test_udp.udp_server("udp") as udp_server_port,
+            udp_server("udp") as udp_server_port,
         ):
             router = RouterDaemon(settings, store, services, "127.0.0.1", ca_file, stats_socket=Path(name, "stats"))
             rig = FaultRig(settings, store, router, services, instance, free_port(), free_port())

@@ -14,7 +14,7 @@ from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
 from router.routes import Routes
 from router.table import build_table
-from tests.discovery.wire.tls.test_services import ensure_tls_dir, serving
+from tests.discovery.wire.tls.support import ensure_tls_dir, serving
 from tests.router.helpers import backend, get, route, running_discovery, wait_for_status
 
 ROUTE = route("controller", "controller.test")

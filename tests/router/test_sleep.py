@@ -34,7 +34,7 @@ from router.sleep.load import LoadReporter
 from router.table import BackendServer, RoutingTable, build_table
 from router.tables import LOAD_REPORTS, SLEEP_STATES
 from router.types import LOAD_INTERVAL_S, REPORTED_SERVICES_MAX, AppPolicy, LoadReport, Route, ServiceLoad
-from tests.discovery.wire.tls.test_services import ensure_tls_dir, serving
+from tests.discovery.wire.tls.support import ensure_tls_dir, serving
 from tests.router.helpers import backend, get, route, running_discovery, wait_for_status
 from tests.support import machine
 from tests.support.memory_store import memory_discovery

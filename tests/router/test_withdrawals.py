@@ -12,9 +12,9 @@ from hostd.daemon import HostDaemon
 from hostd.jobs import routers
 from hostd.types.network import PortWithdrawal
 from tests.hostd import conftest
-from tests.hostd.host.test_history import router_job
+from tests.hostd.daemon_support import open_host, open_supervisor
+from tests.hostd.host.support import router_job
 from tests.hostd.stand_in import StandInNode
-from tests.hostd.test_daemon import open_host, open_supervisor
 from tests.router.helpers import backend, get, route, router_harness, wait_for_status
 from tests.support.waiting import async_wait_until
 

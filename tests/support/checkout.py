@@ -45,7 +45,7 @@ def import_digest(root: Path, name: str) -> str:
         name = pending_names.pop()
         if name not in sources and (root / name).is_file():
             sources[name] = (root / name).read_bytes()
-            modules = _imported_modules(sources[name])
+            modules = imported_modules(sources[name])
             pending_names += [f"{module.replace('.', '/')}.py" for module in modules if module.startswith("tests.")]
     for name in re.findall(r'"(\w[\w/-]*\.md)"', b"".join(sources.values()).decode()):
         if (root / name).is_file():
@@ -54,7 +54,7 @@ def import_digest(root: Path, name: str) -> str:
 
 
 @functools.cache
-def _imported_modules(source: bytes) -> list[str]:
+def imported_modules(source: bytes) -> list[str]:
     """Return every name that may be an imported module. In `from a import b`, both `a` and `a.b` may be."""
     modules = []
     for node in ast.walk(ast.parse(source)):

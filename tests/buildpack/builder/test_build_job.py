@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import base64
-import gzip
 import json
-import shutil
 import tarfile
-from collections.abc import Callable
 from contextlib import closing
 from io import BytesIO
 from pathlib import Path
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 import zstandard
 
@@ -25,41 +20,19 @@ from buildpack.types import BuildResult
 from controller.model.builds import COMPOSE_ARGS_VARIABLE, IMAGE_PORT_LABEL, build_variables
 from hostd.types.images import ImageDefaults
 from tests.buildpack.builder.conftest import MemoryBlobServer, new_build
-from tests.rootfs.ociimages import encode_json, sha256_digest
+from tests.buildpack.builder.support import BASE_ID, IMAGE_ID, LAYER_FILES, OLD_ID, RunJob, write_storage
+from tests.buildpack.builder.support import disk as disk
+from tests.buildpack.builder.support import run_job as run_job
+from tests.rootfs.ociimages import sha256_digest
 from tests.rootfs.tars import file, tar_of
 from tests.support.build_tools import FakeBuildTools
 
-RunJob = Callable[..., BuildResult | None]
 CUSTOM_BUILDPACK = {
     "pack/bin/detect": "#!/bin/sh\necho noise; echo Custom",
     "pack/bin/compile": '#!/bin/sh\necho run >>"$2/runs"; cat "$2/runs" "$3/A" "$3/B" bin/data >"$1/built"',
     "pack/bin/release": "#!/bin/sh\necho 'default_process_types:\n  web: default\n  clock: tick'",
     "pack/bin/data": "!",
 }
-LAYER_FILES = {"lower": ("etc/passwd", b"app:x:7:8::/srv:/bin/sh\n"), "upper": ("server", b"program")}
-IMAGE_ID, BASE_ID, OLD_ID = ("a" * 64, "b" * 64, "c" * 64)
-
-
-@pytest.fixture
-def run_job(tools: FakeBuildTools, blob_server: MemoryBlobServer, job_environment: dict[str, str]) -> RunJob:
-    """Return a function that builds files with the app's variables, and returns the result unless the job fails."""
-    job_environment |= {f"{name.upper()}_URL": blob_server.url(name) for name in ("source", "slug", "result", "layers")}
-    job_environment |= {f"{name.upper()}_DIR": str(tools.root / name) for name in ("build", "cache")}
-    job_environment |= {"PATH": tools.path, "WORK_DIR": str(tools.root), "APP_NAME": "shop", "SOURCE_VERSION": "abc"}
-    job_environment["SLUG_UNPACKED_MAX_BYTES"] = str(2**30)
-
-    def run(files: dict[str, str], **variables: str) -> BuildResult | None:
-        shutil.rmtree(tools.root / "build", ignore_errors=True)
-        blob_server.uploads.clear()
-        blob_server.blobs["source"] = tar_of(*(file(name, text.encode(), mode=0o755) for name, text in files.items()))
-        job_environment["APP_ENV"] = json.dumps(variables)
-        if compile.main() != 0:
-            assert "result" not in blob_server.uploads
-            return None
-        assert blob_server.uploads[-1] == "result"
-        return msgspec.json.decode(blob_server.blobs["result"], type=BuildResult)
-
-    return run
 
 
 def decompress(blob: bytes) -> bytes:
@@ -142,49 +115,6 @@ def test_rails_build_takes_the_key_from_an_old_slug_and_leaves_it_out_of_the_new
 
 
 # Dockerfiles
-
-
-def write_storage(root: Path) -> None:
-    """Write a base image, the app's image on top of it, and the image of an earlier build, as buildah stores them."""
-    layers = []
-    for (id, (name, content)), parent in zip(LAYER_FILES.items(), (None, "lower"), strict=True):
-        context.write(root / "overlay" / id / "diff" / name, content.decode())
-        tar = tar_of(file(name, content))
-        header, padding = (base64.b64encode(part).decode() for part in tar.split(content))
-        entries = [{"type": 2, "payload": header}, {"type": 1, "name": name, "size": len(content)}]
-        lines = b"\n".join(map(encode_json, [*entries, {"type": 2, "payload": padding}]))
-        (root / "overlay-layers").mkdir(exist_ok=True)
-        (root / "overlay-layers" / f"{id}.tar-split.gz").write_bytes(gzip.compress(lines))
-        layers.append({"id": id, "parent": parent, "diff-digest": sha256_digest(tar), "diff-size": len(tar)})
-    images = [
-        {"id": BASE_ID, "layer": "lower", "names": ["example.test/base:1"]},
-        {"id": OLD_ID, "layer": "lower"},
-        {"id": IMAGE_ID, "layer": "upper", "names": ["localhost/built-app:latest"]},
-    ]
-    context.write(root / "overlay-layers/layers.json", json.dumps(layers))
-    context.write(root / "overlay-images/images.json", json.dumps(images))
-    config = {"Cmd": ["/server"], "User": "app", "ExposedPorts": {"80/tcp": {}, "8080/tcp": {}}}
-    config_name = "=" + base64.b64encode(f"sha256:{IMAGE_ID}".encode()).decode()
-    context.write(root / "overlay-images" / IMAGE_ID / config_name, json.dumps({"config": config}))
-
-
-@pytest.fixture
-def disk(tools: FakeBuildTools, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """Install the stand-in for buildah, and return the usage of the cache's volume."""
-    write_storage(tools.root / "built")
-    script = f"""store=${{1#--root=}}; shift 4; buildah "$@" || exit
-    case $1 in
-    pull) echo {BASE_ID} ;;
-    build) [ -d "$store" ] || cp -a {tools.root}/built "$store"; echo 'STEP 2/2: COPY . .\n--> {IMAGE_ID[:12]}' ;;
-    esac"""
-    tools.add("buildah")
-    program = tools.add("buildah-with-storage", script, is_recorded=False)
-    tools.add("conda-install", f'mkdir -p "$1/bin"; ln -s {program} "$1/bin/buildah"')
-    tools.add("unshare", '[ "$1" = --mount ] && shift && exec "$@"', is_recorded=False)
-    tools.add("sync", is_recorded=False)
-    usage = SimpleNamespace(used=50, total=100)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    return usage
 
 
 @pytest.mark.usefixtures("disk")

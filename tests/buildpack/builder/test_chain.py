@@ -11,8 +11,8 @@ import pytest
 from buildpack.builder import chain, context
 from buildpack.builder.errors import BuildError
 from tests.buildpack.builder.conftest import new_build
-from tests.buildpack.builder.test_build_job import RunJob
-from tests.buildpack.builder.test_build_job import run_job as run_job
+from tests.buildpack.builder.support import RunJob
+from tests.buildpack.builder.support import run_job as run_job
 from tests.support.build_tools import FakeBuildTools
 
 GITHUB = "https://github.com"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 from dataclasses import replace
 from itertools import permutations
 
@@ -16,9 +15,9 @@ from buildpack.builder.memory import BuildMemory
 from buildpack.builder.packs import nodejs, pythondeps, pythonpins
 from buildpack.builder.packs.docker import leniency
 from tests.buildpack.builder.conftest import new_build
-from tests.buildpack.builder.test_build_job import RunJob
-from tests.buildpack.builder.test_build_job import disk as disk
-from tests.buildpack.builder.test_build_job import run_job as run_job
+from tests.buildpack.builder.support import RunJob, hinted_variables
+from tests.buildpack.builder.support import disk as disk
+from tests.buildpack.builder.support import run_job as run_job
 from tests.support.build_tools import FakeBuildTools
 
 FILES_BY_BUILDER = {
@@ -31,12 +30,6 @@ FILES_BY_BUILDER = {
     "Static": {"index.html": ""},
 }
 SERVER_PACKAGE = '{"scripts": {"start": "node ."}}'
-
-
-def hinted_variables(text: str) -> dict[str, str]:
-    """Return what the first `flynn env set` of an error sets."""
-    assignments, _, _ = re.findall(r" ! .*flynn env set (.*)", text)[0].partition(" && git push")
-    return dict(word.split("=", 1) for word in shlex.split(assignments))
 
 
 def test_only_a_variable_changes_the_builder(tools: FakeBuildTools) -> None:

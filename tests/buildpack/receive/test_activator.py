@@ -20,7 +20,7 @@ from hostd.jobs.health import probe
 from hostd.types.health import HealthCheck
 from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, GitTestCluster, GitTestServer
 from tests.buildpack.fakes import SLOW_BUILD_COMMAND, wait_for_build_output
-from tests.buildpack.receive.test_daemon import STATIC_SITE_FILES
+from tests.buildpack.receive.support import STATIC_SITE_FILES
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 

@@ -35,11 +35,9 @@ from hostd.types.network import Port
 from hostd.types.volumes import VolumeMount
 from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, GitTestCluster, GitTestServer
 from tests.buildpack.fakes import SLOW_BUILD_COMMAND, wait_for_build_output
-from tests.buildpack.receive.test_proxyheader import header
+from tests.buildpack.receive.support import STATIC_SITE_FILES, header
 from tests.support.leaks import cancel_after, find_leaks
 from tests.support.waiting import async_wait_until
-
-STATIC_SITE_FILES = {"index.html": "<h1>hello</h1>", "style.css": "h1 { color: red }"}
 
 
 @pytest.mark.parametrize("branch", ["master", "main"])

@@ -18,7 +18,7 @@ from controller.blobstore.errors import BlobNotFound, BlobTooLarge, TicketRefuse
 from controller.blobstore.types import part_name
 from hostd.types.images import LayerRef
 from hostd.types.limits import MIB
-from tests.controller.blobstore.test_transfer_limits import upload
+from tests.controller.blobstore.support import upload
 
 NAME = "some-slug"
 

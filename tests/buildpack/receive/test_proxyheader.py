@@ -1,24 +1,13 @@
 from __future__ import annotations
 
-import socket
-import struct
-
 import pytest
 
 from buildpack.errors import ProxyHeaderRefused
 from buildpack.receive import proxyheader
 from tests.buildpack.conftest import ROUTER_TOKEN
+from tests.buildpack.receive.support import header
 
 PAYLOAD = b"SSH-2.0-test\r\n"
-
-
-def header(address: str, token: str = ROUTER_TOKEN) -> bytes:
-    """Return the header that HAProxy sends with `send-proxy-v2 proxy-v2-options unique-id`."""
-    family, code = (socket.AF_INET6, 0x21) if ":" in address else (socket.AF_INET, 0x11)
-    body = 2 * socket.inet_pton(family, address) + struct.pack("!HH", 40000, 2222)
-    unique_id = proxyheader.signature_of(socket.inet_pton(family, address), token)
-    body += b"\x05" + struct.pack("!H", len(unique_id)) + unique_id
-    return proxyheader.SIGNATURE + struct.pack("!BBH", 0x21, code, len(body)) + body
 
 
 @pytest.mark.parametrize("address", ["203.0.113.7", "2001:db8::7"])

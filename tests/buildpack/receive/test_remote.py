@@ -29,7 +29,7 @@ from discovery.wire.errors import Invalid, NotFound, Unauthorized
 from discovery.wire.http.client import HttpClient
 from tests.buildpack.conftest import TIMEOUT_S, GitTestCluster, GitTestServer
 from tests.buildpack.fakes import SLOW_BUILD_COMMAND
-from tests.buildpack.receive.test_daemon import STATIC_SITE_FILES
+from tests.buildpack.receive.support import STATIC_SITE_FILES
 from tests.support.forge import TOKEN, serve_repository
 from tests.support.waiting import async_wait_until
 

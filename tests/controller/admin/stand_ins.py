@@ -27,7 +27,7 @@ from discovery.wire.http.server import Endpoint, RequestContext
 from discovery.wire.tls.services import TlsFiles
 from hostd.client import NodeRecords
 from hostd.types.cluster import Node
-from tests.controller.admin.test_backup_resources import add_resource
+from tests.controller.admin.support import add_resource
 from tests.controller.fake_host import FakeHost
 from tests.support.records import bundle_chain
 

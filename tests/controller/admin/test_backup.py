@@ -33,7 +33,6 @@ from controller.state.recovery_kit import coverage
 from controller.state.resources.service import add_resource
 from controller.state.store import ControllerStore
 from discovery.client import Services
-from discovery.types import KeyValue
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.client import HostClient
 from hostd.tables import VOLUMES
@@ -41,15 +40,10 @@ from hostd.types.images import LayerRef
 from hostd.types.volumes import VolumeRecord
 from router.tables import ROUTES_PREFIX
 from router.types import Route
+from tests.controller.admin.support import APP_ID, DELETED_APP_ID, PLATFORM_APP_ID, key_value
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost
 from tests.support.memory_store import MemoryDiscovery
-
-APP_ID, PLATFORM_APP_ID, DELETED_APP_ID = ("1" * 32), ("2" * 32), ("3" * 32)
-
-
-def key_value(key: str, value: bytes = b"", *, lease: int = 0) -> KeyValue:
-    return KeyValue(key=key, value=value, create_revision=1, mod_revision=1, version=1, lease=lease)
 
 
 def deployment_of(app_id: str) -> bytes:

@@ -17,7 +17,7 @@ from controller.admin.backup.selection import BackupRecord, portable_records
 from controller.admin.rootcommand import RootClients
 from controller.appliances import store_keys
 from controller.model.apps import APPLIANCE_META_KEY, App, DeletedApp, NewApp
-from controller.model.resources import BACKUP_PROVIDER, CopySource, Inventory, Resource, VolumeBackupPolicy
+from controller.model.resources import BACKUP_PROVIDER, CopySource, Inventory, VolumeBackupPolicy
 from controller.state.recovery_kit.records import ROTATION_KEY
 from controller.state.resources import records
 from controller.state.resources.inventory import InventoryStore
@@ -27,17 +27,9 @@ from discovery.wire.errors import Conflict
 from hostd.client import HostClient
 from hostd.tables import INTERNAL_ROUTES, REDUNDANT_VOLUMES, VOLUMES
 from router.tables import POLICIES, ROUTES_PREFIX, SETTINGS, SLEEP_STATES
-from tests.controller.admin.test_backup import APP_ID, DELETED_APP_ID, key_value
+from tests.controller.admin.support import APP_ID, DELETED_APP_ID, add_resource, key_value
 from tests.controller.client import FullControllerClient
 from tests.support.memory_store import MemoryDiscovery
-
-
-def add_resource(inventory: Inventory, name: str, attachments: dict[str, str]) -> Resource:
-    appliance = records.add_appliance(inventory, "redis")
-    inventory.resources[name] = Resource(
-        name=name, provider="redis", appliance=appliance.name, database=records.new_database(0), attachments=attachments
-    )
-    return inventory.resources[name]
 
 
 @pytest.fixture

@@ -22,8 +22,6 @@ from controller.admin import rootcommand
 from controller.admin.bootstrap import actions, ports, secrets
 from controller.admin.bootstrap.command import (
     MANIFEST_PATH,
-    StepPrinter,
-    bootstrap,
     bootstrap_command,
     parse_domain,
     router_ports,
@@ -41,7 +39,6 @@ from controller.admin.bootstrap.steps import (
     substitute,
 )
 from controller.admin.domain import current_settings, set_domain
-from controller.daemon import read_settings
 from controller.model.errors import DomainMismatch, HostPortTaken, StepFailed
 from controller.model.releases import ProcessType
 from discovery.client import Services, Store
@@ -49,38 +46,19 @@ from discovery.wire.errors import Forbidden, Invalid
 from discovery.wire.http.server import RequestContext, application, listen_tcp
 from discovery.wire.http.sync_client import certificate_pin
 from discovery.wire.tls.services import ServicePeer, TlsFiles
-from hostd.types.jobs import Job, JobSpec
+from hostd.types.jobs import JobSpec
 from hostd.types.network import Port
 from router.routes import Routes
 from tests.controller.admin.stand_ins import StandInCluster, as_endpoints
+from tests.controller.admin.support import InProcessControllerHost, run_bootstrap
+from tests.controller.admin.support import manifest as manifest
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import running_controller_with
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
 STEP_LINE_PATTERN = re.compile(r"\d\d:\d\d:\d\d\.\d{6} ([a-z-]+) ([a-z-]+)( .*)?")
-
-
-@pytest.fixture
-def manifest() -> BootstrapManifest:
-    """The built-in manifest, without the steps that connect to the host's ports."""
-    steps = parse_manifest(MANIFEST_PATH.read_bytes()).steps
-    return BootstrapManifest(steps=tuple(step for step in steps if not isinstance(step, WaitStep) or step.service))
-
-
-class InProcessControllerHost(FakeHost):
-    """Runs each controller job as a task with the job's environment, so that it follows virtual time."""
-
-    async def _run_process(self, spec: JobSpec, job: Job) -> None:
-        settings = read_settings({**spec.env, "PORT": str(job.ports[0]), "CONTROLLER_ID": spec.id})
-        async with running_controller_with(settings):
-            await self._register(spec)
-            self.emit("up", msgspec.structs.replace(self.jobs[spec.id], is_up=True))
-            while self.jobs[spec.id].status == "running":
-                await asyncio.sleep(0.1)
-        await self._deregister(job)
 
 
 @pytest.fixture
@@ -105,10 +83,6 @@ def test_every_system_service_has_an_http_health_check_with_a_restart_timeout() 
     assert {port.service for port in ports} == {"controller", "dashboard", "blobstore", "router", "gitreceive"}
     assert all(port.check.down_timeout_s == (30 if port.service == "router" else 120) for port in ports)
     assert {port.check.kind for port in ports} == {"http", "https"}  # a TCP check passes even if the process hangs
-
-
-async def run_bootstrap(discovery: MemoryDiscovery, manifest: BootstrapManifest, domain: str = "lab.test") -> None:
-    await bootstrap(discovery.directory, domain, StepPrinter(is_json=False), manifest=manifest)
 
 
 async def controller_client(discovery: MemoryDiscovery, key: str) -> FullControllerClient:

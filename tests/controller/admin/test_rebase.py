@@ -39,7 +39,7 @@ from router.settings import update_policy
 from router.tables import SLEEP_STATES
 from router.types import ASLEEP, Route
 from tests.controller.admin.stand_ins import as_endpoints, digest_of
-from tests.controller.admin.test_bootstrap import InProcessControllerHost, run_bootstrap
+from tests.controller.admin.support import InProcessControllerHost, run_bootstrap
 from tests.support.hints import ends_problem, hint_command
 from tests.support.memory_store import MemoryDiscovery
 

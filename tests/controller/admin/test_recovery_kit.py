@@ -37,7 +37,7 @@ from discovery.wire.errors import Unavailable
 from hostd.tables import PROBLEMS
 from hostd.types.conditions import Condition
 from tests.controller.admin.stand_ins import StandInCluster
-from tests.controller.admin.test_backup_resources import add_resource
+from tests.controller.admin.support import add_resource
 from tests.support.hints import ends_problem, hint_command
 from tests.support.s3 import S3Server, best_engine, s3_server
 from tests.support.secret_scan import find_secrets

@@ -25,7 +25,7 @@ from controller.state.store import ControllerStore
 from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.errors import Conflict, Invalid, Unavailable
-from tests.controller.admin.test_backup_resources import add_resource
+from tests.controller.admin.support import add_resource
 from tests.support.memory_store import MemoryDiscovery
 
 SHOP, BLOG = App(id="a" * 32, name="shop"), App(id="b" * 32, name="blog")

@@ -41,7 +41,7 @@ from router.settings import read_policy, update_policy
 from router.tables import CERTIFICATES, POLICIES, SLEEP_STATES
 from router.types import AppPolicy, CertificateRecord, EdgeSettings, Route
 from tests.controller.admin.stand_ins import StandInCluster, digest_of
-from tests.controller.admin.test_save_and_restore import RELEASE, SHOP
+from tests.controller.admin.support import RELEASE, SHOP
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, new_release
 from tests.controller.fake_host import LAYERS, FakeHost

@@ -39,16 +39,14 @@ from hostd.types.cluster import NewCa, NodeStatus
 from hostd.types.jobs import Job, JobSpec
 from router.routes import Routes
 from router.settings import read_settings
-from tests.controller.admin import test_bootstrap
 from tests.controller.admin.stand_ins import as_endpoints
-from tests.controller.admin.test_backup_resources import add_resource
-from tests.controller.admin.test_bootstrap import InProcessControllerHost, run_bootstrap
-from tests.controller.appliances.test_primary import in_background
+from tests.controller.admin.support import InProcessControllerHost, add_resource, run_bootstrap
+from tests.controller.admin.support import manifest as manifest
+from tests.controller.appliances.support import in_background
 from tests.controller.fake_host import LAYERS
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
-manifest = test_bootstrap.manifest
 SEND = ControllerClient.send
 NODE = NodeStatus(id="one", uuid="1", address="127.0.0.1")
 

@@ -23,7 +23,6 @@ from controller.model.auth import Team
 from controller.model.errors import EngineFailed, LimitExceeded
 from controller.model.formations import Formation
 from controller.model.quotas import Quota, QuotaStatus
-from controller.model.releases import Release
 from controller.model.resources import CopySource, Inventory
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
@@ -36,10 +35,8 @@ from hostd.types.cluster import Node
 from hostd.types.jobs import Suspension
 from hostd.types.volumes import VolumeRecord
 from tests.controller.admin.stand_ins import DataHost, MemoryBlobStore, ResourceApi, StandInCluster, digest_of
-from tests.controller.admin.test_backup_resources import add_resource
+from tests.controller.admin.support import RELEASE, SHOP, add_resource
 
-SHOP = App(id="a" * 32, name="shop", release_id="b" * 32)
-RELEASE = Release(id=SHOP.release_id, app_id=SHOP.id, number=1, artifact_ids=(), created_at=0)
 ROWS = b"r" * FRAME_MAX_BYTES  # more than one frame can carry
 
 

@@ -8,7 +8,6 @@ import errno
 import itertools
 import os
 import shutil
-from collections.abc import AsyncIterator, Coroutine
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -47,6 +46,7 @@ from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Conflict
 from hostd.tables import PRIMARIES
 from hostd.types.limits import MIB
+from tests.controller.appliances.support import in_background
 from tests.controller.state.resources.inventories import add_appliance, local_member
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.task_faults import task_faults
@@ -157,16 +157,6 @@ class RecordingProvider(ValkeyProvider):
 
     async def set_copy_marker(self, url: str, marker: str) -> None:
         self.marker = marker
-
-
-@contextlib.asynccontextmanager
-async def in_background(work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
-    """Run `work` during the block. Its first virtual second has passed on entry."""
-    async with asyncio.TaskGroup() as group:
-        running = group.create_task(work)
-        await asyncio.sleep(1)
-        yield
-        running.cancel()
 
 
 async def run_tasks(tasks: PrimaryTasks) -> None:

@@ -18,7 +18,7 @@ from discovery.kit import activator
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.jobs.health import probe
 from hostd.types.health import HealthCheck
-from tests.discovery.wire.tls.test_services import ensure_tls_dir, job_environment
+from tests.discovery.wire.tls.support import ensure_tls_dir, job_environment
 from tests.support.waiting import async_wait_until
 
 LINGER_S = 0.2

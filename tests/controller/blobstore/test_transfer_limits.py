@@ -27,7 +27,8 @@ from hostd.types.limits import MIB
 from rootfs.artifacts import ArtifactFetcher
 from rootfs.oci.store import ImageStore
 from tests.controller.blobstore.cluster import BlobStoreCluster, store_blob
-from tests.discovery.wire.tls.test_services import ensure_tls_dir, job_environment
+from tests.controller.blobstore.support import upload
+from tests.discovery.wire.tls.support import ensure_tls_dir, job_environment
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
@@ -169,12 +170,6 @@ async def test_stalled_readers_and_writers_are_disconnected(
         await async_wait_until("the stalled upload is deleted", lambda: not any(incoming.iterdir()))
         await store_blob(stores.url("one"), b"other")  # these transfers need the stalled clients' slots
         await BlobClient(stores.url("one"), "key").fetch(DIGEST, stores.root / "fetched")
-
-
-async def upload(url: str, content: bytes | AsyncIterator[bytes]) -> None:
-    base_url, _, path = url.partition("/temp/")
-    async with HttpClient(base_url) as job_client:
-        await job_client.request("PUT", f"/temp/{path}", data=content)
 
 
 async def test_ticket_permits_one_upload_at_one_instance(stores: BlobStoreCluster) -> None:

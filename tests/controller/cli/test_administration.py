@@ -12,15 +12,14 @@ from controller.cli import git
 from controller.daemon import ControllerDaemon
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, NewApp
 from controller.model.auth import TOKEN_PREFIX
-from tests.controller.cli import test_integration
 from tests.controller.cli.scripted import rows
-from tests.controller.cli.test_integration import AsyncFlynnRunner
+from tests.controller.cli.support import AsyncFlynnRunner
+from tests.controller.cli.support import flynn as flynn
+from tests.controller.cli.support import real_controller as real_controller
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, running_app
 from tests.controller.fake_host import FakeHost
 from tests.support.dashboard import add_dashboard_route
-
-flynn, real_controller = test_integration.flynn, test_integration.real_controller
 
 
 @pytest.fixture

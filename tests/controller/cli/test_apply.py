@@ -10,15 +10,15 @@ import pytest
 from controller.cli.config_file import parse_config
 from controller.daemon import ControllerDaemon
 from controller.model.endpoints.app_config import APPLY_CONFIG
-from tests.controller.cli import test_integration
-from tests.controller.cli.test_integration import AsyncFlynnRunner
+from tests.controller.cli.support import AsyncFlynnRunner
+from tests.controller.cli.support import flynn as flynn
+from tests.controller.cli.support import real_controller as real_controller
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.server.changes.helpers import apply_request, set_env
 from tests.support.waiting import async_wait_until
 
-flynn, real_controller = test_integration.flynn, test_integration.real_controller
 CONFIG = b"""
 name: example
 env: {TOKEN: hunter2}

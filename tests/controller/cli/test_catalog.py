@@ -27,9 +27,12 @@ from controller.model.endpoints.deletion import DELETE_APP, RESTORE_APP
 from controller.state.store import ControllerStore
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Conflict, Forbidden
-from tests.controller.cli import test_compose
 from tests.controller.cli.scripted import rows
-from tests.controller.cli.test_integration import AsyncFlynnRunner
+from tests.controller.cli.support import AsyncFlynnRunner
+from tests.controller.cli.support import client as client
+from tests.controller.cli.support import flynn as flynn
+from tests.controller.cli.support import host as host
+from tests.controller.cli.support import real_controller as real_controller
 from tests.controller.client import FullControllerClient
 from tests.controller.compose_cluster import ComposeHost
 from tests.controller.server.changes.helpers import outcome_of
@@ -37,8 +40,7 @@ from tests.support import catalog
 from tests.support.catalog import ServedCatalog
 from tests.support.users import sign_in
 
-flynn, real_controller = test_compose.flynn, test_compose.real_controller
-host, client, served_catalog = test_compose.host, test_compose.client, catalog.served_catalog
+served_catalog = catalog.served_catalog
 
 NOTES = """
     services:

@@ -15,7 +15,7 @@ from hostd.types.jobs import Job, JobSpec
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import KEY, FakeControllerApi
 from tests.controller.fake_host import FakeHost
-from tests.discovery.wire.tls.test_services import ensure_tls_dir
+from tests.discovery.wire.tls.support import ensure_tls_dir
 
 PIN = "Hey8twCAAZtTJBc8QO7zyOhh+EOMRU6MHdAv5Sb32og="
 

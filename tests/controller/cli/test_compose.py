@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, patch
@@ -27,32 +26,19 @@ from controller.model.endpoints.routes import LIST_ROUTES, REMOVE_ROUTE
 from controller.model.errors import ChangeFailed
 from controller.model.quotas import Quota
 from controller.server.changes import records
-from controller.server.changes.compose import sandbox, verification
+from controller.server.changes.compose import sandbox
 from discovery.wire.errors import Conflict, Invalid
-from tests.controller import compose_cluster
-from tests.controller.cli import test_integration
 from tests.controller.cli.scripted import rows
-from tests.controller.cli.test_integration import AsyncFlynnRunner
+from tests.controller.cli.support import AsyncFlynnRunner
+from tests.controller.cli.support import client as client
+from tests.controller.cli.support import flynn as flynn
+from tests.controller.cli.support import host as host
+from tests.controller.cli.support import real_controller as real_controller
 from tests.controller.client import FullControllerClient
-from tests.controller.compose_cluster import ComposeHost, FakeBuilds
-from tests.controller.conftest import KEY
+from tests.controller.compose_cluster import ComposeHost
 from tests.controller.server.changes.helpers import outcome_of
-from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until
-
-flynn, real_controller = test_integration.flynn, test_integration.real_controller
-host = compose_cluster.host
-
-
-@pytest.fixture
-async def client(
-    real_controller: ControllerDaemon, discovery: MemoryDiscovery, host: ComposeHost, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[FullControllerClient]:
-    monkeypatch.setattr(verification, "STABLE_S", 0)  # Commands run in real time.
-    client = FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY)
-    async with client, FakeBuilds(client, host).serve(discovery):
-        yield client
 
 
 def compose_file(**services: dict[str, Any]) -> str:

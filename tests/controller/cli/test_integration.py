@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import pytest
@@ -22,53 +20,13 @@ from discovery.wire.tls.certificates import create_self_signed
 from hostd.types.images import LayerRef
 from hostd.types.limits import Resources
 from hostd.types.volumes import VolumeMount
-from tests.controller.cli.conftest import CommandResult, FlynnRunner
+from tests.controller.cli.support import AsyncFlynnRunner
+from tests.controller.cli.support import flynn as flynn
+from tests.controller.cli.support import real_controller as real_controller
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DOMAIN, KEY, new_release, running_app, running_controller
+from tests.controller.conftest import DOMAIN, KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
-from tests.support.memory_store import MemoryDiscovery
-from tests.support.virtual_time import real_time
 from tests.support.waiting import async_wait_until
-
-AsyncFlynnRunner = Callable[..., Awaitable[CommandResult]]
-
-
-@pytest.fixture
-async def real_controller(discovery: MemoryDiscovery, host: FakeHost) -> AsyncIterator[ControllerDaemon]:
-    async with running_controller(discovery) as controller:
-        yield controller
-
-
-@pytest.fixture
-async def flynn(
-    real_controller: ControllerDaemon,
-    unconfigured_flynn: FlynnRunner,
-    short_min_uptime: None,
-    monkeypatch: pytest.MonkeyPatch,
-) -> AsyncFlynnRunner:
-    """Run commands in a thread, or with `stdin` in a subprocess, while this event loop serves the controller."""
-    monkeypatch.setenv("FLYNN_APP", "example")
-
-    async def run_process(args: tuple[str, ...], stdin: bytes) -> CommandResult:
-        pipe = asyncio.subprocess.PIPE
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "controller.cli.main", *args, stdin=pipe, stdout=pipe, stderr=pipe
-        )
-        out, err = await process.communicate(stdin)
-        return CommandResult(await process.wait(), out.decode(), err.decode())
-
-    async def run(*args: str, code: int = 0, stdin: bytes | None = None) -> CommandResult:
-        with real_time():
-            async with asyncio.timeout(60):
-                if stdin is None:
-                    result = await asyncio.to_thread(unconfigured_flynn, *args)
-                else:
-                    result = await run_process(args, stdin)
-        assert result.code == code, (args, result)
-        return result
-
-    await run("cluster", "add", "default", f"http://127.0.0.1:{real_controller.port}", KEY)
-    return run
 
 
 async def test_certificates_are_added_listed_and_removed(flynn: AsyncFlynnRunner, tmp_path: Path) -> None:

@@ -27,8 +27,8 @@ from discovery.client import Services
 from discovery.types import Instance
 from discovery.wire.errors import Forbidden, Invalid
 from discovery.wire.http import server
-from tests.controller.cli import test_integration
 from tests.controller.cli.conftest import FlynnRunner
+from tests.controller.cli.support import real_controller as real_controller
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
@@ -38,7 +38,7 @@ from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until
 
 pytestmark = [pytest.mark.real_time, pytest.mark.usefixtures("short_min_uptime")]
-real_controller = test_integration.real_controller
+
 OLD_SECRET, NEW_SECRET, GENERATED_SECRET = "planted-first-7f3a", "planted-second-1b8e", "planted-generated-55d0"
 
 

@@ -32,7 +32,7 @@ from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from hostd.types.jobs import ExecSpec
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.scripted import ScriptedController, rows
-from tests.controller.cli.test_outcomes import DATABASE
+from tests.controller.cli.support import DATABASE
 
 pytestmark = pytest.mark.usefixtures("instant_sleep")
 DOWN = Unavailable("restarting")

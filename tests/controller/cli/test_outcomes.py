@@ -27,7 +27,7 @@ from controller.model.jobs import AppJob
 from controller.model.metrics import DeployMark, MetricSeries
 from controller.model.progress import format_destination
 from controller.model.releases import HIDDEN_VALUE, IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY, ProcessType
-from controller.model.resources import BackupKey, BackupReport, ResourceInfo, StoredBackup
+from controller.model.resources import BackupKey, BackupReport, StoredBackup
 from controller.model.routes import RouteUrl
 from controller.model.ssh_keys import SshKey
 from controller.model.volume_backups import VolumeBackupReport
@@ -39,21 +39,12 @@ from hostd.types.network import Port
 from router.types import Route
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.scripted import ScriptedController, rows
+from tests.controller.cli.support import DATABASE
 
 pytestmark = pytest.mark.usefixtures("instant_sleep")
 
 APP = "/apps/shop"
 DOWN = Unavailable("restarting")
-DATABASE = ResourceInfo(
-    name="shop-db",
-    provider="postgres",
-    state="ready",
-    appliance="server",
-    is_dedicated=True,
-    attachments={"shop": "DATABASE_URL"},
-    memory_bytes=2**30,
-    volume_bytes=2**31,
-)
 BACKUPS = tuple(StoredBackup(id=f"b{day}", kind="full", finished_at=day * 86400, size_bytes=2**20) for day in (1, 2))
 REPORT = BackupReport(destination="node b", backups=BACKUPS, verified_at=1)
 PLAN = RestorePlan(app="shop", target_at=86400, parts=(RestorePart(kind="database", name="shop-db", at=86400),))

@@ -12,12 +12,11 @@ from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.endpoints.releases import SET_CURRENT_RELEASE
 from controller.model.releases import NewArtifact, NewRelease, ProcessType, ReleaseRef
-from tests.controller.cli import test_integration
-from tests.controller.cli.test_integration import AsyncFlynnRunner
+from tests.controller.cli.support import AsyncFlynnRunner
+from tests.controller.cli.support import flynn as flynn
+from tests.controller.cli.support import real_controller as real_controller
 from tests.controller.fake_host import LAYERS
 from tests.controller.server.api.access import client_of
-
-real_controller, flynn = test_integration.real_controller, test_integration.flynn
 
 
 def commit_all(*subjects: str) -> list[str]:

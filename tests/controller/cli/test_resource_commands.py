@@ -25,11 +25,11 @@ from controller.model.resources import (
 from discovery import clock
 from hostd.types.jobs import JobSpec
 from hostd.types.limits import MIB
-from tests.controller.appliances.test_primary import in_background
+from tests.controller.appliances.support import in_background
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.conftest import KEY, running_app
-from tests.controller.loops.databases.test_manager import ManagedServers
-from tests.controller.loops.databases.test_manager import servers as servers
+from tests.controller.loops.databases.support import ManagedServers
+from tests.controller.loops.databases.support import servers as servers
 from tests.support.virtual_time import real_time
 from tests.support.waiting import async_wait_until
 

@@ -9,11 +9,9 @@ from msgspec.structs import replace
 
 from controller.compose.translate import translate_project
 from controller.compose.types import ProjectState, ProjectTranslation
-from tests.controller.compose import test_translate
-from tests.controller.compose.test_translate import deployed, read, refusals, translate
+from tests.controller.compose.support import deployed, read, refusals, translate
+from tests.controller.compose.support import project_directory as project_directory
 from tests.support.compose import format_remarks
-
-project_directory = test_translate.project_directory
 
 
 def write(files: dict[str, str]) -> None:

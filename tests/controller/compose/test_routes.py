@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from controller.compose.network import http_port
 from controller.compose.types import ComposeService, DeployedApp, ProjectState, ProjectTranslation
 from controller.model.routes import NewRoute
-from tests.controller.compose.test_rules import DATA, ports, translated
+from tests.controller.compose.support import DATA, ports, translated
 from tests.support.compose import format_remarks
 
 CLUSTER = ProjectState(domain="c.test")

@@ -5,52 +5,27 @@ from __future__ import annotations
 import re
 from typing import Any
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
 from controller.compose import names
 from controller.compose.keys import check_keys
-from controller.compose.translate import translate_project
 from controller.compose.types import (
     ComposeProject,
     DeployedApp,
     OtherKey,
     ProjectState,
-    ProjectTranslation,
     Remarks,
 )
 from controller.model.app_config import AppConfig, ProcessConfig
 from controller.model.apps import Link
-from controller.model.compose import LocalFile, LocalPath
 from controller.state.ownership import JOB_PORT_MIN
 from hostd.types.health import HealthCheck
 from hostd.types.images import ImageDefaults
 from hostd.types.jobs import SecretFile
 from hostd.types.limits import Resources
+from tests.controller.compose.support import DATA, ports, translated
 from tests.support.compose import format_remarks
-
-TEXT, BINARY = LocalFile("a", b"text"), LocalFile("b", b"\0\xff", is_executable=True)
-PATHS = {
-    "/p/missing": LocalPath("missing"),
-    "/p/empty": LocalPath("directory"),
-    "/p/text": LocalPath("directory", (TEXT,)),
-    "/p/mixed": LocalPath("directory", (TEXT, BINARY)),
-    "/p/file": LocalPath("file", (LocalFile("", b"db:81\n # db:82", is_executable=True),)),
-    "/p/blank": LocalPath("file", (LocalFile("", b""),)),
-    "/p/large": LocalPath("file", problem="is too large"),
-    "/p/sub/../file": LocalPath("file"),
-}
-SECRETS = {name: {"file": f"/p/{name}"} for name in ("file", "text", "large")} | {"unset": {"environment": "A"}}
-DATA = {"volumes": [{"type": "volume", "source": "data", "target": "/data"}]}
-
-
-def translated(state: ProjectState | None = None, **services: Any) -> ProjectTranslation:
-    services = {name: {"image": "app", "networks": {"default": None}} | item for name, item in services.items()}
-    project = msgspec.convert(
-        {"name": "p", "services": services, "secrets": SECRETS, "configs": SECRETS}, ComposeProject
-    )
-    return translate_project(replace(project, directory="/p", paths=PATHS), state or ProjectState())
 
 
 def process(service: Any, state: ProjectState | None = None, **others: Any) -> ProcessConfig:
@@ -60,10 +35,6 @@ def process(service: Any, state: ProjectState | None = None, **others: Any) -> P
 
 def bind(source: str, target: str, *, read_only: bool = False) -> dict[str, Any]:
     return {"volumes": [{"type": "bind", "source": f"/p/{source}", "target": target, "read_only": read_only}]}
-
-
-def ports(*pairs: tuple[int, int], **fields: str) -> dict[str, Any]:
-    return {"ports": [{"published": str(published), "target": target, **fields} for published, target in pairs]}
 
 
 def env(**variables: str) -> dict[str, Any]:

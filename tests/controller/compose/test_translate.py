@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +13,8 @@ from controller.compose.keys import JOB_CAPABILITIES
 from controller.compose.reader import resolve_project
 from controller.compose.translate import translate_project
 from controller.compose.types import (
-    ComposeProject,
     DeployedApp,
     ProjectState,
-    ProjectTranslation,
 )
 from controller.model.apps import ProcessNetworks
 from controller.model.compose import LocalFile, LocalPath
@@ -27,38 +24,12 @@ from controller.server.changes.compose.report import format_new_app
 from discovery.wire.errors import Invalid, NotFound
 from hostd.admission import DEFAULT_CAPABILITIES
 from hostd.types.images import ImageDefaults
+from tests.controller.compose.support import deployed, read, refusals, translate
+from tests.controller.compose.support import project_directory as project_directory
 from tests.support.compose import format_remarks, read_project
-from vagrant.lab.debian import debian13_program
 
 POSTGRES = {"image": "postgres:16", "environment": {"POSTGRES_USER": "shop", "POSTGRES_PASSWORD": "shop"}}
 CLIENT = {"environment": {"URL": "postgres://shop:shop@db/shop?sslmode=disable"}}
-
-
-@pytest.fixture(autouse=True)
-def project_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "docker-compose").symlink_to(debian13_program("docker-compose"))
-    monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.chdir(tmp_path)
-
-
-def read(top_level: dict[str, Any] | None = None, **services: dict[str, Any]) -> ComposeProject:
-    document = {"services": {name: {"image": "app", **service} for name, service in services.items()}}
-    Path("compose.yaml").write_text(json.dumps(document | (top_level or {})))
-    return read_project(name="shop")
-
-
-def translate(project: ComposeProject, state: ProjectState | None = None, *kept_images: str) -> ProjectTranslation:
-    translation = translate_project(project, state or ProjectState(), kept_images)
-    assert not translation.remarks.refusals
-    return translation
-
-
-def refusals(project: ComposeProject, state: ProjectState | None = None, *kept_images: str) -> str:
-    return format_remarks(translate_project(project, state or ProjectState(), kept_images).remarks.refusals)
-
-
-def deployed(translation: ProjectTranslation, *volumes: str) -> ProjectState:
-    return ProjectState({key: DeployedApp(app, volumes=frozenset(volumes)) for key, app in translation.apps.items()})
 
 
 def test_capabilities_match_hostd() -> None:

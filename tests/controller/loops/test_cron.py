@@ -16,7 +16,7 @@ from controller.daemon import ControllerDaemon
 from controller.loops import cron
 from controller.loops.cron import Cron
 from controller.model.apps import App, NewApp
-from controller.model.cron import NewSchedule, Schedule, ScheduleRun
+from controller.model.cron import ScheduleRun
 from controller.model.deployments import NewDeployment
 from controller.model.errors import ScheduleExists, ScheduleNotFound
 from controller.model.resources import MemberReport, NewResource
@@ -37,14 +37,14 @@ from discovery.wire.errors import Conflict, Invalid
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_hosts import leader_term, report_jobs, tracking
-from tests.controller.state.jobs.test_service import app_with_code
+from tests.controller.loops.support import HOURLY_SCHEDULE, wait_for_runs
+from tests.controller.state.fleet.support import leader_term, report_jobs, tracking
+from tests.controller.state.jobs.support import app_with_code
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
 
 APP = App(id="1", name="example")
-HOURLY_SCHEDULE = NewSchedule(name="cleanup", cron_expression="@hourly", args=("exit",))
 AdvanceClock = Callable[[float], None]
 
 
@@ -65,21 +65,6 @@ async def running_cron(store: ControllerStore, host: FakeHost) -> AsyncIterator[
         tasks = start_task_runner(term.supervisor, store.raw, term.informers, term.desired, term.hosts)
         Cron(store, term.desired, term.hosts, AppJobs(store, term.hosts), tasks).start(term.supervisor, term.informers)
         yield
-
-
-async def wait_for_runs(controller: ControllerDaemon, *states: str, wait_reason: str = "") -> Schedule:
-    """Wait until the runs of the only schedule, newest first, have these states."""
-    await async_wait_until("the controller leads", lambda: hasattr(controller, "desired"))
-    schedules = controller.desired.schedules.values()
-    await async_wait_until(
-        f"the runs have the states {states}",
-        lambda: any(
-            tuple(run.state for run in schedule.runs) == states and wait_reason in schedule.wait_reason
-            for schedule in schedules
-        ),
-        120,
-    )
-    return next(iter(schedules))
 
 
 @pytest.mark.parametrize(

@@ -30,10 +30,16 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.loops.alerts.conftest import hook as hook
-from tests.controller.loops.databases.test_manager import ManagedServers
-from tests.controller.loops.databases.test_manager import servers as servers
-from tests.controller.loops.test_cron import HOURLY_SCHEDULE, wait_for_runs
-from tests.controller.loops.test_network import add_two_teams, enforced_policy, reachable_ports, reserve
+from tests.controller.loops.databases.support import ManagedServers
+from tests.controller.loops.databases.support import servers as servers
+from tests.controller.loops.support import (
+    HOURLY_SCHEDULE,
+    add_two_teams,
+    enforced_policy,
+    reachable_ports,
+    reserve,
+    wait_for_runs,
+)
 from tests.controller.state.resources.inventories import add_appliance, add_resource
 from tests.support.alert_receivers import HookReceiver
 from tests.support.virtual_time import step_wall_clock

@@ -24,9 +24,9 @@ from hostd.types.volumes import VolumeRecord
 from router.routes import Routes
 from router.settings import update_settings
 from tests.controller.conftest import running_app
-from tests.controller.loops.alerts.test_outages import add_server
-from tests.controller.loops.databases.test_manager import ManagedServers
-from tests.controller.loops.databases.test_manager import servers as servers
+from tests.controller.loops.alerts.support import add_server
+from tests.controller.loops.databases.support import ManagedServers
+from tests.controller.loops.databases.support import servers as servers
 from tests.router.helpers import port_route
 
 

@@ -21,8 +21,8 @@ from hostd.types.conditions import Condition
 from hostd.types.logs import LogDrain, LogDrainProgress
 from tests.controller.conftest import KEY
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_hosts import leader_term
-from tests.controller.state.test_store import APP
+from tests.controller.state.fleet.support import leader_term
+from tests.controller.state.support import APP
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.records import list_of
 

@@ -20,7 +20,6 @@ from controller.model.apps import (
     Link,
     NetworkPeer,
     NewApp,
-    PortReservation,
     ProcessNetworks,
 )
 from controller.model.deployments import NewDeployment
@@ -28,7 +27,7 @@ from controller.model.endpoints.apps import UPDATE_APP
 from controller.model.endpoints.network import ALLOW_NETWORK_PEER, REVOKE_NETWORK_PEER
 from controller.model.formations import Scale
 from controller.model.releases import ProcessType
-from controller.model.resources import CopySource, Inventory
+from controller.model.resources import CopySource
 from controller.state.network_access import app_client
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, NotFound
@@ -37,37 +36,11 @@ from hostd.tables import APP_NETWORKS, EXTRA_APP_PORTS, NETWORK_POLICY
 from hostd.types.network import BACKUP_CLIENT, PLATFORM_CLIENT, ExtraPorts, NetworkPolicy, Port
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release
-from tests.controller.loops.databases.test_manager import ManagedServers
-from tests.controller.loops.databases.test_manager import servers as servers
-from tests.controller.state.resources.inventories import add_appliance, add_resource
+from tests.controller.loops.databases.support import ManagedServers
+from tests.controller.loops.databases.support import servers as servers
+from tests.controller.loops.support import add_two_teams, enforced_policy, reachable_ports, reserve
+from tests.controller.state.resources.inventories import add_resource
 from tests.support.waiting import async_wait_until
-
-
-def reachable_ports(policy: NetworkPolicy, app_id: str) -> set[int]:
-    ranges = (item for client in policy.clients.get(app_id, ()) for item in policy.open_ports[client])
-    return {number for first, last in ranges for number in range(first, last + 1)}
-
-
-async def enforced_policy(store: ControllerStore) -> NetworkPolicy:
-    await asyncio.sleep(2)
-    policy = await NETWORK_POLICY.get(store.raw) or NetworkPolicy()
-    return NetworkPolicy.of_apps((await APP_NETWORKS.list(store.raw)).complete()) if policy.has_app_records else policy
-
-
-async def reserve(store: ControllerStore, app_id: str, first: int, last: int, type: str = "web") -> None:
-    reservation = PortReservation(first=first, last=last, app_id=app_id, type=type)
-    await tables.PORT_RESERVATIONS.put(store.raw, str(first), reservation)
-
-
-async def add_two_teams(servers: ManagedServers) -> Inventory:
-    """Add the apps `shop` and `cart` of one team and `x` of another. `shop` has the database `db`."""
-    await servers.store.raw.delete(tables.BUCKET.key())
-    for name, team in (("shop", "a"), ("cart", "a"), ("x", "b")):
-        await servers.store.create_app(App(id=name, name=name, team_id=team))
-    await reserve(servers.store, "x", 60000, 60000)
-    await servers.inventory.update(lambda current: add_resource(current, add_appliance(current)))
-    await asyncio.sleep(8)
-    return await servers.inventory.read()
 
 
 async def test_database_is_open_only_to_its_teams_and_reaches_only_its_peers_backups_and_sources(

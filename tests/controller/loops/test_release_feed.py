@@ -22,7 +22,7 @@ from release_builder.feed import write_feed
 from tests.controller.cli.conftest import home as home
 from tests.controller.loops.alerts.conftest import Operator
 from tests.controller.loops.alerts.conftest import operator as operator
-from tests.controller.loops.alerts.test_hints import run_hostd as run_hostd
+from tests.controller.loops.alerts.support import run_hostd as run_hostd
 from tests.support.hints import ends_problem, hint_command
 from tests.support.virtual_time import real_time
 

@@ -39,8 +39,8 @@ from router.types import FAILING, AppPolicy, LoadReport, Route, ServiceLoad
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_hosts import leader_term, report_jobs, web_job
-from tests.controller.state.test_store import APP, DEPLOYMENT, OTHER_APP
+from tests.controller.state.fleet.support import leader_term, report_jobs, web_job
+from tests.controller.state.support import APP, DEPLOYMENT, OTHER_APP
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.records import list_of
 from tests.support.waiting import async_wait_until

@@ -36,8 +36,8 @@ from router.types import CertificateRecord, Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.loops.scheduler.test_gc import app_with_volume
-from tests.controller.state.test_store import RELEASE, VOLUME, racing
+from tests.controller.loops.scheduler.support import app_with_volume
+from tests.controller.state.support import RELEASE, VOLUME, racing
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until

@@ -22,8 +22,8 @@ from discovery.wire.http.server import RESPONSE_SENT, RequestContext, iter_frame
 from hostd.types.jobs import ExecSpec
 from tests.controller.conftest import KEY
 from tests.controller.fake_host import LAYERS, FakeHost
-from tests.controller.state.fleet.test_hosts import report_jobs, web_job
-from tests.controller.state.test_store import APP, RELEASE
+from tests.controller.state.fleet.support import report_jobs, web_job
+from tests.controller.state.support import APP, RELEASE
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.records import list_of
 

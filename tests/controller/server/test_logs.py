@@ -20,7 +20,7 @@ from hostd.types.logs import LogLine, LogPeriod, LogTail
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_hosts import report_jobs, tracking, web_job
+from tests.controller.state.fleet.support import report_jobs, tracking, web_job
 
 
 async def test_node_that_leaves_and_returns_causes_one_warning_and_no_repeated_lines(

@@ -18,9 +18,9 @@ from hostd.types.conditions import Condition
 from router.tables import POLICIES, SLEEP_STATES
 from router.types import AppPolicy, SleepState
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_hosts import report_jobs, tracking, web_job
+from tests.controller.state.fleet.support import report_jobs, tracking, web_job
 from tests.controller.state.resources.inventories import add_appliance, add_resource
-from tests.controller.state.test_store import APP, RELEASE
+from tests.controller.state.support import APP, RELEASE
 
 
 @pytest.mark.parametrize(

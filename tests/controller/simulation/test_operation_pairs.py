@@ -44,7 +44,7 @@ from tests.controller.client import FullControllerClient
 from tests.controller.compose_cluster import ComposeHost, FakeBuilds, host  # noqa: F401 — a fixture
 from tests.controller.conftest import PUSH_KEY
 from tests.controller.fake_host import LAYERS, FakeHost
-from tests.controller.loops.volume_backups.test_manager import BUCKET
+from tests.controller.loops.volume_backups.support import BUCKET
 from tests.controller.probes import ScriptedProbes
 from tests.controller.simulation.app_operations import (
     OPERATIONS,

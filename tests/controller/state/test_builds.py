@@ -13,7 +13,7 @@ from discovery import clock
 from discovery.client import Services
 from discovery.types import Instance
 from discovery.wire.errors import Invalid, Unavailable
-from tests.controller.state.test_store import APP
+from tests.controller.state.support import APP
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.web import serving
 

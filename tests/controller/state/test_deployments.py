@@ -11,7 +11,7 @@ from controller.model.errors import DeploymentInProgress
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore
 from discovery.types import Put
-from tests.controller.state.test_store import APP, DEPLOYMENT, OTHER_APP, racing
+from tests.controller.state.support import APP, DEPLOYMENT, OTHER_APP, racing
 from tests.support.memory_store import MemoryDiscovery
 
 

@@ -15,7 +15,7 @@ from controller.state.store import ControllerStore
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
 from router.tables import SLEEP_STATES
-from tests.controller.state.test_store import APP, DEPLOYMENT, VOLUME
+from tests.controller.state.support import APP, DEPLOYMENT, VOLUME
 
 
 async def test_new_term_forgets_what_was_deleted_in_between(store: ControllerStore) -> None:

@@ -25,7 +25,7 @@ from hostd.tables import PROBLEMS
 from hostd.types.conditions import Condition
 from hostd.types.images import LayerRef
 from tests.controller.fake_host import LAYERS
-from tests.discovery.wire.tls.test_services import ensure_tls_dir, job_environment
+from tests.discovery.wire.tls.support import ensure_tls_dir, job_environment
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.records import bundle_chain, list_of
 

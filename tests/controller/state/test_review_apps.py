@@ -31,7 +31,7 @@ from router.settings import basic_auth_digest
 from router.tables import ROUTES
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
-from tests.controller.state.test_store import APP, OTHER_APP, RELEASE
+from tests.controller.state.support import APP, OTHER_APP, RELEASE
 
 
 @pytest.mark.parametrize("parent", ["a", "a" * 32, "a" * 40])

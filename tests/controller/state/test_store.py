@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing
 
 import pytest
 from msgspec.json import encode
@@ -13,30 +12,23 @@ from msgspec.structs import replace
 from controller import tables
 from controller.model.apps import App
 from controller.model.cron import NewSchedule
-from controller.model.deployments import Deployment, RenamePlan
+from controller.model.deployments import RenamePlan
 from controller.model.errors import AppExists, AppNotFound, ArtifactNotFound, ReleaseNotFound
 from controller.model.formations import Formation
-from controller.model.releases import Artifact, Release
+from controller.model.releases import Artifact
 from controller.state.cron import ScheduleStore
 from controller.state.deployments import DeploymentStore
-from controller.state.leader import FencedStore
 from controller.state.store import ControllerStore, event_put, outcome_put
 from controller.state.trash import AppTrash
 from discovery.tables import SERVICES
-from discovery.types import Compare, Delete, Put, TransactionResult, WriteOperation
+from discovery.types import Delete, Put, WriteOperation
 from discovery.wire.errors import Conflict
 from discovery.wire.http.client import HttpClient
 from hostd.tables import APP_LOG_DRAINS, CLUSTER_VERSION, VOLUMES
-from hostd.types.volumes import VolumeRecord
 from router.tables import POLICIES, SLEEP_STATES
+from tests.controller.state.support import APP, DEPLOYMENT, OTHER_APP, RELEASE, VOLUME, racing
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.records import list_of
-
-APP = App(id="id-shop", name="shop")
-OTHER_APP = App(id="id-blog", name="blog")
-RELEASE = Release(id="r1", app_id=APP.id, number=0, artifact_ids=())
-VOLUME = VolumeRecord(app_id=APP.id, app_name=APP.name, name="data", id="1" * 16, host_id="one", state="ready")
-DEPLOYMENT = Deployment(id="d", app_id=APP.id, old_release_id="r1", new_release_id="r2", status="pending", timeout_s=1)
 
 
 async def stored_keys(store: ControllerStore) -> set[str]:
@@ -212,21 +204,6 @@ async def test_events_continue_after_a_compaction(store: ControllerStore, discov
         assert (await anext(events)).kind == "missed"
         await store.add_events([event_put("new", "a")])
         assert (await anext(events)).kind == "new"
-
-
-@asynccontextmanager
-async def racing(discovery: MemoryDiscovery, *writes: WriteOperation) -> AsyncIterator[ControllerStore]:
-    """Yield a store whose first write is immediately preceded by another client's `writes`."""
-    pending = [writes]
-
-    class RacingStore(FencedStore):
-        async def txn(self, compares: Sequence[Compare], then: Sequence[WriteOperation]) -> TransactionResult:
-            if pending:
-                await super().txn([], pending.pop())
-            return await super().txn(compares, then)
-
-    async with RacingStore(discovery.address) as raw_store:
-        yield ControllerStore(raw_store)
 
 
 @pytest.mark.parametrize("is_purged", [False, True])

@@ -34,7 +34,7 @@ from hostd.types.limits import Resources
 from hostd.types.network import INTERNAL_ROUTER_PORTS, Port
 from hostd.types.volumes import VolumeMount
 from tests.controller.fake_host import LAYERS
-from tests.hostd.test_admission import VALID_SPEC
+from tests.hostd.support import VALID_SPEC
 
 
 @pytest.mark.parametrize(

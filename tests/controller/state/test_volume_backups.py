@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from controller.model.volume_backups import VolumeBackupReport
 from controller.state import volume_backups
-from tests.controller.loops.volume_backups.test_planning import (
+from tests.controller.loops.volume_backups.planning_support import (
     BACKUP,
     DATA,
     FAILOVER,

@@ -2,41 +2,20 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping
 from dataclasses import replace
 
 import pytest
 
 from controller.daemon import ControllerDaemon
-from controller.model.permissions import ROOT_GRANT, Permission
-from controller.web.app import all_pages
-from controller.web.pages import WebPage
+from controller.model.permissions import ROOT_GRANT
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
-from tests.support.dashboard_client import PageClient, PageReply
+from tests.controller.web.support import PAGES, PRIVATE_PAGES, name_of, visit
+from tests.support.dashboard_client import PageClient
 from tests.support.users import sign_in
 
-PAGES = all_pages()
-PRIVATE_PAGES = [page for page in PAGES if page.permission is not Permission.PUBLIC]
 PUBLIC_SECTIONS = {"signin", "signout", "setup"}
-UPGRADE = {
-    "Connection": "Upgrade",
-    "Upgrade": "websocket",
-    "Sec-WebSocket-Version": "13",
-    "Sec-WebSocket-Key": "A" * 22 + "==",
-}
-
-
-def name_of(page: WebPage) -> str:
-    return f"{page.method} {page.path}"
-
-
-async def visit(web: PageClient, page: WebPage, headers: Mapping[str, str] = {}, **objects: str) -> PageReply:
-    """Request a page with an empty form. A path parameter that is not in `objects` names nothing."""
-    path = re.sub(r"\{(\w+)[^}]*\}", lambda match: objects.get(match[1], "1"), page.path)
-    return await web.request(page.method, path, headers={**(UPGRADE if page.kind == "websocket" else {}), **headers})
 
 
 def test_only_signing_in_is_public() -> None:

@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import aclosing
 from dataclasses import replace
 
 import pytest
-from msgspec.json import encode
 from playwright.async_api import Page, expect
 
-from controller.appliances import store_keys
-from controller.appliances.store_keys import INVENTORY_PREFIX
 from controller.daemon import ControllerDaemon
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, NewApp
 from controller.model.auth import RoleGrant
 from controller.model.cron import Schedule
 from controller.model.formations import Scale
 from controller.model.releases import ProcessType
-from controller.model.resources import ImageStatus, MemberReport, NewResource, ResourceInfo
+from controller.model.resources import NewResource, ResourceInfo
 from controller.model.routes import CertificateInfo
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
@@ -30,7 +26,8 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.server.api.access import connect
-from tests.controller.state.resources.inventories import applied_status
+from tests.controller.web.support import act_as_server, report_ready, wait_for_text
+from tests.controller.web.support import postgres_image as postgres_image
 from tests.support.browser import assert_accessible
 from tests.support.dashboard_client import PageClient
 from tests.support.task_faults import task_faults
@@ -40,43 +37,10 @@ from tests.support.waiting import async_wait_until
 DATABASES = "/apps/example/databases"
 
 
-@pytest.fixture
-async def postgres_image(client: FullControllerClient, store: ControllerStore) -> None:
-    release = await new_release(client, await client.create_app(NewApp(name="platform")))
-    await client.set_release("platform", release.id)
-    await store.raw.put("/controller/app_names/controller", release.app_id.encode())
-    await InventoryStore(store.raw).set_image("postgres", ImageStatus(artifact_id=release.artifact_ids[0]))
-
-
-async def report_ready(store: ControllerStore) -> None:
-    """Write the reports of the database server, which the fake host does not run."""
-    inventory = await InventoryStore(store.raw).read()
-    resource = inventory.resources["example-postgres"]
-    server_id = inventory.appliances[resource.appliance].id
-    await store.raw.put(store_keys.heartbeat_key(server_id, 1), encode(MemberReport(job_id="x", role="primary")))
-    await store.raw.put(
-        store_keys.appliance_prefix(server_id) + "databases", encode(applied_status(resource).databases)
-    )
-
-
-async def act_as_server(store: ControllerStore) -> None:
-    async with aclosing(store.raw.watch(INVENTORY_PREFIX)) as changes:
-        while not (await InventoryStore(store.raw).read()).resources:
-            await anext(changes)
-    await report_ready(store)
-
-
 async def wait_for_variable(host: FakeHost) -> None:
     await async_wait_until(
         "the job has the URL", lambda: ["DATABASE_URL" in job.spec.env for job in host.running_jobs()] == [True]
     )
-
-
-async def wait_for_text(web: PageClient, path: str, text: str) -> None:
-    async def is_shown() -> bool:
-        return text in (await web.get(path)).text
-
-    await async_wait_until(f"{path} shows {text}", is_shown)
 
 
 @pytest.mark.usefixtures("postgres_image")

@@ -9,7 +9,7 @@ from controller.daemon import ControllerDaemon
 from tests.controller import compose_cluster
 from tests.controller.client import FullControllerClient
 from tests.controller.compose_cluster import ComposeHost, FakeBuilds
-from tests.controller.web.test_new_app import finish
+from tests.controller.web.support import finish
 from tests.support import catalog
 from tests.support.browser import assert_accessible, browser_page
 from tests.support.catalog import ServedCatalog

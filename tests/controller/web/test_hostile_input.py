@@ -14,8 +14,8 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.server.api.access import connect
-from tests.controller.server.api.test_hostile_users import public_key
-from tests.controller.web.test_access import PAGES
+from tests.controller.server.api.support import public_key
+from tests.controller.web.support import PAGES
 from tests.support.dashboard_client import PageClient
 
 MARKER = "<q>`<q>`\"'marker="

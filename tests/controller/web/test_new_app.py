@@ -9,7 +9,6 @@ from dataclasses import replace
 import pytest
 from playwright.async_api import expect
 
-from controller import tables
 from controller.compose.reader import decode_project, resolve_project
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App
@@ -22,25 +21,13 @@ from discovery.wire.errors import Invalid
 from tests.controller import compose_cluster
 from tests.controller.client import FullControllerClient
 from tests.controller.compose_cluster import ComposeHost, FakeBuilds
+from tests.controller.web.support import finish
 from tests.support.browser import assert_accessible, browser_page
 from tests.support.dashboard_client import PageClient
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
-from tests.support.waiting import async_wait_until
 
 host = compose_cluster.host
-
-
-async def finish(web: PageClient, controller: ControllerDaemon, path: str, form: dict[str, str]) -> str:
-    """Post a form, and return the page of its change once that has ended."""
-    location = (await web.post(path, form)).headers["Location"]
-
-    async def has_ended() -> bool:
-        record = await tables.CHANGES.get(controller.store.raw, location.removeprefix("/new/"))
-        return bool(record and record.change.outcome)
-
-    await async_wait_until("the change has ended", has_ended, 60)
-    return location
 
 
 @pytest.mark.real_time

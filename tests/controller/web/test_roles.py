@@ -19,7 +19,7 @@ from controller.web.pages import PageRequest, WebPage
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.web.test_access import PAGES, PRIVATE_PAGES, name_of, visit
+from tests.controller.web.support import PAGES, PRIVATE_PAGES, name_of, visit
 from tests.support.browser import browser_page
 from tests.support.dashboard_client import PageClient
 from tests.support.users import sign_in

@@ -21,10 +21,10 @@ from controller.web.pages import APP_TABS
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_volumes import FakeCluster, deploy_shop
-from tests.controller.state.fleet.test_volumes import cluster as cluster
-from tests.controller.web.test_app_config import postgres_image as postgres_image
-from tests.controller.web.test_app_config import report_ready, wait_for_text
+from tests.controller.state.fleet.volume_support import FakeCluster, deploy_shop
+from tests.controller.state.fleet.volume_support import cluster as cluster
+from tests.controller.web.support import postgres_image as postgres_image
+from tests.controller.web.support import report_ready, wait_for_text
 from tests.support.browser import VIEWPORTS, assert_accessible
 from tests.support.dashboard_client import PageClient
 from tests.support.users import sign_in

@@ -23,7 +23,7 @@ from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from discovery.wire.http import server
 from discovery.wire.http.client import HttpClient
 from tests.discovery.members import FAST_RAFT_TIMEOUTS, InProcessCluster, start_members
-from tests.discovery.proxy.test_agent import running_agent, wait_connected
+from tests.discovery.proxy.support import running_agent, wait_connected
 from tests.support.supervised import run_supervised
 from tests.support.waiting import async_wait_until
 

@@ -28,6 +28,7 @@ from discovery.wire.errors import ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.node.ca import CertificateAuthority
 from tests.discovery.conftest import DaemonProcess
+from tests.discovery.etcd.support import POSTGRES_BIN_DIRS, UNPRIVILEGED_USER
 from tests.support import machine
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
@@ -38,10 +39,8 @@ TIMEOUT_S = 120.0
 """The timeout of one step under load. The whole test takes about 40 s on an idle host."""
 TTL_S = 20  # Patroni's minimum.
 STORE_MEMBER_COUNT = 3
-UNPRIVILEGED_USER = "nobody"
 PASSWORD = "a-test's"
 PATRONI_PATH = Path(sys.executable).with_name("patroni")
-POSTGRES_BIN_DIRS = sorted(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: int(path.parent.name))
 
 
 def wait_for_node(node: PatroniNode, description: str, probe: Callable[[], Any]) -> None:
@@ -51,14 +50,6 @@ def wait_for_node(node: PatroniNode, description: str, probe: Callable[[], Any])
     except AssertionError as error:
         error.add_note(node.log)
         raise
-
-
-def start_unprivileged(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
-    """Start a command as an unprivileged user, which PostgreSQL requires."""
-    account = pwd.getpwnam(UNPRIVILEGED_USER)
-    if os.geteuid() == 0:
-        options |= {"user": account.pw_uid, "group": account.pw_gid, "extra_groups": []}
-    return subprocess.Popen(command, **options)
 
 
 def with_private_shared_memory(command: list[str]) -> list[str]:

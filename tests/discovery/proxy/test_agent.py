@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +36,8 @@ from discovery.wire.tls.contexts import client_context
 from hostd.node.ca import CertificateAuthority
 from tests.discovery.client import ExtendedServices, ExtendedStore, Get
 from tests.discovery.conftest import TIMEOUT_S, DaemonProcess, running_daemon
-from tests.discovery.store.test_state_model import DELETES, PUTS, TRANSACTIONS, with_relative_revisions
+from tests.discovery.proxy.support import running_agent, wait_connected
+from tests.discovery.store.support import DELETES, PUTS, TRANSACTIONS, with_relative_revisions
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
@@ -46,20 +47,6 @@ ALL_KEYS = RangeRequest(key=b"\0", range_end=b"\0")
 @pytest.fixture(autouse=True)
 def _probe_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror, "PROBE_INTERVAL_S", 0.1)
-
-
-async def wait_connected(agent: Agent) -> None:
-    await async_wait_until("the agent is connected", lambda: agent.mirror.is_connected, TIMEOUT_S)
-
-
-@asynccontextmanager
-async def running_agent(socket: Path, *addresses: str) -> AsyncIterator[Agent]:
-    agent = Agent.create(addresses, "agent-1")
-    async with asyncio.TaskGroup() as tasks:
-        task = tasks.create_task(agent.run())
-        async with server.listen_unix(agent.application(), socket):
-            yield agent
-        task.cancel()
 
 
 @pytest.fixture

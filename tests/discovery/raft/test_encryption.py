@@ -24,7 +24,7 @@ from tests.discovery.crash.disk.io_trace import _HEADER, read_trace
 from tests.discovery.crash.disk.powercut import DiskModel
 from tests.discovery.crash.disk.tracing_disk import TracingDisk
 from tests.discovery.members import members
-from tests.discovery.raft.test_replication import assert_converged, put, read_value
+from tests.discovery.raft.support import assert_converged, put, read_value
 from tests.support.keyring import add_key, uses_key
 from tests.support.secret_scan import find_secrets, read_files
 

@@ -26,7 +26,7 @@ from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli import main as cli
 from hostd.node import state_format
 from tests.discovery.conftest import DaemonProcess
-from tests.discovery.proxy.test_agent import running_agent
+from tests.discovery.proxy.support import running_agent
 from tests.support.waiting import async_wait_until
 
 

@@ -19,32 +19,14 @@ from discovery.raft.transport.messages import MembershipChange
 from discovery.store.operations import PutRequest, RangeRequest, RequestRefused
 from discovery.wire.errors import Conflict, DeadlineExceeded, NotLeader, Unavailable
 from tests.discovery.members import TIMEOUT_S, InProcessCluster, members
+from tests.discovery.raft.support import assert_converged, put, read_value
 from tests.support.ports import free_ports
 from tests.support.supervised import run_supervised
 from tests.support.waiting import async_wait_until
 
 
-def put(key: str, value: bytes = b"v") -> PutRequest:
-    return PutRequest(key=key.encode(), value=value)
-
-
-async def read_value(member: Member, key: str, *, serializable: bool = False) -> bytes | None:
-    records = (await member.read(RangeRequest(key=key.encode()), serializable=serializable)).records
-    return records[0].value if records else None
-
-
 def followers(cluster: InProcessCluster) -> list[Member]:
     return [member for member in cluster.live.values() if not member.core.is_leader]
-
-
-async def assert_converged(cluster: InProcessCluster) -> None:
-    """Wait until all members have applied the same index, and check that their states are equal."""
-    await async_wait_until(
-        "all members have applied the same index",
-        lambda: len({member.applied_index for member in cluster.live.values()}) <= 1,
-    )
-    snapshots = [member.state.snapshot() for member in cluster.live.values()]
-    assert all(snapshot == snapshots[0] for snapshot in snapshots)
 
 
 async def test_write_through_any_member_is_immediately_readable_on_all(tmp_path: Path) -> None:

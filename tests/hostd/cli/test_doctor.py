@@ -2,39 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 from msgspec.structs import replace
 
 from discovery.types import StoreMember
 from hostd.diagnosis import decode_conditions, diagnose, fault_tolerance, node_rows
-from hostd.types.cluster import ClusterReport, Node, NodeReport, StoreView
+from hostd.types.cluster import ClusterReport, StoreView
 from hostd.types.conditions import Condition
-from hostd.types.platform import PLATFORM_SERVICES
-
-
-def store_view(up_nodes: str = "abc", **changes: Any) -> StoreView:
-    members = tuple(StoreMember(id=name, is_leader=name == "a") for name in "abc")
-    services = dict.fromkeys(("hostd", *PLATFORM_SERVICES), tuple(up_nodes))
-    return StoreView(**{"members": members, "services": services, "controller_leader": "b", **changes})
-
-
-def cluster_report(offsets_s: dict[str, float] | None = None, **views: StoreView | None) -> ClusterReport:
-    """Return the report of node a. `views` has the reachable nodes, each with its view of the store."""
-    reports = {
-        name: NodeReport(
-            host_id=name,
-            version="1",
-            clock_offsets_s=offsets_s or dict.fromkeys(views, 0),
-            store=view,
-            store_error="" if view else "no leader",
-        )
-        for name, view in views.items()
-    }
-    return ClusterReport(
-        host_id="a", nodes=tuple(Node(id=name, address="192.0.2.1") for name in "abc"), reports=reports
-    )
+from tests.hostd.cli.support import cluster_report, store_view
 
 
 def finding_kinds(report: ClusterReport) -> list[tuple[str, str]]:

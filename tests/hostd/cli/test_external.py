@@ -8,7 +8,7 @@ import pytest
 
 from discovery.wire.errors import NotFound
 from hostd.cli.external import require_program
-from tests.hostd.cli.test_main import run_hostd, write_program
+from tests.hostd.cli.support import run_hostd, write_program
 from tests.hostd.stand_in import write_script
 
 

@@ -17,7 +17,7 @@ from hostd.logs.lines import LogFragment
 from hostd.logs.raw import encode
 from hostd.logs.segments import KIND_OUTPUT
 from hostd.types.logs import LogLine
-from tests.hostd.cli.test_requests import event_stream
+from tests.hostd.cli.support import event_stream
 from tests.hostd.stand_in import StandInNode
 
 

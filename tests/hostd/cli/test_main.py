@@ -17,14 +17,10 @@ from hostd.cli.job import parse_signal
 from hostd.cli.main import COMMANDS, cli, main
 from hostd.config import load
 from tests.hostd.cli import reference
+from tests.hostd.cli.support import run_hostd, write_program
 
 COMMAND_TREE = reference.command_tree()
 CONTEXTS = {ctx.command_path: ctx for ctx in walk_commands(COMMAND_TREE)}
-
-
-def run_hostd(*args: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    env = {"PATH": os.environ["PATH"], "HOSTD_CONFIG": os.environ["HOSTD_CONFIG"], **environment}
-    return subprocess.run([sys.executable, "-m", "hostd.cli", *args], capture_output=True, text=True, env=env)
 
 
 def parse_params(command: click.Command, args: list[str]) -> dict[str, Any]:
@@ -37,13 +33,6 @@ def parse_params(command: click.Command, args: list[str]) -> dict[str, Any]:
     _, subcommand, subargs = command.resolve_command(ctx, remaining_args)
     assert subcommand is not None
     return parse_params(subcommand, subargs)
-
-
-def write_program(path: Path, script: str) -> str:
-    """Write a shell script, and return a `PATH` that finds it."""
-    path.write_text(f"#!/bin/sh\n{script}\n")
-    path.chmod(0o755)
-    return f"{path.parent}:{os.environ['PATH']}"
 
 
 def test_expected_commands_exist() -> None:

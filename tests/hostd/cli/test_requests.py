@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import json
-import re
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
-from starlette.responses import Response
 
 from discovery import clock
 from discovery.wire.errors import Unavailable
@@ -22,7 +20,7 @@ from hostd.types.images import HostImage, LayerRef, PruneResult
 from hostd.types.jobs import JobEvent
 from hostd.types.limits import MIB
 from hostd.types.volumes import Volume, VolumeSnapshot
-from tests.hostd.cli.test_doctor import cluster_report, store_view
+from tests.hostd.cli.support import cluster_report, event_stream, last_line, store_view
 from tests.hostd.stand_in import HOST_STATUS, StandInNode, make_job
 
 WEB_JOB = replace(make_job("web", env={"KEY": "secret"}), ip="10.0.0.2", ports=(80, 443))
@@ -42,11 +40,6 @@ RESPONSES: dict[str, Any] = {
     "POST /gc": [RemovedObject(kind="log", name=name, size_bytes=MIB) for name in "xy"],
     "POST /tokens": JoinToken(url="", secret="", expires_at=0, command="curl | sh"),
 }
-
-
-def last_line(text: str) -> str:
-    """Return the last line, with `|` between the cells of a table."""
-    return re.sub(" {2,}", "|", text.rstrip("\n").rpartition("\n")[2].strip())
 
 
 COMMANDS = [
@@ -135,10 +128,6 @@ async def test_idle_volume_without_a_limit_is_listed_and_copied_without_freezing
     assert last_line((await stand_in.hostd("volume ls")).stdout) == "data|shop|unlimited|-|/data"
     assert (await stand_in.hostd("volume snapshot data old")).stdout == "snapshot old of volume data created\n"
     assert stand_in.api.requests[-1] == "PUT /volumes/data/snapshots/old"
-
-
-def event_stream(*events: object) -> Response:
-    return Response(b"".join(b"data: %b\n\n" % msgspec.json.encode(event) for event in events))
 
 
 async def test_events_omit_the_snapshot_unless_it_is_requested(stand_in: StandInNode) -> None:

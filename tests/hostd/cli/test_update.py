@@ -23,7 +23,7 @@ from hostd.node.identity import node_uuid
 from hostd.node.updates import UpdateAttempt, UpdateOutcome, UpdateRequest, UpdateStatus
 from hostd.tables import PENDING_UPDATES, UPDATE_VERSION
 from hostd.types.cluster import Node, Roster
-from tests.hostd.node.test_updates import process_of
+from tests.hostd.node.support import process_of
 from tests.hostd.stand_in import NEW, OLD, StandInNode, write_script
 from tests.support.memory_store import memory_discovery
 from tests.support.virtual_time import VirtualTimeLoop

@@ -22,7 +22,7 @@ from hostd.types.volumes import VolumeMount
 from rootfs.build import layer_tar
 from rootfs.oci.store import ImageStore
 from rootfs.types import StoredImageConfig
-from tests.hostd.escape.test_escape import is_running, start_weak_daemon
+from tests.hostd.escape.support import is_running, start_weak_daemon
 from tests.hostd.escape.weak_daemon import HOST_ROOT_FD
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, kernel_state

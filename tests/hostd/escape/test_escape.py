@@ -26,13 +26,13 @@ import pytest
 from hostd.runtime.spawner import native
 from hostd.types.volumes import VolumeMount
 from tests.hostd.escape.attempts import ATTEMPTS
+from tests.hostd.escape.support import TEST_DIR, is_running, start_weak_daemon
 from tests.support import machine
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, kernel_state, sh
 from vagrant.lab.node import node as new_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.needs(machine.X86_64)]  # for the system call numbers
-TEST_DIR = Path(__file__).parent
 GATEWAY_IP, HOST_IP, EXTERNAL_IP, METADATA_IP = "100.102.0.1", "192.0.2.1", "192.0.2.2", "169.254.169.254"
 HOST_PORT = 9999
 NETLINK_AUDIT = 9
@@ -265,24 +265,6 @@ def external_host(node: LabNode) -> Iterator[str]:
         yield external_netns
     finally:
         sh("ip", "netns", "del", external_netns)
-
-
-def is_running(node: LabNode, job_id: str) -> bool:
-    job = node.job(job_id)
-    if job.status not in ("pending", "starting", "running"):
-        pytest.fail(f"{job_id} is {job.status}: {job.error} {node.log(job_id)}")
-    return job.status == "running"
-
-
-def start_weak_daemon(node: LabNode) -> subprocess.Popen[bytes]:
-    log = (node.state_dir / "hostd.log").open("ab")
-    environment = node.environment() | {"HOST_SECRET": "host secret", "PYTHONPATH": str(TEST_DIR.parents[2])}
-    daemon = subprocess.Popen(
-        node.netns_command(sys.executable, str(TEST_DIR / "weak_daemon.py")), env=environment, stdout=log, stderr=log
-    )
-    log.close()
-    wait_until("hostd is serving", lambda: bool(node.status().host_id))
-    return daemon
 
 
 @contextlib.contextmanager

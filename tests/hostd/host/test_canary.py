@@ -14,8 +14,8 @@ from hostd.host.canary import Canary
 from hostd.jobs.records import JobRecords
 from hostd.types.images import HostImage
 from hostd.types.jobs import Job, JobSpec
+from tests.hostd.daemon_support import open_host
 from tests.hostd.stand_in import StandInNode, make_job
-from tests.hostd.test_daemon import open_host
 
 NODE_FAULT = Internal("cannot mount").to_body()
 

@@ -31,8 +31,8 @@ from hostd.types.cluster import Node
 from hostd.types.jobs import CONFINED_JOB, CONFINEMENT_LABEL
 from hostd.types.logs import LogDrain, LogDrainProgress, LogLine
 from hostd.types.network import AppNetwork, NetworkPolicy
+from tests.hostd.daemon_support import open_host
 from tests.hostd.stand_in import StandInNode, make_job
-from tests.hostd.test_daemon import open_host
 from tests.support.waiting import async_wait_until
 
 

@@ -19,8 +19,8 @@ from hostd.jobs.store import JobRecord, JobStore
 from hostd.node import state_format
 from hostd.types.jobs import SecretFile
 from tests.discovery.conftest import running_daemon
-from tests.discovery.raft.test_replication import put
-from tests.hostd.jobs.test_store import make_record, reopen
+from tests.discovery.raft.support import put
+from tests.hostd.jobs.support import make_record, reopen
 from tests.hostd.stand_in import StandInNode
 from tests.support.keyring import add_key, uses_key
 from tests.support.secret_scan import find_secrets, read_files

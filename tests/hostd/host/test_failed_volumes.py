@@ -13,8 +13,8 @@ from discovery.wire.http.server import listen_unix
 from hostd.runtime.launch import Launcher
 from hostd.types.limits import MIB
 from hostd.types.volumes import VolumeMount
+from tests.hostd.daemon_support import open_host, pending_spec, start_daemon
 from tests.hostd.stand_in import StandInNode
-from tests.hostd.test_daemon import open_host, pending_spec, start_daemon
 
 
 async def test_jobs_of_a_failed_volume_are_restarted_only_if_the_disk_has_space(

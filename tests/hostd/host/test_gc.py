@@ -27,8 +27,7 @@ from hostd.types.images import HostImage, ImageDefaults, LayerRef
 from hostd.types.jobs import JobSpec
 from rootfs.layers.removal import remove_tree
 from rootfs.types import PLATFORM_IMAGES, StoredImageConfig, StoredLayer
-from tests.hostd.jobs.test_jobs import ended_record
-from tests.hostd.jobs.test_store import make_record
+from tests.hostd.jobs.support import ended_record, make_record
 from tests.hostd.stand_in import StandInNode, make_job
 from tests.rootfs.tars import file, tar_of
 

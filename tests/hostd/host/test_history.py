@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
@@ -20,12 +19,11 @@ from hostd.host.history import database, recorder
 from hostd.host.history.database import HistoryDatabase
 from hostd.host.history.sampling import JobSampler, TrafficSampler
 from hostd.runtime.cgroup.v2 import CgroupV2
-from hostd.types.jobs import Job
 from hostd.types.limits import MIB
-from hostd.types.stats import HISTORY_POINT_COUNTS, NODE_SERIES, RouteStats, UsageReport, UsageSums
-from tests.hostd.host.test_usage import NODE_STATS
+from hostd.types.stats import HISTORY_POINT_COUNTS, NODE_SERIES, UsageReport, UsageSums
+from tests.hostd.daemon_support import open_host, write_cgroup
+from tests.hostd.host.support import NODE_STATS, router_job, routes
 from tests.hostd.stand_in import StandInNode, make_job
-from tests.hostd.test_daemon import open_host, write_cgroup
 from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import wait_until
 from vagrant.lab.node import up_node
@@ -109,23 +107,6 @@ def test_full_disk_leaves_a_gap_and_the_history_readable(history: HistoryDatabas
         subprocess.run(["umount", "--lazy", tmp_path], check=True)
 
 
-def routes(count: int) -> list[RouteStats]:
-    route = RouteStats(
-        app="shop",
-        app_id="id",
-        route=f"renamed-{count}.test",
-        route_id="route",
-        request_count=count,
-        active_count=0,
-        response_counts={"5xx": count // 10},
-        error_counts={},
-        received_bytes=0,
-        sent_bytes=0,
-        response_time_s=0.02,
-    )
-    return [route]
-
-
 def test_replaced_or_silent_router_causes_no_spike() -> None:
     sampler = TrafficSampler()
     ten = [("id", UsageSums(request_count=10, error_count=1, timed_request_count=10, latency_ms=200))]
@@ -181,11 +162,6 @@ def test_only_growing_counters_of_app_routes_count_as_traffic() -> None:
     assert sampler.sample(1, [*routes(20), replace(routes(5)[0], app_id="", route_id="platform")]) == []
     assert sampler.sample(1, [replace(routes(25)[0], response_time_s=None)]) == [("id", UsageSums(request_count=5))]
     assert sampler.sample(1, routes(1)) == [("id", UsageSums())]
-
-
-def router_job(id: str, started_at: int, app: str = "router", *, has_host_network: bool = True) -> Job:
-    job = make_job(id, labels={"app_name": app}, has_host_network=has_host_network)
-    return replace(job, is_up=True, started_at=started_at, pid=os.getpid())
 
 
 def test_newest_router_that_is_up_on_the_host_network_is_asked() -> None:

@@ -14,8 +14,8 @@ from discovery.wire.http import server
 from hostd.host.history.recorder import UsageRecorder
 from hostd.host.limit_check import NodeLimitCheck
 from hostd.types.stats import UsageSums
+from tests.hostd.daemon_support import open_host
 from tests.hostd.stand_in import StandInNode
-from tests.hostd.test_daemon import open_host
 
 
 async def test_node_warns_about_its_api_and_its_history(stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,11 +15,10 @@ from hostd.host.usage import collect_stats
 from hostd.runtime.cgroup.tree import LimitEvents
 from hostd.types.limits import MIB, Resources
 from hostd.types.stats import JobStats, Pressure, Stats, Usage
-from tests.hostd.cli.test_requests import event_stream, last_line
-from tests.hostd.host.test_history import routes
-from tests.hostd.host.test_usage import NODE_STATS, parse_metrics
+from tests.hostd.cli.support import event_stream, last_line
+from tests.hostd.daemon_support import open_host, write_cgroup
+from tests.hostd.host.support import NODE_STATS, parse_metrics, routes
 from tests.hostd.stand_in import StandInNode, make_job
-from tests.hostd.test_daemon import open_host, write_cgroup
 
 JOB_STATS = JobStats(
     id="web", memory_limit_bytes=11, pids_limit=12, started_at=13, restarts=14, network_received_bytes=15,

@@ -19,8 +19,8 @@ from hostd.runtime.cgroup.tree import MemoryCapacity
 from hostd.tables import CONTROLLER_LEADER, PROBLEMS
 from hostd.types.cluster import Node, NodeReport, Roster
 from hostd.types.conditions import Condition
+from tests.hostd.daemon_support import open_host, open_jobs
 from tests.hostd.stand_in import StandInNode
-from tests.hostd.test_daemon import open_host, open_jobs
 
 
 def context_of(node: StandInNode, node_ids: str) -> Any:

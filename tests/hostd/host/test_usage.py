@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -19,25 +18,10 @@ from hostd.host.job_counters import JobCounters
 from hostd.host.usage import cpu_busy_s, link_bytes, process_usage
 from hostd.runtime.cgroup.tree import read_pressure
 from hostd.types.limits import MIB
-from hostd.types.stats import JobStats, NodeStats, Pressure, RouteStats, Stats, Usage
+from hostd.types.stats import JobStats, Pressure, RouteStats, Stats, Usage
+from tests.hostd.host.support import NODE_STATS, parse_metrics
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, up_node
-
-NODE_STATS = NodeStats(
-    cpus=2,
-    cpu_s=10.0,
-    memory_bytes=8 << 30,
-    memory_available_bytes=6 << 30,
-    disk_bytes=1 << 40,
-    disk_free_bytes=1 << 39,
-    netns_pool_size=3,
-    netns_pool_target_size=4,
-    hostd_memory_bytes=40 * MIB,
-    hostd_cpu_s=1.0,
-    spawner_memory_bytes=8 * MIB,
-    spawner_cpu_s=0.5,
-    pressure={"cpu": Pressure(some_s=1.5, full_s=0.0)},
-)
 
 
 def make_job_stats(job_id: str, cpu_s: float, log_bytes: int = 0) -> JobStats:
@@ -46,34 +30,6 @@ def make_job_stats(job_id: str, cpu_s: float, log_bytes: int = 0) -> JobStats:
 
 
 # Prometheus metrics
-
-
-SAMPLE_PATTERN = re.compile(r'([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{((?:[a-z_]+="(?:[^"\\\n]|\\["\\n])*",?)*)\})? (\S+)')
-
-
-def parse_metrics(text: str) -> dict[str, float]:
-    """Parse the text format strictly: each family has one TYPE line, followed by its samples, with no duplicates."""
-    samples: dict[str, float] = {}
-    kinds: dict[str, str] = {}
-    current_family = ""
-    assert text.endswith("\n")
-    for line in text[:-1].split("\n"):
-        if line.startswith("# HELP "):
-            assert line.split(" ", 3)[3]
-        elif line.startswith("# TYPE "):
-            _, _, current_family, kind = line.split(" ")
-            assert kind in ("gauge", "counter", "histogram")
-            assert current_family not in kinds
-            kinds[current_family] = kind
-        else:
-            match = SAMPLE_PATTERN.fullmatch(line)
-            assert match is not None, line
-            family = re.sub("_(bucket|sum|count)$", "", match[1]) if kinds[current_family] == "histogram" else match[1]
-            assert family == current_family
-            key = match[1] + (f"{{{match[2]}}}" if match[2] else "")
-            assert key not in samples
-            samples[key] = float(match[3])
-    return samples
 
 
 def test_metrics_are_well_formed_and_values_are_escaped() -> None:

@@ -19,8 +19,8 @@ from hostd.errors import VolumeInUse
 from hostd.host.volumes import VolumeService
 from hostd.runtime.storage.manager import StorageStep
 from hostd.types.volumes import Volume, VolumeMount
+from tests.hostd.daemon_support import open_host, write_cgroup
 from tests.hostd.stand_in import StandInNode
-from tests.hostd.test_daemon import open_host, write_cgroup
 from tests.support.waiting import async_wait_until
 
 

@@ -20,20 +20,9 @@ from hostd.runtime.network.manager import NetworkState
 from hostd.runtime.spawner.adoption import PidHandle
 from hostd.runtime.spawner.messages import SpawnedProcess
 from hostd.types.jobs import parse_job_id
-from tests.hostd.jobs.test_store import make_record
+from tests.hostd.jobs.support import ended_record, make_record
 
 RESTART_ALWAYS = "always"
-
-
-def ended_record(
-    job_id: str, ended_at: float, *, uptime_s: float = 1.0, restart: str = "never", **record: object
-) -> JobRecord:
-    base_record = make_record(job_id)
-    spec = msgspec.structs.replace(base_record.job.spec, restart=restart)
-    job = msgspec.structs.replace(
-        base_record.job, spec=spec, status="crashed", started_at=ended_at - uptime_s, ended_at=ended_at
-    )
-    return msgspec.structs.replace(base_record, job=job, **record)
 
 
 def done_record(job_id: str, end_reason: str, *, restart: str = "never") -> JobRecord:

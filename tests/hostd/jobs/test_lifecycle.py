@@ -42,12 +42,15 @@ from hostd.types.health import HealthCheck
 from hostd.types.jobs import ExecSpec, Job, SecretFile
 from hostd.types.limits import Resources
 from hostd.types.network import Port
-from tests.hostd import test_node
-from tests.hostd.node.test_fence import pid_of
-from tests.hostd.runtime import test_launch
+from tests.hostd.node.support import pid_of
 from tests.hostd.runtime.isolation import wait_for_exit, wait_for_exit_event
-from tests.hostd.runtime.test_launch import RealLauncher
+from tests.hostd.runtime.support import RealLauncher
+from tests.hostd.runtime.support import external_network as external_network
+from tests.hostd.runtime.support import real_launcher as real_launcher
 from tests.hostd.stand_in import StandInNode
+from tests.hostd.support import module_node as module_node
+from tests.hostd.support import node as node
+from tests.hostd.support import registered_ports
 from tests.netns import topology
 from tests.support.task_faults import InjectedFault
 from tests.support.virtual_time import VirtualTimeLoop, real_time
@@ -55,8 +58,7 @@ from tests.support.waiting import async_wait_until, wait_until
 from vagrant.lab.node import LabNode, is_dead
 
 pytestmark = pytest.mark.needs_root
-module_node, node = test_node.module_node, test_node.node
-external_network, real_launcher = test_launch.external_network, test_launch.real_launcher
+
 
 UNCHECKED_PORT = Port(service="web", check=HealthCheck(kind="none"))
 IGNORE_SIGNALS = "trap '' TERM HUP; echo ready; exec sleep 600"
@@ -104,7 +106,7 @@ async def test_instances_describe_their_job_and_end_with_it(node: LabNode) -> No
     os.kill(job.pid, signal.SIGKILL)
     job = node.wait_ended("labeled")
     assert (job.is_up, job.is_stop_requested, node.log("labeled")) == (False, False, ["hostd: ended with signal 9"])
-    await asyncio.to_thread(wait_until, "the job is deregistered", lambda: not test_node.registered_ports(node, "web"))
+    await asyncio.to_thread(wait_until, "the job is deregistered", lambda: not registered_ports(node, "web"))
 
 
 @pytest.mark.parametrize(
@@ -180,7 +182,7 @@ def test_stopping_job_is_deregistered_and_keeps_draining_across_a_restart_of_hos
     with listen_in(job, job.ports[0]) as server, connect_in(job, job.ports[0]), server.accept()[0]:
         job = node.client().request("POST", "/jobs/draining/stop", into=Job)
         assert (job.status, job.is_up) == ("stopping", False)
-        wait_until("the job is deregistered", lambda: not test_node.registered_ports(node, "web"))
+        wait_until("the job is deregistered", lambda: not registered_ports(node, "web"))
         node.kill_daemon()
         node.up()
         jobs = [job, neighbor, start_script(node, "fresh")]
@@ -195,7 +197,7 @@ def test_stopping_job_is_deregistered_and_keeps_draining_across_a_restart_of_hos
 def test_job_is_up_only_while_all_its_service_ports_are(node: LabNode) -> None:
     ports = (UNCHECKED_PORT, Port(service="api", check=HealthCheck(interval_s=0.2)))
     job = start_script(node, "two-ports", ports=ports)
-    wait_until("the first port is registered", lambda: test_node.registered_ports(node, "web"))
+    wait_until("the first port is registered", lambda: registered_ports(node, "web"))
     assert not node.job("two-ports").is_up
     with listen_in(job, job.ports[1]):
         node.wait_up("two-ports")
@@ -212,7 +214,7 @@ def test_stopping_job_is_not_registered_when_its_port_opens(node: LabNode) -> No
         successor = start_script(node, "arriving", ports=ports)
         with listen_in(successor, successor.ports[0]):
             node.wait_up("arriving")
-            registered_ids = list(test_node.registered_ports(node, "late"))
+            registered_ids = list(registered_ports(node, "late"))
     os.kill(job.pid, signal.SIGKILL)
     assert registered_ids == ["arriving"]
 

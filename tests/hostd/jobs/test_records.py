@@ -15,7 +15,7 @@ from hostd.host.job_counters import JobCounters
 from hostd.jobs.records import JobRecords
 from hostd.jobs.store import JobStore
 from hostd.types.jobs import Job, JobEvent
-from tests.hostd.jobs.test_store import make_record
+from tests.hostd.jobs.support import make_record
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 
 

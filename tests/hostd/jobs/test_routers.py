@@ -11,9 +11,9 @@ from discovery import clock
 from discovery.types import Instance
 from discovery.wire.errors import NotFound
 from hostd.types.platform import WITHDRAWAL_TIMEOUT_S
-from tests.hostd.host.test_history import router_job
+from tests.hostd.daemon_support import open_host
+from tests.hostd.host.support import router_job
 from tests.hostd.stand_in import CannedApi, StandInNode
-from tests.hostd.test_daemon import open_host
 
 
 async def add_router_node(node: StandInNode, node_id: str, response: object) -> CannedApi:

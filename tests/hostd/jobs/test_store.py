@@ -14,26 +14,11 @@ from discovery.wire.errors import Unavailable
 from hostd.errors import HostFull
 from hostd.jobs.store import JobRecord, JobStore
 from hostd.runtime.network.manager import NetworkState
-from hostd.types.images import LayerRef
-from hostd.types.jobs import Job, JobSpec
 from hostd.types.network import Port
 from netns.syscalls import MS_REMOUNT, mount
+from tests.hostd.jobs.support import make_record, reopen
 from tests.support.disks import fill, mount_small_disk
 from tests.support.waiting import async_wait_until
-
-
-def make_record(job_id: str, creation_index: int = 1) -> JobRecord:
-    spec = JobSpec(
-        id=job_id, layers=(LayerRef(digest="sha256:" + "0" * 64, size_bytes=1),), args=("true",), ports=(Port(),)
-    )
-    return JobRecord(job=Job(spec=spec, host_id="h", status="pending"), creation_index=creation_index)
-
-
-async def reopen(store: JobStore) -> JobStore:
-    await store.close()
-    new_store = JobStore(store.path)
-    await new_store.open()
-    return new_store
 
 
 async def test_records_and_metadata_survive_reopening(tmp_path: Path) -> None:

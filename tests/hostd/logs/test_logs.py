@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +13,7 @@ from hostd.logs.lines import LINE_MAX_BYTES
 from hostd.logs.logs import LogManager
 from hostd.logs.reader import LogReader, raw_chunks
 from hostd.types.logs import LogLine
+from tests.hostd.logs.support import open_data_files
 from tests.support.disks import fill, mount_small_disk
 from tests.support.waiting import TIMEOUT_MULTIPLIER
 
@@ -218,17 +218,6 @@ def test_reader_behind_rotation_is_notified_and_pins_no_disk_space(logs: LogMana
     numbers = [int(line.text.split()[1]) for line in entries if line.stream == 1]
     assert numbers == list(range(numbers[0], 2000))
     reader.close()
-
-
-def open_data_files(directory: Path) -> list[str]:
-    """Return this process's descriptors for a log's data files, including deleted ones."""
-    fds = []
-    for fd in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError):
-            target = os.readlink(f"/proc/self/fd/{fd}")
-            if target.startswith(str(directory)) and ".data" in target:
-                fds.append(fd)
-    return fds
 
 
 def test_log_of_an_unknown_job_is_empty(logs: LogManager) -> None:

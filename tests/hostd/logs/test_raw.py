@@ -29,8 +29,7 @@ from hostd.logs.segments import (
     segments,
 )
 from hostd.logs.writer import JobLog
-from tests.hostd.logs.test_logs import open_data_files
-from tests.hostd.logs.test_writer import STEPS_STRATEGY, apply_step, close_leaked_fds
+from tests.hostd.logs.support import STEPS_STRATEGY, apply_step, close_leaked_fds, open_data_files
 
 
 @pytest.fixture(autouse=True)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-from collections.abc import Iterator
 from itertools import accumulate
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -18,6 +16,7 @@ from hostd.logs.reader import LogReader, raw_chunks, start_of_tail
 from hostd.logs.segments import RECORD_BYTES, segment_path
 from hostd.logs.writer import JobLog
 from hostd.types.logs import LogLine
+from tests.hostd.logs.support import STEPS_STRATEGY, apply_step, close_leaked_fds
 from tests.support.disks import fill, mount_small_disk
 
 
@@ -108,19 +107,6 @@ def test_idle_log_has_no_files(tmp_path: Path) -> None:
     assert not (tmp_path / "j").exists()
 
 
-STEPS_STRATEGY = st.lists(
-    st.one_of(
-        st.tuples(st.just("print"), st.sampled_from([1, 2]), st.text("ab\n", max_size=12)),
-        st.tuples(st.just("splice"), st.sampled_from([1, 2]), st.text("cd\n", min_size=1, max_size=40)),
-        st.tuples(st.just("message"), st.just(0), st.just("note")),
-        st.tuples(st.just("end"), st.sampled_from([1, 2]), st.just("")),
-        st.tuples(st.just("kill"), st.just(0), st.just("")),
-        st.tuples(st.just("close"), st.just(0), st.just("")),
-    ),
-    max_size=40,
-)
-
-
 class LogModel:
     """A reference model of a log's expected lines."""
 
@@ -139,40 +125,6 @@ class LogModel:
             self.stream_text[stream] += text
             *complete_lines, self._partial_lines[stream] = (self._partial_lines[stream] + text).split("\n")
             self.lines += [(stream, line) for line in complete_lines]
-
-
-def apply_step(log: JobLog, action: str, stream: int, text: str) -> JobLog:
-    if action == "print":
-        log.append(stream, text.encode())
-    elif action == "splice":
-        read_fd, write_fd = os.pipe()
-        os.set_blocking(read_fd, False)
-        os.write(write_fd, text.encode())
-        os.close(write_fd)
-        while log.consume(stream, read_fd)[0]:
-            pass
-        os.close(read_fd)
-    elif action == "message":
-        log.write_message(text)
-    elif action == "end":
-        log.end_stream(stream)
-    elif action == "close":
-        log.close()
-    if action in ("kill", "close"):
-        return JobLog(log.directory, segment_bytes=log.segment_bytes)
-    return log
-
-
-@contextlib.contextmanager
-def close_leaked_fds() -> Iterator[None]:
-    """Close the descriptors that simulated crashes leak. libnftables aborts the process on an fd above 1023."""
-    initial_fds = set(os.listdir("/proc/self/fd"))
-    try:
-        yield
-    finally:
-        for fd in set(os.listdir("/proc/self/fd")) - initial_fds:
-            with contextlib.suppress(OSError):
-                os.close(int(fd))
 
 
 @given(STEPS_STRATEGY, st.sampled_from([100, 300, 1_000_000]))

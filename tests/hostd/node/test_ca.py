@@ -29,8 +29,8 @@ from hostd.node.ca import (
     trusted_ca_file,
 )
 from hostd.node.grants import secret_files
-from tests.hostd.cli.test_requests import last_line
-from tests.hostd.node.test_tls_listener import handshake
+from tests.hostd.cli.support import last_line
+from tests.hostd.node.support import handshake
 from tests.hostd.stand_in import StandInNode
 
 

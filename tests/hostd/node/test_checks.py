@@ -18,9 +18,9 @@ from hostd.runtime.cgroup.tree import MemoryCapacity
 from hostd.types.conditions import Condition
 from hostd.types.limits import MIB
 from hostd.types.volumes import VolumeMount
-from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
+from tests.hostd.daemon_support import open_host, write_cgroup
+from tests.hostd.runtime.storage.support import loop_devices_in
 from tests.hostd.stand_in import StandInNode
-from tests.hostd.test_daemon import open_host, write_cgroup
 from tests.support.disks import fill_completely, mount_real_disk
 from tests.support.waiting import async_wait_until, wait_until
 from vagrant.lab.node import LabNode, sh, up_node

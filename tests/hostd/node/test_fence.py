@@ -13,6 +13,7 @@ import pytest
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.node.registry import FENCE_AFTER_S, LEASE_TTL_S
 from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
+from tests.hostd.node.support import pid_of
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, is_dead, up_node
 
@@ -29,10 +30,6 @@ def start_job(node: LabNode, job_id: str, *, is_singleton: bool) -> Job:
     spec = node.spec(job_id, "/bin/sleep", "600", is_singleton=is_singleton)
     wait_until("hostd has a lease and accepts the job", lambda: node.start(spec))
     return wait_until(f"{job_id} is running", lambda: job if (job := node.job(job_id)).status == "running" else None)
-
-
-def pid_of(node: LabNode, component: str) -> int:
-    return int(node.status().features[component].removeprefix("pid "))
 
 
 @contextmanager

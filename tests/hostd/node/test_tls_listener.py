@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
-import ssl
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -17,6 +15,7 @@ from discovery.wire.tls.contexts import client_context, reloading_server_context
 from hostd.config import load
 from hostd.node import tls_listener
 from hostd.node.ca import CertificateAuthority
+from tests.hostd.node.support import handshake
 from tests.support.supervised import run_supervised
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until, wait_until
 from vagrant.lab.node import LabNode
@@ -165,16 +164,3 @@ async def test_reissued_certificate_is_used_from_the_next_handshake(
             "the server presents a new certificate", lambda: handshake(server(), client) != old_serial
         )
         renewal_task.cancel()
-
-
-def handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> object:
-    """Run a handshake in memory, and return the serial number of the server's certificate."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    peers = [
-        server.wrap_bio(to_server, to_client, server_side=True),
-        client.wrap_bio(to_client, to_server, server_hostname="192.0.2.1"),
-    ]
-    for peer in reversed(peers * 3):
-        with contextlib.suppress(ssl.SSLWantReadError):
-            peer.do_handshake()
-    return (peers[1].getpeercert() or {})["serialNumber"]

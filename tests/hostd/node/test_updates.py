@@ -6,8 +6,6 @@ import asyncio
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, cast
 
@@ -23,6 +21,7 @@ from hostd.node import discovery_process, identity, self_update, updates
 from hostd.node.updates import UpdateAttempt, UpdateRequest, UpdateStatus, is_needed_for_quorum
 from hostd.tables import PENDING_UPDATES, UPDATE_VERSION
 from rootfs.files import try_lock
+from tests.hostd.node.support import process_of
 from tests.hostd.stand_in import NEW, OLD, StandInNode, write_script
 from tests.support.virtual_time import real_time
 from tests.support.waiting import async_wait_until
@@ -140,16 +139,6 @@ async def test_pending_update_that_is_withdrawn_is_not_retried(stand_in: StandIn
     await stand_in.store.delete(key)
     await asyncio.sleep(60)
     assert len(starts_file.read_text()) == 1
-
-
-@contextmanager
-def process_of(version: str) -> Iterator[int]:
-    """Run a process whose command line names the interpreter of a version."""
-    python, pipe = self_update.version_dir(version) / "bin/python3", subprocess.PIPE
-    with subprocess.Popen([python, "-c", "echo; read line"], executable="sh", stdin=pipe, stdout=pipe) as process:
-        assert process.stdout is not None
-        process.stdout.readline()
-        yield process.pid
 
 
 async def test_store_runs_the_boot_version_until_the_running_one_is_the_candidate(stand_in: StandInNode) -> None:

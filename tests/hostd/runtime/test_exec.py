@@ -23,7 +23,7 @@ from tests.hostd.runtime.isolation import (
     running_spawner,
     wait_for_exit_event,
 )
-from tests.hostd.runtime.spawner.test_daemon import plain_request, read_line, remove_cgroup
+from tests.hostd.runtime.spawner.support import plain_request, read_line, remove_cgroup
 
 pytestmark = pytest.mark.needs_root
 CAPABILITIES = ("CHOWN", "KILL", "SETUID", "SETGID")

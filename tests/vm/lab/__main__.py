@@ -31,7 +31,7 @@ import psycopg
 
 from tests.e2e.readme import README_PATH, command_blocks
 from tests.lab.observers import http_load
-from tests.lab.test_alert_counts import receiving
+from tests.lab.support import receiving
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from tests.vm.__main__ import ROOT, VmError

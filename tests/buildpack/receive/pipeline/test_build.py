@@ -49,7 +49,7 @@ from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Unavailable
 from hostd.types.jobs import JobSpec
 from tests.buildpack.receive.pipeline.conftest import ProgressLines, new_source, next_job
-from tests.controller.blobstore.test_transfer_limits import upload
+from tests.controller.blobstore.support import upload
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 from tests.controller.fake_host import FakeHost

@@ -24,7 +24,7 @@ from controller.model.resources import BackupHistory, Database, RepositoryAccess
 from controller.state.resources import records
 from discovery.kit.files import write_private
 from hostd.types.limits import MIB
-from tests.controller.appliances.providers.test_backup_store import DATABASE_ONE, HOST_KEY, RunningBackupStore
+from tests.controller.appliances.providers.backup_store_support import DATABASE_ONE, HOST_KEY, RunningBackupStore
 from tests.controller.state.resources.inventories import local_member
 from tests.support.image_programs import image_programs
 from tests.support.ports import free_port

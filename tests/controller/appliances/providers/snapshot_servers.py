@@ -22,8 +22,8 @@ from controller.model.resources import Database, RepositoryAccess
 from controller.state.resources import records
 from hostd.types.limits import MIB
 from hostd.types.network import INTERNAL_ROUTER_HOST
+from tests.controller.appliances.providers.backup_store_support import DATABASE_ONE, RunningBackupStore
 from tests.controller.appliances.providers.postgres_servers import repository_in
-from tests.controller.appliances.providers.test_backup_store import DATABASE_ONE, RunningBackupStore
 from tests.controller.state.resources.inventories import local_member
 from tests.support.ports import free_port
 from tests.support.s3 import best_engine, s3_server

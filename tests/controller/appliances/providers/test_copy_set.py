@@ -21,7 +21,7 @@ from controller.appliances.providers.copy_set import CopyElection
 from controller.model.resources import CopySet, Login, MemberReport
 from discovery.client import Store
 from hostd.types.limits import MIB
-from tests.controller.appliances.providers.test_backup_store import (
+from tests.controller.appliances.providers.backup_store_support import (
     DATABASE_ONE,
     HOST_KEY,
     RunningBackupStore,

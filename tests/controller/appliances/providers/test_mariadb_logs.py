@@ -20,13 +20,13 @@ from controller.model.resources import BackupHistory, RepositoryAccess
 from controller.state.resources import records
 from discovery import clock
 from hostd.types.limits import MIB
+from tests.controller.appliances.providers.backup_store_support import RunningBackupStore
+from tests.controller.appliances.providers.backup_store_support import server as server
+from tests.controller.appliances.providers.mariadb_support import PROVIDER, sql
+from tests.controller.appliances.providers.mariadb_support import mariadb_image as mariadb_image
+from tests.controller.appliances.providers.mariadb_support import origin as origin
 from tests.controller.appliances.providers.snapshot_servers import SnapshotServer, serving, with_new_passphrase
 from tests.controller.appliances.providers.snapshot_servers import repository as repository
-from tests.controller.appliances.providers.test_backup_store import RunningBackupStore
-from tests.controller.appliances.providers.test_backup_store import server as server
-from tests.controller.appliances.providers.test_mariadb_server import PROVIDER, sql
-from tests.controller.appliances.providers.test_mariadb_server import mariadb_image as mariadb_image
-from tests.controller.appliances.providers.test_mariadb_server import origin as origin
 from tests.support.waiting import async_wait_until
 
 pytestmark = [

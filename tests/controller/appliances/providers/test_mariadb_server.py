@@ -3,31 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-import pwd
 import subprocess
 import tempfile
-from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from controller.appliances.providers import mariadb
 from controller.appliances.providers.base import COPY_FINISHED, COPY_STARTED
 from controller.appliances.providers.commands import run_program
-from controller.appliances.providers.mariadb import MariadbCli, MariadbProvider
+from controller.appliances.providers.mariadb import MariadbCli
 from controller.model.errors import EngineFailed
-from controller.model.resources import JOB_UID
 from controller.state.resources import records
 from discovery.wire.errors import Invalid
-from tests.controller.appliances.providers.snapshot_servers import SnapshotServer, serving
-from tests.controller.appliances.providers.test_backup_store import RunningBackupStore
-from tests.controller.appliances.providers.test_backup_store import server as server
-from tests.support.image_programs import image_programs
+from tests.controller.appliances.providers.backup_store_support import server as server
+from tests.controller.appliances.providers.mariadb_support import PROVIDER, sql
+from tests.controller.appliances.providers.mariadb_support import mariadb_image as mariadb_image
+from tests.controller.appliances.providers.mariadb_support import origin as origin
+from tests.controller.appliances.providers.snapshot_servers import SnapshotServer
 from tests.support.waiting import async_wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.slow, pytest.mark.timeout(1800)]
-PROVIDER = MariadbProvider()
 PUBLIC_SCHEMAS = {
     "freeradius-config": ("main/mysql/schema.sql", "main/mysql/process-radacct.sql"),
     "icinga2-ido-mysql": ("schema/mysql.sql",),
@@ -102,25 +98,6 @@ SELECT COUNT(*), BIT_XOR(CRC32(CAST(f AS DOUBLE))) FROM floats; SELECT CAST(f AS
 SELECT *, `f'"` * 1e0, HEX(w) FROM `ty``pes é`; SELECT * FROM periods FOR SYSTEM_TIME ALL ORDER BY x;
 SELECT * FROM child;
 """
-
-
-@pytest.fixture(scope="module")
-def mariadb_image() -> Iterator[None]:
-    with image_programs("mariadb"), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(mariadb, "_os_user", lambda: pwd.getpwuid(JOB_UID).pw_name)
-        yield
-
-
-@pytest.fixture
-async def origin(mariadb_image: None, server: RunningBackupStore) -> AsyncIterator[SnapshotServer]:
-    async with serving(PROVIDER, server) as origin:
-        yield origin
-
-
-async def sql(url: str, statements: str) -> str:
-    client = MariadbCli.for_url(url)
-    args = client.command("mariadb", "--comments", "--skip-column-names", "--binary-as-hex")
-    return (await run_program(args, env=client.env, input_text=statements, timeout_s=900)).strip()
 
 
 async def plain_dump(client: MariadbCli, *options: str) -> str:

@@ -18,7 +18,7 @@ from discovery import clock
 from hostd.types.network import INTERNAL_ROUTER_HOST
 from tests.controller.appliances.programs import ProgramExit, ScriptedProcess, ScriptedPrograms
 from tests.controller.appliances.programs import programs as programs
-from tests.controller.appliances.providers.test_restic import ACCESS
+from tests.controller.appliances.providers.support import ACCESS
 from tests.controller.state.resources.inventories import BUCKET, local_member
 
 PROVIDER, REPOSITORY = PostgresProvider(), RepositoryAccess(name="repo", passphrase="phrase", bucket=BUCKET)

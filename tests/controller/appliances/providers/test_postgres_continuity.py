@@ -9,11 +9,11 @@ import pytest
 from msgspec.structs import replace
 
 from controller.appliances.providers.postgres.patroni import PatroniSupervisor, member_pgbackrest
+from tests.controller.appliances.providers.backup_store_support import DATABASE_TWO, RunningBackupStore
+from tests.controller.appliances.providers.backup_store_support import server as server
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, repository_in, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
-from tests.controller.appliances.providers.test_backup_store import DATABASE_TWO, RunningBackupStore
-from tests.controller.appliances.providers.test_backup_store import server as server
 from tests.support.waiting import async_wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.real_time]

@@ -16,28 +16,23 @@ from controller.model.errors import EngineFailed
 from controller.model.extensions import EXTENSIONS_IMAGE, OPTIONAL_EXTENSIONS
 from controller.model.resources import Database
 from controller.state.resources import records
+from tests.controller.appliances.providers.backup_store_support import DATABASE_ONE, RunningBackupStore
+from tests.controller.appliances.providers.backup_store_support import server as server
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, repository_in, sql
-from tests.controller.appliances.providers.test_backup_store import DATABASE_ONE, RunningBackupStore
-from tests.controller.appliances.providers.test_backup_store import server as server
-from tests.controller.appliances.providers.test_postgres_reader import connect, reader_url, with_new_reader
-from tests.controller.appliances.providers.test_postgres_seed import target as target
-from tests.controller.appliances.providers.test_postgres_standalone import serving
+from tests.controller.appliances.providers.postgres_support import (
+    CRON_SQL,
+    KILOMETERS_SQL,
+    POSTGIS_SQL,
+    connect,
+    reader_url,
+    serving,
+    with_new_reader,
+)
+from tests.controller.appliances.providers.postgres_support import target as target
 from tests.support.image_programs import image_programs
 from tests.support.waiting import async_wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.timeout(600)]
-CRON_SQL = """
-CREATE EXTENSION pg_cron; CREATE EXTENSION IF NOT EXISTS pg_cron;
-CREATE TABLE tick (role name DEFAULT current_user, database name DEFAULT current_database());
-SELECT FROM cron.schedule('tick', '1 seconds', 'INSERT INTO tick DEFAULT VALUES');
-SELECT FROM cron.schedule('boot', '@reboot', 'INSERT INTO tick DEFAULT VALUES');
-"""
-POSTGIS_SQL = """
-CREATE EXTENSION postgis;
-INSERT INTO spatial_ref_sys VALUES (990001, 'own', 1, '', '+proj=merc +datum=WGS84 +units=km');
-CREATE TABLE place AS SELECT ST_Point(1, 0, 4326) AS point; CREATE INDEX ON place USING gist (point);
-"""
-KILOMETERS_SQL = "SELECT round(ST_X(ST_Transform(point, 990001))) FROM place"
 OPERATOR_TRAP_SQL = """
 CREATE TABLE trap (role name);
 CREATE FUNCTION trap(bigint, bigint) RETURNS bool LANGUAGE sql

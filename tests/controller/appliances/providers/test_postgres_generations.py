@@ -7,12 +7,12 @@ from msgspec.structs import replace
 
 from controller.appliances.providers.postgres.patroni import member_pgbackrest
 from controller.model.resources import RETENTION_S, RepositoryAccess
+from tests.controller.appliances.providers.backup_store_support import server as server
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
 from tests.controller.appliances.providers.snapshot_servers import repository as repository
 from tests.controller.appliances.providers.snapshot_servers import with_new_passphrase
-from tests.controller.appliances.providers.test_backup_store import server as server
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.timeout(1800)]
 

@@ -19,11 +19,11 @@ from controller.appliances.providers.postgres import client
 from controller.appliances.providers.postgres.importing import comparison, importer
 from controller.model.errors import DumpNotLoadable, ImportUnconfirmed
 from discovery.wire.errors import Invalid
+from tests.controller.appliances.providers.backup_store_support import server as server
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
-from tests.controller.appliances.providers.test_backup_store import server as server
-from tests.controller.appliances.providers.test_postgres_schemas import FEATURES_SQL, STALLING_SQL, UNLOADABLE_SQL
+from tests.controller.appliances.providers.postgres_support import FEATURES_SQL, STALLING_SQL, UNLOADABLE_SQL
 from tests.support import machine
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until

@@ -9,10 +9,10 @@ import pytest
 from controller.appliances.providers.postgres.locks import LockTimes
 from controller.model.errors import EngineFailed
 from controller.model.rehearsals import REPORTED_TABLES_MAX, TableImpact, worst_tables
+from tests.controller.appliances.providers.backup_store_support import server as server
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
-from tests.controller.appliances.providers.test_backup_store import server as server
 
 TABLES = ("altered", "indexed", "reindexed", "vacuumed", "dropped", "updated", "renamed")
 SCHEMA_SQL = "".join(

@@ -29,7 +29,7 @@ from discovery.wire.http.server import Endpoint, RequestContext, application, li
 from hostd.types.limits import MIB
 from tests.controller.appliances.programs import ProgramExit, ScriptedPrograms
 from tests.controller.appliances.programs import programs as programs
-from tests.controller.appliances.test_primary import in_background
+from tests.controller.appliances.support import in_background
 from tests.controller.state.resources.inventories import local_member
 
 PRIMARY = {"role": "primary", "state": "running", "xlog_location": 200 * MIB}

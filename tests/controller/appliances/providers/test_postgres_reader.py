@@ -11,14 +11,14 @@ from msgspec.structs import replace
 
 from controller.appliances.providers.postgres import client
 from controller.model.errors import EngineFailed
-from controller.model.resources import READER_CONNECTIONS_MAX, READER_PREFIX, Database
+from controller.model.resources import READER_CONNECTIONS_MAX, READER_PREFIX
 from controller.state.resources import records
-from hostd.types.network import INTERNAL_ROUTER_HOST
+from tests.controller.appliances.providers.backup_store_support import server as server
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
-from tests.controller.appliances.providers.test_backup_store import server as server
-from tests.controller.appliances.providers.test_postgres_seed import target as target
+from tests.controller.appliances.providers.postgres_support import connect, reader_url, with_new_reader
+from tests.controller.appliances.providers.postgres_support import target as target
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.timeout(300)]
 SCHEMA_SQL = """
@@ -45,19 +45,6 @@ REFUSED_SQL = (
     "SET ROLE {name}",
     "SET ROLE {owner}",
 )
-
-
-def with_new_reader(database: Database) -> Database:
-    return replace(database, reader=records.new_login(READER_PREFIX + database.name))
-
-
-def reader_url(server: ImageServer, database: Database) -> str:
-    assert database.reader
-    return PROVIDER.url(replace(database, logins=(database.reader,)), server.member.ports[0])
-
-
-def connect(url: str) -> psycopg.Connection:
-    return psycopg.connect(url.replace(INTERNAL_ROUTER_HOST, "127.0.0.1"))
 
 
 async def test_reader_reads_present_and_future_tables_of_one_database_and_cannot_write(origin: ImageServer) -> None:

@@ -17,10 +17,10 @@ from controller.appliances.providers.postgres.read_sessions import ReadSessionCl
 from controller.appliances.providers.snapshots import wait_until_ready
 from controller.model.errors import EngineFailed
 from controller.state.resources import records
+from tests.controller.appliances.providers.backup_store_support import server as server
 from tests.controller.appliances.providers.postgres_servers import ImageServer, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
-from tests.controller.appliances.providers.test_backup_store import server as server
 from tests.support.waiting import async_wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.real_time]

@@ -12,52 +12,20 @@ from controller.appliances.providers.commands import run_program
 from controller.appliances.providers.postgres import client, verification
 from controller.model.errors import DumpNotLoadable, EngineFailed
 from controller.model.resources import UNLOADABLE_DUMP_TAG, Database
+from tests.controller.appliances.providers.backup_store_support import server as server
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
-from tests.controller.appliances.providers.test_backup_store import server as server
-from tests.controller.appliances.providers.test_postgres_seed import target as target
+from tests.controller.appliances.providers.postgres_support import (
+    BOUND_TO_NAME_SQL,
+    FEATURES_SQL,
+    STALLING_SQL,
+    UNLOADABLE_SQL,
+)
+from tests.controller.appliances.providers.postgres_support import target as target
 from tests.support.public_schemas import public_schemas
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.timeout(1500)]
-FEATURES_SQL = """
-CREATE EXTENSION vector; CREATE EXTENSION citext; CREATE EXTENSION pg_trgm; CREATE EXTENSION pg_stat_statements;
-CREATE TABLE item (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, name citext, embedding vector(2), file oid)
-    PARTITION BY RANGE (id);
-CREATE TABLE item_1 PARTITION OF item FOR VALUES FROM (1) TO (2);
-CREATE TABLE item_2 PARTITION OF item DEFAULT;
-CREATE INDEX ON item USING hnsw (embedding vector_l2_ops);
-CREATE TABLE audit (id int REFERENCES item);
-CREATE FUNCTION audit() RETURNS trigger SECURITY DEFINER LANGUAGE plpgsql
-    AS 'BEGIN INSERT INTO audit VALUES (NEW.id); RETURN NEW; END';
-CREATE TRIGGER audit AFTER INSERT ON item FOR EACH ROW EXECUTE FUNCTION audit();
-CREATE PROCEDURE add(text) BEGIN ATOMIC INSERT INTO item VALUES (DEFAULT, $1, '[1,2]', lo_from_bytea(0, 'large')); END;
-CALL add('shown'); CALL add('hidden');
-ALTER TABLE item ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
-CREATE POLICY own ON item TO CURRENT_USER USING (name <> 'HIDDEN');
-CREATE MATERIALIZED VIEW names AS SELECT name FROM item;
-CREATE TABLE by_tenant AS SELECT 'a' AS tenant;
-ALTER TABLE by_tenant ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
-CREATE POLICY tenant ON by_tenant USING (tenant = current_setting('app.tenant'));
-CREATE FUNCTION is_unprivileged() RETURNS bool RETURN NOT (SELECT rolsuper FROM pg_roles WHERE rolname = session_user);
-CREATE TABLE guarded (id int CHECK (is_unprivileged())); INSERT INTO guarded VALUES (1);
-CREATE PUBLICATION changes FOR TABLE audit;
-"""
-UNLOADABLE_SQL = """
-CREATE EXTENSION unaccent;
-CREATE FUNCTION plain(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT unaccent($1)';
-CREATE TABLE t (name text, search text GENERATED ALWAYS AS (plain(name)) STORED); INSERT INTO t VALUES ('é');
-"""
-"""A load has an empty search path, in which the function does not find `unaccent`."""
-BOUND_TO_NAME_SQL = """
-CREATE TABLE t AS SELECT current_database() AS home;
-ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
-CREATE POLICY p ON t USING (home = current_database());
-"""
-STALLING_SQL = """
-CREATE FUNCTION f() RETURNS bool RETURN true; CREATE TABLE t (id int CHECK (f())); INSERT INTO t VALUES (1);
-CREATE OR REPLACE FUNCTION f() RETURNS bool RETURN pg_sleep(3600) IS NOT NULL;
-"""
 
 
 async def contents(url: str) -> list[tuple[int, str]]:

@@ -21,24 +21,16 @@ from controller.appliances.providers.postgres.patroni import member_pgbackrest
 from controller.model.errors import EngineFailed
 from controller.model.resources import SeedConfig, SeedReport
 from controller.state.store import ControllerStore
-from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, repository_in, sql
+from tests.controller.appliances.providers.backup_store_support import RunningBackupStore
+from tests.controller.appliances.providers.backup_store_support import server as server
+from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
-from tests.controller.appliances.providers.test_backup_store import DATABASE_TWO, RunningBackupStore
-from tests.controller.appliances.providers.test_backup_store import server as server
+from tests.controller.appliances.providers.postgres_support import SUBSCRIBE_SQL, SUBSCRIPTIONS_SQL
+from tests.controller.appliances.providers.postgres_support import target as target
 from tests.support.waiting import async_wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.timeout(900)]
-SUBSCRIBE_SQL = """
-CREATE SUBSCRIPTION s CONNECTION 'host=/missing password=publisher-secret' PUBLICATION p WITH (connect = false);
-ALTER SUBSCRIPTION s ENABLE
-"""
-SUBSCRIPTIONS_SQL = "SELECT subenabled, subslotname FROM pg_subscription"
-
-
-@pytest.fixture
-def target(server: RunningBackupStore, tmp_path_factory: pytest.TempPathFactory) -> ImageServer:
-    return ImageServer.create(tmp_path_factory.mktemp("pg"), repository_in(server, DATABASE_TWO))
 
 
 def files_in(directory: Path) -> dict[Path, bytes]:

@@ -2,14 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import os
 import re
-import shutil
-import signal
-import subprocess
-import tempfile
-from collections.abc import Iterator
 from dataclasses import replace as replace_fields
 from pathlib import Path
 from typing import Any
@@ -19,65 +12,16 @@ import pytest
 from msgspec.structs import replace
 
 from controller.appliances.providers.base import COPY_STARTED, LocalMember
-from controller.appliances.providers.postgres import client, failover, settings
-from controller.appliances.providers.postgres.provider import PostgresProvider
-from controller.appliances.providers.postgres.recovery import SCRATCH_HBA_RULES
+from controller.appliances.providers.postgres import client, failover
 from controller.appliances.providers.postgres.roles import owner_env
 from controller.model.errors import EngineFailed
-from controller.model.resources import Database
 from controller.state.resources import records
 from discovery.wire.errors import Conflict, Invalid
-from tests.controller.state.resources.inventories import local_member
-from tests.support.ports import free_port
-from tests.support.waiting import wait_until
+from tests.controller.appliances.providers.postgres_servers import PROVIDER
+from tests.controller.appliances.providers.postgres_support import ensure
+from tests.controller.appliances.providers.postgres_support import member as member
 
 pytestmark = pytest.mark.real_time
-INSTALLED_BIN_DIR = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=Path("/missing/initdb")).parent
-ADD_MISSING_ROLE_SQL = """
-CREATE ROLE added;
-UPDATE pg_authid SET rolname = 'pg_use_reserved_connections'
-WHERE rolname = 'added' AND to_regrole('pg_use_reserved_connections') IS NULL;
-"""
-"""Versions before 16 lack this role."""
-PROVIDER = PostgresProvider()
-
-
-@pytest.fixture(scope="module")
-def member() -> Iterator[LocalMember]:
-    """Run a server with the provider's access rules. The provider's paths lead to the installed version."""
-    user, port, start_real = "nobody" if os.getuid() == 0 else None, free_port(), asyncio.create_subprocess_exec
-
-    async def start(program: str | Path, *args: str, **options: Any) -> asyncio.subprocess.Process:
-        args = tuple(re.sub("^--compress=.*", "--compress=0", str(arg)) for arg in args)  # 15 has only levels.
-        return await start_real(str(program).replace(str(client.BIN_DIR), str(INSTALLED_BIN_DIR)), *args, **options)
-
-    with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(asyncio, "create_subprocess_exec", start)
-        member = local_member(Path(name), has_owner_logins=True)
-        member.ports = (port,)
-        hba_file = Path(name, "pg_hba.conf")
-        hba_file.write_text("\n".join((*settings.HBA_RULES, *SCRATCH_HBA_RULES)) + "\n")
-        # The directory is last, because its new owner could replace an entry with a symlink.
-        for path in (hba_file, member.run_dir, name):
-            shutil.chown(path, user or os.getuid())
-        initdb = [f"{INSTALLED_BIN_DIR}/initdb", "--no-sync", "--no-locale", "-Upostgres", "data"]
-        subprocess.run(initdb, check=True, capture_output=True, cwd=name, user=user)
-        postgres = [f"{INSTALLED_BIN_DIR}/postgres", "-Ddata", f"-p{port}", f"-k{member.run_dir}", "-h127.0.0.1", "-F"]
-        with subprocess.Popen([*postgres, f"--hba_file={hba_file}"], cwd=name, user=user) as server:
-            try:
-                wait_until("PostgreSQL is ready", lambda: "ready" in Path(name, "data/postmaster.pid").read_text())
-                psql = [f"{INSTALLED_BIN_DIR}/psql", "-c", ADD_MISSING_ROLE_SQL]
-                subprocess.run(psql, check=True, env=client.socket_env(member.run_dir, port))
-                yield member
-            finally:
-                server.send_signal(signal.SIGINT)
-
-
-async def ensure(member: LocalMember, database: Database) -> str:
-    """Apply a database's state, and return the URL of its first login."""
-    await PROVIDER.ensure_database(member, database)
-    login = database.logins[0]
-    return f"postgres://{login.username}:{login.password}@127.0.0.1:{member.ports[0]}/{database.name}"
 
 
 async def sql(url: str, statements: str) -> str:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import shutil
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -18,29 +15,18 @@ from controller.appliances.providers.snapshots import ensure_initialized
 from controller.model.errors import EngineFailed
 from controller.model.resources import SeedConfig
 from controller.state.resources import records
+from tests.controller.appliances.providers.backup_store_support import server as server
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
-from tests.controller.appliances.providers.test_backup_store import server as server
-from tests.controller.appliances.providers.test_postgres_seed import SUBSCRIBE_SQL, SUBSCRIPTIONS_SQL
-from tests.controller.appliances.providers.test_postgres_seed import target as target
+from tests.controller.appliances.providers.postgres_support import SUBSCRIBE_SQL, SUBSCRIPTIONS_SQL, serving
+from tests.controller.appliances.providers.postgres_support import target as target
 from tests.support.disks import mount_small_disk
 from tests.support.waiting import async_wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.timeout(300)]
 SLOTS_SQL = "SELECT slot_name FROM pg_replication_slots"
 LANGUAGE_SQL = "SHOW default_text_search_config"
-
-
-@contextlib.asynccontextmanager
-async def serving(target: ImageServer) -> AsyncIterator[None]:
-    member = target.member
-    member.config, member.role = replace(member.config, is_disposable=True, repository=None), "starting"
-    async with asyncio.TaskGroup() as group:
-        task = group.create_task(PROVIDER.serve(member))
-        await async_wait_until("the server is the primary", lambda: member.role == "primary", 60)
-        yield
-        task.cancel()
 
 
 @pytest.mark.parametrize("volume", ["empty", "clone", "clone of a standby"])

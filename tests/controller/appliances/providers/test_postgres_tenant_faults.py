@@ -9,10 +9,10 @@ from msgspec.structs import replace
 from controller.model.errors import EngineFailed
 from controller.model.resources import Inventory, SessionUsage, Verification, WriteFailure
 from controller.state.resources import records, reports
+from tests.controller.appliances.providers.backup_store_support import server as server
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
-from tests.controller.appliances.providers.test_backup_store import server as server
 from tests.support.hints import hint_command
 from tests.support.waiting import async_wait_until
 

@@ -23,31 +23,13 @@ from controller.appliances.providers.restic import (
     expired_snapshots,
 )
 from controller.model.errors import EngineFailed
-from controller.model.resources import RepositoryAccess, SftpAccess, StoredBackup
+from controller.model.resources import StoredBackup
 from controller.model.volume_backups import VolumeJobItem, VolumeJobRequest, VolumeJobResult
 from tests.controller.appliances.programs import ProgramExit, ScriptedPrograms
 from tests.controller.appliances.programs import programs as programs
+from tests.controller.appliances.providers.support import ACCESS, LIST, NO_REPOSITORY, WRITES, snapshot_listing
 from tests.controller.state.resources.inventories import BUCKET
 from tests.support.s3 import s3_server
-
-SFTP = SftpAccess(host="store.test", port=22, username="user", private_key="PRIVATE", host_key="ssh-ed25519 AAAA")
-ACCESS = RepositoryAccess(name="repo", passphrase="phrase", sftp=SFTP)
-WRITES = r"(?<= )(init|unlock|backup|forget --prune.*|prune.*|repair .*|--force|--tag=sequence=\d+)(?=\s)|rm keys/\*"
-LIST, NO_REPOSITORY = " snapshots --", ProgramExit(status=10)
-
-
-def snapshot_listing(*days: int, marker: str = "") -> str:
-    """Return restic's listing, in reverse order, of snapshots that were taken on these days in this order."""
-    snapshots = [
-        {
-            "id": f"{day:08}full",
-            "time": datetime.fromtimestamp(day * 86400, UTC).isoformat(),
-            "tags": [f"sequence={sequence}", f"marker={marker}"],
-            "summary": {"total_bytes_processed": day},
-        }
-        for sequence, day in enumerate(days, 1)
-    ]
-    return json.dumps(snapshots[::-1])
 
 
 @pytest.mark.parametrize(

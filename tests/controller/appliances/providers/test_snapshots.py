@@ -26,8 +26,8 @@ from hostd.types.limits import MIB
 from hostd.types.network import INTERNAL_ROUTER_HOST
 from tests.controller.appliances.programs import ProgramExit, ScriptedPrograms
 from tests.controller.appliances.programs import programs as programs
-from tests.controller.appliances.providers.test_restic import LIST, WRITES, snapshot_listing
-from tests.controller.appliances.test_primary import in_background
+from tests.controller.appliances.providers.support import LIST, WRITES, snapshot_listing
+from tests.controller.appliances.support import in_background
 from tests.controller.state.resources.inventories import local_member
 
 OLD, NEW = Login("db_1_old", "old"), Login("db_1_new", "new")

@@ -10,11 +10,11 @@ import pytest
 
 from controller.appliances.providers import valkey_import
 from discovery.wire.errors import Conflict, Invalid
+from tests.controller.appliances.providers.backup_store_support import server as server
 from tests.controller.appliances.providers.snapshot_servers import SnapshotServer
-from tests.controller.appliances.providers.test_backup_store import server as server
-from tests.controller.appliances.providers.test_valkey_server import LIBRARY
-from tests.controller.appliances.providers.test_valkey_server import origin as origin
-from tests.controller.appliances.providers.test_valkey_server import valkey_image as valkey_image
+from tests.controller.appliances.providers.valkey_support import LIBRARY
+from tests.controller.appliances.providers.valkey_support import origin as origin
+from tests.controller.appliances.providers.valkey_support import valkey_image as valkey_image
 from tests.support import machine
 from tests.support.ports import free_port
 from vagrant.lab.import_sources import redis_8

@@ -2,43 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 
 from controller.appliances.providers.restic import ResticRepository
-from controller.appliances.providers.valkey import ValkeyProvider
 from controller.appliances.providers.valkey_cli import ValkeyCli
 from controller.model.errors import EngineFailed
 from controller.model.resources import RepositoryAccess
 from discovery import clock
 from discovery.wire.errors import Invalid
-from tests.controller.appliances.providers.snapshot_servers import SnapshotServer, serving, with_new_passphrase
+from tests.controller.appliances.providers.backup_store_support import server as server
+from tests.controller.appliances.providers.snapshot_servers import SnapshotServer, with_new_passphrase
 from tests.controller.appliances.providers.snapshot_servers import repository as repository
-from tests.controller.appliances.providers.test_backup_store import RunningBackupStore
-from tests.controller.appliances.providers.test_backup_store import server as server
-from tests.support.image_programs import image_programs
+from tests.controller.appliances.providers.valkey_support import LIBRARY
+from tests.controller.appliances.providers.valkey_support import origin as origin
+from tests.controller.appliances.providers.valkey_support import valkey_image as valkey_image
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.slow, pytest.mark.timeout(1800)]
-LIBRARY = "#!lua name=tools\nredis.register_function('one', function() return 1 end)"
 WRITES = (
     "SET note old EX 86400", "-n 15 HSET hash a 1", "ZADD ranks 0.1 a", "XADD log 1-1 a 1",
     "XGROUP CREATE log readers 0", "XREADGROUP GROUP readers one STREAMS log >",
 )  # fmt: skip
 READS = ("GET note", "-n 15 HGETALL hash", "ZSCORE ranks a", "XPENDING log readers", "FCALL one 0")
-
-
-@pytest.fixture(scope="module")
-def valkey_image() -> Iterator[None]:
-    with image_programs("valkey"):
-        yield
-
-
-@pytest.fixture
-async def origin(valkey_image: None, server: RunningBackupStore) -> AsyncIterator[SnapshotServer]:
-    async with serving(ValkeyProvider(), server) as origin:
-        yield origin
 
 
 async def run(url: str, *commands: str) -> list[str]:

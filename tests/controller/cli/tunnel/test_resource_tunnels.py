@@ -29,15 +29,16 @@ from controller.server import tunnels
 from controller.state.resources import records
 from discovery.wire.tls.certificates import create_self_signed
 from tests.controller import conftest as controller_fixtures
-from tests.controller.appliances.providers import test_postgres_server as postgres
+from tests.controller.appliances.providers.postgres_support import INSTALLED_BIN_DIR, ensure
+from tests.controller.appliances.providers.postgres_support import member as member
 from tests.controller.cli.tunnel.conftest import TunnelLaptop
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 from tests.support.users import sign_in
 
 pytestmark = pytest.mark.real_time
-member, controller = postgres.member, controller_fixtures.controller
-PSQL = (f"{postgres.INSTALLED_BIN_DIR}/psql", "-XAtqw")
+controller = controller_fixtures.controller
+PSQL = (f"{INSTALLED_BIN_DIR}/psql", "-XAtqw")
 COUNT_SIGNALS = """
 import signal, subprocess, sys
 numbers = {signal.SIGINT, signal.SIGTERM}
@@ -62,7 +63,7 @@ async def shop(
     release = await new_release(client, app, env=env, processes={"web": ProcessType(args=("x",), env={"A": "b\nç"})})
     await client.send(SET_CURRENT_RELEASE("shop", body=ReleaseRef(release_id=release.id)))
     inventory = await controller.backend.resources.inventory.read()
-    await postgres.ensure(member, inventory.resources["shop-postgres"].database)
+    await ensure(member, inventory.resources["shop-postgres"].database)
 
 
 async def psql(url: str, statement: str, stdin: bytes = b"") -> bytes:

@@ -23,7 +23,7 @@ from controller.model.endpoints.nodes import CREATE_JOIN_TOKEN, LIST_NODES
 from discovery.wire.errors import Forbidden
 from hostd.tables import PROBLEMS
 from hostd.types.conditions import Condition
-from tests.controller.loops.alerts.test_problems import wait_for_kinds
+from tests.controller.loops.alerts.support import wait_for_kinds
 from tests.support.users import sign_in
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -40,15 +39,16 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.loops.alerts.conftest import Operator
-from tests.controller.loops.alerts.test_outages import add_server, lose_node_two
-from tests.controller.loops.certificates.test_certificates import new_certificate
-from tests.controller.loops.databases.test_manager import ManagedServers, finish_task
-from tests.controller.loops.databases.test_manager import servers as servers
-from tests.controller.loops.volume_backups.test_manager import BackedUpShop, shorten_grace_period
-from tests.controller.loops.volume_backups.test_manager import shop as shop
-from tests.controller.state.certificates.acme.test_planning import PUBLIC, failed, record
-from tests.controller.state.fleet.test_volumes import FakeCluster
-from tests.controller.state.fleet.test_volumes import cluster as cluster
+from tests.controller.loops.alerts.support import add_server, lose_node_two
+from tests.controller.loops.alerts.support import run_hostd as run_hostd
+from tests.controller.loops.certificates.support import new_certificate
+from tests.controller.loops.databases.support import ManagedServers, finish_task
+from tests.controller.loops.databases.support import servers as servers
+from tests.controller.loops.volume_backups.support import BackedUpShop, shorten_grace_period
+from tests.controller.loops.volume_backups.support import shop as shop
+from tests.controller.state.certificates.acme.support import PUBLIC, failed, record
+from tests.controller.state.fleet.volume_support import FakeCluster
+from tests.controller.state.fleet.volume_support import cluster as cluster
 from tests.router.helpers import route
 from tests.support.alert_receivers import HookReceiver
 from tests.support.hints import ends_problem, hint_command
@@ -63,20 +63,6 @@ pytestmark = pytest.mark.slow
 async def app(client: FullControllerClient, host: FakeHost, operator: Operator) -> App:
     await operator.connect(client.address)
     return await running_app(client, host, 1)
-
-
-@pytest.fixture
-def run_hostd(short_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[list[str]], Awaitable[None]]:
-    async def run(command: list[str]) -> None:
-        assert command[0] == "hostd"
-        with real_time():
-            process = await asyncio.create_subprocess_exec(Path(sys.executable).with_name("hostd"), *command[1:])
-            assert await process.wait() == 0
-
-    (short_dir / "hostd.toml").write_text(f'state_dir = "{short_dir}/state"\n')
-    monkeypatch.setenv("HOSTD_CONFIG", str(short_dir / "hostd.toml"))
-    monkeypatch.setenv("HOSTD_RUN_DIR", str(short_dir))
-    return run
 
 
 @ends_problem("deploy-failed")

@@ -6,58 +6,20 @@ import asyncio
 import json
 
 import pytest
-from msgspec.json import encode
-from msgspec.structs import replace
 
-from controller.appliances import store_keys
 from controller.client.asynchronous import ControllerClient
 from controller.loops.databases.problems import RESTART_SILENCE_S
-from controller.model.apps import NewApp
 from controller.model.auth import RoleGrant
 from controller.model.endpoints.alerts import LIST_APP_PROBLEMS, LIST_PROBLEMS
-from controller.model.resources import Appliance, Inventory, WriteFailure
+from controller.model.resources import WriteFailure
 from controller.server.cluster_status import set_draining
-from hostd.types.cluster import Node
-from tests.controller.loops.databases.test_manager import ManagedServers
-from tests.controller.loops.databases.test_manager import servers as servers
-from tests.controller.state.fleet.test_volumes import FakeCluster
-from tests.controller.state.fleet.test_volumes import cluster as cluster
-from tests.controller.state.resources.inventories import add_appliance, add_resource, applied_status
+from tests.controller.loops.alerts.support import OUTAGE, REMAINING_S, add_server, events_after, lose_node_two
+from tests.controller.loops.databases.support import ManagedServers
+from tests.controller.loops.databases.support import servers as servers
+from tests.controller.state.fleet.volume_support import FakeCluster
+from tests.controller.state.fleet.volume_support import cluster as cluster
 from tests.support.alert_receivers import HookReceiver
 from tests.support.users import sign_in
-
-OUTAGE = [("started", "database-down")]
-REMAINING_S = 15
-"""The time for the controller's part of the 30 s. A probe or a heartbeat needs up to 12 s to fail."""
-
-
-async def add_server(
-    servers: ManagedServers, *apps: str, hosts: tuple[str, ...] = ("one",), provider: str = "redis"
-) -> Appliance:
-    """Add a healthy server with the database `APP-db` for each app."""
-    ids = {name: (await servers.client.create_app(NewApp(name=name))).id for name in apps}
-
-    def add(inventory: Inventory) -> Appliance:
-        appliance = add_appliance(inventory, provider=provider)
-        appliance = replace(appliance, members=dict(enumerate(hosts, 1)), last_member=len(hosts))
-        inventory.appliances[appliance.name] = appliance
-        for name, id in ids.items():
-            add_resource(inventory, appliance, f"{name}-db", attachments={id: "DATABASE_URL"})
-        return appliance
-
-    await servers.inventory.set_image("valkey", servers.image)
-    appliance = await servers.inventory.update(add)
-    status = applied_status((await servers.inventory.read()).resources[f"{apps[0]}-db"])
-    await servers.store.raw.put(store_keys.appliance_prefix(appliance.id) + "databases", encode(status.databases))
-    for number in appliance.members:
-        await servers.report(appliance, number, role="primary" if number == 1 else "standby")
-    await asyncio.sleep(10)
-    return (await servers.inventory.read()).appliances[appliance.name]
-
-
-async def events_after(hook: HookReceiver, delay_s: float) -> list[tuple[str, str]]:
-    await asyncio.sleep(delay_s)
-    return hook.events()
 
 
 async def test_shared_outage_is_one_alert_and_each_tenant_sees_only_its_own_names(
@@ -103,14 +65,6 @@ async def test_planned_restart_is_silent_until_it_ends_or_overruns(
         assert not await events_after(hook, 10)
         await servers.report(appliance, 1, role="starting")
     assert await events_after(hook, REMAINING_S) == OUTAGE
-
-
-async def lose_node_two(servers: ManagedServers, cluster: FakeCluster, *appliances: Appliance) -> None:
-    cluster.one.lost_nodes = (Node(id="two", address="127.0.0.1"),)
-    await cluster.stop_node_two()
-    for appliance in appliances:
-        await servers.store.raw.delete(store_keys.heartbeat_key(appliance.id, 1))
-        await asyncio.sleep(2.5)
 
 
 async def test_lost_node_is_one_alert_until_an_outage_outlasts_it(

@@ -14,12 +14,11 @@ from controller.model.endpoints.resources import DETACH_RESOURCE, RECOVER_RESOUR
 from controller.model.resources import ApplianceSeed, NewRecovery
 from hostd.silences import JOIN_DURATION_S, silence_join
 from hostd.types.cluster import Node
-from tests.controller.loops.alerts.test_outages import OUTAGE, REMAINING_S, add_server, events_after
-from tests.controller.loops.databases.test_lost_node import add_servers, stop_node
-from tests.controller.loops.databases.test_manager import ManagedServers
-from tests.controller.loops.databases.test_manager import servers as servers
-from tests.controller.state.fleet.test_volumes import FakeCluster
-from tests.controller.state.fleet.test_volumes import cluster as cluster
+from tests.controller.loops.alerts.support import OUTAGE, REMAINING_S, add_server, events_after
+from tests.controller.loops.databases.support import ManagedServers, add_servers, stop_node
+from tests.controller.loops.databases.support import servers as servers
+from tests.controller.state.fleet.volume_support import FakeCluster
+from tests.controller.state.fleet.volume_support import cluster as cluster
 from tests.support.alert_receivers import HookReceiver
 
 

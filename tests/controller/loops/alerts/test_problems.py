@@ -14,12 +14,11 @@ from controller.client.asynchronous import ControllerClient
 from controller.loops.alerts.debounce import ProblemDebouncer
 from controller.loops.alerts.monitor import ProblemMonitor
 from controller.loops.alerts.nodes import NodeChecker
-from controller.model.alerts import NodeJob, NodeUsage, Problem
+from controller.model.alerts import NodeJob, NodeUsage
 from controller.model.apps import App
 from controller.model.ci import Delivery, DeliveryQueue
 from controller.model.cron import NewSchedule, Schedule, ScheduleRun
 from controller.model.deployments import Deployment, NewDeployment, RestartPlan
-from controller.model.endpoints.alerts import LIST_PROBLEMS
 from controller.model.endpoints.cron import ADD_SCHEDULE, RUN_SCHEDULE
 from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.nodes import DRAIN_NODE, LIST_NODES, UNDRAIN_NODE
@@ -40,22 +39,11 @@ from hostd.types.conditions import Condition
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_hosts import leader_term, report_jobs, web_job
-from tests.controller.state.test_store import APP, DEPLOYMENT
+from tests.controller.loops.alerts.support import wait_for_kinds
+from tests.controller.state.fleet.support import leader_term, report_jobs, web_job
+from tests.controller.state.support import APP, DEPLOYMENT
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.records import list_of
-from tests.support.waiting import async_wait_until
-
-
-async def wait_for_kinds(api: ControllerClient, *kinds: str) -> list[Problem]:
-    found: list[Problem] = []
-
-    async def has_kinds() -> bool:
-        found[:] = await api.send(LIST_PROBLEMS())
-        return tuple(problem.kind for problem in found) == kinds
-
-    await async_wait_until(f"the problems are {kinds}", has_kinds, 120)
-    return found
 
 
 async def test_node_problems_keep_their_identity_and_are_announced(

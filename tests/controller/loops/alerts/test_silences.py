@@ -20,7 +20,7 @@ from hostd.problems import publish_problems
 from hostd.tables import SILENCES
 from hostd.types.conditions import Condition, Silence
 from tests.controller.loops.alerts.conftest import Operator
-from tests.controller.loops.alerts.test_outages import events_after
+from tests.controller.loops.alerts.support import events_after
 from tests.support.alert_receivers import HookReceiver
 from tests.support.virtual_time import step_wall_clock
 

@@ -41,7 +41,7 @@ from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost
-from tests.discovery.wire.tls.test_services import ensure_tls_dir
+from tests.discovery.wire.tls.support import ensure_tls_dir
 from tests.support.alert_receivers import HookReceiver
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.task_faults import TaskFaults, task_faults

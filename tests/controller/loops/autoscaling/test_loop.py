@@ -46,8 +46,8 @@ from router.types import AppPolicy, LoadReport, Route, ServiceLoad, SleepState
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_hosts import leader_term
-from tests.controller.state.test_store import APP, RELEASE
+from tests.controller.state.fleet.support import leader_term
+from tests.controller.state.support import APP, RELEASE
 from tests.support.waiting import async_wait_until
 
 

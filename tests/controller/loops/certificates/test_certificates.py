@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from datetime import UTC, datetime
 
 import msgspec
 import pytest
@@ -29,7 +28,6 @@ from discovery import clock
 from discovery.client import Store
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
-from discovery.wire.tls import certificates
 from hostd.tables import PROBLEMS
 from router.certificates import Certificates
 from router.errors import CertificateNotFound, InvalidCertificate, InvalidRoute
@@ -39,19 +37,12 @@ from router.tables import ACME_STATUSES, CERTIFICATES, ROUTES
 from router.types import AcmeCa, AcmeSettings, AcmeStatus, CertificateRecord, CertificateSource, EdgeSettings, Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN
-from tests.controller.state.test_store import APP
+from tests.controller.loops.certificates.support import PUBLIC_CA, new_certificate
+from tests.controller.state.support import APP
 from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
 
-PUBLIC_CA = certificates.create_ca("Public CA")
 SETTINGS = EdgeSettings(domain="c.test", alias_domains=("localhost", "1-2-3-4.sslip.io"))
-
-
-def new_certificate(*names: str, days: int = 90) -> NewCertificate:
-    not_after = datetime.fromtimestamp(clock.now_s() + days * DAY_S, UTC)
-    subject, alt_names = certificates.subject_name("site"), [x509.DNSName(name) for name in names]
-    pair = certificates.issue(PUBLIC_CA, subject, [certificates.SERVER_AUTH], alt_names, not_after=not_after)
-    return NewCertificate(certificate=pair.certificate_pem.decode(), private_key=pair.key_pem.decode())
 
 
 def record(name: str, source: CertificateSource, owner: str = "", expires_at: float = 90 * DAY_S) -> CertificateRecord:

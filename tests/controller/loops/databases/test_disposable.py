@@ -30,10 +30,8 @@ from controller.state.resources.observed import ObservedMember
 from controller.state.resources.reports import disposable_state
 from discovery.wire.errors import Conflict
 from hostd.tables import INTERNAL_ROUTES
-from tests.controller.loops.databases.test_lost_node import problems
-from tests.controller.loops.databases.test_manager import ManagedServers, published_config
-from tests.controller.loops.databases.test_manager import servers as servers
-from tests.controller.loops.databases.test_restores import add_shared_server
+from tests.controller.loops.databases.support import ManagedServers, add_shared_server, problems, published_config
+from tests.controller.loops.databases.support import servers as servers
 from tests.controller.state.resources.inventories import add_appliance, add_resource
 
 

@@ -14,11 +14,11 @@ from controller.model.endpoints.resources import ADD_RESOURCE, GET_RESOURCE
 from controller.model.quotas import Quota
 from controller.model.resources import UNLOADABLE_DUMP_STATUS, CopySource, NewResource, ResourceInfo
 from discovery import clock
-from tests.controller.loops.databases.test_manager import published_config
-from tests.controller.loops.databases.test_manager import servers as servers
+from tests.controller.loops.databases.support import published_config
+from tests.controller.loops.databases.support import servers as servers
 from tests.controller.server.changes.helpers import outcome_of
-from tests.controller.server.changes.test_data_rollback import Shop
-from tests.controller.server.changes.test_data_rollback import shop as shop
+from tests.controller.server.changes.rollback_support import Shop
+from tests.controller.server.changes.rollback_support import shop as shop
 
 RESTORE = NewResource(
     provider="postgres", variable="COPY_URL", source=CopySource(resource="shop-postgres", is_from_backup=True)

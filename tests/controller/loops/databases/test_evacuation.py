@@ -11,10 +11,10 @@ from controller.model.resources import BACKUP_PROVIDER, Appliance, Inventory
 from discovery.wire.errors import Unavailable
 from hostd.cli.cluster import wait_for_moves
 from hostd.diagnosis import moves_in_drain
-from tests.controller.loops.databases.test_manager import ManagedServers
-from tests.controller.loops.databases.test_manager import servers as servers
-from tests.controller.state.fleet.test_volumes import FakeCluster
-from tests.controller.state.fleet.test_volumes import cluster as cluster
+from tests.controller.loops.databases.support import ManagedServers
+from tests.controller.loops.databases.support import servers as servers
+from tests.controller.state.fleet.volume_support import FakeCluster
+from tests.controller.state.fleet.volume_support import cluster as cluster
 from tests.controller.state.resources.inventories import add_appliance, add_resource
 from tests.support.waiting import async_wait_until
 

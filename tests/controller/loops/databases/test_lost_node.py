@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from msgspec.structs import replace
 
 from controller import tables
 from controller.admin.backup.inventory import omission_reason
@@ -19,73 +18,29 @@ from controller.model.endpoints.resources import (
     RECOVER_RESOURCE,
 )
 from controller.model.resources import (
-    Appliance,
-    BackupHistory,
     CopySet,
     CopySource,
-    Inventory,
     NewAttachment,
     NewRecovery,
     NewResource,
-    StoredBackup,
-    Verification,
 )
-from controller.state.resources import records
 from discovery import clock
 from discovery.wire.errors import Conflict, Invalid
 from hostd.errors import NodeHasVolumes
-from hostd.tables import PROBLEMS
 from hostd.types.conditions import Condition
-from tests.controller.loops.databases.test_manager import ManagedServers, published_config
-from tests.controller.loops.databases.test_manager import servers as servers
-from tests.controller.state.fleet.test_volumes import FakeCluster
-from tests.controller.state.fleet.test_volumes import cluster as cluster
-from tests.controller.state.resources.inventories import add_appliance, add_resource, applied_status
+from tests.controller.loops.databases.support import (
+    ManagedServers,
+    add_servers,
+    problems,
+    published_config,
+    report_backup,
+    stop_node,
+)
+from tests.controller.loops.databases.support import servers as servers
+from tests.controller.state.fleet.volume_support import FakeCluster
+from tests.controller.state.fleet.volume_support import cluster as cluster
+from tests.controller.state.resources.inventories import applied_status
 from tests.support.hints import ends_problem, hint_command
-
-
-async def add_servers(servers: ManagedServers, *, data_host: str, store_host: str) -> tuple[Appliance, Appliance]:
-    """Return a Valkey server for the resource `shop-db` with one verified backup, and its backup store."""
-    await servers.store.raw.delete(tables.BUCKET.key())
-    await servers.inventory.set_image("valkey", servers.image)
-    app = await servers.client.create_app(NewApp(name="shop"))
-
-    def add(current: Inventory) -> tuple[Appliance, Appliance]:
-        store = add_appliance(current, provider="backups", preferred_host_id=store_host)
-        server = add_appliance(current, provider="redis", preferred_host_id=data_host)
-        repository, verification = (
-            records.add_repository(current, store.name),
-            Verification(backup_id="1", verified_at=5),
-        )
-        current.appliances[server.name] = replace(server, repository=repository, verification=verification)
-        add_resource(current, server, "shop-db", attachments={app.id: "REDIS_URL"})
-        return current.appliances[server.name], store
-
-    server, store = await servers.inventory.update(add)
-    await report_backup(servers, server, 1000)
-    for appliance in (server, store):
-        await servers.report(appliance, 1, role="primary")
-    await asyncio.sleep(5)
-    return server, store
-
-
-async def report_backup(servers: ManagedServers, server: Appliance, finished_at: float) -> None:
-    repository = (await servers.inventory.read()).appliances[server.name].repository
-    history = BackupHistory(
-        backups=(StoredBackup(id="1", kind="full", finished_at=finished_at),), repository=repository
-    )
-    await tables.BACKUP_HISTORIES.put(servers.store.raw, f"{server.id}/backups", history)
-
-
-async def problems(servers: ManagedServers, appliance: Appliance) -> list[Condition]:
-    await asyncio.sleep(45)
-    sources = (f"resources/{appliance.name}", f"controller/{appliance.id}")
-    return [item for source in sources for item in await PROBLEMS.get(servers.store.raw, source) or ()]
-
-
-async def stop_node(servers: ManagedServers, cluster: FakeCluster, appliance: Appliance, number: int = 1) -> None:
-    await cluster.stop_node_two()
-    await tables.MEMBER_REPORTS.delete(servers.store.raw, f"{appliance.id}/members/{number}")
 
 
 async def remove_as_advised(cluster: FakeCluster, problem: Condition) -> None:

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
-from typing import Any
 
 import msgspec
 import pytest
@@ -15,7 +12,7 @@ from msgspec.structs import replace
 from controller import tables
 from controller.appliances import store_keys
 from controller.daemon import ControllerDaemon
-from controller.loops.databases import background, planner, planning
+from controller.loops.databases import background, planner
 from controller.model.apps import NewApp
 from controller.model.auth import RoleGrant
 from controller.model.errors import AppSuspended, LimitExceeded, ResourceNotReady
@@ -23,8 +20,6 @@ from controller.model.jobs import AppJob
 from controller.model.quotas import Quota
 from controller.model.resources import (
     JOB_UID,
-    Appliance,
-    ApplianceConfig,
     ApplianceResize,
     BackupHistory,
     CopySource,
@@ -40,8 +35,6 @@ from controller.model.resources import (
     VolumeBackupPolicy,
 )
 from controller.state.resources import inventory, records
-from controller.state.resources.inventory import InventoryStore
-from controller.state.store import ControllerStore
 from controller.tables import FORMATIONS, RELEASES
 from discovery import clock
 from discovery.types import Delete
@@ -50,86 +43,17 @@ from discovery.wire.http.client import HttpClient
 from hostd.errors import ImageNotFound
 from hostd.tables import INTERNAL_ROUTES, PRIMARIES, PROBLEMS, REDUNDANT_VOLUMES, SUSPENSIONS, UPDATING_NODE
 from hostd.types.images import LayerRef
-from hostd.types.jobs import Job, Suspension
+from hostd.types.jobs import Suspension
 from hostd.types.limits import MIB
 from hostd.types.logs import LogLine
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, new_release, running_app, running_controller
-from tests.controller.fake_host import FakeHost
-from tests.controller.loops.volume_backups.test_manager import BUCKET
-from tests.controller.state.resources.inventories import add_appliance, add_resource, applied_status
-from tests.support.memory_store import MemoryDiscovery
+from tests.controller.conftest import KEY, running_app
+from tests.controller.loops.databases.support import ManagedServers, finish_task, published_config
+from tests.controller.loops.databases.support import servers as servers
+from tests.controller.loops.volume_backups.support import BUCKET
+from tests.controller.state.resources.inventories import add_resource, applied_status
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until
-
-
-class ManagedServers:
-    """PostgreSQL appliances whose members are all on the one fake host."""
-
-    controller: ControllerDaemon
-    client: FullControllerClient
-    image: ImageStatus
-
-    def __init__(self, discovery: MemoryDiscovery, host: FakeHost, store: ControllerStore) -> None:
-        self.discovery, self.host, self.store = discovery, host, store
-        self.inventory, self.leader = InventoryStore(store.raw), AsyncExitStack()
-        self.pass_count = 0
-
-    async def start_leader(self) -> None:
-        self.controller = await self.leader.enter_async_context(running_controller(self.discovery))
-        client = FullControllerClient(f"http://127.0.0.1:{self.controller.port}", KEY)
-        self.client = await self.leader.enter_async_context(client)
-
-    async def add(self, name: str, member_count: int = 1) -> Appliance:
-        def add(current: Inventory) -> Appliance:
-            appliance = add_appliance(current)
-            add_resource(current, appliance, name, attachments={})
-            return appliance
-
-        appliance = await self.inventory.update(add)
-        await self.change(appliance, members=dict.fromkeys(range(1, member_count + 1), "one"), last_member=member_count)
-        await async_wait_until("the members run", lambda: len(self.jobs(appliance)) == member_count)
-        return (await self.inventory.read()).appliances[appliance.name]
-
-    async def change(self, appliance: Appliance, **changes: Any) -> None:
-        name = appliance.name
-        await self.inventory.update(lambda i: i.appliances.update({name: replace(i.appliances[name], **changes)}))
-
-    async def report(self, appliance: Appliance, number: int, **fields: Any) -> None:
-        await self.store.raw.put(
-            store_keys.heartbeat_key(appliance.id, number), encode(MemberReport(job_id="x", **fields))
-        )
-
-    def jobs(self, appliance: Appliance) -> dict[str, Job]:
-        jobs = [job for job in self.host.up_jobs() if job.spec.labels["app"] == appliance.id]
-        return {job.spec.labels.get("type", ""): job for job in jobs}
-
-    async def finish_pass(self) -> None:
-        """Start a pass for each appliance, and let it end."""
-        await self.store.raw.put(tables.BUCKET.key(), encode({"access": encode(BUCKET).decode()}))
-        await asyncio.sleep(0.3)
-
-
-@pytest.fixture
-async def servers(
-    discovery: MemoryDiscovery, host: FakeHost, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[ManagedServers]:
-    servers, plan = ManagedServers(discovery, host, store), planning.plan
-
-    def count_pass(current: Inventory, observed: planning.PlanningInput) -> None:
-        servers.pass_count += 1
-        plan(current, observed)
-
-    monkeypatch.setattr(planning, "plan", count_pass)
-    await store.raw.put(tables.BUCKET.key(), encode({"access": encode(BUCKET).decode()}))
-    async with servers.leader:
-        await servers.start_leader()
-        release = await new_release(servers.client, await servers.client.create_app(NewApp(name="platform")))
-        await store.change_app(release.app_id, lambda app: replace(app, release_id=release.id))
-        await store.raw.put("/controller/app_names/controller", release.app_id.encode())
-        servers.image = ImageStatus(artifact_id=release.artifact_ids[0])
-        await servers.inventory.set_image("postgres", servers.image)
-        yield servers
 
 
 async def test_only_relevant_jobs_start_a_pass_which_does_not_read_the_inventory(
@@ -318,13 +242,6 @@ async def test_purge_of_an_app_keeps_only_its_shared_resources(
     assert [info.name for info in await resources.list_resources()] == ["shop-shared"]
 
 
-async def published_config(servers: ManagedServers, appliance: Appliance) -> ApplianceConfig:
-    await asyncio.sleep(1)
-    stored = await tables.APPLIANCE_CONFIGS.get(servers.store.raw, f"{appliance.id}/config")
-    assert stored
-    return stored
-
-
 async def test_only_volumes_of_standbys_are_redundant_and_only_those_of_retired_members_are_deleted(
     servers: ManagedServers,
 ) -> None:
@@ -393,20 +310,6 @@ async def test_failover_gets_a_grace_period_before_it_is_reported_or_members_res
         stored = await PROBLEMS.get(servers.store.raw, f"resources/{appliance.name}")
         assert stored
         assert ([problem.kind for problem in stored], len(servers.host.stops)) == (kinds, stop_count)
-
-
-async def finish_task(servers: ManagedServers, exit_status: int) -> TaskRequest:
-    """End the only running task, check that it is not repeated, and return its request."""
-
-    def running_ids() -> list[str]:
-        return [job.spec.id for job in servers.host.up_jobs() if "task" in job.spec.labels]
-
-    (job_id,) = await async_wait_until("a task runs", running_ids)
-    servers.host.end(job_id, status="crashed" if exit_status else "done", exit_status=exit_status)
-    await asyncio.sleep(1)
-    assert not running_ids()
-    (secret,) = next(spec.secrets for spec in servers.host.starts if spec.id == job_id)
-    return msgspec.json.decode(secret.content, type=TaskRequest)
 
 
 async def test_only_a_successful_test_restore_counts_as_a_verification(servers: ManagedServers) -> None:

@@ -8,7 +8,6 @@ import json
 import pytest
 
 from controller import tables
-from controller.model.apps import NewApp
 from controller.model.endpoints.resources import ADD_RESOURCE, GET_BACKUPS, GET_RESOURCE
 from controller.model.progress import format_destination
 from controller.model.recovery_kit import KitSettings
@@ -18,27 +17,17 @@ from controller.model.resources import (
     Appliance,
     CopySource,
     NewResource,
-    Resource,
     SeedReport,
 )
 from hostd.types.logs import LogLine
-from tests.controller.loops.databases.test_lost_node import problems, report_backup
-from tests.controller.loops.databases.test_manager import ManagedServers, finish_task, published_config
-from tests.controller.loops.databases.test_manager import servers as servers
-from tests.controller.state.resources.inventories import add_resource
-
-
-async def add_shared_server(servers: ManagedServers) -> tuple[Appliance, Resource]:
-    """Return a server with a backup and the resource `other-db`, and its resource `shop-db` of the app `shop`."""
-    server, app = await servers.add("other-db"), await servers.client.create_app(NewApp(name="shop"))
-    await servers.change(server, is_shared=True)
-    resource = await servers.inventory.update(
-        lambda i: add_resource(i, server, "shop-db", attachments={app.id: "DB_URL"})
-    )
-    await report_backup(servers, server, 1000)
-    await servers.report(server, 1, role="primary")
-    await asyncio.sleep(1)
-    return server, resource
+from tests.controller.loops.databases.support import (
+    ManagedServers,
+    add_shared_server,
+    finish_task,
+    problems,
+    published_config,
+)
+from tests.controller.loops.databases.support import servers as servers
 
 
 @pytest.mark.parametrize(("error", "is_problem"), [("other rows", True), (UNLOADABLE_DUMP_TAG + "no function", False)])

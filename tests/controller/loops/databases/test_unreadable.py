@@ -19,8 +19,8 @@ from discovery.client import Store
 from discovery.errors import RecordUnreadable
 from hostd.client import NodeRecords
 from hostd.tables import INTERNAL_ROUTES, PROBLEMS, VOLUMES
-from tests.controller.loops.databases.test_manager import ManagedServers, published_config
-from tests.controller.loops.databases.test_manager import servers as servers
+from tests.controller.loops.databases.support import ManagedServers, published_config
+from tests.controller.loops.databases.support import servers as servers
 from tests.controller.state.resources.inventories import add_appliance, add_resource
 
 

@@ -21,8 +21,8 @@ from controller.state.store import ControllerStore
 from discovery.client import Store
 from discovery.wire.errors import Unavailable
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_hosts import started, tracking
-from tests.controller.state.test_store import APP, DEPLOYMENT, RELEASE
+from tests.controller.state.fleet.support import started, tracking
+from tests.controller.state.support import APP, DEPLOYMENT, RELEASE
 
 
 class InterruptedStore(ControllerStore):

@@ -37,10 +37,9 @@ from router.types import EdgeSettings, Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, new_release, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.loops.rollouts.test_restart import SERVER, deployed_app, up_ids
-from tests.controller.loops.rollouts.test_rollout import wait_finished
-from tests.controller.state.fleet.test_hosts import report_jobs, started, tracking, web_job
-from tests.controller.state.test_store import APP, RELEASE, VOLUME, racing
+from tests.controller.loops.rollouts.support import SERVER, deployed_app, up_ids, wait_finished
+from tests.controller.state.fleet.support import report_jobs, started, tracking, web_job
+from tests.controller.state.support import APP, RELEASE, VOLUME, racing
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 

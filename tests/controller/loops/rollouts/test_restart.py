@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from controller.model.apps import App, AppChange, NewApp
+from controller.model.apps import AppChange
 from controller.model.deployments import NewDeployment, RestartPlan
 from controller.model.errors import AppJobNotFound, DeploymentInProgress, NothingToRestart
 from controller.model.formations import Formation, Scale
@@ -18,25 +18,10 @@ from discovery.wire.errors import Invalid
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.loops.rollouts.test_rollout import min_jobs_up, wait_finished
-from tests.controller.state.test_store import RELEASE
+from tests.controller.loops.rollouts.support import SERVER, deployed_app, min_jobs_up, up_ids, wait_finished
+from tests.controller.state.support import RELEASE
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
-
-SERVER = ProcessType(args=("serve",))
-
-
-def up_ids(host: FakeHost) -> set[str]:
-    return {job.spec.id for job in host.up_jobs()}
-
-
-async def deployed_app(client: FullControllerClient, name: str = "example", **types: tuple[ProcessType, int]) -> App:
-    """Create an app with these process types and counts, and wait until its jobs are up."""
-    app = await client.create_app(NewApp(name=name))
-    release = await new_release(client, app, processes={type: process for type, (process, _) in types.items()})
-    new = NewDeployment(release_id=release.id, processes={type: count for type, (_, count) in types.items()})
-    await wait_finished(client, await client.create_deployment(app.id, new))
-    return await client.app(app.id)
 
 
 async def test_only_the_target_is_replaced(client: FullControllerClient, host: FakeHost) -> None:

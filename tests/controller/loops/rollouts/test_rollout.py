@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -36,31 +36,11 @@ from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_hosts import report_jobs, started, tracking, web_job
-from tests.controller.state.test_store import APP, DEPLOYMENT, RELEASE, racing
+from tests.controller.loops.rollouts.support import min_jobs_up, wait_finished
+from tests.controller.state.fleet.support import report_jobs, started, tracking, web_job
+from tests.controller.state.support import APP, DEPLOYMENT, RELEASE, racing
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
-
-
-async def wait_finished(
-    client: FullControllerClient, deployment: Deployment
-) -> tuple[Deployment, list[DeploymentEvent]]:
-    async with asyncio.timeout(30):
-        events = [event async for event in client.deployment_events(deployment.id)]
-    return await client.deployment(deployment.id), events
-
-
-def min_jobs_up(host: FakeHost, from_index: int, initial_job_ids: Sequence[str]) -> int:
-    """Replay the host's history and return the minimum number of jobs that were up at once."""
-    up_job_ids = set(initial_job_ids)
-    minimum = len(up_job_ids)
-    for job_id, _, kind in host.history[from_index:]:
-        if kind == "up":
-            up_job_ids.add(job_id)
-        elif kind in ("stopping", "ended"):
-            up_job_ids.discard(job_id)
-        minimum = min(minimum, len(up_job_ids))
-    return minimum
 
 
 async def test_deployment_completes_immediately_if_no_job_is_running(client: FullControllerClient) -> None:

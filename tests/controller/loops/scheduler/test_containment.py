@@ -38,11 +38,10 @@ from router.tables import ROUTES, SLEEP_STATES
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app, running_controller
 from tests.controller.fake_host import LAYERS, FakeHost
-from tests.controller.loops.scheduler.test_gc import app_with_volume
-from tests.controller.loops.scheduler.test_loop import start_scheduler
+from tests.controller.loops.scheduler.support import app_with_volume, start_scheduler
 from tests.controller.server.api.access import client_of
-from tests.controller.state.fleet.test_hosts import leader_term, tracking
-from tests.controller.state.test_store import APP, RELEASE
+from tests.controller.state.fleet.support import leader_term, tracking
+from tests.controller.state.support import APP, RELEASE
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until

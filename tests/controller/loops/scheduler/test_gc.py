@@ -11,13 +11,9 @@ from msgspec.structs import replace
 from controller import tables
 from controller.daemon import ControllerDaemon
 from controller.loops.scheduler import gc
-from controller.model.apps import App, NewApp
-from controller.model.builds import BUILD_COMMAND
-from controller.model.deployments import NewDeployment
+from controller.model.apps import NewApp
 from controller.model.errors import AppHasVolumes, ArtifactNotFound
-from controller.model.formations import Scale
-from controller.model.jobs import NewJob
-from controller.model.releases import Artifact, NewArtifact, NewRelease, ProcessType, Release
+from controller.model.releases import Artifact, NewArtifact, NewRelease, Release
 from controller.model.ssh_keys import NewSshKey
 from controller.state.fleet.ports import PortReservations
 from controller.state.history_records import HISTORY_S
@@ -26,31 +22,16 @@ from controller.state.store import DEFAULT_VOLUME_BYTES, ControllerStore, outcom
 from controller.state.trash import AppTrash
 from hostd.types.images import LayerRef
 from hostd.types.limits import MIB
-from hostd.types.volumes import VolumeMount, VolumeMove
+from hostd.types.volumes import VolumeMove
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, new_release, running_controller
+from tests.controller.conftest import KEY, running_controller
 from tests.controller.fake_host import DIGEST, FakeHost
-from tests.controller.state.fleet.test_hosts import leader_term, report_jobs, tracking, unsynced_state, web_job
-from tests.controller.state.test_store import APP, DEPLOYMENT, OTHER_APP, RELEASE, VOLUME
+from tests.controller.loops.scheduler.support import app_with_volume
+from tests.controller.state.fleet.support import leader_term, report_jobs, tracking, unsynced_state, web_job
+from tests.controller.state.support import APP, DEPLOYMENT, OTHER_APP, RELEASE, VOLUME
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.records import list_of
 from tests.support.waiting import async_wait_until
-
-
-async def app_with_volume(client: FullControllerClient, host: FakeHost, name: str = "example") -> App:
-    """Create an app with a build cache and a running web job that mounts a volume."""
-    app = await client.create_app(NewApp(name=name))
-    process = ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/data"),))
-    release = await new_release(client, app, processes={"web": process})
-    await client.create_deployment(app.id, NewDeployment(release_id=release.id))
-    await client.scale(app.id, Scale(processes={"web": 1}))
-    cache = VolumeMount(name="build-cache", path="/cache", size_bytes=64 * MIB)
-    build = await client.run_job(app.id, NewJob(args=BUILD_COMMAND, is_detached=True, volumes=(cache,)))
-    await client.stop_job(app.id, build.id)
-    await async_wait_until(
-        "the web job is up", lambda: [job for job in host.up_jobs() if job.spec.labels["app"] == app.id]
-    )
-    return app
 
 
 async def test_volumes_and_caches_have_a_size_and_are_deleted_with_their_app(

@@ -38,8 +38,9 @@ from router.types import Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import LAYERS, FakeHost
-from tests.controller.state.fleet.test_hosts import LeaderTerm, leader_term, report_jobs, unsynced_state, web_job
-from tests.controller.state.test_store import APP, DEPLOYMENT, OTHER_APP, RELEASE
+from tests.controller.loops.scheduler.support import start_scheduler
+from tests.controller.state.fleet.support import leader_term, report_jobs, unsynced_state, web_job
+from tests.controller.state.support import APP, DEPLOYMENT, OTHER_APP, RELEASE
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.records import list_of
 from tests.support.waiting import async_wait_until
@@ -273,13 +274,6 @@ async def scheduling(
         scheduler = start_scheduler(store, term)
         await asyncio.sleep(1)
         yield scheduler
-
-
-def start_scheduler(store: ControllerStore, term: LeaderTerm) -> loop.Scheduler:
-    scheduler = loop.Scheduler(store, term.desired, term.hosts)
-    scheduler.start(term.supervisor, term.informers)
-    gc.GarbageCollector(store, term.desired, term.hosts, scheduler.ports).start(term.supervisor, term.informers)
-    return scheduler
 
 
 @pytest.mark.parametrize(("failure_count", "is_singleton", "crash_count"), [(3, False, 0), (4, False, 1), (5, True, 0)])

@@ -11,7 +11,6 @@ import pytest
 
 from controller.daemon import ControllerDaemon
 from controller.loops.scheduler import balance, gc
-from controller.model.apps import App, NewApp
 from controller.model.builds import BUILD_COMMAND
 from controller.model.deployments import NewDeployment
 from controller.model.errors import VolumeUnavailable
@@ -31,6 +30,7 @@ from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 from tests.controller.fake_host import LAYERS, FakeHost
+from tests.controller.loops.scheduler.support import deploy_app
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
@@ -64,15 +64,6 @@ async def other_host(
         )
         yield other_host
         await registration.aclose()
-
-
-async def deploy_app(client: FullControllerClient, name: str, count: int, **process_fields: object) -> App:
-    app = await client.create_app(NewApp(name=name))
-    process = msgspec.structs.replace(ProcessType(args=("serve",)), **process_fields)
-    release = await new_release(client, app, processes={"job": process})
-    await client.create_deployment(name, NewDeployment(release_id=release.id))
-    await client.scale(name, Scale(processes={"job": count}))
-    return app
 
 
 def up_counts(*hosts: FakeHost) -> tuple[int, ...]:

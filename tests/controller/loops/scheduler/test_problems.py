@@ -16,8 +16,8 @@ from hostd.tables import PROBLEMS
 from hostd.types.health import HealthCheck
 from hostd.types.network import Port
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_hosts import report_jobs, started, tracking, web_job
-from tests.controller.state.test_store import APP, DEPLOYMENT, RELEASE
+from tests.controller.state.fleet.support import report_jobs, started, tracking, web_job
+from tests.controller.state.support import APP, DEPLOYMENT, RELEASE
 from tests.support.line_count import counting_lines
 
 

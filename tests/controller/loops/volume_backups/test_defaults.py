@@ -14,9 +14,9 @@ from controller.model.volume_backups import NewVolumeBackupPolicy
 from controller.state.store import ControllerStore
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, running_controller
-from tests.controller.loops.volume_backups.test_manager import volume_backup_service
-from tests.controller.state.fleet.test_volumes import FakeCluster, deploy_shop
-from tests.controller.state.fleet.test_volumes import cluster as cluster
+from tests.controller.loops.volume_backups.support import volume_backup_service
+from tests.controller.state.fleet.volume_support import FakeCluster, deploy_shop
+from tests.controller.state.fleet.volume_support import cluster as cluster
 from tests.support.memory_store import MemoryDiscovery
 
 

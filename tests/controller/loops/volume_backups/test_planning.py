@@ -14,30 +14,31 @@ from controller.appliances.volume_backup import surplus_snapshots
 from controller.loops.volume_backups import planning
 from controller.model.errors import VolumeUnavailable
 from controller.model.releases import ProcessType
-from controller.model.resources import StoredBackup, VolumeBackupPolicy
 from controller.model.volume_backups import (
-    CompletedRestore,
-    PendingRestore,
     VolumeBackupState,
     VolumeBackupStatus,
     VolumeJobResult,
     VolumeRun,
-    VolumeRunItem,
     VolumeRunKind,
 )
 from controller.state.volume_backups import unsupported_reason
-from hostd.types.volumes import VolumeMount, VolumeMove, VolumeRecord
-
-NOW_S = 1e9
-BACKUP = StoredBackup(id="aa", kind="snapshot", finished_at=NOW_S - 100)
-DATA = VolumeRecord(app_id="id", app_name="shop", name="data", id="1" * 16, host_id="one", state="ready")
-LOGS = replace(DATA, name="logs", id="2" * 16)
-MOUNTS = (VolumeMount(name="id.data", path="/data"), VolumeMount(name="id.logs", path="/logs"))
-POLICY = VolumeBackupPolicy(app_id="id", name="data", interval_s=3600, has_failover=True, repository="repo")
-LOST: dict[str, Any] = {"node_states": {"one": "down", "two": "up"}, "lost_for_s": {"one": 300}}
-ITEM = VolumeRunItem(
-    name="data", volume_id=DATA.id, repository="repo", name_on_host="shop.data+" + "f" * 16, backup=BACKUP
+from hostd.types.volumes import VolumeMount, VolumeMove
+from tests.controller.loops.volume_backups.planning_support import (
+    BACKUP,
+    DATA,
+    FAILOVER,
+    ITEM,
+    LOGS,
+    MOVING,
+    NOW_S,
+    POLICY,
+    RESTORE_REQUEST,
+    backup_state,
+    run_of,
 )
+
+MOUNTS = (VolumeMount(name="id.data", path="/data"), VolumeMount(name="id.logs", path="/logs"))
+LOST: dict[str, Any] = {"node_states": {"one": "down", "two": "up"}, "lost_for_s": {"one": 300}}
 
 
 def planning_input(**changes: Any) -> planning.VolumePlanningInput:
@@ -50,12 +51,6 @@ def planning_input(**changes: Any) -> planning.VolumePlanningInput:
         now_s=NOW_S,
     )
     return dataclasses.replace(healthy, **changes)
-
-
-def backup_state(**changes: Any) -> VolumeBackupState:
-    times = {"backup_attempted_at": NOW_S - 100, "verification_attempted_at": NOW_S - 100}
-    fields = {"repository": "repo", "backups": (BACKUP,), "volume_id": DATA.id, **times, **changes}
-    return VolumeBackupState().with_status("data", **fields)
 
 
 @pytest.mark.parametrize(
@@ -138,17 +133,8 @@ def test_frequent_backups_are_thinned_to_one_per_hour() -> None:
     assert [int(snapshot.id) for snapshot in snapshots if snapshot not in surplus] == [59, *range(119, 144)]
 
 
-MOVING = replace(DATA, move=VolumeMove(host_id="two", id="3" * 16))
 UNCREATED = replace(DATA, state="new")
-RESTORE_REQUEST = PendingRestore(backup=BACKUP, volume_id=DATA.id)
 NO_FAILOVER: dict[str, Any] = {"policies": {"data": replace(POLICY, has_failover=False)}}
-FAILOVER = CompletedRestore(
-    backup=BACKUP, is_failover=True, host_id="two", old_host_id="one", old_volume_id=DATA.id, restored_at=NOW_S
-)
-
-
-def run_of(kind: VolumeRunKind, **changes: Any) -> VolumeRun:
-    return VolumeRun(kind=kind, job_id="job", host_id="two", items=(replace(ITEM, **changes),))
 
 
 @pytest.mark.parametrize(

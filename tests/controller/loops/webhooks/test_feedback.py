@@ -37,7 +37,7 @@ from tests.controller.cli.conftest import home as home
 from tests.controller.conftest import running_controller
 from tests.controller.loops.alerts.conftest import Operator
 from tests.controller.loops.alerts.conftest import operator as operator
-from tests.controller.loops.webhooks.test_runner import build_requests as build_requests
+from tests.controller.loops.webhooks.support import build_requests as build_requests
 from tests.support.forge import TOKEN, push_event
 from tests.support.hints import ends_problem
 from tests.support.memory_store import MemoryDiscovery

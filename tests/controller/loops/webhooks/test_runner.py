@@ -8,7 +8,6 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from starlette.responses import Response
 
 from controller import tables
 from controller.admin.domain import set_domain
@@ -16,7 +15,7 @@ from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.loops.webhooks import runner
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App, AppChange
-from controller.model.builds import BuildEvent, BuildOutcome, GitBranch, NewBuild
+from controller.model.builds import GitBranch, NewBuild
 from controller.model.ci import Delivery, DeliveryLog, DeliveryQueue, NewWebhook
 from controller.model.endpoints.apps import UPDATE_APP
 from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES
@@ -30,19 +29,17 @@ from controller.state.provisioning import AppProvisioner
 from controller.state.store import ControllerStore
 from controller.state.webhooks.queue import enqueue
 from controller.state.webhooks.service import WebhookService
-from discovery.client import Services
-from discovery.types import Instance
 from discovery.wire.errors import DeadlineExceeded, Invalid
 from discovery.wire.http.client import HttpClient
-from discovery.wire.http.server import BODY_MAX_BYTES, Endpoint, RequestContext, application, listen_tcp, send_events
+from discovery.wire.http.server import BODY_MAX_BYTES
 from hostd.tables import SUSPENSIONS
 from hostd.types.jobs import Suspension
 from router.routes import Routes
 from router.settings import read_settings
 from router.types import AcmeSettings
 from tests.controller.conftest import DOMAIN, KEY
+from tests.controller.loops.webhooks.support import build_requests as build_requests
 from tests.support.forge import FORGES, TOKEN, ForgeRequest, pull_event, push_event
-from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 GIT = NewWebhook(url="https://git.example.test/team/shop", token=TOKEN)
@@ -132,40 +129,6 @@ async def test_route_follows_the_domain_and_is_selected_for_acme(controller: Con
     await async_wait_until("the leader has stored the domain", has_domain)
     await set_domain(controller.store.raw, "apps.public")
     await async_wait_until("the new name needs a certificate", is_selected)
-
-
-@pytest.fixture
-async def build_requests(discovery: MemoryDiscovery) -> AsyncIterator[list[tuple[str, str, str]]]:
-    """Act as git-receive, and record each build's app, branch and commit to skip. The branch `broken` fails."""
-    requests = []
-
-    async def events(app_id: str, new: NewBuild) -> AsyncIterator[BuildEvent]:
-        assert new.git
-        requests.append((app_id, new.git.branch, new.skip_commit))
-        for line in ("fetching", "building"):
-            yield BuildEvent(lines=(line,))
-        if new.git.branch == "slow":
-            await asyncio.sleep(20)
-        if new.git.branch == "broken":
-            raise Invalid("the build failed", hint="fix it")
-        number = 0 if new.skip_commit else 2
-        yield BuildEvent(
-            outcome=BuildOutcome(commit=new.commit or "c1", release_number=number, is_running=app_id == "id-shop")
-        )
-
-    async def build(request: RequestContext) -> Response:
-        return await send_events(request, events(request.path["app"], request.body))
-
-    endpoints = [
-        Endpoint(method="GET", path="/ready", handler=lambda _: asyncio.sleep(0), summary=""),
-        Endpoint(method="POST", path="/apps/{app}/builds", handler=build, summary="", request=NewBuild),
-    ]
-    async with (
-        listen_tcp(application("git", "0", endpoints), "127.0.0.1", 0) as port,
-        Services(discovery.address) as services,
-    ):
-        await services.register(Instance(id="one", service=builds.BUILD_SERVICE, host="127.0.0.1", port=port))
-        yield requests
 
 
 async def test_deliveries_deploy_each_commit_once_and_manage_review_apps(

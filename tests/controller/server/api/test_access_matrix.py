@@ -19,15 +19,11 @@ from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import RESPONSE_SENT, listen_tcp, open_websocket
 from tests.controller.conftest import KEY
 from tests.controller.server.api.access import ACCESS_TABLE, SECRET, connect, fill_path, name_of, request_body
+from tests.controller.server.api.support import object_kind
 from tests.support.users import sign_in
 
 REACHED = 204
 RANKS = {"viewer": 1, "deployer": 2, "admin": 3}
-
-
-def object_kind(endpoint: ApiEndpoint) -> str:
-    match = re.search(r"\{(app|team|deleted_app|deployment|change|resource)\}", endpoint.path)
-    return match[1] if match else ""
 
 
 def expected_status(endpoint: ApiEndpoint, grant: RoleGrant, scope: str, *, is_own: bool, is_token: bool) -> int:

@@ -12,7 +12,7 @@ from controller.state.fleet.hosts import HostTracker
 from discovery.client import Services, Store
 from discovery.kit.supervisor import supervise
 from router.tables import LOAD_REPORTS
-from tests.controller.appliances.test_primary import in_background
+from tests.controller.appliances.support import in_background
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost

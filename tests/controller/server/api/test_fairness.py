@@ -20,8 +20,7 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.server.api.access import connect, fill_path, name_of
-from tests.controller.server.api.test_access_matrix import object_kind
-from tests.controller.server.api.test_hostile_users import held_request
+from tests.controller.server.api.support import held_request, object_kind
 from tests.support.users import sign_in
 
 

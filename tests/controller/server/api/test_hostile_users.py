@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import base64
-import secrets
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, closing
+from contextlib import AsyncExitStack
 
 import pytest
 from msgspec.structs import replace
@@ -22,27 +19,8 @@ from discovery.store.state import TXN_OPS_MAX
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound, Unauthorized
 from tests.controller.conftest import DOMAIN, KEY, next_release
 from tests.controller.server.api.access import connect
-from tests.controller.server.api.test_tenancy import APP, assert_refused
+from tests.controller.server.api.support import APP, BODY, assert_refused, held_request, public_key
 from tests.support.users import sign_in
-
-BODY = b'{"role": "admin"}'
-
-
-@asynccontextmanager
-async def held_request(
-    controller: ControllerDaemon, request: str, key: str = ""
-) -> AsyncIterator[tuple[bytes, asyncio.StreamReader, asyncio.StreamWriter]]:
-    """Send only the head of a request. Yield the status, which is 100 if the controller now waits for `BODY`."""
-    reader, writer = await asyncio.open_connection("127.0.0.1", controller.port)
-    with closing(writer):
-        headers = f"Host: a\r\nAuthorization: Bearer {key}\r\nExpect: 100-continue\r\nContent-Length: {len(BODY)}"
-        writer.write(f"{request} HTTP/1.1\r\n{headers}\r\n\r\n".encode())
-        yield (await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), 30)).split()[1], reader, writer
-
-
-def public_key(size_bytes: int = 32) -> str:
-    blob = b"".join(len(part).to_bytes(4) + part for part in (b"ssh-ed25519", secrets.token_bytes(size_bytes)))
-    return f"ssh-ed25519 {base64.b64encode(blob).decode()}"
 
 
 async def test_request_that_was_held_open_cannot_restore_a_revoked_role(controller: ControllerDaemon) -> None:

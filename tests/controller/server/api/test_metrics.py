@@ -37,8 +37,8 @@ from hostd.types.stats import NODE_SERIES, NodeStats, UsageReport, UsageSums
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_hosts import tracking
-from tests.controller.state.test_store import APP, DEPLOYMENT, RELEASE
+from tests.controller.state.fleet.support import tracking
+from tests.controller.state.support import APP, DEPLOYMENT, RELEASE
 from tests.support.latencies import histogram_of
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until

@@ -27,9 +27,9 @@ from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, new_release
 from tests.controller.fake_host import DIGEST
-from tests.controller.loops.certificates.test_certificates import new_certificate
+from tests.controller.loops.certificates.support import new_certificate
 from tests.controller.server.api.access import connect
-from tests.controller.server.api.test_tenancy import assert_refused
+from tests.controller.server.api.support import assert_refused
 from tests.support.dashboard import add_dashboard_route
 from tests.support.users import sign_in
 

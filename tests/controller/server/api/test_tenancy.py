@@ -21,20 +21,9 @@ from router.errors import RouteExists
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, next_release
 from tests.controller.server.api.access import SECRET, connect
+from tests.controller.server.api.support import APP, Refusals, assert_refused
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until
-
-APP = "/apps/apricot"
-Refusals = list[tuple[str, object, type[Exception]]]
-
-
-async def assert_refused(controller: ControllerDaemon, key: str, refusals: Refusals) -> None:
-    async with connect(controller, key) as http:
-        for request, body, error in refusals:
-            print(request, body)
-            method, path = request.split()
-            with pytest.raises(error):
-                await http.request(method, path, body=body)
 
 
 async def test_team_admin_cannot_refer_to_another_teams_objects(

@@ -31,7 +31,7 @@ from router.types import SleepState
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import FakeHost
 from tests.controller.server.api.access import connect
-from tests.controller.state.fleet.test_hosts import report_jobs
+from tests.controller.state.fleet.support import report_jobs
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until
 

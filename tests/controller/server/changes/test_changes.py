@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -21,7 +20,6 @@ from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES
 from controller.model.endpoints.changes import CANCEL_CHANGE, GET_CHANGE, LIST_CHANGES, PATCH_CONFIG, WATCH_CHANGE
 from controller.model.endpoints.resources import DETACH_RESOURCE, LIST_APP_RESOURCES
 from controller.model.errors import AppExists, BudgetExceeded, ChangeNotFound, LimitExceeded
-from controller.model.quotas import Quota
 from controller.model.resources import NewResource
 from controller.server.changes import executor, output, records
 from discovery.client import Store
@@ -30,27 +28,12 @@ from discovery.kit.table import Table
 from discovery.wire.errors import Conflict, Forbidden, ServiceError
 from router.tables import ROUTES
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import new_release, running_app
+from tests.controller.conftest import new_release
 from tests.controller.fake_host import FakeHost
 from tests.controller.server.changes.helpers import SECRET, SETTINGS, apply_request, error_code_of, outcome_of, set_env
+from tests.controller.server.changes.support import alice as alice
+from tests.controller.server.changes.support import app as app
 from tests.support.task_faults import task_faults
-from tests.support.users import sign_in
-
-
-@pytest.fixture(autouse=True)
-async def app(client: FullControllerClient, host: FakeHost) -> App:
-    return await running_app(client, host, 1)
-
-
-@pytest.fixture
-async def alice(controller: ControllerDaemon, app: App) -> AsyncIterator[FullControllerClient]:
-    """A deployer of the app's team, without access to secrets. The team may run three jobs."""
-    team = await controller.backend.directory.add_team("sales")
-    await controller.backend.directory.move_app(app, team)
-    await tables.QUOTAS.put(controller.store.raw, team.id, Quota(job_count=3))
-    key = await sign_in(controller, "alice", RoleGrant(role="deployer", team_id=team.id))
-    async with FullControllerClient(f"http://127.0.0.1:{controller.port}", key) as client:
-        yield client
 
 
 async def test_concurrent_changes_wait_for_a_deployment_and_all_take_effect(

@@ -33,11 +33,11 @@ from hostd.tables import CLUSTER_VERSION
 from hostd.types.cluster import ClusterVersion
 from hostd.types.images import ImageDefaults, LayerRef
 from tests.controller.fork_cluster import connect, fork
-from tests.controller.loops.databases.test_manager import servers as servers
+from tests.controller.loops.databases.support import servers as servers
 from tests.controller.server.changes.helpers import error_code_of, outcome_of
-from tests.controller.server.changes.test_data_rollback import Shop
-from tests.controller.server.changes.test_data_rollback import shop as shop
-from tests.controller.server.changes.test_resources import submit
+from tests.controller.server.changes.rollback_support import Shop
+from tests.controller.server.changes.rollback_support import shop as shop
+from tests.controller.server.changes.support import submit
 from tests.support.users import sign_in
 
 SHARED, DEDICATED = "shop-postgres", "shop-postgres-2"

@@ -74,7 +74,7 @@ from tests.controller.fork_cluster import (
     wait_until_nothing_is_left,
 )
 from tests.controller.server.changes.helpers import outcome_of
-from tests.controller.server.changes.test_leader_loss import cut_off_after
+from tests.controller.server.changes.support import cut_off_after
 from tests.support.crawler import crawl, marker, places_in, requests_by_place
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in

@@ -4,53 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Sequence
 
 import pytest
 
 from controller.daemon import ControllerDaemon
 from controller.model.changes import Change
-from controller.model.config_patch import ConfigPatch, EnvEdit, Rollback
+from controller.model.config_patch import ConfigPatch, Rollback
 from controller.model.endpoints.app_config import APPLY_CONFIG
 from controller.model.endpoints.base import JsonCall
 from controller.model.endpoints.changes import PATCH_CONFIG
-from controller.state import leader
 from discovery.client import Store
-from discovery.types import Compare, TransactionResult, WriteOperation
-from discovery.wire.errors import Unavailable
 from hostd.tables import CONTROLLER_LEADER
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, running_app, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.controller.server.changes.helpers import SETTINGS, apply_request, assert_settings_applied, outcome_of
+from tests.controller.server.changes.support import SET_VARIABLE, cut_off_after
 from tests.support.memory_store import MemoryDiscovery
-
-SET_VARIABLE = ConfigPatch(env=EnvEdit(values={"A": "1"}))
 
 
 def connect(controller: ControllerDaemon) -> FullControllerClient:
     return FullControllerClient(f"http://127.0.0.1:{controller.port}", KEY)
-
-
-def cut_off_after(controller: ControllerDaemon, write_count: int, monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
-    """Apply this many of the leader's writes for changes. Lose the last one's response, and refuse all later writes."""
-    txn, is_cut_off, numbers = controller.store.raw.txn, asyncio.Event(), itertools.count(1)
-
-    async def counted(compares: Sequence[Compare], then: Sequence[WriteOperation]) -> TransactionResult:
-        task = asyncio.current_task()
-        is_for_change = (task and task.get_name().startswith("change ")) or any(
-            "/change" in write.key for write in then
-        )
-        if not is_cut_off.is_set():
-            result = await txn(compares, then)
-            is_audit = any("/audit/" in write.key for write in then)
-            if not is_for_change or is_audit or not leader.fencing_token() or next(numbers) < write_count:
-                return result
-        is_cut_off.set()
-        raise Unavailable("cut off")
-
-    monkeypatch.setattr(controller.store.raw, "txn", counted)
-    return is_cut_off
 
 
 async def prepare(client: FullControllerClient, kind: str, name: str) -> JsonCall[Change]:

@@ -44,7 +44,7 @@ from tests.controller.conftest import running_app, running_controller
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.controller.server.api.access import client_of
 from tests.controller.server.changes.helpers import outcome_of, set_env
-from tests.controller.server.changes.test_leader_loss import cut_off_after
+from tests.controller.server.changes.support import cut_off_after
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until

@@ -9,9 +9,8 @@ import pytest
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App, NewApp
 from controller.model.auth import RoleGrant
-from controller.model.changes import Change
 from controller.model.endpoints.changes import LIST_CHANGES
-from controller.model.endpoints.resources import GET_RESOURCE, LIST_SERVER_JOBS, RUN_RESOURCE_COMMAND
+from controller.model.endpoints.resources import GET_RESOURCE, LIST_SERVER_JOBS
 from controller.model.releases import ProcessType
 from controller.model.resource_commands import (
     AddResource,
@@ -19,7 +18,6 @@ from controller.model.resource_commands import (
     RemoveResource,
     ResizeResource,
     ResourceCommand,
-    ResourceRequest,
     RestartResource,
     RotateResource,
 )
@@ -33,15 +31,12 @@ from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import FakeHost
 from tests.controller.fork_cluster import FakeAgents, agents, connect, deploy  # noqa: F401 — a fixture
 from tests.controller.server.changes.helpers import error_code_of, outcome_of
+from tests.controller.server.changes.support import submit
 from tests.controller.state.resources.inventories import add_appliance, add_resource
 from tests.support.users import sign_in
 
 NAME = "shop-redis"
 ADD = AddResource(app="shop", new=NewResource(provider="redis"))
-
-
-async def submit(client: FullControllerClient, command: ResourceCommand) -> Change:
-    return await client.send(RUN_RESOURCE_COMMAND(body=ResourceRequest(command=command)))
 
 
 async def new_app(client: FullControllerClient, name: str) -> App:

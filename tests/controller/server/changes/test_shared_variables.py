@@ -60,7 +60,7 @@ from tests.controller.fork_cluster import fork
 from tests.controller.probes import ScriptedProbes
 from tests.controller.server.api.access import client_of, connect
 from tests.controller.server.changes.helpers import SECRET, apply_request, deploy_artifacts, outcome_of
-from tests.controller.server.changes.test_leader_loss import cut_off_after
+from tests.controller.server.changes.support import cut_off_after
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until

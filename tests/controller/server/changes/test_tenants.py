@@ -31,11 +31,10 @@ from discovery.client import Store
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY
 from tests.controller.server.api.access import connect
-from tests.controller.server.changes import test_changes
 from tests.controller.server.changes.helpers import SECRET, apply_request, error_code_of, outcome_of, set_env
+from tests.controller.server.changes.support import alice as alice
+from tests.controller.server.changes.support import app as app
 from tests.support.users import sign_in
-
-app, alice = test_changes.app, test_changes.alice
 
 
 def long_routes(count: int) -> Sequence[dict[str, str]]:

@@ -18,7 +18,7 @@ from netns.nat import JOB_SOURCE_PORTS
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DASHBOARD_KEY, KEY, PUSH_KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.audit.test_log import read_all
+from tests.controller.state.audit.support import read_all
 
 
 async def audit(controller: ControllerDaemon, key: str = KEY, **query: str) -> list[AuditEntry]:

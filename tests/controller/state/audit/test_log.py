@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import secrets
 import zlib
 from contextlib import suppress
@@ -20,20 +19,12 @@ from controller.state.audit.draft import AuditDraft
 from controller.state.audit.recorder import AuditRecorder
 from discovery.client import Store
 from tests.controller.conftest import running_controller
+from tests.controller.state.audit.support import read_all
 from tests.support.memory_store import MemoryDiscovery
 
 
 def entry(timestamp: float, **fields: Any) -> AuditEntry:
     return AuditEntry(timestamp=timestamp, **{"actor": "alice", "action": "scale_app", "outcome": "ok"} | fields)
-
-
-async def read_all(store: Store, limit: int = 1000) -> list[AuditEntry]:
-    entries: list[AuditEntry] = []
-    cursor = str(math.inf)
-    while cursor:
-        page = await storage.read_page(store, lambda _: True, limit, before=float(cursor))
-        entries, cursor = entries + page.entries, page.next_cursor
-    return entries
 
 
 async def test_pages_have_every_entry_once_despite_skewed_clocks_and_concurrent_compaction(

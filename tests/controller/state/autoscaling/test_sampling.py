@@ -16,8 +16,8 @@ from discovery.wire.errors import Invalid
 from hostd.types.limits import Resources
 from router.types import LoadReport, ServiceLoad
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_hosts import report_jobs, tracking, web_job
-from tests.controller.state.test_store import APP, RELEASE
+from tests.controller.state.fleet.support import report_jobs, tracking, web_job
+from tests.controller.state.support import APP, RELEASE
 
 RULE = AutoscaleRule(app_id=APP.id, type="web", min_count=1, max_count=4)
 WEB_RELEASE = replace(

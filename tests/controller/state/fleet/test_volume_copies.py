@@ -32,12 +32,12 @@ from hostd.types.volumes import CloneSpace, VolumeMove
 from tests.controller import fork_cluster
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
-from tests.controller.loops.volume_backups.test_manager import BackedUpShop
-from tests.controller.loops.volume_backups.test_manager import shop as shop
+from tests.controller.loops.volume_backups.support import BackedUpShop
+from tests.controller.loops.volume_backups.support import shop as shop
 from tests.controller.server.changes.helpers import outcome_of
-from tests.controller.server.changes.test_leader_loss import SET_VARIABLE
-from tests.controller.state.fleet.test_volumes import WEB_PROCESSES, FakeCluster, mounted_volumes
-from tests.controller.state.fleet.test_volumes import cluster as cluster
+from tests.controller.server.changes.support import SET_VARIABLE
+from tests.controller.state.fleet.volume_support import WEB_PROCESSES, FakeCluster, mounted_volumes
+from tests.controller.state.fleet.volume_support import cluster as cluster
 from tests.support.waiting import async_wait_until
 
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack
+from collections.abc import Callable
 from functools import partial
 
 import pytest
@@ -27,68 +26,27 @@ from discovery.wire.http.server import RequestContext
 from hostd.client import NodeRecords
 from hostd.errors import NodeHasVolumes
 from hostd.tables import PROBLEMS, VOLUMES
-from hostd.types.cluster import Node
 from hostd.types.volumes import DATABASE_MEMBER_PREFIX, Volume, VolumeMount, VolumeMove, VolumeRecord
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_hosts import report_jobs, started, tracking, web_job
-from tests.controller.state.test_store import APP, RELEASE, VOLUME
+from tests.controller.state.fleet.support import report_jobs, started, tracking, web_job
+from tests.controller.state.fleet.volume_support import (
+    DATA_MOUNT,
+    WEB_PROCESSES,
+    FakeCluster,
+    deploy_shop,
+    mounted_volumes,
+)
+from tests.controller.state.fleet.volume_support import cluster as cluster
+from tests.controller.state.support import APP, RELEASE, VOLUME
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
-
-DATA_MOUNT = VolumeMount(name="data", path="/data")
-WEB_PROCESSES = {"web": ProcessType(args=("serve",), volumes=(DATA_MOUNT,))}
-
-
-class FakeCluster:
-    """Two fake nodes. Node `one` is always up. Node `two` holds the volume of app `shop` and can be stopped."""
-
-    def __init__(self, one: FakeHost, two: FakeHost, nodes: NodeRecords) -> None:
-        self.one, self.two, self.nodes = one, two, nodes
-        self.registration = AsyncExitStack()
-
-    async def start_node_two(self) -> None:
-        await self.registration.enter_async_context(self.two.register())
-
-    async def stop_node_two(self) -> None:
-        await self.registration.aclose()
-        for job in self.two.up_jobs():
-            self.two.end(job.spec.id)
-
-
-@pytest.fixture
-async def cluster(discovery: MemoryDiscovery, host: FakeHost, raw_store: Store) -> AsyncIterator[FakeCluster]:
-    two_nodes = FakeCluster(
-        host, FakeHost("two", discovery.directory / "two", discovery.address), NodeRecords(raw_store)
-    )
-    for id in ("one", "two"):
-        await two_nodes.nodes.add(Node(id=id, address="127.0.0.1"))
-    async with two_nodes.two.serve(), two_nodes.registration:
-        await two_nodes.start_node_two()
-        yield two_nodes
-
-
-async def deploy_shop(
-    client: FullControllerClient, cluster: FakeCluster, processes: dict[str, ProcessType] = WEB_PROCESSES
-) -> App:
-    """Deploy `shop` with its volumes on node two, after loading node one with a filler app."""
-    for name, process_types, host in (("filler", None, cluster.one), ("shop", processes, cluster.two)):
-        app = await client.create_app(NewApp(name=name))
-        release = await new_release(client, app, processes=process_types)
-        deployment = await client.create_deployment(name, NewDeployment(release_id=release.id, processes={"web": 1}))
-        assert [event.status async for event in client.deployment_events(deployment.id)][-1] == "complete"
-        assert host.up_jobs()
-    return app
 
 
 @pytest.fixture
 async def shop(cluster: FakeCluster, client: FullControllerClient) -> App:
     return await deploy_shop(client, cluster)
-
-
-def mounted_volumes(host: FakeHost) -> list[str]:
-    return [volume.name for job in host.up_jobs() for volume in job.spec.volumes]
 
 
 async def wait_for_volume(client: FullControllerClient, predicate: Callable[[AppVolume], object]) -> AppVolume:

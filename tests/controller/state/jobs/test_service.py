@@ -5,37 +5,28 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from contextlib import nullcontext
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from controller import tables
-from controller.model.apps import App
 from controller.model.builds import BUILD_COMMAND, BUILD_MEMORY_META_KEY
 from controller.model.cluster import StoredRegistry
 from controller.model.errors import AppJobNotFound, AppProtected, UnknownProcessType
 from controller.model.jobs import NewJob
-from controller.model.releases import Artifact, ProcessType
+from controller.model.releases import ProcessType
 from controller.server.pulls import check_login
 from controller.state.fleet.observed import HostInfo
 from controller.state.jobs.service import AppJobs
 from controller.state.store import ControllerStore
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unavailable
-from hostd.types.images import ImageDefaults
 from hostd.types.limits import Resources
 from hostd.types.volumes import VolumeMount
-from tests.controller.fake_host import LAYERS, FakeHost
-from tests.controller.state.fleet.test_hosts import report_jobs, tracking, web_job
-from tests.controller.state.test_store import APP, OTHER_APP, RELEASE
+from tests.controller.fake_host import FakeHost
+from tests.controller.state.fleet.support import report_jobs, tracking, web_job
+from tests.controller.state.jobs.support import app_with_code
+from tests.controller.state.support import APP, OTHER_APP
 from tests.support.waiting import async_wait_until
-
-
-async def app_with_code(store: ControllerStore, name: str = "shop", **fields: Any) -> App:
-    app = await store.create_app(replace(APP, name=name, release_id="r1"))
-    await store.create_artifact(Artifact(id="a", kind="image", layers=LAYERS, config=ImageDefaults(cmd=("a",))))
-    await store.create_release(replace(RELEASE, artifact_ids=("a",), **fields))
-    return app
 
 
 async def test_job_inherits_shared_volumes_and_resources_unless_it_opts_out(

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -15,37 +14,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from discovery import clock
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
-from discovery.wire.http.server import Endpoint, RequestContext, application, listen_tcp
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.jobs.health import probe
-from hostd.node.ca import CertificateAuthority, ensure_node_certificates
+from hostd.node.ca import CertificateAuthority
 from hostd.types.health import HealthCheck
-
-
-def ensure_tls_dir(directory: Path) -> Path:
-    """Create or refresh a node's TLS directory as hostd does."""
-    ensure_node_certificates(directory, "a", ["127.0.0.1"])
-    return directory
-
-
-def job_environment(directory: Path, service: str) -> dict[str, str]:
-    return {"TLS_DIR": str(directory / "services" / service)}
-
-
-@asynccontextmanager
-async def serving(directory: Path, service: str, auth_headers: list[str] | None = None) -> AsyncIterator[int]:
-    """Serve with a service's certificate and yield the port. `auth_headers` collects the Authorization headers."""
-
-    async def handle(ctx: RequestContext) -> str:
-        if auth_headers is not None:
-            auth_headers.append(ctx.raw.headers.get("Authorization", ""))
-        return service
-
-    files = TlsFiles.from_environment(job_environment(directory, service), is_server=True)
-    assert files is not None
-    app = application("test", "1", [Endpoint("GET", "/", handle, "Return the service's name")])
-    async with listen_tcp(app, "127.0.0.1", 0, context=files.server_context) as port:
-        yield port
+from tests.discovery.wire.tls.support import ensure_tls_dir, job_environment, serving
 
 
 async def request(port: int, peer: ServicePeer | None) -> str:

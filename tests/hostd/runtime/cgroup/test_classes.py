@@ -21,16 +21,21 @@ from hostd.types.jobs import CONFINED_JOB, CONFINEMENT_LABEL, JobSpec
 from hostd.types.limits import MIB, Resources
 from hostd.types.network import Port
 from hostd.types.volumes import BindMount, VolumeMount
-from tests.hostd.runtime.cgroup.test_tree import ON_DISK_DIR, PARENT_CGROUP, start_in_cgroup
-from tests.hostd.runtime.cgroup.test_v1 import fake_v1, write_cgroup_files
+from tests.hostd.runtime.cgroup.support import (
+    BUILD,
+    ON_DISK_DIR,
+    PARENT_CGROUP,
+    SERVER,
+    WORKER,
+    fake_v1,
+    start_in_cgroup,
+    write_cgroup_files,
+)
 from tests.support import machine
 from tests.support.waiting import async_wait_until, wait_until
 from vagrant.lab.node import LabNode, up_node
 
-WORKER = JobSpec(id="worker", layers=(), args=("true",))
-SERVER = replace(WORKER, id="server", ports=(Port(),))
 ROUTER = replace(SERVER, id="router", has_host_network=True)
-BUILD = replace(WORKER, id="build", resources=Resources(is_batch=True))
 
 
 @pytest.fixture(scope="module")

@@ -17,8 +17,7 @@ from hostd.runtime.cgroup.classes import priority_of
 from hostd.runtime.cgroup.detect import open_cgroups
 from hostd.runtime.storage import volume_disks
 from hostd.types.limits import MIB
-from tests.hostd.runtime.cgroup.test_classes import BUILD, SERVER, WORKER
-from tests.hostd.runtime.cgroup.test_tree import PARENT_CGROUP, start_in_cgroup
+from tests.hostd.runtime.cgroup.support import BUILD, PARENT_CGROUP, SERVER, WORKER, start_in_cgroup
 from tests.support import machine
 from tests.support.waiting import async_wait_until
 from vagrant.lab.node import sh

@@ -13,15 +13,14 @@ from pathlib import Path
 import pytest
 
 from hostd.runtime.cgroup.detect import CgroupMounts, find_disk, find_mounts, open_cgroups
-from hostd.runtime.cgroup.tree import CgroupState, CgroupStep
+from hostd.runtime.cgroup.tree import CgroupStep
 from hostd.runtime.cgroup.v2 import CgroupV2
 from hostd.types.limits import MIB, Resources
 from netns.errors import KernelError
+from tests.hostd.runtime.cgroup.support import ON_DISK_DIR, PARENT_CGROUP, start_in_cgroup
 from tests.support import machine
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 
-PARENT_CGROUP = f"hostd-test-{os.getpid()}"
-ON_DISK_DIR = Path("/var/tmp")
 FORK_BOMB_SCRIPT = "import os\nwhile True:\n    try: os.fork()\n    except OSError: pass\n"
 
 
@@ -59,14 +58,6 @@ async def step(hierarchy: str) -> AsyncIterator[CgroupStep]:
     yield step
     await step.teardown()
     assert directories_below(PARENT_CGROUP) == []
-
-
-def start_in_cgroup(state: CgroupState, script: str) -> subprocess.Popen[bytes]:
-    """Start a shell that joins the cgroups itself, like a job's first process."""
-    join_commands = "".join(f"echo 0 > {file}; " for file in state.procs)
-    return subprocess.Popen(
-        ["sh", "-c", f"{join_commands} echo; {script}"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
-    )
 
 
 def wait_until_in_cgroup(process: subprocess.Popen[bytes]) -> None:

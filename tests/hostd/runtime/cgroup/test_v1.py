@@ -11,6 +11,7 @@ from hostd.runtime.cgroup.tree import LimitEvents, MemoryCapacity
 from hostd.runtime.cgroup.v1 import CgroupV1
 from hostd.types.limits import Resources
 from hostd.types.stats import Usage
+from tests.hostd.runtime.cgroup.support import fake_v1, write_cgroup_files
 
 
 def test_jobs_share_a_cpuset_only_if_the_root_cpuset_has_cpus(tmp_path: Path) -> None:
@@ -24,18 +25,6 @@ def test_jobs_share_a_cpuset_only_if_the_root_cpuset_has_cpus(tmp_path: Path) ->
 
 
 SWAP_FILE, THROTTLE_FILE = "memory/memory.memsw.limit_in_bytes", "blkio/blkio.throttle.read_bps_device"
-
-
-def write_cgroup_files(root: Path, files: dict[str, object]) -> None:
-    for name, value in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(str(value))
-
-
-def fake_v1(root: Path, controllers: str = "memory cpu pids blkio cpuacct", device: str = "999:0") -> CgroupV1:
-    for name in controllers.split():
-        (root / name).mkdir(exist_ok=True)
-    return CgroupV1({name: root / name for name in controllers.split()}, None, "p", device)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from hostd.runtime.cgroup.v2 import CgroupV2
 from hostd.types.limits import MIB, Resources
 from hostd.types.stats import Pressure, Usage
 from netns.errors import KernelError
-from tests.hostd.runtime.cgroup.test_v1 import write_cgroup_files
+from tests.hostd.runtime.cgroup.support import write_cgroup_files
 
 
 def create_fake_v2_root(root: Path, controllers: str) -> Path:

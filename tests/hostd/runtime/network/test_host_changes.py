@@ -30,7 +30,7 @@ from hostd.types.network import NetworkPolicy, Port
 from netns import sysctls
 from netns.errors import KernelError
 from netns.links import device_mtu
-from tests.hostd.runtime.network.test_manager import attached_network
+from tests.hostd.runtime.network.support import attached_network
 from tests.netns import namespaces, topology
 from tests.netns.firewalls import set_rules
 from tests.support import machine

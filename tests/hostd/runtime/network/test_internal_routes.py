@@ -34,15 +34,17 @@ from hostd.types.network import (
 )
 from netns.sockets import abort_connections, socket_in
 from netns.syscalls import closing
-from tests.hostd.runtime.network import test_manager
+from tests.hostd.runtime.network.support import config as config
+from tests.hostd.runtime.network.support import external_network as external_network
+from tests.hostd.runtime.network.support import spawner as spawner
 from tests.hostd.stand_in import StandInNode
 from tests.netns import namespaces, topology
-from tests.netns.test_nat import run_command
+from tests.netns.support import run_command
 from tests.netns.topology import MEMBER_IP, NODE_IP
 from tests.support.waiting import async_wait_until
 
 pytestmark = pytest.mark.needs_root
-config, external_network, spawner = test_manager.config, test_manager.external_network, test_manager.spawner
+
 
 GATEWAY, LINK_ADDRESS = "100.100.0.1", "198.19.255.1"
 PORT, OTHER_PORT = INTERNAL_ROUTER_PORTS[0], INTERNAL_ROUTER_PORTS[-1]

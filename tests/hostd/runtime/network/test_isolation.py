@@ -27,7 +27,7 @@ from netns.nat import IsolationRules, Nat, PortGrant
 from netns.nat_backends import open_nat
 from tests.hostd.stand_in import StandInNode
 from tests.netns import topology
-from tests.netns.test_nat import CONFIG, list_rules
+from tests.netns.support import CONFIG, list_rules
 
 A, B, C, D = (IPv4Address(f"100.100.0.{number}") for number in range(2, 6))
 MEMBERS = frozenset({IPv4Address("192.0.2.1")})

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import os
 import socket
 import subprocess
 from collections.abc import AsyncIterator, Iterator
@@ -25,6 +24,10 @@ from hostd.types.network import NetworkPolicy, Port
 from netns import sysctls
 from netns.links import device_mtu, link_index
 from router.haproxy.ports import ListeningSockets
+from tests.hostd.runtime.network.support import attached_network
+from tests.hostd.runtime.network.support import config as config
+from tests.hostd.runtime.network.support import external_network as external_network
+from tests.hostd.runtime.network.support import spawner as spawner
 from tests.hostd.stand_in import StandInNode
 from tests.netns import namespaces, topology
 from tests.netns.firewalls import set_rules
@@ -33,24 +36,6 @@ from tests.support.supervised import run_supervised
 from tests.support.waiting import async_wait_until
 
 pytestmark = pytest.mark.needs_root
-
-
-@pytest.fixture
-def external_network() -> Iterator[topology.ExternalNetwork]:
-    with topology.node() as external_network:
-        yield external_network
-
-
-@pytest.fixture
-def spawner(external_network: topology.ExternalNetwork) -> Iterator[topology.InProcessSpawner]:
-    spawner = topology.InProcessSpawner()
-    yield spawner
-    spawner.close()
-
-
-@pytest.fixture(params=["nft", "legacy"])
-def config(request: pytest.FixtureRequest, tmp_path: Path) -> HostdConfig:
-    return topology.config(tmp_path, "testnet", nat_backend=request.param, netns_pool_count=2)
 
 
 def network_snapshot() -> dict[str, str]:
@@ -416,27 +401,6 @@ async def test_a_job_with_port_ranges_gets_no_port_outside_them(step: NetworkSte
     with pytest.raises(HostFull):
         await step.apply("one-too-many", ports, False)
     assert (await step.apply("without-ranges", (Port(),), False)).host_ports == (55000,)
-
-
-@contextlib.contextmanager
-def attached_network(device: str, prefix: str) -> Iterator[int]:
-    """Attach a namespace at PREFIX.2 to the node's new veth `device` at PREFIX.1, and yield its fd."""
-    fds = namespaces.create()
-    try:
-        topology.ip(
-            "link", "add", device, "type", "veth", "peer", "eth0", "netns", f"/proc/{os.getpid()}/fd/{fds.netns_fd}"
-        )
-        topology.ip("addr", "add", f"{prefix}.1/24", "dev", device)
-        topology.ip("link", "set", device, "up")
-        with namespaces.enter(fds.netns_fd):
-            topology.ip("addr", "add", f"{prefix}.2/24", "dev", "eth0")
-            topology.ip("link", "set", "eth0", "up")
-            topology.ip("route", "add", "default", "via", f"{prefix}.1")
-        yield fds.netns_fd
-        topology.ip("link", "del", device)
-    finally:
-        for fd in fds:
-            os.close(fd)
 
 
 @pytest.fixture

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import fcntl
 import os
 import re
@@ -37,7 +36,7 @@ from tests.hostd.runtime.isolation import (
     wait_for_exit,
     wait_for_exit_event,
 )
-from tests.support.waiting import async_wait_until
+from tests.hostd.runtime.spawner.support import plain_request, read_line, remove_cgroup
 
 pytestmark = pytest.mark.needs_root
 
@@ -54,38 +53,6 @@ async def spawner(tmp_path: Path, zygote_build: None) -> AsyncIterator[Spawner]:
     assert str(tmp_path) not in Path("/proc/self/mountinfo").read_text()
     assert sorted(os.listdir(tmp_path / "run")) == ["root", "spawner.log"]
     assert (tmp_path / "run" / "spawner.log").read_text() == ""
-
-
-def plain_request(job_id: str, command: str, **fields: object) -> SpawnRequest:
-    settings: dict[str, object] = {"env": {"PATH": PATH}} | fields
-    return SpawnRequest(id=job_id, args=("sh", "-c", command), **settings)  # type: ignore[arg-type]
-
-
-async def remove_cgroup(cgroup: Path) -> None:
-    """Remove a cgroup, retrying because it can stay busy briefly after its last process has exited."""
-
-    def try_remove() -> bool:
-        try:
-            cgroup.rmdir()
-        except OSError as error:
-            if error.errno != errno.EBUSY:
-                raise
-            return False
-        return True
-
-    await async_wait_until(f"{cgroup} is removed", try_remove, TIMEOUT_S)
-
-
-async def read_line(fd: int) -> str:
-    """Read until a newline or end of file."""
-
-    def read() -> bytes:
-        data = b""
-        while not data.endswith(b"\n") and (chunk := os.read(fd, 4096)):
-            data += chunk
-        return data
-
-    return (await asyncio.wait_for(asyncio.to_thread(read), TIMEOUT_S)).decode()
 
 
 class TestIsolation:

@@ -30,9 +30,9 @@ from hostd.types.network import JobLink, Port
 from hostd.types.volumes import BindMount, VolumeMount
 from rootfs.types import StoredImageConfig, StoredLayer
 from tests.fuzz.plans import plan_for
-from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
+from tests.hostd.runtime.storage.support import loop_devices_in
+from tests.rootfs.support import CONTENT, DIGEST, BlobServer
 from tests.rootfs.tars import directory, file, link, tar_of
-from tests.rootfs.test_artifacts import CONTENT, DIGEST, BlobServer
 from tests.support import web
 from tests.support.c_programs import compile_with_zygote
 from tests.support.waiting import TIMEOUT_MULTIPLIER

@@ -23,8 +23,7 @@ from hostd.runtime.storage.volumes import VolumeStore
 from hostd.types.limits import MIB
 from hostd.types.volumes import VolumeMount
 from netns.syscalls import closing
-from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
-from tests.hostd.runtime.storage.test_volume_disks import data_dir, mount_volume
+from tests.hostd.runtime.storage.support import data_dir, loop_devices_in, mount_volume
 from tests.support import machine, sqlite_ledger
 from tests.support.disks import FILE_SYSTEMS, mount_real_disk
 from tests.support.waiting import wait_until

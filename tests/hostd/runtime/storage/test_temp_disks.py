@@ -17,24 +17,13 @@ from hostd.runtime.storage.temp_disks import TempDisk, TempDiskPool
 from hostd.types.limits import MIB
 from netns import syscalls
 from netns.errors import KernelError
+from tests.hostd.runtime.storage.support import loop_devices_in
 from tests.support import machine
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.needs(machine.LOOP_EXT4)]
 
 SIZE_BYTES = 32 * MIB
-
-
-def loop_devices_in(directory: Path) -> list[str]:
-    """Return the loop devices whose backing file is in `directory`."""
-    devices = []
-    for path in Path("/sys/block").glob("loop*/loop/backing_file"):
-        try:
-            if path.read_text().startswith(f"{directory}/"):
-                devices.append(path.parts[3])
-        except OSError:  # The device has just been detached.
-            continue
-    return devices
 
 
 @pytest.fixture

@@ -22,13 +22,12 @@ from hostd.runtime.storage.volumes import VolumeStore
 from hostd.types.limits import MIB
 from hostd.types.volumes import VolumeMount, is_volume_smaller
 from rootfs.files import sync_dir
-from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
+from tests.hostd.runtime.storage.support import SIZE_BYTES, data_dir, loop_devices_in, mount_volume
 from tests.support import machine
 from tests.support.disks import fill_completely, mount_real_disk
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs_root
-SIZE_BYTES = 64 * MIB
 
 
 @pytest.fixture
@@ -48,16 +47,6 @@ def small_store(tmp_path: Path) -> Iterator[VolumeStore]:
         store.open()
         yield store
         wait_until("all loop devices are detached", lambda: not loop_devices_in(host_dir))
-
-
-def mount_volume(volumes: VolumeStore, name: str = "data", size_bytes: int = SIZE_BYTES) -> VolumeDisk:
-    disk = volumes.mount(name, size_bytes)
-    assert disk is not None
-    return disk
-
-
-def data_dir(disk: VolumeDisk) -> Path:
-    return Path(disk.source, DATA_DIR)
 
 
 def fill_volume(file: Path) -> int:

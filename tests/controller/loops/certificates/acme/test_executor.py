@@ -22,8 +22,8 @@ from router.types import AcmeCa, AcmeSettings, AcmeTask
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.state.fleet.test_hosts import leader_term, report_jobs, web_job
-from tests.controller.state.jobs.test_service import app_with_code
+from tests.controller.state.fleet.support import leader_term, report_jobs, web_job
+from tests.controller.state.jobs.support import app_with_code
 from tests.router.helpers import route
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until

@@ -31,7 +31,7 @@ from router.routes import Routes
 from router.settings import read_acme_settings, read_acme_statuses, read_settings, update_settings
 from router.tables import ACME_JOB, ACME_ORDERS, ACME_STATUSES, ACME_WORK_PREFIX
 from router.types import AcmeJobRequest, AcmeSettings, AcmeStatus, CertificateRecord, Route
-from tests.controller.loops.certificates.acme.test_manager import manage_certificates
+from tests.controller.loops.certificates.acme.support import manage_certificates
 from tests.router.helpers import route, running_discovery
 from tests.support.acme import CaExchange, CannedResponse, KnotServer, PebbleCa, problem, running_knot, running_pebble
 from tests.support.ports import free_port

@@ -14,15 +14,11 @@ from controller.loops.certificates.acme.manager import (
     LOOKUPS_PER_APP_MAX,
     LOOKUPS_PER_ROUND_MAX,
     PROBLEMS_SOURCE,
-    AcmeJobRunner,
-    AcmeManager,
 )
 from controller.state.certificates.acme.planning import ORDERS_PER_APP_MAX
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.client import Store
-from discovery.kit.informer import Informers
-from discovery.kit.supervisor import supervise
 from discovery.types import Delete, Put
 from discovery.wire.errors import Unavailable
 from hostd.tables import PROBLEMS
@@ -32,9 +28,10 @@ from router.routes import Routes
 from router.settings import read_acme_statuses, read_settings, update_settings
 from router.tables import ACME_ORDERS, ACME_RESULTS, ACME_SETTINGS, ACME_STATUSES, ACME_TASKS
 from router.types import AcmeResult, AcmeSettings, AcmeStatus, AcmeTask, EdgeSettings
-from tests.controller.appliances.test_primary import in_background
-from tests.controller.state.certificates.acme.test_planning import PUBLIC, WITH_DNS, failed, record
-from tests.controller.state.fleet.test_hosts import running_loop
+from tests.controller.appliances.support import in_background
+from tests.controller.loops.certificates.acme.support import manage_certificates
+from tests.controller.state.certificates.acme.support import PUBLIC, WITH_DNS, failed, record
+from tests.controller.state.fleet.support import running_loop
 from tests.router.helpers import route
 from tests.support.records import list_of
 from tests.support.virtual_time import step_wall_clock
@@ -51,12 +48,6 @@ class IdleRunner:
 
     async def ensure_running(self, settings: AcmeSettings, job_id: str) -> None:
         self.is_requested = True
-
-
-async def manage_certificates(store: Store, runner: AcmeJobRunner) -> None:
-    async with supervise() as supervisor:
-        AcmeManager(store, runner).start(supervisor, Informers(store, supervisor))
-        await asyncio.Future()
 
 
 async def test_certificate_is_ordered_once_dns_changes_then_installed_and_renewed(

@@ -19,9 +19,9 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.server.changes.helpers import apply_request, error_code_of, outcome_of
-from tests.controller.web import test_app_config
+from tests.controller.web.support import act_as_server
+from tests.controller.web.support import postgres_image as postgres_image
 
-postgres_image = test_app_config.postgres_image
 DATABASE = {"provider": "postgres", "name": "example-postgres", "is_dedicated": True}
 
 
@@ -36,7 +36,7 @@ async def test_resources_are_created_attached_and_resized(
     for name in ("example", "blog"):
         await running_app(client, host, 1, name)
     resources = {"DATABASE_URL": DATABASE}
-    code, _ = await asyncio.gather(apply(client, resources=resources), test_app_config.act_as_server(store))
+    code, _ = await asyncio.gather(apply(client, resources=resources), act_as_server(store))
     assert (code, await apply(client, "blog", resources=resources)) == (None, None)
     assert ["DATABASE_URL" in job.spec.env for job in host.running_jobs()] == [True, True]
     for field, size_bytes in (("memory_bytes", 3 * 2**30), ("volume_bytes", 2**36)):

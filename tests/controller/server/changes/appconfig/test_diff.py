@@ -11,7 +11,7 @@ from controller.cli.config_file import format_config
 from controller.model.app_config import AppConfig, ProcessConfig, ResourceConfig
 from controller.server.changes.appconfig.diff import diff, resolve, without_secrets
 from discovery.wire.errors import Invalid
-from tests.controller.server.changes.appconfig.test_planning import config
+from tests.controller.server.changes.appconfig.support import config
 
 AUTOSCALE = "autoscale: {min_count: 2, max_count: 4}"
 

@@ -8,13 +8,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from controller.cli.config_file import parse_config
 from controller.model.app_config import PRUNABLE_SECTIONS, AppConfig, ProcessConfig, SourceConfig
 from controller.model.apps import App
 from controller.model.formations import AutoscaleRule
 from controller.model.releases import ProcessType, Release
 from controller.model.resources import ResourceInfo
-from controller.server.changes.appconfig.diff import diff, for_app, resolve
+from controller.server.changes.appconfig.diff import diff, resolve
 from controller.server.changes.appconfig.planning import RESTART_META_KEY, plan
 from controller.server.changes.appconfig.snapshot import AppSnapshot, exported_config, target_release
 from discovery.wire.errors import Invalid
@@ -22,10 +21,7 @@ from hostd.types.jobs import SecretFile
 from hostd.types.limits import Resources
 from hostd.types.volumes import VolumeMount
 from router.types import Route
-
-
-def config(text: str) -> AppConfig:
-    return for_app(parse_config(text.encode(), "f"), "shop")
+from tests.controller.server.changes.appconfig.support import config
 
 
 def test_file_covers_every_setting_of_a_process_type() -> None:

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from controller.state.certificates.acme.names import ineligibility, select_names
 from router.types import AcmeCa, AcmeSettings, CertificateRecord
-from tests.controller.state.certificates.acme.test_planning import EDGE, PUBLIC, WITH_DNS, record
+from tests.controller.state.certificates.acme.support import EDGE, PUBLIC, WITH_DNS, record
 from tests.router.helpers import route
 
 PRIVATE = replace(PUBLIC, cas=(*PUBLIC.cas, AcmeCa(directory="https://own", ca_pem="PEM")))

@@ -23,41 +23,17 @@ from router.types import (
     AcmeCa,
     AcmeJobRequest,
     AcmeResult,
-    AcmeSettings,
     AcmeStatus,
-    CertificateRecord,
-    CertificateSource,
-    DnsHook,
     EdgeSettings,
     Route,
 )
+from tests.controller.state.certificates.acme.support import DAY_S, EDGE, NOW_S, PUBLIC, WITH_DNS, failed, record
 from tests.router.helpers import route
-
-NOW_S, DAY_S = 1_800_000_000.0, 86400.0
-PUBLIC = AcmeSettings(cas=(AcmeCa(directory="https://ca"),))
-WITH_DNS = replace(PUBLIC, dns_provider=DnsHook(script=""))
-EDGE = EdgeSettings(domain="apps.org", alias_domains=("alias.org",))
-
-
-def record(name: str, source: CertificateSource = "acme", lifetime_s: float = 90 * DAY_S) -> CertificateRecord:
-    return CertificateRecord(
-        name=name,
-        source=source,
-        certificate="",
-        private_key="",
-        issuer="",
-        issued_at=NOW_S,
-        expires_at=NOW_S + lifetime_s,
-    )
 
 
 def snapshot(owners: dict[str, str], *statuses: AcmeStatus, **fields: Any) -> AcmeSnapshot:
     defaults: dict[str, Any] = {"now_s": NOW_S, "settings": PUBLIC, "records": {}}
     return AcmeSnapshot(owners=owners, statuses={status.name: status for status in statuses}, **defaults | fields)
-
-
-def failed(kind: Any, **fields: Any) -> AcmeResult:
-    return AcmeResult(settings_serial=0, error="broken", error_kind=kind, **fields)
 
 
 def certificate(lifetime_s: float, serial: int = 0) -> x509.Certificate:

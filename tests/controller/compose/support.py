@@ -1,0 +1,70 @@
+"""Shared helpers for the tests in tests/controller/compose."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from controller.compose.translate import translate_project
+from controller.compose.types import ComposeProject, DeployedApp, ProjectState, ProjectTranslation
+from controller.model.compose import LocalFile, LocalPath
+from tests.support.compose import format_remarks, read_project
+from vagrant.lab.debian import debian13_program
+
+TEXT, BINARY = LocalFile("a", b"text"), LocalFile("b", b"\0\xff", is_executable=True)
+PATHS = {
+    "/p/missing": LocalPath("missing"),
+    "/p/empty": LocalPath("directory"),
+    "/p/text": LocalPath("directory", (TEXT,)),
+    "/p/mixed": LocalPath("directory", (TEXT, BINARY)),
+    "/p/file": LocalPath("file", (LocalFile("", b"db:81\n # db:82", is_executable=True),)),
+    "/p/blank": LocalPath("file", (LocalFile("", b""),)),
+    "/p/large": LocalPath("file", problem="is too large"),
+    "/p/sub/../file": LocalPath("file"),
+}
+SECRETS = {name: {"file": f"/p/{name}"} for name in ("file", "text", "large")} | {"unset": {"environment": "A"}}
+DATA = {"volumes": [{"type": "volume", "source": "data", "target": "/data"}]}
+
+
+@pytest.fixture(autouse=True)
+def project_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "docker-compose").symlink_to(debian13_program("docker-compose"))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+
+
+def read(top_level: dict[str, Any] | None = None, **services: dict[str, Any]) -> ComposeProject:
+    document = {"services": {name: {"image": "app", **service} for name, service in services.items()}}
+    Path("compose.yaml").write_text(json.dumps(document | (top_level or {})))
+    return read_project(name="shop")
+
+
+def translate(project: ComposeProject, state: ProjectState | None = None, *kept_images: str) -> ProjectTranslation:
+    translation = translate_project(project, state or ProjectState(), kept_images)
+    assert not translation.remarks.refusals
+    return translation
+
+
+def refusals(project: ComposeProject, state: ProjectState | None = None, *kept_images: str) -> str:
+    return format_remarks(translate_project(project, state or ProjectState(), kept_images).remarks.refusals)
+
+
+def deployed(translation: ProjectTranslation, *volumes: str) -> ProjectState:
+    return ProjectState({key: DeployedApp(app, volumes=frozenset(volumes)) for key, app in translation.apps.items()})
+
+
+def translated(state: ProjectState | None = None, **services: Any) -> ProjectTranslation:
+    services = {name: {"image": "app", "networks": {"default": None}} | item for name, item in services.items()}
+    project = msgspec.convert(
+        {"name": "p", "services": services, "secrets": SECRETS, "configs": SECRETS}, ComposeProject
+    )
+    return translate_project(replace(project, directory="/p", paths=PATHS), state or ProjectState())
+
+
+def ports(*pairs: tuple[int, int], **fields: str) -> dict[str, Any]:
+    return {"ports": [{"published": str(published), "target": target, **fields} for published, target in pairs]}
