@@ -185,7 +185,8 @@ def test_index_lists_every_decision() -> None:
 
 
 def test_documented_make_targets_exist() -> None:
-    targets = set(re.findall(r"^([a-z-]+):.*##", read_tracked_file("Makefile"), re.MULTILINE))
+    rules = read_tracked_file("Makefile") + read_tracked_file("tests/campaigns.mk")
+    targets = set(re.findall(r"^([a-z-]+):", rules, re.MULTILINE))
     text = "".join(read_tracked_file(name) for name in [*guides(), "CONTRIBUTING.md"])
     assert set(re.findall(r"(?:^ *|`|&& |=\S+ )make ([a-z-]+)", text, re.MULTILINE)) <= targets
 

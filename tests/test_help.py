@@ -44,7 +44,9 @@ def test_script_prints_its_header(tmp_path: Path, command: str) -> None:
 
 @pytest.mark.slow
 def test_every_documented_module_prints_its_usage(tmp_path_factory: pytest.TempPathFactory) -> None:
-    text = "".join((ROOT / name).read_text() for name in checkout_files("Makefile", "bench/run", "*.md", "*.py"))
+    text = "".join(
+        (ROOT / name).read_text() for name in checkout_files("Makefile", "*.mk", "bench/run", "*.md", "*.py")
+    )
     modules = set(re.findall(r"python -m ((?:bench|tests|vagrant)(?:\.\w+)+)", text)) - MODULES_WITHOUT_HELP
     assert len(modules) > 20
     for module in sorted(modules):
