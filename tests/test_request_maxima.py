@@ -87,7 +87,7 @@ def test_field_without_a_maximum_is_found(field_type: Any) -> None:
     ],
 )
 def test_oversized_value_is_refused_in_a_request_and_readable_in_a_record(fields: dict[str, Any], message: str) -> None:
-    document = {"artifact_ids": []} | fields
+    document: dict[str, Any] = {"artifact_ids": []} | fields
     with pytest.raises(Invalid) as raised:
         decode_request(msgspec.json.encode(document), NewRelease)
     assert raised.value.message.startswith(message)

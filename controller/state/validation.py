@@ -14,6 +14,7 @@ import json
 import re
 import secrets
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import msgspec
 from msgspec import UNSET
@@ -190,7 +191,8 @@ def validate_artifact(new: NewArtifact, now_s: float) -> Artifact:
                 f"invalid layer URL {layer.url[:80]!r}",
                 hint="use the URL of a cluster service: http://SERVICE.discoverd/PATH",
             )
-    return Artifact(**(msgspec.structs.asdict(new) | {"id": checked_id(new.id)}), created_at=now_s)
+    fields: dict[str, Any] = msgspec.structs.asdict(new) | {"id": checked_id(new.id)}
+    return Artifact(**fields, created_at=now_s)
 
 
 def check_env(env: Mapping[str, str]) -> None:
@@ -266,7 +268,7 @@ def validate_release(new: NewRelease, owner: App, now_s: float) -> Release:
     if re.fullmatch(r"v[0-9]+", new.id):  # A lookup of this ID would find the release with that number.
         raise Invalid(f"release ID {new.id[:80]!r} looks like a release number", hint="choose another ID, or omit it")
     check_release(new, owner)
-    fields = msgspec.structs.asdict(new) | {"id": checked_id(new.id)}
+    fields: dict[str, Any] = msgspec.structs.asdict(new) | {"id": checked_id(new.id)}
     return Release(**fields, app_id=owner.id, number=0, created_at=now_s)
 
 
@@ -301,7 +303,7 @@ def build_route(new: NewRoute, owner: App, now_s: float) -> Route:
     Raises `InvalidRoute` if a password is too short.
     """
     route_id = secrets.token_hex(16)
-    fields = msgspec.structs.asdict(new) | {
+    fields: dict[str, Any] = msgspec.structs.asdict(new) | {
         "service": new.service or service_name(owner.name, "web"),
         "basic_auth": merge_logins(route_id, (), new.basic_auth),
     }

@@ -57,7 +57,7 @@ def http_load(
                 if failure or not keep_alive:
                     connection.close()
 
-    with _running_threads([lambda address=address: send_requests(address) for address in addresses], stop):  # type: ignore[misc]
+    with _running_threads([lambda address=address: send_requests(address) for address in addresses], stop):
         yield results
 
 

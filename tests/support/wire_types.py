@@ -20,6 +20,7 @@ MODULE_PATTERNS = (
     "controller/model/*.py",
     "discovery/types.py",
     "hostd/node/updates.py",
+    "hostd/types/*.py",
 )
 VALIDATED_FIELDS = {
     "address": "192.0.2.1",

@@ -323,7 +323,7 @@ class RepositorySftpServer(asyncssh.SFTPServer):
             self._uploads[file] = {sender: sender.new_upload() for sender in self._term.senders.values()}
         return file
 
-    async def scandir(self, path: bytes) -> AsyncIterator[asyncssh.SFTPName]:
+    async def scandir(self, path: bytes) -> AsyncIterator[asyncssh.SFTPName[bytes]]:
         # A client that finds the file of a failed attempt does not write it again, so a listing acknowledges it too.
         await _fail_request_on_error(self._term.confirm())
         async for name in super().scandir(path):

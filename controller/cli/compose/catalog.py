@@ -194,7 +194,7 @@ def _pairs(option: str, texts: Iterable[str]) -> dict[str, str]:
 
 
 def _template_options(override: TextIO | None, **lists: Any) -> TemplateOptions:
-    maps = {
+    maps: dict[str, Any] = {
         "variables": _pairs("--set", lists["variables"]),
         "images": _pairs("--image", lists["images"]),
         "urls": _pairs("--url", (text if "=" in text else f"={text}" for text in lists["urls"])),

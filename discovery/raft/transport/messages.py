@@ -219,6 +219,6 @@ def encode(message: Message) -> bytes:
 def decode(raw: bytes | bytearray) -> Message:
     """Decode a message without its length prefix. Raises `InvalidPeerMessage`."""
     try:
-        return _decoder.decode(raw)  # type: ignore[no-any-return]
+        return _decoder.decode(raw)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidPeerMessage(str(error)) from error

@@ -11,6 +11,7 @@ import struct
 import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import asyncssh
@@ -450,7 +451,7 @@ async def test_unavailable_controller_is_reported(server: GitTestServer) -> None
     assert "the controller is not responding" in result.text
 
 
-def _login_options(server: GitTestServer) -> dict[str, object]:
+def _login_options(server: GitTestServer) -> dict[str, Any]:
     keys = [str(server.key())]
     return {"username": "git", "client_keys": keys, "known_hosts": None, "config": None, "agent_path": None}
 
@@ -809,8 +810,9 @@ async def test_read_only_key_may_only_download_and_each_command_is_audited(serve
 
 async def test_unknown_key_is_refused_on_a_second_attempt_and_audited_once(server: GitTestServer) -> None:
     key = str(server.key(is_registered=False))
+    options: dict[str, Any] = _login_options(server) | {"client_keys": [key] * 3}
     with pytest.raises(asyncssh.PermissionDenied):
-        async with asyncssh.connect("127.0.0.1", server.port, **_login_options(server) | {"client_keys": [key] * 3}):
+        async with asyncssh.connect("127.0.0.1", server.port, **options):
             pass
     (access,) = await async_wait_until("the attempt is reported", lambda: server.controller.git_accesses)
     assert (access.fingerprint, access.address, access.action, access.outcome) == (

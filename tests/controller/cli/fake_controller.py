@@ -460,7 +460,7 @@ class FakeControllerApi:
             (route.domain, route.path) for route in self.routes
         }:
             raise RouteExists(f"a route for {new_route.domain} already exists", hint="flynn route")
-        fields = msgspec.structs.asdict(new_route) | {
+        fields: dict[str, Any] = msgspec.structs.asdict(new_route) | {
             "service": new_route.service or f"{app.name}-web",
             "port": new_route.port or 3000,
             "basic_auth": (),

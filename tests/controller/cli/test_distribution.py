@@ -41,7 +41,9 @@ LIBRARY_MODULES = {"click", "dotenv", "h11", "msgspec", "wsproto", "yaml"}
 EXTRA_MODULES = {"anyio", "mcp"}
 SERVER_ONLY_IMPORTS = {("hostd.types.volumes", "rootfs.errors"), ("hostd.types.volumes", "rootfs.mounts")}
 """These are inside `check_mounts`, which only admission calls."""
-CLIENT_PACKAGES = tuple("controller/cli/ controller/client/ controller/model/ discovery/kit/ discovery/wire/".split())
+CLIENT_PACKAGES = tuple(
+    "controller/cli/ controller/client/ controller/model/ discovery/kit/ discovery/wire/ hostd/types/".split()
+)
 LOAD_EVERY_COMMAND = """
 import sys
 sys.path += sys.argv[1:]

@@ -18,7 +18,8 @@ BACKUPS = (StoredBackup(id="1", kind="full", finished_at=60),)
 
 
 def losses(nodes: str = "abc", **parts: Any) -> dict[str, NodeLoss]:
-    placement = AppPlacement(**{"app": "shop", "hosts": [HostLoad(id) for id in nodes], "tags": {}} | parts)
+    defaults: dict[str, Any] = {"app": "shop", "hosts": [HostLoad(id) for id in nodes], "tags": {}}
+    placement = AppPlacement(**defaults | parts)
     return {loss.node: loss for loss in predict(placement).nodes}
 
 

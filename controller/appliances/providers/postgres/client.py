@@ -154,7 +154,7 @@ async def dump(env: Mapping[str, str], output_fd: int, *, is_for_load: bool = Fa
     A dump that goes straight to `load` is uncompressed. It omits Heroku's own schema, which may be unreadable.
     """
     options = ("--compress=none", "--exclude-schema=_heroku") if is_for_load else ("--compress=gzip:1",)
-    args = (BIN_DIR / "pg_dump", "--no-password", "--format=custom", *options)
+    args: tuple[str | Path, ...] = (BIN_DIR / "pg_dump", "--no-password", "--format=custom", *options)
     await run_program(args, env=env, stdout=output_fd, timeout_s=TRANSFER_TIMEOUT_S)
 
 

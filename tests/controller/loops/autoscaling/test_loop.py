@@ -63,7 +63,7 @@ async def app(client: FullControllerClient, host: FakeHost) -> App:
 
 
 async def autoscale(http: ControllerClient, type: str = "web", **fields: Any) -> AutoscaleRule:
-    body = {"min_count": 1, "max_count": 4, "down_after_s": records.DOWN_AFTER_MIN_S} | fields
+    body: dict[str, Any] = {"min_count": 1, "max_count": 4, "down_after_s": records.DOWN_AFTER_MIN_S} | fields
     return await http.send(SET_AUTOSCALE_RULE("example", type, body=NewAutoscaleRule(**body)))
 
 

@@ -24,7 +24,8 @@ from tests.support.memory_store import MemoryDiscovery
 
 
 def entry(timestamp: float, **fields: Any) -> AuditEntry:
-    return AuditEntry(timestamp=timestamp, **{"actor": "alice", "action": "scale_app", "outcome": "ok"} | fields)
+    defaults: dict[str, Any] = {"actor": "alice", "action": "scale_app", "outcome": "ok"}
+    return AuditEntry(timestamp=timestamp, **defaults | fields)
 
 
 async def test_pages_have_every_entry_once_despite_skewed_clocks_and_concurrent_compaction(

@@ -76,7 +76,8 @@ async def test_connection_is_reused_only_while_it_is_recent_open_and_fully_read(
                 writer.write(OK_HEAD + b"data: 0\n\n" if b"/events" in request else answer)
 
     async def connection_number() -> int:
-        return await asyncio.to_thread(lambda: client.request("POST", "/", into=int))
+        number: int = await asyncio.to_thread(lambda: client.request("POST", "/", into=int))
+        return number
 
     certificate, context = create_self_signed("server"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     (tmp_path / "cert.pem").write_bytes(certificate.pem)

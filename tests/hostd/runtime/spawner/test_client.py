@@ -113,7 +113,7 @@ async def test_a_cancelled_call_leaks_nothing(fake_spawner: FakeSpawner) -> None
         asyncio.get_running_loop().call_soon(task.cancel)
     assert task.cancelled() or task.done()
     if not task.cancelled():
-        task.result().close()  # type: ignore[attr-defined]
+        task.result().close()
     assert open_fd_count() == fd_count_before
 
 
