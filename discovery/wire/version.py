@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-VERSION = "1.0.0"
+VERSION = "1.1.0"
 
 MAX_CLUSTER_VERSION = 3
 """The highest cluster version whose data this code can read. Other versions read this line, so keep its form."""
