@@ -57,9 +57,8 @@ def test_this_code_starts_programs_by_the_names_that_release_1_0_0_has(tmp_path:
     """During an update or a rollback, the leader of either version starts them in the code layer of the other."""
     export_release("1.0.0", tmp_path, "controller")
     source = "".join(path.read_text() for path in (tmp_path / "controller").rglob("*.py"))
-    assert set(re.findall(r'python3", (?:"-P", )?"-m", "(\w+\.[\w.]+)"', source)) == set(
-        MODULES_IN_RELEASE_1_0_0.values()
-    )
+    modules = re.findall(r'python3", (?:"-P", )?"-m", "(\w+\.[\w.]+)"', source)
+    assert set(modules) == set(MODULES_IN_RELEASE_1_0_0.values())
 
 
 def test_code_layer_has_every_program_under_its_name_and_its_module_of_release_1_0_0(tmp_path: Path) -> None:
