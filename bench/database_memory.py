@@ -17,7 +17,7 @@ from discovery.kit.activator import CLEANUP_INTERVAL_S
 from vagrant.lab.releases import export_release
 from vagrant.lab.sandbox import Sandbox
 
-BASELINE_COMMIT = "f03286a5"
+BASELINE_RELEASE = "1.0.0"
 SETTLE_S, SAMPLE_INTERVAL_S = 90.0, 5.0
 ENGINES = ("postgres", "valkey-server", "haproxy")
 
@@ -50,7 +50,7 @@ def measure(_: int) -> list[Row]:
     """Print the memory per component, and return the rows `database_node_pss` and `valkey_pss`."""
     with (
         tempfile.TemporaryDirectory(prefix="hostd-release-") as directory,
-        running_platform(export_release(BASELINE_COMMIT, Path(directory)), "b") as baseline,
+        running_platform(export_release(BASELINE_RELEASE, Path(directory)), "b") as baseline,
         running_platform() as current,
     ):
         for lab in (current, baseline):
@@ -59,11 +59,11 @@ def measure(_: int) -> list[Row]:
                 lab.run("flynn", "-a", "shop", "resource", "add", provider)
         interruptible_sleep(SETTLE_S)
         usages = mean_memory_mib((current, baseline))
-    for title, usage in zip(("now", BASELINE_COMMIT), usages, strict=True):
+    for title, usage in zip(("now", BASELINE_RELEASE), usages, strict=True):
         print(f"database_memory: {title}:", ", ".join(f"{name} {mib:.1f}" for name, mib in sorted(usage.items())))
     totals_mib = [[sum(usage.values())] for usage in usages]
     valkeys_mib = [[sum(mib for name, mib in usage.items() if name.startswith("redis"))] for usage in usages]
     return [
-        row("database_node_pss", totals_mib[0], totals_mib[1], BASELINE_COMMIT, "MiB"),
-        row("valkey_pss", valkeys_mib[0], valkeys_mib[1], BASELINE_COMMIT, "MiB"),
+        row("database_node_pss", totals_mib[0], totals_mib[1], f"release {BASELINE_RELEASE}", "MiB"),
+        row("valkey_pss", valkeys_mib[0], valkeys_mib[1], f"release {BASELINE_RELEASE}", "MiB"),
     ]
