@@ -44,6 +44,7 @@ ISOLATION_FILES = (
     "controller/server/api/test_access_matrix.py",
     "controller/simulation/test_operation_pairs.py",
     "hostd/escape/*",
+    "hostd/runtime/cgroup/test_tree.py",
     "hostd/runtime/security/*",
     "hostd/test_default_job.py",
     "netns/test_isolation_rules.py",
