@@ -177,7 +177,7 @@ missing_memory() {
 refuse_if_missing() {
     [ -z "$1" ] || die "this machine lacks what hostd needs:
 $(sed 's/^/  - /' <<<"$1")
-A server or virtual machine with Debian 12, Ubuntu 24.04 or a later release should have all of it. See docs/systems.md."
+A server or virtual machine with Debian 12 or 13 should have all of it. See docs/systems.md."
 }
 
 require_capabilities() {

@@ -85,5 +85,5 @@ def add(session: Session, is_json: bool) -> None:
     if is_json:
         output.print_json(join)
     else:
-        print("Paste this as root on a Debian or Ubuntu machine. Keep it secret: it gives root access to every node.")
+        print("Paste this as root on a Debian machine. Keep it secret: it gives root access to every node.")
         print(f"It is valid for one machine, until {output.format_utc(join.expires_at)}:\n\n{join.command}")

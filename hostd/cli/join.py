@@ -62,7 +62,7 @@ def _parse_duration(text: str) -> int:
 def print_token(target: DaemonTarget, ttl_s: int, mesh: bool, cloud_init: bool, as_json: bool) -> None:
     """Print a command that joins another machine to the cluster.
 
-    The command is valid for one machine, which needs only Debian or Ubuntu, and curl.
+    The command is valid for one machine, which needs only Debian and curl.
     """
     # The daemon runs two subprocesses and writes to the store. Each has its own deadline, with a specific error.
     config, client = target.local_config(), target.client(SLOW_TIMEOUT_S)
@@ -80,8 +80,7 @@ def print_token(target: DaemonTarget, ttl_s: int, mesh: bool, cloud_init: bool, 
         time_format = "%H:%M" if token.expires_at - clock.now_s() < _SECONDS_PER_UNIT["d"] else "%F %H:%M"
         expiry = time.strftime(time_format, time.localtime(token.expires_at))
         print(
-            f"Paste this as root on a Debian or Ubuntu machine. It is valid for one machine, until {expiry}:\n\n"
-            f"{token.command}"
+            f"Paste this as root on a Debian machine. It is valid for one machine, until {expiry}:\n\n{token.command}"
         )
 
 

@@ -328,7 +328,7 @@ async def run_update(
                 await rollout.print_cluster_version()
 
 
-@click.command("update", cls=CliCommand, example="hostd update --to hostd-1.0.1-x86_64.run")
+@click.command("update", cls=CliCommand, example="hostd update --to hostd-1.1.0-x86_64.run")
 @click.argument("node_ids", nargs=-1, metavar="[NODE]...")
 @click.option(
     "--to", "location", metavar="FILE|URL", help="Verify this release file with the pinned key, and roll it out."
