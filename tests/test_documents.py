@@ -26,13 +26,8 @@ from tests.support.checkout import checkout_files
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("netns", "rootfs", "discovery", "hostd", "router", "controller", "buildpack")
-GUIDE_PATTERNS = ("README.md", "examples/README.md", "docs/*.md")
-NON_GUIDE_PAGES = (
-    "docs/benchmarks.md",
-    "docs/reports/measurements.md",
-    "docs/reference/flynn.md",
-    "docs/reference/hostd.md",
-)
+GUIDE_PATTERNS = ("README.md", "examples/README.md", "examples/shop/README.md", "docs/*.md")
+NON_GUIDE_PAGES = ("docs/benchmarks.md", "docs/reference/flynn.md", "docs/reference/hostd.md")
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 CODE_SPAN = re.compile(r"`([^`]+)`")
 
@@ -147,11 +142,18 @@ def test_command_check_finds_invalid_commands(line: str) -> None:
 
 
 @pytest.mark.parametrize("page", ["docs/reference/images.md", "docs/reference/heroku.md"])
-def test_compatibility_tables_name_existing_tests(page: str) -> None:
+def test_compatibility_tables_have_a_test_or_a_note_in_each_row(page: str) -> None:
     rows = [line.split(" | ") for line in read_tracked_file(page).splitlines() if re.match(r"\| (?!---)", line)]
     assert not [row for row in rows if len(row) != 3 or not row[2].strip("| ")], "each row needs a test or a note"
-    tests = re.findall(r"`(\S+\.py)::(\w+)`", read_tracked_file(page))
-    assert len(tests) > 20
+
+
+@pytest.mark.parametrize(
+    ("page", "count_min"),
+    [("reference/images.md", 21), ("reference/heroku.md", 21), ("comparison.md", 14), ("libraries.md", 8)],
+)
+def test_tables_name_existing_tests(page: str, count_min: int) -> None:
+    tests = re.findall(r"`(\S+\.py)::(\w+)`", read_tracked_file(f"docs/{page}"))
+    assert len(tests) >= count_min
     assert not [f"{file}::{test}" for file, test in tests if f"def {test}(" not in read_tracked_file(f"tests/{file}")]
 
 
