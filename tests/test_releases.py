@@ -22,8 +22,8 @@ from vagrant.lab.sandbox import ROOT
 
 def test_every_earlier_release_has_its_commit(tmp_path: Path) -> None:
     releases = set(re.findall(r"^## ([\d.]+) ", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE))
-    supported = {release for release in releases if not release.startswith("0.")}
-    assert supported - {VERSION} <= RELEASE_COMMITS.keys() <= releases  # A commit cannot contain its own hash.
+    listed = RELEASE_COMMITS.keys() - {"0.3.0"}  # It is only a baseline, and has no entry in the changelog.
+    assert releases - {VERSION} <= listed <= releases  # A commit cannot contain its own hash.
     for release in RELEASE_COMMITS:
         export_release(release, tmp_path, "discovery/wire/version.py")
         assert f'VERSION = "{release}"' in (tmp_path / "discovery/wire/version.py").read_text()

@@ -29,9 +29,15 @@ RESULTS_PAGE = ROOT / "docs/reference/tested-apps.md"
 _RESULTS_HEADER = """\
 # Tested apps
 
+**Expect to write a `Procfile` and to name the data directory for someone else's product.** Of twenty public Python
+and Node.js products that had never been tried with hostd, only two were usable after a push and at most one
+suggested command. Five others reported a successful deploy although they were broken or lost data. That trial ran
+once, before some fixes in 1.1.0, and without access to base images, so fourteen products were built from source
+instead of their Dockerfiles, and three could not download a dependency.
+
 `make apps` pushes each of these small apps to a fresh node and waits until it serves the expected page. The first
 push downloads and builds everything. The second push adds an empty commit. The apps are in `tests/apps` and
-`examples`. The times come from a shared two-core machine and are not a benchmark.
+`examples`. They were written for these tests. The times are from two shared cores, and are not a benchmark.
 
 | app | description | first push | second push | tested |
 |---|---|---|---|---|

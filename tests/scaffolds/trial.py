@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 from playwright.sync_api import Page
 
-from tests.scaffolds.visitor import BrowserScenario, visit
+from tests.scaffolds.visitor import NoteForm, visit
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit, new_app
 from vagrant.lab.sandbox import Sandbox
@@ -46,7 +46,7 @@ class TrialProject:
 
     name: str
     directory: Path
-    scenario: BrowserScenario
+    scenario: NoteForm
     providers: Sequence[str] = ()
     """The resources to add before the first push, such as `postgres`."""
     changed_file: str = "README.md"

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
 from urllib.parse import urlsplit
 
 from playwright.sync_api import Error as PlaywrightError
@@ -20,19 +19,9 @@ from vagrant.lab.sandbox import sh
 ASSET_TYPES = ("stylesheet", "script", "image", "font")
 
 
-class BrowserScenario(Protocol):
-    """How a visitor uses an app. Each call gets a new browser, and fails with an assertion or Playwright's error."""
-
-    def save(self, page: Page, text: str) -> None:
-        """Sign in if necessary, submit `text`, and see it accepted. `page.goto` takes a path."""
-
-    def find(self, page: Page, text: str) -> None:
-        """See a text that was saved earlier. An app without storage only has to show its page."""
-
-
 @dataclass(frozen=True)
 class NoteForm:
-    """The scenario for a page with one text field and its button."""
+    """A page with one text field and its button. Its methods fail with an assertion or Playwright's error."""
 
     path: str = "/"
     has_storage: bool = False
