@@ -1,4 +1,4 @@
-"""Build stand-ins for the official `debian`, `python`, `node` and `nginx` images from packages. Requires root.
+"""Build stand-ins for the official `debian`, `python` and `node` images from packages. Requires root.
 
 They have the layout and roughly the size of the originals, and trust this host's certificate authorities. The image
 `tiny` is BusyBox with an HTTP server. The recipes are in `images/`. Delete `CACHE_DIR` to get newer packages.
@@ -31,7 +31,7 @@ def build_stand_in(image: str) -> str:
     """Build an image, such as `python:3.13-slim`, unless it is cached. Return its location in skopeo's syntax.
 
     The tag selects the Debian release (by default the platform's), `slim`, and the version of Python or Node.js.
-    nginx is always Debian's version. Raises `ValueError` for any other image or variant, such as `alpine`.
+    Raises `ValueError` for any other image or variant, such as `alpine`.
     """
     return _export(_build_base(image))
 
@@ -42,7 +42,7 @@ def _build_base(image: str) -> str:
     version = next((word for word in words if re.fullmatch(r"\d+(\.\d+)*", word)), "")
     if name == "debian" and version:
         words.add(_SUITES.get(version.partition(".")[0], "unsupported"))
-    if name not in ("tiny", "debian", "nginx", *_NEWEST_VERSIONS) or words - {version, "slim", *_SUITES.values()}:
+    if name not in ("tiny", "debian", *_NEWEST_VERSIONS) or words - {version, "slim", *_SUITES.values()}:
         raise ValueError(f"there is no stand-in for {image}")
     if name == "tiny":
         return _build("tiny")
@@ -50,8 +50,6 @@ def _build_base(image: str) -> str:
     debian = _build("debian", SUITE=suite)
     if name == "debian":
         return debian
-    if name == "nginx":
-        return _build("nginx", BASE=debian)
     base = debian if "slim" in words else _build("buildpack-deps", BASE=debian)
     installer = _build("installer", BASE=_build("debian", SUITE=DEBIAN_SUITE))
     version = _NEWEST_VERSIONS[name] if version in ("", "3") else version
