@@ -2,7 +2,7 @@
 
 git-receive parses input from every pusher, so its key is the most likely one to leak. The key holds few permissions
 (`controller.model.permissions`), and this module narrows those that could do more than build and deploy code.
-SECURITY.md lists the requests that remain allowed.
+SECURITY.md says what an attacker can still do with it.
 """
 
 from __future__ import annotations
