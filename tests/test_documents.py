@@ -19,6 +19,7 @@ from discovery.wire.errors import ServiceError
 from discovery.wire.version import VERSION
 from hostd.cli.node import run_daemon
 from hostd.config import SETTINGS
+from hostd.types.network import INTERNAL_ROUTER_HOST
 from tests import store_keys
 from tests.e2e import readme
 from tests.hostd.cli.reference import command_tree
@@ -35,6 +36,8 @@ NON_GUIDE_PAGES = (
 )
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 CODE_SPAN = re.compile(r"`([^`]+)`")
+DESIGN_PAGES = sorted(checkout_files("docs/design/*.md"))
+CONTRIBUTOR_PAGES = ("ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md", *DESIGN_PAGES)
 
 
 def read_tracked_file(name: str) -> str:
@@ -117,7 +120,7 @@ def test_link_check_finds_missing_files_and_anchors(tmp_path: Path) -> None:
 
 def test_index_links_to_every_guide() -> None:
     linked_pages = {f"docs/{link}" for link in relative_links(ROOT / "docs/README.md")}
-    assert {name for name in guides() if not name.endswith("README.md")} <= linked_pages
+    assert {name for name in guides() if not name.endswith("README.md")} <= linked_pages | set(DESIGN_PAGES)
 
 
 def test_pages_mentioned_in_the_code_exist() -> None:
@@ -125,7 +128,7 @@ def test_pages_mentioned_in_the_code_exist() -> None:
     mentions = {
         (name, page)
         for name in sources
-        for page in re.findall(r"\bdocs/(?:reference/|reports/)?[\w-]+\.md", read_tracked_file(name))
+        for page in re.findall(r"\bdocs/(?:design/|reference/|reports/)?[\w-]+\.md", read_tracked_file(name))
     }
     assert not [f"{name}: {page}" for name, page in sorted(mentions) if not (ROOT / page).exists()]
 
@@ -166,22 +169,26 @@ def test_changelog_has_no_duplicate_entries() -> None:
     assert not duplicates, f"run `git checkout main -- CHANGELOG.md` and add your entries again: {duplicates}"
 
 
-def test_decisions_are_short_and_numbered_in_order() -> None:
-    """Gaps are allowed, because a removed decision's number is not reused."""
-    entries = read_tracked_file("DECISIONS.md").split("\n## ")[1:]
-    assert len(entries) > 20
-    numbers = [int(entry.partition(".")[0]) for entry in entries]
-    assert numbers == sorted(set(numbers))
-    long_entry_titles = [entry.partition("\n")[0] for entry in entries if len(entry.strip().splitlines()) > 10]
-    assert not long_entry_titles, f"a decision has at most ten lines (context, decision, cost): {long_entry_titles}"
+def test_root_documents_are_short() -> None:
+    """Words are counted as by `wc -w`. To make room, delete text instead of compressing it."""
+    word_counts = {name: len(read_tracked_file(name).split()) for name in checkout_files(":(glob)*.md")}
+    assert sum(word_counts.values()) <= 15_000, word_counts
+
+
+@pytest.mark.parametrize("page", DESIGN_PAGES)
+def test_decisions_are_short_and_give_context_decision_and_cost(page: str) -> None:
+    entries = read_tracked_file(page).split("\n## ")[1:]
+    assert entries
     for entry in entries:
+        assert len(entry.strip().splitlines()) <= 10, entry
         assert re.findall(r"^- \*\*(\w+):", entry, re.MULTILINE) == ["Context", "Decision", "Cost"], entry
 
 
 def test_index_lists_every_decision() -> None:
-    index, *entries = read_tracked_file("DECISIONS.md").split("\n## ")
-    listed = re.findall(r"\d+", index.partition("| Topic |")[2])
-    assert set(listed) == {entry.partition(".")[0] for entry in entries}, "update the topics at the top of DECISIONS.md"
+    listed = re.findall(r"^- \[(.*)\]\((.*)#", read_tracked_file("DECISIONS.md"), re.MULTILINE)
+    titles = [(title, page) for page in DESIGN_PAGES for title in re.findall(r"\n## (.*)", read_tracked_file(page))]
+    assert len(titles) > 20
+    assert sorted(listed) == sorted(titles), "update DECISIONS.md"
 
 
 def test_documented_make_targets_exist() -> None:
@@ -223,16 +230,17 @@ def test_every_setting_is_documented() -> None:
     )
 
 
-@pytest.mark.parametrize("page", ["ARCHITECTURE.md", "DECISIONS.md"])
-def test_names_in_the_design_documents_exist(page: str) -> None:
-    names = re.findall(rf"`((?:{'|'.join(PACKAGES)})(?:\.\w+)+)`", read_tracked_file(page))
+def test_names_in_the_contributor_documents_exist() -> None:
+    text = "".join(read_tracked_file(page) for page in CONTRIBUTOR_PAGES)
+    names = set(re.findall(rf"`((?:{'|'.join(PACKAGES)})(?:\.\w+)+)`", text)) - {INTERNAL_ROUTER_HOST}
     assert len(names) > 20
     assert not [name for name in names if not is_importable(name)]
 
 
-@pytest.mark.parametrize("page", ["ARCHITECTURE.md", "CONTRIBUTING.md", "DECISIONS.md", "SECURITY.md"])
+@pytest.mark.parametrize("page", CONTRIBUTOR_PAGES)
 def test_paths_in_the_contributor_documents_exist(page: str) -> None:
-    paths = re.findall(rf"[` ]((?:tests|{'|'.join(PACKAGES)})/[\w/.]+)[`\s]", read_tracked_file(page))
+    directories = "|".join(["packaging", "tests", "vagrant", *PACKAGES])
+    paths = re.findall(rf"[` ]((?:{directories})/[\w/.]+)[`\s]", read_tracked_file(page))
     assert not [path for path in paths if not (ROOT / path).exists()]
 
 

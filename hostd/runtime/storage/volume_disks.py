@@ -46,7 +46,8 @@ _MKFS_COMMAND = (
 )  # fmt: skip
 _ABORTS_ON_DATA_ERROR = kernel_version() >= (7, 3)
 """Whether a failed write of file data also makes a volume read-only. Without that, reads of the file can fail until the
-next mount. 7.3 is the oldest kernel on which this was found to be safe (decision 283)."""
+next mount. 7.3 is the oldest kernel on which this was found to be safe. On 6.1, an abort can erase a replaced
+file (findings/ext4-discards-blocks-of-an-aborted-transaction.sh)."""
 _MOUNT_OPTIONS = (
     ("discard", None),
     ("errors", "remount-ro"),

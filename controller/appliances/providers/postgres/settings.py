@@ -39,7 +39,8 @@ ALLOWED_EXTENSIONS = (
 )
 """Extensions that a database's owner may create, in addition to those that PostgreSQL marks as trusted.
 
-pgextwlist runs their scripts as the superuser, in a schema that the owner controls. Decision 407 has the review.
+pgextwlist runs their scripts as the superuser, in a schema that the owner controls.
+The review is under "Apps may create only reviewed PostgreSQL extensions" in docs/design/data.md.
 """
 SECRETS_TAG = "secrets_revision"
 """Patroni copies this tag to its member key, which shows that it has reloaded its configuration."""
