@@ -334,8 +334,13 @@ def update(operator: ClusterOperator, _: int) -> None:
     started_at = clock.now_s()  # With one node, `make up` already does the whole update.
     installation.make_up(operator, operator.node)
     operator.run("hostd update", operator.node)
+    finish_update(operator, started_at)
 
-    def obstacle() -> str:  # The command says that the databases restart in the background.
+
+def finish_update(operator: ClusterOperator, started_at: float) -> None:
+    """Wait for what `hostd update` leaves to the background, and then use the features of the new version."""
+
+    def obstacle() -> str:
         servers = [
             app["name"] for app in operator.query("flynn apps --all", operator.node) if "appliance" in app["meta"]
         ]

@@ -52,6 +52,13 @@ def describe_step(history: ProductionHistory, known_faults: Sequence[str]) -> st
     return f"{len(history.steps) - 1:3}  {step.text:38}{clock.now_s() - step.started_at:4.0f} s  {', '.join(verdict)}"
 
 
+def longest_interruption_s(history: ProductionHistory, app: str, since_at: float) -> float:
+    """Return the longest time between two successful visits to an app."""
+    successes = (visit.ended_at for visit in history.visits if visit.app == app and not visit.error)
+    times = [since_at, *sorted(at for at in successes if at > since_at)]
+    return max(later - earlier for earlier, later in itertools.pairwise(times))
+
+
 def describe_run(history: ProductionHistory) -> str:
     error_count = sum(bool(visit.error) for visit in history.visits)
     write_count = sum(visit.action in STORES and not visit.error for visit in history.visits)
