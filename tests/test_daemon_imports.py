@@ -7,7 +7,16 @@ import sys
 
 import pytest
 
-UNUSED_BY_ALL = {"authlib", "dns.resolver", "obstore", "prometheus_client", "webauthn", "wsproto", "zxcvbn"}
+UNUSED_BY_ALL = {
+    "authlib",
+    "dns.resolver",
+    "httpcore2",
+    "obstore",
+    "prometheus_client",
+    "webauthn",
+    "wsproto",
+    "zxcvbn",
+}
 UNUSED_BY_DAEMON = {
     "hostd.daemon": {"cryptography.x509"},
     "discovery.daemon": {"cryptography.x509"},

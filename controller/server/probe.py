@@ -10,7 +10,6 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from urllib.parse import urlsplit
 
-import h11
 from msgspec.structs import replace
 
 from controller.model.formations import Formation
@@ -105,7 +104,7 @@ async def _request_first_url(jobs: Iterable[Job], routes: Sequence[Route], urls:
         path = check.path if check.kind == "http" else urlsplit(url.url).path or "/"
         try:
             return await _follow_redirects(host, port, url, path)
-        except (OSError, h11.ProtocolError) as error:
+        except OSError as error:
             # A TCP route or a custom TCP check declares that the port may use another protocol.
             # A command, such as an image's HEALTHCHECK, says nothing about the protocol.
             has_tcp_route = any(other.kind == "tcp" and other.service == route.service for other in routes)
@@ -114,7 +113,7 @@ async def _request_first_url(jobs: Iterable[Job], routes: Sequence[Route], urls:
             return AppProbe(url=url, path=path, error=_describe(error)) if has_failed else AppProbe()
     for host, port, check in listeners.values():
         if check.kind == "http-any":  # The port has no URL, and this check accepts a first release that answers 500.
-            with suppress(OSError, h11.ProtocolError):
+            with suppress(OSError):
                 async with asyncio.timeout(TIMEOUT_S):
                     seen = await visit(host, port, "http://localhost", "/", timeout_s=TIMEOUT_S)
                     return AppProbe(path=seen.path, status=seen.status)

@@ -9,8 +9,6 @@ import asyncio
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
-import h11
-
 from discovery.types import Instance
 from hostd.types.network import RoutedUrl
 from hostd.visits import PageVisit, visit
@@ -74,7 +72,7 @@ class JobVisitor:
             return await visit(host, port, url.url, path, timeout_s=timeout_s)
         except (TimeoutError, ConnectionRefusedError):
             raise
-        except (OSError, h11.ProtocolError):  # nginx can refuse a host name by closing the connection.
+        except OSError:  # nginx can refuse a host name by closing the connection.
             return PageVisit(path=path)
 
 

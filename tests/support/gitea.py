@@ -7,7 +7,7 @@ import os
 import shutil
 import subprocess
 import tempfile
-import urllib.request
+import urllib.request  # noqa: TID251
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -56,8 +56,8 @@ class GiteaServer:
         """POST `body` to the API as the repository's owner, or GET if there is none."""
         headers = {"Authorization": f"token {self.token}", "Content-Type": "application/json"}
         data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(f"{self.origin}/api/v1/{root}/{path}", data, headers)
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as response:
+        request = urllib.request.Request(f"{self.origin}/api/v1/{root}/{path}", data, headers)  # noqa: TID251
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as response:  # noqa: TID251
             return json.load(response)
 
     def push(self, text: str, branch: str = "main", **files: str) -> str:

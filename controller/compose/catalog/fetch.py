@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import http.client
-import urllib.error
-import urllib.request
 from collections.abc import Iterable
 from contextlib import suppress
 
@@ -22,7 +19,7 @@ from controller.model.catalog import (
 from controller.model.names import is_port
 from discovery.wire.errors import Invalid
 from discovery.wire.fields import DECODE_ERRORS
-from discovery.wire.http.redirects import HttpsRedirects, InsecureRedirect
+from discovery.wire.http import outbound
 
 INDEX_MAX_BYTES = 4 * 1024 * 1024
 _SOCKET_TIMEOUT_S = 20.0
@@ -101,21 +98,18 @@ def _entry(name: str, description: str, tags: Iterable[str], website: str, diges
 
 def _download(url: str, max_bytes: int) -> bytes:
     hint = "check the URL; the cluster's jobs must be able to reach it, which excludes localhost and `blocked_networks`"
-    request = urllib.request.Request(url, headers={"User-Agent": "hostd-catalog"})  # noqa: S310 — see `catalog_url`
-    opener = urllib.request.build_opener(HttpsRedirects(may_stay_on_http=True))
     try:
-        with opener.open(request, timeout=_SOCKET_TIMEOUT_S) as response:
-            content: bytes = response.read(max_bytes + 1)
-            if len(content) > max_bytes:
-                raise Invalid(f"{url} is larger than {max_bytes // 1024} KiB", hint="use a smaller catalog or template")
-            response.read()  # Only this call raises if the response was cut short.
-            return content
-    except urllib.error.HTTPError as error:
-        error.close()
-        raise Invalid(f"cannot fetch {url}: the server answered {error.code}", hint=_FORMAT_HINT) from None
-    except InsecureRedirect as error:
-        raise Invalid(f"cannot fetch {url}: {error.reason}", hint="use another catalog") from None
-    except OSError as error:
-        raise Invalid(f"cannot fetch {url}: {getattr(error, 'reason', error)}", hint=hint) from None
-    except (http.client.HTTPException, ValueError):
+        return outbound.download(
+            url, user_agent="hostd-catalog", max_bytes=max_bytes, timeout_s=_SOCKET_TIMEOUT_S, may_stay_on_http=True
+        )
+    except outbound.OversizedResponse:
+        message = f"{url} is larger than {max_bytes // 1024} KiB"
+        raise Invalid(message, hint="use a smaller catalog or template") from None
+    except outbound.UnexpectedStatus as error:
+        raise Invalid(f"cannot fetch {url}: the server answered {error.status}", hint=_FORMAT_HINT) from None
+    except (outbound.MalformedResponse, ValueError):
         raise Invalid(f"cannot fetch {url}: the response is incomplete or not HTTP", hint="try again") from None
+    except outbound.UnusableResponse as error:
+        raise Invalid(f"cannot fetch {url}: {error}", hint="use another catalog") from None
+    except OSError as error:
+        raise Invalid(f"cannot fetch {url}: {error}", hint=hint) from None

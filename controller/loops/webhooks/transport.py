@@ -19,12 +19,10 @@ from pathlib import Path
 from urllib.parse import SplitResult, urlsplit
 from weakref import WeakValueDictionary
 
-import httptools
-
 from controller.model.apps import App
 from controller.state.domains import external_address
 from discovery.client import Store
-from discovery.wire.http.client import HttpResponse
+from discovery.wire.http import outbound
 from hostd.client import NodeRecords
 from hostd.types.limits import MIB
 from hostd.types.network import APP_PORTS
@@ -43,19 +41,6 @@ class ForgeError(Exception):
     def __init__(self, message: str, status: int = 0) -> None:
         super().__init__(message)
         self.status = status
-
-
-class _LimitedReader(asyncio.StreamReader):
-    """Limits the size of a response, including its headers."""
-
-    _total_bytes = 0
-
-    async def read(self, n: int = -1) -> bytes:
-        data = await super().read(n)
-        self._total_bytes += len(data)
-        if self._total_bytes > RESPONSE_MAX_BYTES:
-            raise ForgeError(f"the forge's response is larger than {RESPONSE_MAX_BYTES // MIB} MiB")
-        return data
 
 
 class ForgeTransport:
@@ -82,11 +67,14 @@ class ForgeTransport:
             raise ForgeError(f"{target.netloc} did not respond within {REQUEST_TIMEOUT_S:g} s") from error
         except ssl.SSLCertVerificationError as error:
             raise ForgeError(f"the certificate of {target.netloc} is not trusted ({error.verify_message})") from error
+        except outbound.OversizedResponse as error:
+            raise ForgeError(f"the forge's response is larger than {RESPONSE_MAX_BYTES // MIB} MiB") from error
+        except (ValueError, outbound.MalformedResponse) as error:
+            raise ForgeError(f"{target.netloc} is not an HTTP server") from error
         except OSError as error:
             reason = os.strerror(error.errno) if isinstance(error, ConnectionError) and error.errno else error.strerror
-            raise ForgeError(f"cannot reach {target.netloc}: {reason or 'the connection was closed'}") from error
-        except (ValueError, httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
-            raise ForgeError(f"{target.netloc} is not an HTTP server") from error
+            reason = reason or str(error) or "the connection was closed"
+            raise ForgeError(f"cannot reach {target.netloc}: {reason}") from error
 
 
 def _gateways() -> set[str]:
@@ -110,26 +98,12 @@ def _tls_context() -> ssl.SSLContext:
 
 
 async def _exchange(url: SplitResult, address: str, port: int, headers: Mapping[str, str], body: bytes) -> bytes:
-    fields = {"Host": url.netloc, "User-Agent": "hostd", "Content-Length": str(len(body)), **headers}
-    head = f"{'POST' if body else 'GET'} {url.path}{'?' if url.query else ''}{url.query} HTTP/1.1\r\n"
-    head += "".join(f"{name}: {value}\r\n" for name, value in fields.items())
-    reader, tls = _LimitedReader(), _tls_context() if url.scheme == "https" else None
-    connection, _ = await asyncio.get_running_loop().create_connection(
-        lambda: asyncio.StreamReaderProtocol(reader),
-        address,
-        port,
-        ssl=tls,
-        server_hostname=url.hostname if tls else None,
-    )
-    try:
-        connection.write(f"{head}\r\n".encode() + body)
-        response = HttpResponse(reader)
-        await response.read_head()
+    tls, headers = _tls_context() if url.scheme == "https" else None, {"User-Agent": "hostd", **headers}
+    async with outbound.connect(address, port, tls, url.hostname) as streams:
+        response = await outbound.send(streams, url.geturl(), headers, body, max_bytes=RESPONSE_MAX_BYTES)
         if (status := response.status) >= 300:
             raise ForgeError(f"{url.netloc} responded with status {status}{_likely_cause(status)}", status)
         return await response.read()
-    finally:
-        connection.abort()
 
 
 def _likely_cause(status: int) -> str:

@@ -9,8 +9,6 @@ from dataclasses import dataclass, replace
 from html.parser import HTMLParser
 from urllib.parse import urljoin, urlsplit
 
-import h11
-
 from controller.model.routes import RouteUrl
 from hostd.types.jobs import Job
 from hostd.visits import PageVisit, visit
@@ -78,7 +76,7 @@ async def inspect_pages(job: Job, url: RouteUrl) -> PageFindings:
 
     if not (job.ports and job.spec.ports[0].check.kind in ("http", "http-any")):
         return PageFindings()
-    with suppress(OSError, h11.ProtocolError):
+    with suppress(OSError):
         async with asyncio.timeout(TIMEOUT_S):
             home = await get(urlsplit(url.url).path or "/")
             lacks_home_page = home.status == 404

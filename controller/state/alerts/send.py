@@ -9,7 +9,6 @@ from __future__ import annotations
 import base64
 import hmac
 import html
-import http.client
 import smtplib
 import ssl
 import sys
@@ -23,6 +22,7 @@ import msgspec
 
 from controller.model.alerts import SendRequest, SendResult
 from discovery import clock
+from discovery.wire.http import outbound
 
 SOCKET_TIMEOUT_S = 15.0
 SUBJECT_CHARS_MAX = 160
@@ -81,7 +81,7 @@ def _send_email(request: SendRequest, tls: ssl.SSLContext) -> SendResult:
 
 def _send_webhook(request: SendRequest, tls: ssl.SSLContext) -> SendResult:
     """Post JSON that is signed as the Standard Webhooks specification describes. Redirects are not followed."""
-    alert, url, timestamp = request.alert, urlsplit(request.channel.url), str(int(clock.now_s()))
+    alert, timestamp = request.alert, str(int(clock.now_s()))
     text = html.escape(_text(request), quote=False)  # Slack reads <...> as a link or a mention.
     fields = {"text": text, "id": alert.id, "event": alert.event, "cluster": request.cluster, "problem": alert.problem}
     body = msgspec.json.encode(fields | {"consequences": alert.consequences or ()})
@@ -94,14 +94,8 @@ def _send_webhook(request: SendRequest, tls: ssl.SSLContext) -> SendResult:
         "Webhook-Timestamp": timestamp,
         "Webhook-Signature": "v1," + base64.b64encode(signature).decode(),
     }
-    with closing(
-        http.client.HTTPSConnection(url.netloc, timeout=SOCKET_TIMEOUT_S, context=tls)
-        if url.scheme == "https"
-        else http.client.HTTPConnection(url.netloc, timeout=SOCKET_TIMEOUT_S)
-    ) as connection:
-        connection.request("POST", (url.path or "/") + (f"?{url.query}" if url.query else ""), body, headers)
-        status = connection.getresponse().status
-    return SendResult(True) if 200 <= status < 300 else SendResult(False, f"the server responded with status {status}")
+    outbound.post(request.channel.url, headers, body, tls=tls, timeout_s=SOCKET_TIMEOUT_S)
+    return SendResult(True)
 
 
 def _describe_error(error: Exception) -> str:
@@ -128,7 +122,7 @@ def send(request: SendRequest) -> SendResult:
     try:
         tls = ssl.create_default_context(cadata=request.channel.ca_pem or None)
         return (_send_webhook if request.channel.is_webhook else _send_email)(request, tls)
-    except (OSError, ValueError, http.client.HTTPException) as error:
+    except (OSError, ValueError) as error:
         return SendResult(False, _describe_error(error) or type(error).__name__)
 
 

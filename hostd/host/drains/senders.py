@@ -15,7 +15,6 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from urllib.parse import unquote_to_bytes, urlsplit
 
-import h11
 import msgspec
 
 from discovery.wire.keepalive import is_peer_dead
@@ -109,43 +108,28 @@ class HttpSender(DrainSender):
         )
 
     async def send(self, messages: list[bytes]) -> None:
+        from discovery.wire.http import outbound
+
+        body = b"[%b]" % b",".join(messages)
         try:
             async with asyncio.timeout(_REQUEST_TIMEOUT_S):
-                status = await self._post(b"[%b]" % b",".join(messages))
-        except h11.ProtocolError:
+                streams, headers = await self.connect(), self._headers()
+                response = await outbound.send(streams, self._drain.url, headers, body, max_bytes=_RESPONSE_MAX_BYTES)
+                with suppress(outbound.OversizedResponse):
+                    await response.read()
+        except outbound.UnusableResponse:
             raise ConnectionError("the receiver sent no valid HTTP response") from None
-        if not 200 <= status < 300:
+        if not 200 <= (status := response.status) < 300:
             error_class = BatchRejected if status in _REJECTED_BATCH_STATUSES else ConnectionError
             raise error_class(f"the receiver responded with status {status}")
 
-    async def _post(self, body: bytes) -> int:
-        reader, writer = await self.connect()
-        http = h11.Connection(h11.CLIENT)
-        for part in (self._request(len(body)), h11.Data(data=body), h11.EndOfMessage()):
-            writer.write(http.send(part) or b"")
-        await writer.drain()
-        status, remaining_bytes = 0, _RESPONSE_MAX_BYTES
-        while not isinstance(event := http.next_event(), h11.EndOfMessage):
-            if isinstance(event, h11.Response):
-                status = event.status_code
-            elif event is h11.NEED_DATA:
-                if not remaining_bytes:
-                    break
-                http.receive_data(data := await reader.read(remaining_bytes))
-                remaining_bytes -= len(data)
-        if http.their_state is not h11.DONE:
-            self.close()
-        return status
-
-    def _request(self, body_bytes: int) -> h11.Request:
+    def _headers(self) -> dict[str, str]:
         login, _, host = self._url.netloc.rpartition("@")
-        headers = {"host": host, "content-type": "application/json", "content-length": str(body_bytes)}
+        headers = {"host": host, "content-type": "application/json"}
         if login:
             credentials = unquote_to_bytes(login if ":" in login else f"{login}:")
             headers["authorization"] = f"Basic {base64.b64encode(credentials).decode()}"
-        headers |= {name.lower(): value for name, value in self._drain.headers.items()}
-        target = (self._url.path or "/") + (f"?{self._url.query}" if self._url.query else "")
-        return h11.Request(method="POST", target=target, headers=list(headers.items()))
+        return headers | {name.lower(): value for name, value in self._drain.headers.items()}
 
 
 @functools.lru_cache(maxsize=16)

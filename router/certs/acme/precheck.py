@@ -13,11 +13,10 @@ import os
 import secrets
 import ssl
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
-import httptools
-
-from discovery.wire.http.client import HttpResponse
+from discovery.wire.http import outbound
 from router.errors import NameNotReady
 from router.types import AcmeJobRequest
 
@@ -69,7 +68,7 @@ async def _probe(name: str, address: str, request: AcmeJobRequest) -> _ProbeFail
                 status, body = await _get(name, address, port := _HTTPS_PORT, token)
     except TimeoutError:
         return _ProbeFailure(f"does not respond on port {port}", is_unreachable=True)
-    except (httptools.HttpParserError, httptools.HttpParserUpgrade, ssl.SSLError):
+    except (outbound.UnusableResponse, ssl.SSLError):
         return _ProbeFailure(f"is not this cluster: port {port} sent an invalid response")
     except OSError as error:
         reason = os.strerror(error.errno).lower() if error.errno else "connection closed"
@@ -85,19 +84,9 @@ async def _get(name: str, address: str, port: int, token: str) -> tuple[int, byt
     if port == _HTTPS_PORT:
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
-    reader, writer = await asyncio.open_connection(address, port, ssl=tls, server_hostname=name if tls else None)
-    try:
-        request_line = f"GET /.well-known/acme-challenge/{token} HTTP/1.1"
-        writer.write(f"{request_line}\r\nHost: {name}\r\nUser-Agent: hostd\r\nConnection: close\r\n\r\n".encode())
-        try:
-            data = await reader.readexactly(_RESPONSE_MAX_BYTES)
-        except asyncio.IncompleteReadError as end:
-            data = end.partial
-    finally:
-        writer.transport.abort()
-    buffered = asyncio.StreamReader()
-    buffered.feed_data(data)
-    buffered.feed_eof()
-    response = HttpResponse(buffered)
-    await response.read_head()
-    return response.status, await response.read() if len(data) < _RESPONSE_MAX_BYTES else b""
+    url, headers = f"http://{name}/.well-known/acme-challenge/{token}", {"User-Agent": "hostd", "Connection": "close"}
+    async with outbound.connect(address, port, tls, name) as streams:
+        response = await outbound.send(streams, url, headers, max_bytes=_RESPONSE_MAX_BYTES)
+        with suppress(outbound.OversizedResponse):
+            return response.status, await response.read()
+    return response.status, b""

@@ -140,7 +140,7 @@ HOSTILE_RESPONSES = {
     "large": (OK + b" " * (fetch.FEED_MAX_BYTES + 1), "larger than"),
     "not HTTP": (b"\x1b[2Jevil\r\n", "invalid"),
     "plain redirect": (b"HTTP/1.0 302 evil\r\nLocation: /evil\r\n\r\n", "without TLS"),
-    "file redirect": (b"HTTP/1.0 302 evil\r\nLocation: file:///evil\r\n\r\n", "status 302"),
+    "file redirect": (b"HTTP/1.0 302 evil\r\nLocation: file:///evil\r\n\r\n", "without TLS"),
 }
 
 

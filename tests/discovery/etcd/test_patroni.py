@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 import urllib.error
-import urllib.request
+import urllib.request  # noqa: TID251
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -118,7 +118,7 @@ class PatroniNode:
     def state(self) -> dict[str, Any]:
         """Return Patroni's status, or an empty dictionary if it does not respond."""
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{self.rest_port}/patroni", timeout=5) as response:
+            with urllib.request.urlopen(f"http://127.0.0.1:{self.rest_port}/patroni", timeout=5) as response:  # noqa: TID251
                 return dict(json.load(response))
         except urllib.error.HTTPError as error:
             with error:

@@ -524,15 +524,15 @@ def _write_key(key: str) -> None:
     import base64
     import ssl
     import urllib.error
-    import urllib.request
+    import urllib.request  # noqa: TID251
 
     tls = ssl.create_default_context(cafile=ENV["STORE_CA"])
     tls.load_cert_chain(ENV["STORE_CERT"], ENV["STORE_KEY"])
 
     def put(key: str) -> None:
         body = json.dumps({"key": base64.b64encode(key.encode()).decode()}).encode()
-        request = urllib.request.Request(ENV["STORE_URL"] + "/v3/kv/put", body)
-        urllib.request.urlopen(request, context=tls, timeout=TIMEOUT_S).close()
+        request = urllib.request.Request(ENV["STORE_URL"] + "/v3/kv/put", body)  # noqa: TID251
+        urllib.request.urlopen(request, context=tls, timeout=TIMEOUT_S).close()  # noqa: TID251
 
     try:
         put("/escape/own/key")

@@ -124,7 +124,7 @@ class HttpDrainReceiver:
         with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):
             while head := (await reader.readuntil(b"\r\n\r\n")).decode():
                 self.heads.append(head.splitlines())
-                self.batches.append(json.loads(await reader.readexactly(int(re.findall(r"length: (\d+)", head)[0]))))
+                self.batches.append(json.loads(await reader.readexactly(int(re.findall(r"Length: (\d+)", head)[0]))))
                 if self.status:
                     writer.write(b"HTTP/1.1 %d X\r\ncontent-length: 0\r\n\r\n" % self.status)
 
@@ -148,7 +148,7 @@ async def test_http_request_has_the_credentials_and_the_status_decides_on_a_retr
                         await sender.send([b"1"])
             receiver.status = 200
             await sender.send([sender.encode(line)])
-        assert {text for text in receiver.heads[-1] if text and "length" not in text} == {
+        assert {text for text in receiver.heads[-1] if text and "Length" not in text} == {
             f"POST {target} HTTP/1.1",
             f"host: {host}",
             "content-type: text/json",

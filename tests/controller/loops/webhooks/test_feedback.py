@@ -71,7 +71,7 @@ class SimulatedForge:
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError, EOFError):
             head = (await reader.readuntil(b"\r\n\r\n")).decode()
-            body = await reader.readexactly(int(re.findall(r"Content-Length: (\d+)", head)[0]))
+            body = await reader.readexactly(sum(map(int, re.findall(r"Content-Length: (\d+)", head))))
             self.request_count += 1
             if self.fault is None:
                 status, text = self._respond(head, body)
@@ -244,7 +244,7 @@ async def test_bad_response_is_neither_followed_nor_quoted(store: ControllerStor
         f"HTTP/1.1 307 \r\nLocation: {forge.url}/secret\r\n\r\n": "redirects are not followed",
         "HTTP/1.1 200 \r\nContent-Length: 6\r\n\r\nsecret": "check --forge|version 2",
         "HTTP/1.1 200 \r\n\r\n" + "secret" * 800_000: "larger than 4 MiB",
-        "secret\r\n": "not an HTTP server",
+        "secret\r\n\r\n": "not an HTTP server",
         "": "did not respond",
     }.items():
         forge.fault, forge.request_count = response.encode(), 0
