@@ -2,7 +2,7 @@
 
 The job fetches the source, runs the buildpack, packs the slug, and uploads it with a `BuildResult`. The blob store is
 the only cluster service that it uses. If the app cannot be built, it prints the reason and exits with status 1. Code in
-this package can import only the standard library and `packaging`.
+this package can import only the standard library, `packaging` and PyYAML.
 
 Environment:
     APP_NAME, APP_ENV: the app's name, and its environment as JSON.
@@ -415,28 +415,28 @@ def release_defaults(pack: detect.Buildpack, app: Path, environment: Mapping[str
 
 
 def parse_default_process_types(text: str) -> dict[str, str]:
-    """Extract `default_process_types` from the YAML output of `bin/release`. The build job has no YAML library."""
-    types: dict[str, str] = {}
-    is_in_section = False
-    for line in text.splitlines():
-        if not line.strip() or line.lstrip().startswith("#") or line.strip() == "---":
-            continue
-        if not line[0].isspace():
-            is_in_section = line.split(":")[0].strip() == "default_process_types"
-            continue
-        name, colon, value = line.strip().partition(":")
-        if is_in_section and colon:
-            types[_unquote(name)] = _unquote(value)
-    return types
+    """Return `default_process_types` from the YAML output of `bin/release`. Raises `BuildError`.
 
+    Only that section must be valid, because scripts also print messages and unquoted `config_vars`. It may be indented
+    with tabs. Every value stays a string, also `true` and `010`.
+    """
+    import yaml
 
-def _unquote(text: str) -> str:
-    text = text.strip()
-    if len(text) >= 2 and text[0] == text[-1] == '"':
-        return re.sub(r"\\(.)", r"\1", text[1:-1])
-    if len(text) >= 2 and text[0] == text[-1] == "'":
-        return text[1:-1].replace("''", "'")
-    return text
+    section = re.search(r"^default_process_types *:(?!\S).*(?:\n(?:[ \t#].*)?)*", text, re.MULTILINE)
+    if section is None:
+        return {}
+    message = "The buildpack's bin/release printed invalid default_process_types"
+    hint = "Each entry must be `type: command` in YAML, with a command of one line. Quote one that contains `: `."
+    try:
+        document = yaml.load(section[0].expandtabs(), yaml.BaseLoader)  # noqa: S506 — this loader makes no objects
+    except yaml.YAMLError as error:  # Its text could quote a variable of the app.
+        raise BuildError(message, hint) from error
+    types = document["default_process_types"] or {}
+    if types in ("null", "~"):
+        return {}
+    if not isinstance(types, dict) or any(not isinstance(item, str) or "\n" in item.strip() for item in types.values()):
+        raise BuildError(message, hint)
+    return {name: command.strip() for name, command in types.items()}
 
 
 def upload_slug(task: BuildTask, dependencies: DependencyLayers) -> dict[str, object]:

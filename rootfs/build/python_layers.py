@@ -78,12 +78,14 @@ LayerFile = tuple[str, bytes | str, int]
 
 
 def code_files(root: Path) -> list[LayerFile]:
-    """Return `JOB_CODE_PATHS` under `/opt/hostd/code` and `packaging` under `/opt/hostd/deps`, without bytecode.
+    """Return `JOB_CODE_PATHS` under `/opt/hostd/code` and two libraries under `/opt/hostd/deps`, without bytecode.
 
-    `packaging` is the only library that the builder imports, and the `build` image has no `deps` layer.
+    The builder imports `packaging` and PyYAML, and the `build` image has no `deps` layer. PyYAML's optional extension
+    module is left out, because it may not match the image's Python.
     Raises `ImageBuildFailed` if a part of the code is missing.
     """
-    files = deps_files([metadata.distribution("packaging")])
+    libraries = map(metadata.distribution, ("packaging", "pyyaml"))
+    files = [(name, content, mode) for name, content, mode in deps_files(libraries) if not name.endswith(".so")]
     for name in JOB_CODE_PATHS:
         if not (root / name).exists():
             raise ImageBuildFailed(f"{root} has no {name}", hint="pass the repository or a site-packages directory")

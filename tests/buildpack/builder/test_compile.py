@@ -99,7 +99,11 @@ def test_env_dir_omits_variables_that_affect_tools(tmp_path: Path) -> None:
         ),
         ('default_process_types:\n    web: "say \\"hi\\""\nconfig_vars:\n    web: no\n', {"web": 'say "hi"'}),
         ("default_process_types: {}\n", {}),
-        ("# c\ndefault_process_types:\n  # c\n\n  a: b: c\n", {"a": "b: c"}),
+        ("# c\ndefault_process_types:\n  # c\n\n  a: true\n  b: 010\n", {"a": "true", "b": "010"}),
+        ("default_process_types:\naddons:\n", {}),
+        ("default_process_types: null\n", {}),
+        ("default_process_types:\n  web: a\n    b\n  w: |\n    c\n", {"web": "a b", "w": "c"}),
+        ("Releasing: now: [\n---\nconfig_vars:\n  A: %b: c\ndefault_process_types:\n\tweb: a\ndone\n", {"web": "a"}),
     ],
 )
 def test_default_types_are_parsed_from_release_output(text: str, types: dict[str, str]) -> None:
@@ -214,18 +218,13 @@ def test_new_cache_volume_is_not_cleared_and_a_link_is_not_followed(tmp_path: Pa
     assert (os.listdir(cache), os.listdir(tmp_path / "outside")) == ([".stack"], ["file"])
 
 
-def test_release_output_is_unquoted_only_between_matching_quotes() -> None:
-    text = (
-        "default_process_types:\n---\n# a: b\n  junk\n  'a': \"x\" y\n  b: x 'y'\n  c: ''\n  d: \"\"\n  e: '\n  f: \""
-    )
-    assert compile.parse_default_process_types(text) == {
-        "a": '"x" y',
-        "b": "x 'y'",
-        "c": "",
-        "d": "",
-        "e": "'",
-        "f": '"',
-    }
+@pytest.mark.parametrize(
+    "entry", ["web: a: secret", "web: 'secret", "- secret", "web: [secret]", 'web: "a\\nb: secret"']
+)
+def test_invalid_default_types_are_refused_and_not_quoted(entry: str) -> None:
+    with pytest.raises(BuildError, match="invalid default_process_types") as caught:
+        compile.parse_default_process_types(f"default_process_types:\n  {entry}\n")
+    assert "secret" not in str(caught.value)
 
 
 def test_build_variables_override_the_apps_and_port_is_omitted(tmp_path: Path) -> None:

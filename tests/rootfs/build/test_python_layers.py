@@ -2,6 +2,7 @@
 
 import hashlib
 import marshal
+import subprocess
 import sys
 import zipfile
 from importlib import metadata
@@ -37,9 +38,24 @@ def test_code_layer_has_every_library_that_the_builder_imports() -> None:
     imported_packages = {
         module.split(".")[0] for module in graph.find_upstream_modules("buildpack.builder", as_package=True)
     }
-    assert imported_packages - {*packages, *sys.stdlib_module_names} == {"packaging"}
+    assert imported_packages - {*packages, *sys.stdlib_module_names} == {"packaging", "yaml"}
     names = {name for name, _, _ in python_layers.code_files(REPOSITORY)}
     assert "opt/hostd/deps/packaging/specifiers.py" in names
+
+
+def test_builder_reads_yaml_with_only_the_code_layer(tmp_path: Path) -> None:
+    for name, content, _ in python_layers.code_files(REPOSITORY):
+        assert isinstance(content, bytes)
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_bytes(content)
+    assert not list(tmp_path.rglob("*.so"))
+    script = "from buildpack.builder.compile import parse_default_process_types as parse; print(parse(input()))"
+    output = subprocess.check_output(
+        [sys.executable, "-SPc", script],
+        input=b"default_process_types: {web: run}",
+        env={"PYTHONPATH": f"{tmp_path}/opt/hostd/code:{tmp_path}/opt/hostd/deps"},
+    )
+    assert output == b"{'web': 'run'}\n"
 
 
 def test_directory_without_the_platform_packages_is_rejected(tmp_path: Path) -> None:
