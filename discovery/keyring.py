@@ -21,6 +21,7 @@ import re
 from pathlib import Path
 
 from discovery.errors import DecryptionFailed, KeyUnavailable
+from discovery.fsync import sync_path
 
 KEY_FILE = "encryption/keys"
 """Relative to the node's state directory. It has its own directory, so that it can be on another file system."""
@@ -132,11 +133,7 @@ def _read_keys(path: Path) -> list[DataKey]:
 def _sync_directory(directory: Path) -> None:
     """Make a new key durable before its use, even if its writer was killed just after it renamed the file."""
     with contextlib.suppress(OSError):  # A copy of the file may be a pipe, or on a read-only file system.
-        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        sync_path(directory)
 
 
 NO_KEYS = Keyring()

@@ -11,6 +11,7 @@ from discovery.kit.leased import LeasedRecords
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
 from discovery.kit.workqueue import WorkQueue
+from discovery.text import join_first
 from hostd.tables import PROBLEMS
 from hostd.types.conditions import Condition
 
@@ -38,9 +39,7 @@ def task_conditions(health: TaskHealth, daemon: str, hint: str) -> list[Conditio
     for task, grouped in itertools.groupby(health.problems(), key=lambda failure: failure.task):
         failures = list(grouped)
         keys = [failure.key for failure in failures if failure.key]
-        scope = f" for {', '.join(keys[:_KEYS_SHOWN_MAX])}" if keys else ""
-        if len(keys) > _KEYS_SHOWN_MAX:
-            scope += f" and {len(keys) - _KEYS_SHOWN_MAX} more"
+        scope = f" for {join_first(keys, _KEYS_SHOWN_MAX)}" if keys else ""
         conditions.append(task_condition(task, daemon, failures[0].reason, hint, scope=scope))
     return conditions
 

@@ -61,6 +61,7 @@ from buildpack.builder.errors import BuildError, DependenciesChanged, ImagesRequ
 from buildpack.builder.inputs import InstallInputs
 from buildpack.builder.memory import BuildMemory
 from buildpack.builder.packs import ruby, static
+from discovery.text import format_bytes_short
 
 _STACK_MARKER = ".stack"
 _COMPILED_PACKAGE_CACHES = ("python/uv/sdists-*", "ruby/gems-*", "*/pnpm", "*/assets/pnpm")
@@ -444,11 +445,11 @@ def upload_slug(task: BuildTask, dependencies: DependencyLayers) -> dict[str, ob
     file = task.work_dir / "slug.tar.zst"
     *released_layers, packed = dependencies.pack_slug(file)
     total_bytes = packed.size_bytes + sum(layer.size_bytes for layer in released_layers)
-    summary = f"Compiled slug size is {slug.format_size(total_bytes)}"
+    summary = f"Compiled slug size is {format_bytes_short(total_bytes)}"
     if total_bytes > slug.MAX_BYTES:
-        raise BuildError(f"{summary}; the limit is {slug.format_size(slug.MAX_BYTES)}", slug.TOO_LARGE_HINT)
+        raise BuildError(f"{summary}; the limit is {format_bytes_short(slug.MAX_BYTES)}", slug.TOO_LARGE_HINT)
     output.step(
-        summary + (f", of which {slug.format_size(packed.size_bytes)} is new" if dependencies.is_reused else "")
+        summary + (f", of which {format_bytes_short(packed.size_bytes)} is new" if dependencies.is_reused else "")
     )
     dependencies.upload()
     with file.open("rb") as content:
@@ -481,7 +482,7 @@ def limit_cache_size(cache: Path) -> None:
         return
     total_bytes = slug.disk_usage_bytes(cache)
     if total_bytes > limit_bytes:
-        output.detail(f"Clearing the build cache, which has grown to {slug.format_size(total_bytes)}")
+        output.detail(f"Clearing the build cache, which has grown to {format_bytes_short(total_bytes)}")
         _empty_directory(cache, keep=[_STACK_MARKER])
 
 

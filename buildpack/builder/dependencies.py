@@ -21,6 +21,7 @@ from buildpack.builder import context, debian, image, output, slug
 from buildpack.builder.errors import DependenciesChanged, SlugTooLarge
 from buildpack.builder.inputs import InstallInputs
 from buildpack.builder.mounted import MountedLayers, write_index
+from discovery.text import format_bytes_short
 
 KEY_FILE = ".hostd/dependency-key"
 
@@ -96,7 +97,7 @@ class DependencyLayers(context.DependencyInstaller):
         write_index(self._root, app_tree, slug.changed_paths(self._source, app_tree))
         packed = slug.pack(self._root, self._layer_file, self._max_bytes, self._source)
         if packed.size_bytes > slug.MAX_BYTES:
-            raise SlugTooLarge(f"The dependencies are more than {slug.format_size(slug.MAX_BYTES)} compressed")
+            raise SlugTooLarge(f"The dependencies are more than {format_bytes_short(slug.MAX_BYTES)} compressed")
         self.layers.append(packed)
 
     def omit(self) -> None:

@@ -23,6 +23,7 @@ from typing import Any
 from buildpack.builder import output, slug, transfer
 from buildpack.builder.errors import BuildError
 from buildpack.builder.slug import PackedLayer
+from discovery.text import format_bytes_short
 from rootfs.errors import NameInvalid
 from rootfs.passwd import find_user
 
@@ -61,8 +62,8 @@ class LayerUploader:
             raise BuildError("The image has no files", "Add a COPY instruction, or use another base image.")
         total_bytes = sum(layer.size_bytes for layer in set(self._layers))
         output.step(
-            f"Image size is {slug.format_size(total_bytes)}; uploaded {len(self._uploaded_sizes_bytes)} of "
-            f"{len(self._layers)} layers ({slug.format_size(sum(self._uploaded_sizes_bytes))})"
+            f"Image size is {format_bytes_short(total_bytes)}; uploaded {len(self._uploaded_sizes_bytes)} of "
+            f"{len(self._layers)} layers ({format_bytes_short(sum(self._uploaded_sizes_bytes))})"
         )
         return [asdict(layer) for layer in self._layers]
 

@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from buildpack.builder.debian import SYSTEM_DIR
 from buildpack.builder.errors import BuildError, SlugTooLarge
+from discovery.text import format_bytes_short
 
 MEDIA_TYPE = "application/vnd.oci.image.layer.v1.tar+zstd"
 MAX_BYTES = 1024**3
@@ -32,7 +33,6 @@ TOO_LARGE_HINT = "List files that the app does not need at run time in .slugigno
 _READ_AHEAD_BYTES = 1024**2
 _ENTRY_OVERHEAD_BYTES = 3072
 """The tar header and padding of an entry, with extra blocks for a long name and a long link target."""
-_SIZE_SUFFIXES = "BKMGT"
 _TAR_COMMAND = [
     "tar",
     "-c",
@@ -134,7 +134,7 @@ def pack(
     if len(members) > (entries_max := max(unpacked_max_bytes, 0) // BYTES_PER_ENTRY):
         raise SlugTooLarge(f"The slug has more than {entries_max} files and directories", TOO_LARGE_HINT)
     if tar_bytes > unpacked_max_bytes:
-        raise SlugTooLarge(f"The slug is more than {format_size(unpacked_max_bytes)} unpacked", TOO_LARGE_HINT)
+        raise SlugTooLarge(f"The slug is more than {format_bytes_short(unpacked_max_bytes)} unpacked", TOO_LARGE_HINT)
     try:
         for path in whiteouts:
             (app / path).touch()
@@ -177,13 +177,3 @@ def unpack_limit_bytes(tar_bytes: int, entry_count: int) -> int:
 def disk_usage_bytes(directory: Path) -> int:
     """Return a directory's disk usage in bytes. Hard-linked files count once."""
     return sum({entry.st_ino: entry.st_blocks * 512 for entry in map(os.lstat, directory.rglob("*"))}.values())
-
-
-def format_size(size_bytes: int) -> str:
-    """Format a size as `5.2M`."""
-    size = float(size_bytes)
-    for suffix in _SIZE_SUFFIXES:
-        if size < 1024 or suffix == _SIZE_SUFFIXES[-1]:
-            break
-        size /= 1024
-    return f"{size:.0f}{suffix}" if suffix == "B" else f"{size:.1f}{suffix}"

@@ -16,6 +16,7 @@ from pathlib import Path
 from buildpack.builder import context, output, transfer
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs.node import workspace
+from discovery.text import join_first
 
 _GZIP_MAGIC = b"\x1f\x8b"
 _LFS_POINTER = re.compile(
@@ -99,9 +100,8 @@ def fetch_lfs_objects(pointers: Mapping[Path, tuple[str, int]], blobstore_urls: 
         if not fetch_blob(path, *pointer, blobstore_urls, ticket)
     ]
     if missing_names:
-        suffix = f" and {len(missing_names) - 3} more" if len(missing_names) > 3 else ""
         raise BuildError(
-            f"Git LFS objects are missing for {', '.join(missing_names[:3])}{suffix}",
+            f"Git LFS objects are missing for {join_first(missing_names, 3)}",
             "Run `git lfs push --all flynn main`, then push again.",
         )
 

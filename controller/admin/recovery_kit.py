@@ -34,6 +34,7 @@ from controller.state.recovery_kit.reader import list_kits
 from discovery import clock
 from discovery.client import Store
 from discovery.kit.cli import CliGroup
+from discovery.text import join_first
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 
 T = TypeVar("T")
@@ -79,7 +80,7 @@ async def _confirm_protection(store: Store, key: RecoveryKey, wait_s: float) -> 
             break
         if announced != gaps[0].name:
             announced = gaps[0].name
-            print_line(f"Waiting for the {announced}" + (f" and {len(gaps) - 1} more" if gaps[1:] else ""))
+            print_line(f"Waiting for the {join_first([gap.name for gap in gaps], 1)}")
         await asyncio.sleep(_COVERAGE_POLL_S)
     kit = await wait_for_version(store, key)
     parts = [KitPart("state and keys", "saved", clock.now_s()), *await kit_parts(kit.items, kit.access)]

@@ -35,6 +35,7 @@ from controller.blobstore.errors import (
 )
 from controller.blobstore.types import Blob, DiskStatus
 from discovery import clock
+from discovery.fsync import sync_path
 from discovery.wire.errors import Invalid
 from hostd.types.limits import MIB
 
@@ -211,13 +212,13 @@ class BlobDisk:
         target = self._path(hex_digest)
         if not target.parent.exists():
             target.parent.mkdir(exist_ok=True)
-            _sync_directory(target.parent.parent)
+            sync_path(target.parent.parent)
         with self._rename_lock:
             if target.exists():
                 stored_at = max(stored_at, target.stat().st_mtime)
             os.utime(path, (stored_at, stored_at))
             path.rename(target)
-        _sync_directory(target.parent)
+        sync_path(target.parent)
 
     def _path(self, hex_digest: str) -> Path:
         return self.directory / "sha256" / hex_digest[:2] / hex_digest
@@ -308,11 +309,3 @@ async def read_in_thread(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
     """Yield the chunks of `BlobDisk.read` without blocking the event loop."""
     while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
         yield chunk
-
-
-def _sync_directory(directory: Path) -> None:
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

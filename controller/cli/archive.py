@@ -17,9 +17,10 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import IO
 
-from controller.cli.output import format_bytes, print_notice
+from controller.cli.output import print_notice
 from controller.cli.programs import find_program, require_program
 from controller.model.builds import UPLOAD_MAX_BYTES, UploadInfo
+from discovery.text import format_bytes
 from discovery.wire.errors import Invalid
 
 FILES_MAX = 200_000

@@ -23,6 +23,7 @@ from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.base import StreamCall
 from controller.model.endpoints.builds import CREATE_BUILD, STORE_UPLOAD, UPLOAD_BUILD
 from discovery.kit.cli import CliCommand
+from discovery.text import format_bytes
 from discovery.wire.errors import Invalid, Unavailable
 
 SILENCE_TIMEOUT_S = 120.0
@@ -85,7 +86,7 @@ def upload_directory(session: Session, directory: Path) -> str:
     """Store a directory in the cluster, and return the ID under which a change can build it. Raises `ServiceError`."""
     with tempfile.TemporaryFile() as file:
         info = archive.pack(archive.directory_files(directory), file)
-        print(f"-----> Uploading {output.format_bytes(file.tell())}...", flush=True)
+        print(f"-----> Uploading {format_bytes(file.tell())}...", flush=True)
         call = STORE_UPLOAD(query={"digest": info.digest, "has_dockerfile": str(info.has_dockerfile)})
         stream = session.client.stream(call, read_timeout_s=STORE_TIMEOUT_S, upload=file)
         with closing(stream) as receipts, output.Spinner("the upload"):
@@ -113,7 +114,7 @@ def _upload(session: Session, pack: Callable[[IO[bytes]], UploadInfo], commit: s
     session.send(GET_APP(session.app))  # Report a wrong key or app before the upload.
     with tempfile.TemporaryFile() as file:
         info = msgspec.structs.replace(pack(file), commit=commit, is_rehearsed=is_rehearsed or msgspec.UNSET)
-        print(f"-----> Uploading {output.format_bytes(file.tell())}...", flush=True)
+        print(f"-----> Uploading {format_bytes(file.tell())}...", flush=True)
         _follow(session, UPLOAD_BUILD(session.app, query=info.as_query()), file)
 
 

@@ -21,6 +21,7 @@ from controller.model.endpoints.log_drains import (
 )
 from controller.model.logs import LogDrainInfo, NewLogDrain
 from discovery.kit.cli import CliGroup
+from discovery.text import format_bytes
 from discovery.wire.errors import Invalid, Unavailable
 
 _CONNECT_TIMEOUT_S = 15.0
@@ -43,7 +44,7 @@ def list_drains(session: Session, is_cluster_wide: bool, is_json: bool) -> None:
         output.print_json(drains)
         return
     rows = [
-        (d.id, d.url, d.state, str(d.sent_line_count), *map(output.format_bytes, (d.pending_bytes, d.dropped_bytes)))
+        (d.id, d.url, d.state, str(d.sent_line_count), *map(format_bytes, (d.pending_bytes, d.dropped_bytes)))
         for d in drains
     ]
     output.print_table(("ID", "URL", "STATE", "LINES SENT", "PENDING", "DROPPED"), rows)

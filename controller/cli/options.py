@@ -11,8 +11,9 @@ from typing import Any
 
 import click
 
-from controller.cli import completion, output
+from controller.cli import completion
 from controller.cli.session import APP_OPTION, CLUSTER_OPTION, Session
+from discovery.text import DURATION_UNITS_S
 from discovery.wire.errors import Invalid
 
 CommandCallback = Callable[..., int | None]
@@ -49,7 +50,7 @@ def parse_duration_s(text: str | None) -> float | None:
         return None
     if not (match := re.fullmatch(r"([0-9]{1,9})([dhms])", text)):
         raise Invalid(f"invalid duration {text[:60]!r}", hint="use a number and a unit, such as 90s, 15m, 6h or 1d")
-    return int(match[1]) * output.DURATION_UNITS_S[match[2]]
+    return int(match[1]) * DURATION_UNITS_S[match[2]]
 
 
 def parse_restore_time(text: str, now_s: float) -> tuple[float, bool]:

@@ -7,20 +7,21 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Self
 
 import msgspec
 
 from discovery import clock
+from discovery.kit.cli import print_table as print_table
 from discovery.kit.sanitize import write_unescaped
+from discovery.text import DURATION_UNITS_S
 from discovery.wire.errors import Invalid
 
 SPINNER_DELAY_S = 2.0
 SPINNER_REPEAT_S = 9.0
 SPINNER_FRAMES = "|/-\\"
-DURATION_UNITS_S = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 _TIME_UNITS = (
     (86400 * 365, "year"),
     (86400 * 30, "month"),
@@ -29,14 +30,6 @@ _TIME_UNITS = (
     (60, "minute"),
     (1, "second"),
 )
-
-
-def print_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Print aligned columns, two spaces apart, without trailing whitespace."""
-    lines = [header, *rows]
-    widths = [max(len(line[column]) for line in lines) for column in range(len(header))]
-    for line in lines:
-        print("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
 
 
 def print_fields(fields: Mapping[str, str]) -> None:
@@ -50,12 +43,6 @@ def print_fields(fields: Mapping[str, str]) -> None:
 def print_json(value: Any) -> None:
     """Print a value as indented JSON."""
     print(msgspec.json.format(msgspec.json.encode(value), indent=2).decode())
-
-
-def format_bytes(size_bytes: float) -> str:
-    """Format an approximate size, such as `1.5 GiB`."""
-    power = next((power for power in (4, 3, 2, 1) if size_bytes >= 1024**power), 0)
-    return f"{size_bytes / 1024**power:.1f} {' KMGT'[power]}iB" if power else f"{size_bytes:.0f} B"
 
 
 def format_duration(duration_s: float) -> str:

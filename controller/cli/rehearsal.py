@@ -20,9 +20,10 @@ from controller.model.endpoints.rehearsals import (
 )
 from controller.model.rehearsals import DEFAULT_MAX_LOCK_S, MAX_LOCK_MAX_S, NewRehearsal, RehearsalRule
 from discovery.kit.cli import CliGroup
+from discovery.text import DURATION_UNITS_S
 from discovery.wire.errors import Invalid, NotFound
 
-_UNITS_S = {"ms": 0.001, **output.DURATION_UNITS_S}
+_UNITS_S = {"ms": 0.001, **DURATION_UNITS_S}
 
 group = CliGroup("rehearsal", help="Try each deploy on a fork with the app's data first.", default_command="show")
 

@@ -19,6 +19,7 @@ from controller.model.releases import Release
 from controller.model.volumes import AppVolume, MoveVolume, VolumeResize
 from discovery import clock
 from discovery.kit.cli import CliGroup, CommandFailed
+from discovery.text import format_bytes
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.types.volumes import VolumeMount
 
@@ -72,7 +73,7 @@ def _columns(volume: AppVolume, stored_bytes: int) -> tuple[str, str, str, str]:
     size = format_size(size_bytes) if size_bytes else ""
     if volume.state == "new":
         return size, "", "none yet", ""
-    used = f"{output.format_bytes(usage.used_bytes)} ({usage.used_percent}%)" if usage else ""
+    used = f"{format_bytes(usage.used_bytes)} ({usage.used_percent}%)" if usage else ""
     if usage and usage.inodes_used_percent > max(usage.used_percent, _INODES_SHOWN_PERCENT):
         used += f", {usage.inodes_used_percent}% of inodes"
     state = "unavailable" if volume.state == "ready" and volume.node_state != "up" else volume.state

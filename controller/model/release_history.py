@@ -23,6 +23,7 @@ from controller.model.releases import (
     common_volumes,
     initial_counts,
 )
+from discovery.text import join_first
 from discovery.wire.errors import Invalid
 from hostd.types.network import Port
 
@@ -146,4 +147,4 @@ def creation_reason(release: Release, base: Release | None) -> str:
             parts.append(f"volumes of {type}")
         if replace(process, volumes=old.volumes, env=old.env) != old:
             parts.append(f"settings of {type}")
-    return ", ".join(parts[:3]) + (f" and {len(parts) - 3} more" if len(parts) > 3 else "") or "no change"
+    return join_first(parts, 3) or "no change"

@@ -22,6 +22,7 @@ from controller.state.fleet.volume_sizes import VolumeSizes
 from controller.state.provisioning import AppProvisioner
 from controller.state.rollout import is_active
 from controller.state.store import ControllerStore
+from discovery.text import join_first
 from discovery.wire.errors import Invalid
 from hostd.types.jobs import JobSpec
 from hostd.types.volumes import is_volume_smaller
@@ -111,6 +112,4 @@ async def _small_volumes(sizes: VolumeSizes, app: App, release: Release) -> list
 
 
 def _listed(names: Iterable[str]) -> str:
-    ordered = sorted(names)
-    rest = f" and {len(ordered) - _NAMES_SHOWN_MAX} more" if len(ordered) > _NAMES_SHOWN_MAX else ""
-    return ", ".join(ordered[:_NAMES_SHOWN_MAX]) + rest
+    return join_first(sorted(names), _NAMES_SHOWN_MAX)

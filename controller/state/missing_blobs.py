@@ -13,6 +13,7 @@ from controller.model.apps import App
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Table
+from discovery.text import join_first
 from hostd.types.conditions import Condition
 
 T = TypeVar("T")
@@ -40,8 +41,7 @@ def find_missing(records: Mapping[str, bytes], stored_digests: Collection[str]) 
             continue
         for kind, needed in needed_by_kind.items():
             if missing := sorted(digest for digest in set(needed) if digest not in stored_digests):
-                more = f" and {len(missing) - _LISTED_DIGESTS_MAX} more" if len(missing) > _LISTED_DIGESTS_MAX else ""
-                digests = ", ".join(missing[:_LISTED_DIGESTS_MAX]) + more
+                digests = join_first(missing, _LISTED_DIGESTS_MAX)
                 message = f"no reachable blob store has the {kind} of app {app.name} ({digests})"
                 problems.append(
                     Condition("blob", message, f"{_HINT_PREFIX}{_HINTS[kind]}.", app=app.name, subject=kind)

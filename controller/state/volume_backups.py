@@ -16,6 +16,7 @@ from controller.model.volume_backups import (
     VolumeRunKind,
 )
 from controller.model.volumes import NodeState
+from discovery.text import in_largest_unit
 from hostd.types.conditions import Condition
 from hostd.types.volumes import BUILD_CACHE_VOLUME, parse_volume_name
 
@@ -23,13 +24,12 @@ CLOCK_SKEW_S = 60.0
 DEFAULT_INTERVAL_S = 3600.0
 RESTORE_NOTICE_PERIOD_S = 86400.0
 """How long a restore is still reported if no replaced copy is left on a member of the cluster."""
-_UNITS = (("day", 86400), ("hour", 3600), ("minute", 60))
+_UNIT_NAMES = {"d": "day", "h": "hour", "m": "minute", "s": "second"}
 
 
 def _format_duration(duration_s: float) -> str:
-    unit, unit_s = next((entry for entry in _UNITS if duration_s >= 2 * entry[1]), ("second", 1))
-    count = int(max(0, duration_s) // unit_s)
-    return f"{count} {unit}{'' if count == 1 else 's'}"
+    count, unit = in_largest_unit(duration_s, count_min=2)
+    return f"{count} {_UNIT_NAMES[unit]}{'' if count == 1 else 's'}"
 
 
 def describe_restore(name: str, restore: CompletedRestore) -> str:

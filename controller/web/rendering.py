@@ -11,14 +11,7 @@ from markupsafe import Markup
 from controller.web.assets import StaticAssets
 from controller.web.pages import fill_path
 from discovery import clock
-
-
-def format_bytes(size_bytes: float) -> str:
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if size_bytes < 1024:
-            return f"{round(size_bytes, 1 if size_bytes < 10 else 0):g} {unit}"
-        size_bytes /= 1024
-    return f"{round(size_bytes, 1):g} TiB"
+from discovery.text import format_bytes, in_largest_unit
 
 
 def format_number(value: float) -> str:
@@ -28,10 +21,8 @@ def format_number(value: float) -> str:
 
 
 def format_duration(duration_s: float) -> str:
-    for unit, unit_s in (("d", 86400), ("h", 3600), ("min", 60)):
-        if duration_s >= unit_s:
-            return f"{duration_s // unit_s:.0f} {unit}"
-    return f"{duration_s:.0f} s"
+    count, unit = in_largest_unit(round(duration_s))
+    return f"{count} {'min' if unit == 'm' else unit}"
 
 
 def format_relative(timestamp: float) -> str:

@@ -6,7 +6,7 @@ import difflib
 import errno
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
 from itertools import islice
@@ -345,3 +345,12 @@ def markdown_reference(root: click.Command, introduction: str) -> str:
             sections.append(f"{'##' if ctx.parent.parent is None else '###'} {ctx.command_path}")
         sections.append(f"```text\n{text}\n```")
     return "\n\n".join(sections) + "\n"
+
+
+def print_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    """Print left-aligned columns, two spaces apart, without trailing whitespace."""
+    table = [header, *rows]
+    widths = [max(len(row[column]) for row in table) for column in range(len(header))]
+    for row in table:
+        line = "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True))
+        print(line.rstrip())  # noqa: T201

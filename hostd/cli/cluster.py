@@ -12,12 +12,11 @@ import click
 import msgspec
 
 from discovery import clock
-from discovery.kit.cli import CliCommand, require_socket_access
+from discovery.kit.cli import CliCommand, print_table, require_socket_access
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli.external import require_program
 from hostd.cli.options import KeyValuePairs, parse_key_value
-from hostd.cli.output import print_table
 from hostd.cli.target import DaemonTarget
 from hostd.config import HostdConfig
 from hostd.diagnosis import is_database_member, moves_in_drain, pin_reason

@@ -18,6 +18,7 @@ import msgspec
 
 from discovery import clock
 from discovery.kit.cli import CliCommand, parse_url
+from discovery.text import DURATION_UNITS_S
 from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
@@ -30,7 +31,6 @@ from hostd.config import HostdConfig, settings_file, stored_mesh_address, with_h
 from hostd.types.cluster import JoinRequest, JoinResponse, JoinToken, JoinTokenRequest, NodeStatus
 
 _MESH_TIMEOUT_S = 60.0
-_SECONDS_PER_UNIT = {"m": 60, "h": 3600, "d": 86400}
 
 
 def _parse_duration(text: str) -> int:
@@ -38,7 +38,7 @@ def _parse_duration(text: str) -> int:
     match = re.fullmatch(r"([1-9]\d{0,5})([mhd])", text)
     if match is None:
         raise click.BadParameter(f"{text[:20]!r} is not a duration such as 30m, 1h or 2d")
-    return int(match[1]) * _SECONDS_PER_UNIT[match[2]]
+    return int(match[1]) * DURATION_UNITS_S[match[2]]
 
 
 @click.command("token", cls=CliCommand, example="hostd token")
@@ -77,7 +77,7 @@ def print_token(target: DaemonTarget, ttl_s: int, mesh: bool, cloud_init: bool, 
     elif cloud_init:
         print(f'#cloud-config\nruncmd:\n  - "{token.command}"')
     else:
-        time_format = "%H:%M" if token.expires_at - clock.now_s() < _SECONDS_PER_UNIT["d"] else "%F %H:%M"
+        time_format = "%H:%M" if token.expires_at - clock.now_s() < DURATION_UNITS_S["d"] else "%F %H:%M"
         expiry = time.strftime(time_format, time.localtime(token.expires_at))
         print(
             f"Paste this as root on a Debian or Ubuntu machine. It is valid for one machine, until {expiry}:\n\n"

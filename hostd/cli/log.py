@@ -15,6 +15,7 @@ import msgspec
 from discovery import clock
 from discovery.kit.cli import CliCommand
 from discovery.kit.sanitize import escape_controls
+from discovery.text import DURATION_UNITS_S
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.cli.options import job_argument, json_option
 from hostd.cli.target import DaemonTarget, job_path
@@ -25,15 +26,14 @@ if TYPE_CHECKING:
 
 _RECONNECT_TIMEOUT_S = 30.0
 """The time after its last output during which `--follow` reconnects to a restarting daemon."""
-_SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def _parse_since(text: str) -> dict[str, str]:
     """Convert `--since` to query parameters. A timestamp without a time zone is UTC. Raises `Invalid`."""
     if text.isdecimal():
         return {"since": text}
-    if text[-1:] in _SECONDS_PER_UNIT and text[:-1].isdecimal():
-        since_s = clock.now_s() - int(text[:-1]) * _SECONDS_PER_UNIT[text[-1]]
+    if text[-1:] in DURATION_UNITS_S and text[:-1].isdecimal():
+        since_s = clock.now_s() - int(text[:-1]) * DURATION_UNITS_S[text[-1]]
     else:
         try:
             start_time = datetime.fromisoformat(text)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
-from discovery.kit.cli import CliCommand
+from discovery.kit.cli import CliCommand, print_table
 from hostd.cli.options import json_option
-from hostd.cli.output import print_json, print_table
+from hostd.cli.output import print_json
 from hostd.cli.target import DaemonTarget
 from hostd.diagnosis import NodeRow, fault_tolerance, node_rows
 from hostd.types.cluster import ClusterReport

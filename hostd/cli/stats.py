@@ -10,11 +10,12 @@ from itertools import pairwise
 import click
 import msgspec
 
-from discovery.kit.cli import CliCommand, WholeNumber
+from discovery.kit.cli import CliCommand, WholeNumber, print_table
 from discovery.kit.sanitize import write_unescaped
+from discovery.text import format_bytes_short
 from discovery.wire.errors import NotFound
 from hostd.cli.options import complete_job_id, json_option
-from hostd.cli.output import format_age, print_json, print_table
+from hostd.cli.output import format_age, print_json
 from hostd.cli.target import DaemonTarget
 from hostd.types.limits import MIB
 from hostd.types.stats import JobStats, NodeStats, Stats
@@ -33,15 +34,6 @@ _interval_option = click.option(
 )
 
 
-def format_bytes(size_bytes: float) -> str:
-    """Format a number of bytes compactly, with a binary unit such as `K` or `M`."""
-    for unit in ("B", "K", "M", "G", "T"):
-        if size_bytes < 1000 or unit == "T":
-            break
-        size_bytes /= 1024
-    return f"{size_bytes:.0f}{unit}" if unit == "B" or size_bytes >= 100 else f"{size_bytes:.1f}{unit}"
-
-
 def cpu_percentages(previous: Stats, current: Stats) -> dict[str, float]:
     """Return the CPU usage between two samples by job ID, in percent of one core. The key `""` is the whole node."""
     elapsed_s = max(0.001, current.timestamp - previous.timestamp)
@@ -56,13 +48,13 @@ def _job_row(job: JobStats, cpu_percent: float) -> tuple[str, ...]:
     return (
         job.id,
         f"{cpu_percent:.1f}",
-        format_bytes(usage.memory_bytes),
-        format_bytes(job.memory_limit_bytes),
+        format_bytes_short(usage.memory_bytes),
+        format_bytes_short(job.memory_limit_bytes),
         f"{usage.pids}/{job.pids_limit}",
-        f"{format_bytes(usage.io_read_bytes)}/{format_bytes(usage.io_write_bytes)}",
-        f"{format_bytes(job.network_received_bytes)}/{format_bytes(job.network_sent_bytes)}",
-        format_bytes(job.temp_disk_bytes),
-        format_bytes(job.log_bytes),
+        f"{format_bytes_short(usage.io_read_bytes)}/{format_bytes_short(usage.io_write_bytes)}",
+        f"{format_bytes_short(job.network_received_bytes)}/{format_bytes_short(job.network_sent_bytes)}",
+        format_bytes_short(job.temp_disk_bytes),
+        format_bytes_short(job.log_bytes),
         str(usage.oom_kill_count),
         format_age(job.started_at),
     )
@@ -74,8 +66,8 @@ def _node_summary(node: NodeStats, job_count: int, cpu_percent: float) -> list[s
     daemons = f"hostd {node.hostd_memory_bytes // MIB} MiB, spawner {node.spawner_memory_bytes // MIB} MiB"
     return [
         f"{job_count} jobs   cpu {cpu_percent:.0f} % of {node.cpus * 100} %"
-        f"   memory {format_bytes(used_bytes)} of {format_bytes(node.memory_bytes)}"
-        f"   disk free {format_bytes(node.disk_free_bytes)} of {format_bytes(node.disk_bytes)}",
+        f"   memory {format_bytes_short(used_bytes)} of {format_bytes_short(node.memory_bytes)}"
+        f"   disk free {format_bytes_short(node.disk_free_bytes)} of {format_bytes_short(node.disk_bytes)}",
         f"{daemons}   netns pool {node.netns_pool_size} of {node.netns_pool_target_size}"
         + (f"   stalled since boot: {stalls}" if stalls else ""),
     ]

@@ -24,6 +24,7 @@ CLIENT_CODE_PATHS = (
     "controller/model/**/*.py",
     "discovery/clock.py",
     "discovery/errors.py",
+    "discovery/text.py",
     "discovery/types.py",
     "hostd/errors.py",
     "hostd/types/*.py",

@@ -47,7 +47,7 @@ JOB_CODE_PATHS = (
     "hostd/problems.py",
     "hostd/silences.py",
     "hostd/visits.py",
-    "discovery/clock.py",
+    *(f"discovery/{name}.py" for name in ("clock", "fsync", "text")),
     "discovery/kit",
     "discovery/wire",
     "discovery/etcd/__init__.py",

@@ -6,9 +6,9 @@ import argparse
 import os
 import sys
 
+from discovery.kit.cli import print_table
 from discovery.types import StoreStatus
 from discovery.wire.errors import ServiceError
-from hostd.cli.output import print_table
 from hostd.types.cluster import HostStatus
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power

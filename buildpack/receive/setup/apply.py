@@ -21,6 +21,7 @@ from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App, AppSetup
 from controller.model.endpoints.apps import SET_UP_APP
 from controller.model.releases import CHECKS_META_KEY, LAUNCHER_COMMAND, Release
+from discovery.text import join_first
 
 APP_JSON_MAX_BYTES = 256 * 1024
 _DIGEST_META_KEY = "build.app_json"
@@ -129,8 +130,7 @@ def _warnings(app_json: AppJson) -> Iterator[str]:
     if app_json.dokku_predeploy:
         yield "predeploy runs with the release command, so unlike in Dokku, the files that it writes are not kept"
     if keys := app_json.ignored:
-        more = f" and {len(keys) - _NAMED_MAX} more" if len(keys) > _NAMED_MAX else ""
-        yield f"ignoring {', '.join(keys[:_NAMED_MAX])}{more}"
+        yield f"ignoring {join_first(keys, _NAMED_MAX)}"
 
 
 def _summary(app_json: AppJson) -> list[str]:

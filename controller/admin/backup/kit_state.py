@@ -7,7 +7,7 @@ credentials were revoked.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -28,6 +28,7 @@ from controller.state.resources import history_inference, records
 from controller.state.resources.restore_plan import entries_until, serving
 from controller.state.resources.windows import ready_at
 from discovery.kit.table import Table
+from discovery.text import join_first
 from discovery.types import KeyValue
 from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS, SUSPENSIONS
 from router.tables import CERTIFICATES, ROUTES
@@ -288,6 +289,4 @@ def _sign_in_secrets(state: KitState) -> dict[str, set[Any]]:
 
 
 def _listed(names: Iterable[str]) -> str:
-    shown: Sequence[str] = sorted(names)
-    more = f" and {len(shown) - _NAMES_SHOWN_MAX} more" if len(shown) > _NAMES_SHOWN_MAX else ""
-    return ", ".join(shown[:_NAMES_SHOWN_MAX]) + more
+    return join_first(sorted(names), _NAMES_SHOWN_MAX)

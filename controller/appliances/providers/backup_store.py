@@ -24,7 +24,6 @@ from typing import NoReturn, cast
 import asyncssh
 
 from controller.appliances.providers.base import IdleServer, LocalMember, ServerProvider
-from controller.appliances.providers.commands import sync_path
 from controller.appliances.providers.copy_set import CopyElection, hand_over
 from controller.appliances.providers.mirror_term import PrimaryTerm
 from controller.appliances.providers.mirroring import REPOSITORY_NAME, STREAM_ERRORS, MirrorReceiver, MirrorSender
@@ -32,6 +31,7 @@ from controller.appliances.providers.restic import NO_SPACE_ERROR
 from controller.model.errors import EngineFailed
 from controller.model.resources import BACKUP_PROVIDER, ApplianceConfig, CopySet, Database
 from discovery import clock
+from discovery.fsync import sync_path
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import ServiceError

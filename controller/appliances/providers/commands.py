@@ -116,12 +116,3 @@ def summarize(error_output: bytes) -> str:
 def describe_error(error: ServiceError) -> str:
     """Return an error's message and hint as the one line that the controller stores."""
     return error.message + (f" ({error.hint})" if error.hint else "")
-
-
-def sync_path(path: Path) -> None:
-    """Flush a file or directory to disk. Blocks, and raises `OSError`."""
-    fd = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

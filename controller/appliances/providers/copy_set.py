@@ -23,10 +23,10 @@ from msgspec.structs import replace
 from controller import tables
 from controller.appliances import store_keys
 from controller.appliances.providers.base import LocalMember
-from controller.appliances.providers.commands import sync_path
 from controller.model.resources import CopySet
 from discovery import clock
 from discovery.client import compare_revision
+from discovery.fsync import sync_path
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Conflict

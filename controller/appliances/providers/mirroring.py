@@ -25,8 +25,8 @@ from typing import Literal
 import asyncssh
 import msgspec
 
-from controller.appliances.providers.commands import sync_path
 from controller.appliances.providers.copy_set import mark_complete
+from discovery.fsync import sync_path
 from hostd.types.limits import MIB
 
 log = logging.getLogger(__name__)

@@ -26,11 +26,11 @@ from controller.appliances.providers.commands import (
     ResumedProcess,
     run_program,
     summarize,
-    sync_path,
 )
 from controller.appliances.providers.restic import ResticRepository, ResticSnapshot, expired_snapshots
 from controller.model.errors import EngineFailed
 from controller.model.resources import HOURLY_BACKUP_KIND, ApplianceConfig, BackupHistory, RepositoryAccess, format_time
+from discovery.fsync import sync_path
 from discovery.wire.errors import Invalid, NotFound
 from hostd.types.limits import MIB
 

@@ -18,6 +18,7 @@ from controller.model.history import RestorePlan
 from controller.model.progress import describe_dump_error, format_destination
 from controller.model.resources import UNREADABLE_DATA_TAG, BackupReport, ResourceInfo, StoredBackup
 from discovery.kit.cli import CliCommand, CommandFailed
+from discovery.text import format_bytes
 from discovery.wire.errors import Conflict
 
 resource_option = click.option(
@@ -88,7 +89,7 @@ def list_backups(session: Session, engine: DatabaseEngine, reference: str | None
     if report.backups:
         print()
         rows = [
-            (backup.id, backup.kind, output.format_utc(backup.finished_at), output.format_bytes(backup.size_bytes))
+            (backup.id, backup.kind, output.format_utc(backup.finished_at), format_bytes(backup.size_bytes))
             for backup in reversed(report.backups)
         ]
         output.print_table(("ID", "KIND", "FINISHED", "SIZE"), rows)

@@ -36,6 +36,7 @@ from controller.model.resource_commands import AddResource
 from controller.model.resources import CopySource, NewRecovery, NewResource, NewResourceJob, ResourceInfo, format_time
 from discovery import clock
 from discovery.kit.cli import CliCommand, CliGroup, CommandFailed
+from discovery.text import format_bytes
 from discovery.wire.errors import Conflict, Invalid, ServiceError
 
 SOURCE_URL_VARIABLE = "FLYNN_SOURCE_URL"
@@ -159,7 +160,7 @@ def dump(session: Session, engine: DatabaseEngine, reference: str | None, path: 
         return
     with transfer.dump_file(Path(path)) as file:
         size_bytes = transfer.download(session, name, file)
-    output.print_notice(f"Dumped {name} to {path} ({output.format_bytes(size_bytes)})")
+    output.print_notice(f"Dumped {name} to {path} ({format_bytes(size_bytes)})")
 
 
 @click.command("restore", cls=CliCommand, example="flynn {engine.command} restore -f latest.dump")

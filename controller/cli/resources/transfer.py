@@ -20,6 +20,7 @@ from controller.model.resources import NewResourceJob
 from discovery import clock
 from discovery.kit.cli import EXIT_INTERRUPTED, WriteFailed
 from discovery.kit.sanitize import write_unescaped
+from discovery.text import format_bytes
 
 REDRAW_INTERVAL_S = 0.2
 _BAR_WIDTH_CHARS = 24
@@ -27,9 +28,7 @@ _BAR_WIDTH_CHARS = 24
 
 def format_progress(transferred_bytes: int, total_bytes: int, elapsed_s: float) -> str:
     """Format the amount and rate of a transfer. A `total_bytes` of 0 means that the size is unknown."""
-    text = (
-        f"{output.format_bytes(transferred_bytes)}, {output.format_bytes(transferred_bytes / max(elapsed_s, 0.001))}/s"
-    )
+    text = f"{format_bytes(transferred_bytes)}, {format_bytes(transferred_bytes / max(elapsed_s, 0.001))}/s"
     if not total_bytes:
         return text
     fraction = min(transferred_bytes / total_bytes, 1)

@@ -26,6 +26,7 @@ from controller.state.webhooks.service import WebhookService
 from discovery import clock
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
+from discovery.text import join_first
 
 POLL_MIN_S = 10.0
 POLL_MAX_S = 60.0
@@ -153,5 +154,4 @@ def _waiting(delivery: Delivery, options: WebhookOptions, poll: _CheckPoll, subj
 
 
 def _names(checks: list[CommitCheck]) -> str:
-    names = sorted(single_line(check.name[:60]) for check in checks)
-    return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if names[5:] else "")
+    return join_first(sorted(single_line(check.name[:60]) for check in checks), 5)

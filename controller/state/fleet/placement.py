@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from controller.state.fleet.diff import ObservedJob, ResourceClaim
 from controller.state.fleet.observed import HostLoad, Workload, workload_of
+from discovery.text import join_first
 from hostd.types.limits import MIB
 
 LISTED_HOSTS_MAX = 3
@@ -114,8 +115,5 @@ def explain_unplaceable(constraints: PlacementConstraints, hosts: Iterable[HostL
         return f"it needs volume {names} on node {volume_hosts[0].id}, which {reason}"
     for host in hosts:
         rejected[rejection_reason(constraints, host)].append(host.id)
-    parts = []
-    for reason, ids in sorted(rejected.items()):
-        more = f" and {len(ids) - LISTED_HOSTS_MAX} more" if len(ids) > LISTED_HOSTS_MAX else ""
-        parts.append(f"{reason} ({', '.join(sorted(ids)[:LISTED_HOSTS_MAX])}{more})")
+    parts = [f"{reason} ({join_first(sorted(ids), LISTED_HOSTS_MAX)})" for reason, ids in sorted(rejected.items())]
     return f"no eligible node: {'; '.join(parts)}" if parts else "no nodes are available"

@@ -30,6 +30,7 @@ from controller.model.resources import (
 )
 from controller.state.resources.inventory import is_applied
 from controller.state.resources.observed import ObservedMember, member_name
+from discovery.text import join_first
 from hostd.types.conditions import Condition, node_cause, restart_cause, server_cause
 
 VOLUME_WARNING_PERCENT = 80
@@ -70,8 +71,7 @@ class NamedResource:
 
 
 def _listed(items: Sequence[object]) -> str:
-    more = f" and {len(items) - _NAMES_SHOWN_MAX} more" if len(items) > _NAMES_SHOWN_MAX else ""
-    return ", ".join(map(str, items[:_NAMES_SHOWN_MAX])) + more
+    return join_first(items, _NAMES_SHOWN_MAX)
 
 
 def _guarantee(resource: Resource, appliance: Appliance, members: Sequence[ObservedMember], members_max: int) -> str:

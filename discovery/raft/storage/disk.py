@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from discovery.fsync import sync_path
 from discovery.wire.errors import Conflict
 
 
@@ -67,11 +68,7 @@ class DiskIO:
 
     def sync_directory(self, directory: Path) -> None:
         """Make a directory's entries durable."""
-        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        sync_path(directory)
 
     def free_bytes(self, directory: Path) -> int:
         return shutil.disk_usage(directory).free

@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from discovery import clock
+from discovery.text import join_first
 from discovery.wire.errors import Internal
 from hostd.config import HostdConfig
 from hostd.types.conditions import Condition
@@ -178,7 +179,7 @@ def conditions_of(node: str, status: PackageStatus) -> list[Condition]:
         message = f"Node {node} cannot check for security updates: {status.error}"
         conditions.append(Condition("security-updates", message, f"Fix apt on {node}, and run `hostd patch check`."))
     elif names := status.security_updates:
-        listing = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if names[3:] else "")
+        listing = join_first(names, 3)
         conditions.append(Condition("security-updates", f"Node {node} lacks security updates of {listing}.", hint))
     if status.reboot_reason:
         conditions.append(Condition("reboot-required", f"Node {node} needs a reboot: {status.reboot_reason}.", hint))

@@ -83,13 +83,6 @@ def test_packing_is_reproducible(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.parametrize(
-    ("size_bytes", "expected"), [(0, "0B"), (1023, "1023B"), (1536, "1.5K"), (5_452_595, "5.2M"), (3 * 1024**3, "3.0G")]
-)
-def test_size_is_formatted_in_binary_units(size_bytes: int, expected: str) -> None:
-    assert slug.format_size(size_bytes) == expected
-
-
 def test_slug_above_host_limits_is_refused_before_upload(tmp_path: Path) -> None:
     app = tmp_path / "x"
     app.mkdir()

@@ -77,8 +77,8 @@ def test_source_url_is_read_from_stdin_or_the_environment_and_never_quoted(monke
 
 
 def test_progress_has_a_percentage_only_if_the_size_is_known() -> None:
-    assert format_progress(3 << 20, 0, 2) == "3.0 MiB, 1.5 MiB/s"
-    assert format_progress(3 << 20, 6 << 20, 2) == "[############            ]  50% 3.0 MiB, 1.5 MiB/s"
+    assert format_progress(3 << 20, 0, 2) == "3 MiB, 1.5 MiB/s"
+    assert format_progress(3 << 20, 6 << 20, 2) == "[############            ]  50% 3 MiB, 1.5 MiB/s"
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from controller.web.rendering import format_bytes, format_duration, format_number, format_relative
+from controller.web.rendering import format_duration, format_number, format_relative
 from discovery import clock
+from discovery.text import format_bytes
 
 
 def test_value_has_the_largest_unit_and_few_digits() -> None:

@@ -12,7 +12,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from hostd.cli.stats import cpu_percentages, format_bytes, render_top
+from discovery.text import format_bytes_short
+from hostd.cli.stats import cpu_percentages, render_top
 from hostd.host import metrics
 from hostd.host.job_counters import JobCounters
 from hostd.host.usage import cpu_busy_s, link_bytes, process_usage
@@ -94,7 +95,7 @@ def test_host_pressure_is_read_from_files_without_a_suffix(tmp_path: Path) -> No
 
 def test_sizes_fit_a_column() -> None:
     sizes = (0, 999, 1000, 1 << 20, 150 << 20, 1 << 30, 5 << 50)
-    assert [format_bytes(size) for size in sizes] == ["0B", "999B", "1.0K", "1.0M", "150M", "1.0G", "5120T"]
+    assert [format_bytes_short(size) for size in sizes] == ["0B", "999B", "1.0K", "1.0M", "150M", "1.0G", "5120T"]
 
 
 def test_top_sorts_by_cpu_and_fits_the_terminal() -> None:

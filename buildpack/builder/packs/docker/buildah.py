@@ -12,9 +12,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from buildpack.builder import conda, context, debian, output, registries, slug
+from buildpack.builder import conda, context, debian, output, registries
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs.docker.storage import LayerCacheDamaged
+from discovery.text import format_bytes_short
 
 VERSION = "1.43"
 _PACKAGES = ("buildah", "gpgme", "libassuan", "libgpg-error", "libseccomp")
@@ -51,7 +52,7 @@ def open_buildah(ctx: context.BuildContext, work_dir: Path) -> Iterator[Buildah]
     if marker.exists() and marker.read_text() != boot_id:
         _clear(cache, "the node restarted during the last build")
     elif disk.used > disk.total // 2 and cache.exists():
-        _clear(cache, f"it has grown to {slug.format_size(disk.used)}")
+        _clear(cache, f"it has grown to {format_bytes_short(disk.used)}")
     buildah = _configure(_install(ctx, work_dir), cache, ctx, work_dir)
     if marker.exists() and not buildah.try_run("rm", "--all"):  # the containers of a killed build
         _clear(cache, "it is damaged")

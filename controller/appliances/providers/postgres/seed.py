@@ -22,7 +22,7 @@ import msgspec
 
 from controller import tables
 from controller.appliances.providers.base import LocalMember
-from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, describe_error, run_program, sync_path
+from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, describe_error, run_program
 from controller.appliances.providers.postgres import roles, settings
 from controller.appliances.providers.postgres.client import BIN_DIR, query
 from controller.appliances.providers.postgres.pgbackrest import PgBackRest
@@ -39,6 +39,7 @@ from controller.appliances.providers.postgres.recovery import (
 from controller.appliances.providers.snapshots import ensure_initialized, scratch_directory
 from controller.model.errors import EngineFailed
 from controller.model.resources import PrimaryAccess, SeedConfig, SeedReport
+from discovery.fsync import sync_path
 from discovery.kit.backoff import Backoff
 from discovery.kit.files import write_private
 from discovery.kit.supervisor import supervise

@@ -77,7 +77,7 @@ async def test_resize_ends_the_warning_about_a_full_volume(
 ) -> None:
     await deploy(client, empty_app, replace(WEB, is_global=is_global))
     fill(host, 52)
-    assert "64M   52.0 MiB (81%)" in await operator.flynn("volume")
+    assert "64M   52 MiB (81%)" in await operator.flynn("volume")
     (listed,) = json.loads(await operator.flynn("volume", "--json"))
     assert (listed["size_bytes"], VolumeUsage(**listed["usage"]).used_percent) == (64 * MIB, 81)
     (problem,) = await operator.wait_for("app-volume")

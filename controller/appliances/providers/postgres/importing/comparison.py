@@ -18,6 +18,7 @@ from controller.appliances.providers.commands import (
 )
 from controller.appliances.providers.postgres.client import PSQL, query
 from controller.model.errors import EngineFailed, ImportUnconfirmed
+from discovery.text import join_first
 
 _NAMES_SHOWN_MAX = 20
 _BEGIN_SQL = """
@@ -117,5 +118,4 @@ async def _fingerprints(env: Mapping[str, str], sql: str) -> dict[str, str]:
 
 
 def _join(names: list[str]) -> str:
-    rest = f" and {len(names) - _NAMES_SHOWN_MAX} more" if len(names) > _NAMES_SHOWN_MAX else ""
-    return ", ".join(names[:_NAMES_SHOWN_MAX]) + rest
+    return join_first(names, _NAMES_SHOWN_MAX)

@@ -17,6 +17,7 @@ from controller.appliances.providers.postgres.client import CLEAR_SQL, PSQL
 from controller.appliances.providers.postgres.importing.sql_dump import ENTRY_HEADER
 from controller.model.errors import EngineFailed
 from controller.model.extensions import OPTIONAL_EXTENSIONS, enable_hint
+from discovery.text import join_first
 from discovery.wire.errors import Invalid
 
 _ERROR = re.compile(r"^psql:[^:\n]+:(\d+): (?:ERROR:  (\w{5})|error): (.*)", re.MULTILINE)
@@ -90,8 +91,7 @@ def _report(refused: list[_RefusedStatement]) -> list[str]:
         objects_by_message[item.message].append(f"{item.kind} {item.name}".strip())
     lines = []
     for message, objects in objects_by_message.items():
-        rest = f" and {len(objects) - _OBJECTS_SHOWN_MAX} more" if len(objects) > _OBJECTS_SHOWN_MAX else ""
-        lines.append(f"  {', '.join(objects[:_OBJECTS_SHOWN_MAX])}{rest}: {message}")
+        lines.append(f"  {join_first(objects, _OBJECTS_SHOWN_MAX)}: {message}")
     if len(causes) < len(refused):
         lines.append(f"  further statements that need those tables: {len(refused) - len(causes)}")
     return lines
