@@ -74,7 +74,7 @@ def test_wheel_has_no_server_code_and_imports_only_itself_and_its_libraries(whee
         sources = {name: archive.read(name) for name in archive.namelist() if ".dist-info/" not in name}
     assert wheel.name == f"hostd_client-{VERSION}-py3-none-any.whl"
     other_names = {name.partition("/")[2] for name in sources if not name.startswith(CLIENT_PACKAGES)}
-    assert other_names <= {"__init__.py", "clock.py", "errors.py", "types.py"}
+    assert other_names <= {"__init__.py", "clock.py", "errors.py", "text.py", "types.py"}
 
     imports = {name[:-3].replace("/", "."): imported_modules(source) for name, source in sources.items() if source}
     available = sys.stdlib_module_names | LIBRARY_MODULES

@@ -108,7 +108,7 @@ class HttpDrainReceiver:
     """Answers each request with `status`, or not at all if that is 0. `dialed` has the requested destinations."""
 
     def __init__(self, node: StandInNode, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.node, self.status = node, 200
+        self.node, self.status, self.body = node, 200, b""
         self.dialed: list[tuple[str, int]] = []
         self.heads: list[list[str]] = []
         self.batches: list[Any] = []
@@ -126,7 +126,8 @@ class HttpDrainReceiver:
                 self.heads.append(head.splitlines())
                 self.batches.append(json.loads(await reader.readexactly(int(re.findall(r"Length: (\d+)", head)[0]))))
                 if self.status:
-                    writer.write(b"HTTP/1.1 %d X\r\ncontent-length: 0\r\n\r\n" % self.status)
+                    writer.write(b"HTTP/1.1 %d X\r\ncontent-length: %d\r\n\r\n" % (self.status, len(self.body)))
+                    writer.write(self.body)
 
 
 async def test_http_request_has_the_credentials_and_the_status_decides_on_a_retry(
@@ -167,6 +168,16 @@ async def test_http_request_has_the_credentials_and_the_status_decides_on_a_retr
             "message": "hi",
         }
     ]
+
+
+async def test_large_response_counts_by_its_status_and_ends_the_connection(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    receiver, drain = HttpDrainReceiver(stand_in, monkeypatch), LogDrain(id="d", app_id="", url="http://logs.test")
+    with closing(HttpSender(drain, DrainDialer(stand_in.config, list), "a")) as sender:
+        for receiver.body in (b"small", b" " * 100_000, b""):
+            await sender.send([b"1"])
+    assert (len(receiver.batches), len(receiver.dialed)) == (3, 2)
 
 
 async def test_cluster_drain_accounts_for_sent_rejected_pending_and_removed_output(

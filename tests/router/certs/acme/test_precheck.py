@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import AsyncIterator
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from discovery.wire.tls.certificates import create_self_signed
 from router.certs.acme.precheck import check_addresses
 from router.errors import NameNotReady
 from router.types import AcmeCa, AcmeJobRequest, AcmeSettings
@@ -96,3 +99,30 @@ async def test_private_address_is_accepted_only_with_a_private_ca(job_request: A
     await check_addresses(NAME, [ROUTER], with_cas(public_ca, *job_request.settings.cas), is_renewal=False)
     with pytest.raises(NameNotReady, match="the CA cannot reach"):
         await check_addresses(NAME, [ROUTER], with_cas(public_ca), is_renewal=False)
+
+
+async def test_redirect_leads_only_to_tls_at_the_same_address_and_a_large_answer_fails(
+    job_request: AcmeJobRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    response = b"HTTP/1.1 302 X\r\nLocation: http://169.254.169.254/\r\n\r\n"
+    server_names: list[str | None] = []
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(response)
+
+    (tmp_path / "pem").write_bytes(create_self_signed("cdn", ["other.test"]).pem)
+    tls, tls_port = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), free_port()
+    tls.load_cert_chain(tmp_path / "pem")
+    tls.sni_callback = lambda _socket, name, _context: server_names.append(name)
+    monkeypatch.setattr("router.certs.acme.precheck._HTTPS_PORT", tls_port)
+    async with (
+        await asyncio.start_server(answer, CLOSED, job_request.http_port),
+        await asyncio.start_server(answer_challenge, CLOSED, tls_port, ssl=tls),
+    ):
+        await check_addresses(NAME, [CLOSED], job_request, is_renewal=False)
+        response = b"HTTP/1.1 200 X\r\n\r\n" + b" " * 40_000
+        with pytest.raises(NameNotReady, match=r"wrongly \(HTTP status 200\)"):
+            await check_addresses(NAME, [CLOSED], job_request, is_renewal=False)
+    assert server_names == [NAME]
