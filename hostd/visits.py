@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import string
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 from urllib.parse import quote, urljoin, urlsplit
 
-if TYPE_CHECKING:
-    from discovery.wire.http.outbound import OutboundResponse
-
+import h11
 
 REDIRECTS_MAX = 5
+_READ_BYTES = 65536
 _PAGE_BYTES_MAX, _PAGE_TIMEOUT_S = 1024 * 1024, 2.0
 _HOST_SETTINGS_BY_PAGE_TEXT = {
     b"DisallowedHost": "Django's ALLOWED_HOSTS",
@@ -68,25 +66,27 @@ async def visit(host: str, port: int, url: str, path: str, *, timeout_s: float) 
     next_url = f"{base.scheme}://{base.netloc}{path}"
     for _ in range(REDIRECTS_MAX + 1):
         requested_url = next_url
-        response = await _request(host, port, requested_url, timeout_s)
-        has_cookie = has_cookie or b"set-cookie" in response.headers
+        try:
+            response, page = await _request(host, port, requested_url, timeout_s)
+        except h11.ProtocolError:
+            raise ConnectionError("no valid HTTP response") from None
+        has_cookie = has_cookie or b"set-cookie" in dict(response.headers)
         if not (next_url := _redirect_within(url, response, requested_url)):
             break
-    page = bytes(response.partial_body)
     settings = (setting for text, setting in _HOST_SETTINGS_BY_PAGE_TEXT.items() if text in page)
     return PageVisit(
         path=urlsplit(requested_url).path,
-        status=response.status,
+        status=response.status_code,
         is_redirect_loop=bool(next_url) and not has_cookie,  # A browser would send the cookie back.
-        host_setting=next(settings, "") if response.status in (400, 403) else "",
+        host_setting=next(settings, "") if response.status_code in (400, 403) else "",
         page=page,
     )
 
 
-def _redirect_within(url: str, response: OutboundResponse, requested_url: str) -> str:
+def _redirect_within(url: str, response: h11.Response, requested_url: str) -> str:
     """Return the URL that a response redirects to, or an empty string unless that is below `url`."""
-    location = response.headers.get(b"location")
-    if not location or not 300 <= response.status < 400:
+    location = dict(response.headers).get(b"location")
+    if not location or not 300 <= response.status_code < 400:
         return ""
     try:
         destination = urlsplit(urljoin(requested_url, quote(location, safe=string.punctuation)))
@@ -99,13 +99,15 @@ def _redirect_within(url: str, response: OutboundResponse, requested_url: str) -
     return destination._replace(netloc=base.netloc, path=path, fragment="").geturl()
 
 
-async def _request(host: str, port: int, url: str, timeout_s: float) -> OutboundResponse:
-    """Send the request that a router would forward for `url`, and read as much of the body as arrives in time."""
-    from discovery.wire.http import outbound
-
-    parts = urlsplit(url)
-    async with asyncio.timeout(timeout_s) as deadline, outbound.connect(host, port) as (reader, writer):
+async def _request(host: str, port: int, url: str, timeout_s: float) -> tuple[h11.Response, bytes]:
+    """Send the request that a router would forward for `url`. Return the response's head and the start of its body."""
+    parts, connection = urlsplit(url), h11.Connection(h11.CLIENT, max_incomplete_event_size=_READ_BYTES)
+    deadline_s = asyncio.get_running_loop().time() + timeout_s
+    async with asyncio.timeout_at(deadline_s):
+        reader, writer = await asyncio.open_connection(host, port)
+    with closing(writer):
         headers = {
+            "Host": parts.netloc,
             "X-Forwarded-Proto": parts.scheme,
             "X-Forwarded-Host": parts.netloc,
             "X-Forwarded-Port": "443" if parts.scheme == "https" else "80",
@@ -113,9 +115,28 @@ async def _request(host: str, port: int, url: str, timeout_s: float) -> Outbound
             "User-Agent": "hostd",
         }
         headers |= dict.fromkeys(("X-Forwarded-For", "X-Real-IP"), writer.get_extra_info("sockname")[0])
-        response = await outbound.send((reader, writer), url, headers, max_bytes=_PAGE_BYTES_MAX)
-        deadline.reschedule(None)
-        with suppress(OSError):  # Many servers log an error if a client disconnects before the end.
-            async with asyncio.timeout(_PAGE_TIMEOUT_S):
-                await response.read()
-    return response
+        target = quote(parts.path + (parts.query and f"?{parts.query}"), safe=string.punctuation)
+        writer.write(connection.send(h11.Request(method="GET", target=target, headers=list(headers.items()))))
+        async with asyncio.timeout_at(deadline_s):
+            while not isinstance(event := connection.next_event(), h11.Response):
+                await asyncio.sleep(0)  # A job that floods interim responses must not block the event loop.
+                if event is h11.NEED_DATA:
+                    connection.receive_data(await reader.read(_READ_BYTES))
+        return event, await _read_page(connection, reader)
+
+
+async def _read_page(connection: h11.Connection, reader: asyncio.StreamReader) -> bytes:
+    """Return as much of a body as arrives in time. Many servers log an error if a client disconnects early."""
+    page = bytearray()
+    with suppress(OSError, h11.ProtocolError):
+        async with asyncio.timeout(_PAGE_TIMEOUT_S):
+            while len(page) < _PAGE_BYTES_MAX:
+                await asyncio.sleep(0)
+                event = connection.next_event()
+                if event is h11.NEED_DATA:
+                    connection.receive_data(await reader.read(_READ_BYTES))
+                elif isinstance(event, h11.Data):
+                    page += event.data
+                else:
+                    break
+    return bytes(page)

@@ -99,11 +99,13 @@ def _tls_context() -> ssl.SSLContext:
 
 async def _exchange(url: SplitResult, address: str, port: int, headers: Mapping[str, str], body: bytes) -> bytes:
     tls, headers = _tls_context() if url.scheme == "https" else None, {"User-Agent": "hostd", **headers}
-    async with outbound.connect(address, port, tls, url.hostname) as streams:
-        response = await outbound.send(streams, url.geturl(), headers, body, max_bytes=RESPONSE_MAX_BYTES)
+    async with (
+        outbound.connect(address, port, tls, url.hostname) as streams,
+        outbound.send(streams, url.geturl(), headers, body, max_bytes=RESPONSE_MAX_BYTES) as response,
+    ):
         if (status := response.status) >= 300:
             raise ForgeError(f"{url.netloc} responded with status {status}{_likely_cause(status)}", status)
-        return await response.read()
+        return await response.aread()
 
 
 def _likely_cause(status: int) -> str:

@@ -1,8 +1,8 @@
-"""The HTTP client for untrusted servers: forges, log drains, catalogs, the release feed, alert receivers and apps.
+"""The HTTP client for servers outside the cluster: forges, log drains, catalogs, the release feed and alert receivers.
 
 Every failure is an `OSError`, except that a malformed URL raises `ValueError`. No error quotes a request or a response,
 because either can hold a secret. The caller decides which addresses it may reach, and sets the total deadline.
-Importing httpcore2 costs a daemon 2 MiB, so daemons import this module on first use.
+Importing httpcore2 costs a daemon over 3 MiB, so daemons import this module on first use.
 
 These clients do not use this module. Libraries such as acme, authlib and obstore also have their own.
 
@@ -11,6 +11,7 @@ These clients do not use this module. Libraries such as acme, authlib and obstor
 - `rootfs.artifacts` streams layers from the blob store or an artifact's URL, and rootfs cannot import discovery.
 - `controller.appliances.idle` polls the store for a sleeping database, in a process that must stay small.
 - `controller.cli.install` is a stand-alone script.
+- `hostd.visits` requests pages from the cluster's own jobs, all the time, so every node would pay for the import.
 - `hostd.jobs.health` must accept answers that are not HTTP, and `hostd.node.rotation` only tests a certificate.
 """
 
@@ -21,7 +22,7 @@ import logging
 import ssl
 import string
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from urllib.parse import quote, unquote_to_bytes, urljoin, urlsplit
 from urllib.request import getproxies, proxy_bypass  # noqa: TID251
 
@@ -55,24 +56,6 @@ class UnexpectedStatus(UnusableResponse):
     def __init__(self, status: int) -> None:
         super().__init__(f"the server responded with status {status}")
         self.status = status
-
-
-class OutboundResponse:
-    """A response whose head has arrived. The names in `headers` are in lower case."""
-
-    def __init__(self, response: httpcore2.Response) -> None:
-        self._response = response
-        self.status = response.status
-        self.headers = {name.lower(): value for name, value in response.headers}
-        self.partial_body = bytearray()
-
-    async def read(self) -> bytes:
-        """Return the body. After an error or a cancellation, `partial_body` has what arrived."""
-        with _as_os_errors():
-            async for chunk in self._response.aiter_stream():
-                self.partial_body += chunk
-        await self._response.aclose()
-        return bytes(self.partial_body)
 
 
 class _BoundedStream(httpcore2.AsyncNetworkStream):
@@ -112,6 +95,7 @@ async def connect(
         writer.transport.abort()
 
 
+@asynccontextmanager
 async def send(
     streams: tuple[asyncio.StreamReader, asyncio.StreamWriter],
     url: str,
@@ -119,15 +103,16 @@ async def send(
     body: bytes = b"",
     *,
     max_bytes: int,
-) -> OutboundResponse:
+) -> AsyncIterator[httpcore2.Response]:
     """POST `body` on an open connection, or GET if it is empty. No name is resolved, and no redirect is followed.
 
-    `max_bytes` includes the response's head. After the body was read, the connection is either reusable or closed.
+    `aread()` returns the body. `max_bytes` includes the head. Afterwards the connection is reusable or closed.
     """
     request = _build_request(url, headers, body)
     connection = httpcore2.AsyncHTTP11Connection(request.url.origin, _BoundedStream(*streams, max_bytes))
     with _as_os_errors():
-        return OutboundResponse(await connection.handle_async_request(request))
+        async with aclosing(await connection.handle_async_request(request)) as response:
+            yield response
 
 
 def post(url: str, headers: Mapping[str, str], body: bytes, *, tls: ssl.SSLContext, timeout_s: float) -> None:
@@ -155,7 +140,7 @@ def download(url: str, *, user_agent: str, max_bytes: int, timeout_s: float, may
                     if len(content) > max_bytes:
                         raise OversizedResponse(max_bytes)
                 return bytes(content)
-        location = OutboundResponse(response).headers.get(b"location")
+        location = {name.lower(): value for name, value in response.headers}.get(b"location")
         if not location or response.status not in _REDIRECT_STATUSES:
             break
         allows_http = may_stay_on_http and url.startswith("http://")

@@ -108,15 +108,16 @@ class HttpSender(DrainSender):
         )
 
     async def send(self, messages: list[bytes]) -> None:
-        from discovery.wire.http import outbound
+        from discovery.wire.http import outbound  # Most nodes have no HTTP drain.
 
-        body = b"[%b]" % b",".join(messages)
+        url, headers, body = self._drain.url, self._headers(), b"[%b]" % b",".join(messages)
         try:
-            async with asyncio.timeout(_REQUEST_TIMEOUT_S):
-                streams, headers = await self.connect(), self._headers()
-                response = await outbound.send(streams, self._drain.url, headers, body, max_bytes=_RESPONSE_MAX_BYTES)
+            async with (
+                asyncio.timeout(_REQUEST_TIMEOUT_S),
+                outbound.send(await self.connect(), url, headers, body, max_bytes=_RESPONSE_MAX_BYTES) as response,
+            ):
                 with suppress(outbound.OversizedResponse):
-                    await response.read()
+                    await response.aread()
         except outbound.UnusableResponse:
             raise ConnectionError("the receiver sent no valid HTTP response") from None
         if not 200 <= (status := response.status) < 300:

@@ -85,8 +85,10 @@ async def _get(name: str, address: str, port: int, token: str) -> tuple[int, byt
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
     url, headers = f"http://{name}/.well-known/acme-challenge/{token}", {"User-Agent": "hostd", "Connection": "close"}
-    async with outbound.connect(address, port, tls, name) as streams:
-        response = await outbound.send(streams, url, headers, max_bytes=_RESPONSE_MAX_BYTES)
+    async with (
+        outbound.connect(address, port, tls, name) as streams,
+        outbound.send(streams, url, headers, max_bytes=_RESPONSE_MAX_BYTES) as response,
+    ):
         with suppress(outbound.OversizedResponse):
-            return response.status, await response.read()
+            return response.status, await response.aread()
     return response.status, b""

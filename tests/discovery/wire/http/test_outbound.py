@@ -57,9 +57,11 @@ async def post(url: str, tls: ssl.SSLContext) -> None:
 
 
 async def get(port: int, token: str = "") -> bytes:
-    async with outbound.connect("127.0.0.1", port) as streams:
-        response = await outbound.send(streams, "http://a.test", {"Authorization": f"Bearer {token}"}, max_bytes=1024)
-        return await response.read()
+    async with (
+        outbound.connect("127.0.0.1", port) as streams,
+        outbound.send(streams, "http://a.test", {"Authorization": f"Bearer {token}"}, max_bytes=1024) as response,
+    ):
+        return await response.aread()
 
 
 @pytest.mark.parametrize(
