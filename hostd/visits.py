@@ -60,13 +60,16 @@ class PageVisit:
 async def visit(host: str, port: int, url: str, path: str, *, timeout_s: float) -> PageVisit:
     """Request a path and follow its redirects within `url`, also to another scheme.
 
-    Raises `OSError` or `h11.ProtocolError`, and `TimeoutError` if a response does not begin within `timeout_s`.
+    Raises `OSError`, which is a `TimeoutError` if a response does not begin within `timeout_s`.
     """
     base, has_cookie = urlsplit(url), False
     next_url = f"{base.scheme}://{base.netloc}{path}"
     for _ in range(REDIRECTS_MAX + 1):
         requested_url = next_url
-        response, page = await _request(host, port, requested_url, timeout_s)
+        try:
+            response, page = await _request(host, port, requested_url, timeout_s)
+        except h11.ProtocolError:
+            raise ConnectionError("no valid HTTP response") from None
         has_cookie = has_cookie or b"set-cookie" in dict(response.headers)
         if not (next_url := _redirect_within(url, response, requested_url)):
             break
