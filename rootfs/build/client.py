@@ -31,7 +31,7 @@ CLIENT_CODE_PATHS = (
     *(f"hostd/types/{name}.py" for name in ("logs", "network", "platform", "volumes")),
     "router/types.py",
     *(f"discovery/kit/{name}.py" for name in ("cli", "files", "sanitize", "stdio", "terminal", "win32")),
-    *(f"discovery/wire/{name}.py" for name in ("errors", "fields", "histogram", "keepalive", "limits", "version")),
+    *(f"discovery/wire/{name}.py" for name in ("errors", "fields", "keepalive", "limits", "version")),
     *(f"discovery/wire/attach/{name}.py" for name in ("frames", "tunnel", "wsclient")),
     "discovery/wire/http/sync_client.py",
     "discovery/wire/tls/services.py",
