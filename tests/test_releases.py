@@ -30,7 +30,6 @@ def test_every_earlier_release_has_its_commit(tmp_path: Path) -> None:
 
 
 def test_every_type_survives_a_round_trip_from_release_1_0_0(tmp_path: Path) -> None:
-    """If this fails for a new field, give the field the default `msgspec.UNSET`."""
     export_release("1.0.0", tmp_path, *PACKAGES)
 
     def run_in_release(action: str, documents: dict[str, str]) -> dict[str, str]:
@@ -48,7 +47,9 @@ def test_every_type_survives_a_round_trip_from_release_1_0_0(tmp_path: Path) -> 
         except msgspec.ValidationError as error:
             errors[name] = str(error)
     assert errors == {}, "this code cannot read what 1.0.0 writes"
-    assert run_in_release("check", rewritten) == {}, "1.0.0 cannot read what this code writes"
+    assert run_in_release("check", rewritten) == {}, (
+        "1.0.0 cannot read what this code writes: give a new field the default msgspec.UNSET, or its type omit_defaults"
+    )
     with_new_field = json.dumps(json.loads(rewritten["App"]) | {"new_field": 1})
     assert "unknown field" in run_in_release("check", {"App": with_new_field})["App"]
 

@@ -15,7 +15,7 @@ SURVEY_META_KEY = "build.survey"
 _Word = Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_./+-]*\Z")]
 
 
-class CodeSurvey(msgspec.Struct, frozen=True, kw_only=True):
+class CodeSurvey(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An empty field is unknown. The values are untrusted and appear in commands, so none may have shell syntax.
 
     Attributes:

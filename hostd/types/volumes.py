@@ -50,7 +50,7 @@ PAUSE_LIMIT_MAX_S = 600
 PauseSeconds = Annotated[float, msgspec.Meta(ge=0, le=PAUSE_LIMIT_MAX_S)]
 
 
-class SnapshotOutcome(msgspec.Struct, frozen=True, kw_only=True):
+class SnapshotOutcome(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether a backup reads a volume as of one instant. Otherwise it reads the volume in use, and `error` says why.
 
     The instant has all writes from before `started_at`, which is 0 if hostd is of release 1.0.0.
