@@ -47,6 +47,8 @@ _UNSUPPORTED_OPTIONS = {
 }
 """By kind of route, the fields that must have their default value, each with its name in messages."""
 _DEFAULT_ROUTE = Route(id="", kind="http", service="")
+_OMITTED_WHILE_UNUSED = [name for name in Route.__struct_fields__ if getattr(_DEFAULT_ROUTE, name) is msgspec.UNSET]
+"""The fields that release 1.0.0 does not know."""
 _TOKEN_PATTERN = re.compile(r"[0-9a-f]*")
 _PATH_PATTERN = re.compile(r"/([A-Za-z0-9._~!$&'()*+,;=:@%-]+/)*")
 
@@ -60,11 +62,8 @@ def validate_route(route: Route) -> Route:
     """
     if not route.service:
         raise InvalidRoute("the route does not specify a service")
-    route = msgspec.structs.replace(  # Release 1.0.0 does not know these fields, so they are stored only while in use.
-        route,
-        is_compressed=route.is_compressed or msgspec.UNSET,
-        rate_limit_per_min=route.rate_limit_per_min or msgspec.UNSET,
-    )
+    unused_fields = {name: msgspec.UNSET for name in _OMITTED_WHILE_UNUSED if not getattr(route, name)}
+    route = msgspec.structs.replace(route, **unused_fields)
     for field, option in _UNSUPPORTED_OPTIONS[route.kind].items():
         if getattr(route, field) != getattr(_DEFAULT_ROUTE, field):
             raise InvalidRoute(

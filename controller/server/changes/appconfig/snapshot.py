@@ -58,8 +58,9 @@ class AppSnapshot:
 
 
 def convert(source: Struct, into: type[StructT], **changes: Any) -> StructT:
-    """Return a struct with the fields that it has in common with `source`, and with `changes`."""
-    return into(**{name: getattr(source, name) for name in into.__struct_fields__ if hasattr(source, name)} | changes)
+    """Return a struct with the fields that it has in common with `source`, unless they are unset, and `changes`."""
+    common = {name: getattr(source, name, UNSET) for name in into.__struct_fields__}
+    return into(**{name: value for name, value in common.items() if value is not UNSET} | changes)
 
 
 def current_config(snapshot: AppSnapshot) -> AppConfig:
@@ -139,8 +140,6 @@ def route_config(snapshot: AppSnapshot, route: Route) -> NewRoute:
         basic_auth={login.username: "" for login in route.basic_auth},
         certificate="",
         private_key="",
-        is_compressed=bool(route.is_compressed),
-        rate_limit_per_min=route.rate_limit_per_min or 0,
     )
 
 
