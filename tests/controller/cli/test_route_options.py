@@ -13,24 +13,53 @@ import msgspec
 import pytest
 
 from controller.daemon import ControllerDaemon
+from controller.model.apps import App
 from controller.model.errors import BudgetExceeded
+from controller.model.routes import NewRoute, RouteChange
 from controller.server.api.endpoints.edge import maintenance
+from controller.state.fork_settings import copied_routes
 from discovery.client import Store
 from discovery.wire.errors import Conflict
 from hostd.cluster_version import OLDEST_SUPPORTED
 from hostd.tables import CLUSTER_VERSION
 from hostd.types.cluster import ClusterVersion
+from router.errors import InvalidRoute
 from router.routes import Routes
 from router.settings import basic_auth_digest, read_policy
+from router.table import build_table
 from router.tables import PAGES, POLICIES
 from router.types import PAGE_MAX_BYTES, AppPages, Route
+from router.validation import validate_route
 from tests.controller.cli.conftest import CommandResult, FlynnRunner
 from tests.controller.conftest import KEY, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.support.memory_store import MemoryDiscovery
+from vagrant.lab.sandbox import ROOT
 
 ThreadedFlynn = Callable[..., Awaitable[CommandResult]]
 PASSWORD = "correct horse: battery staple"
+
+HTTP_OPTIONS: dict[str, tuple[str, object]] = {
+    "allowed_networks": ("--allow 10.0.0.0/8", ("10.0.0.0/8",)),
+    "backend_protocol": ("--h2c", "h2c"),
+    "balance": ("--balance random", "random"),
+    "hsts_max_age_s": ("--hsts-max-age 60", 60),
+    "https_redirect": ("--https-redirect on", "on"),
+    "is_compressed": ("--compress", True),
+    "is_sticky": ("--sticky", True),
+    "rate_limit_per_min": ("--rate-limit 60", 60),
+    "redirect_host": ("--redirect-to b.test", "b.test"),
+}
+"""By field of `Route`, the arguments that set it and the value that they store."""
+ALSO_FOR_TCP = {"allowed_networks", "balance"}
+NOT_INHERITED = {"balance", "hsts_max_age_s", "is_sticky", "redirect_host"}
+"""The options that forks and review apps do not copy."""
+OTHER_FIELDS = {
+    *("id", "kind", "service", "owner", "domain", "path", "port", "created_at"),
+    *("certificate", "private_key", "basic_auth", "inherited_salt"),  # Secrets have their own tests.
+    *("proxy_protocol", "proxy_token", "tls_mode"),  # Only for TCP.
+}
+PLAIN_ROUTE = Route(id="1", kind="http", service="example-web", domain="a.test")
 
 
 @pytest.fixture
@@ -45,9 +74,9 @@ async def flynn(
 ) -> ThreadedFlynn:
     """Run command lines for the app `example` in a thread, while the event loop serves the controller."""
 
-    async def run(line: str, *args: str, code: int = 0) -> CommandResult:
+    async def run(line: str, *args: str, code: int | None = 0) -> CommandResult:
         result = await asyncio.to_thread(unconfigured_flynn, *line.split(), *args)
-        assert result.code == code, result
+        assert code in (None, result.code), result
         return result
 
     await run(f"cluster add default http://127.0.0.1:{controller.port} {KEY}")
@@ -58,6 +87,79 @@ async def flynn(
 
 async def newest_route(store: Store) -> Route:
     return (await Routes(store).list())[-1]
+
+
+def test_every_field_of_a_route_is_listed() -> None:
+    fields = {*Route.__struct_fields__, *NewRoute.__struct_fields__, *RouteChange.__struct_fields__}
+    assert fields == HTTP_OPTIONS.keys() | OTHER_FIELDS, (
+        'list the field in HTTP_OPTIONS or OTHER_FIELDS in this file, and see "Add a route option" in CONTRIBUTING.md'
+    )
+
+
+@pytest.mark.parametrize("field", HTTP_OPTIONS)
+class TestEveryHttpOption:
+    """Each failure names a place that a new option has yet to reach."""
+
+    @pytest.fixture
+    def arguments(self, field: str) -> str:
+        return HTTP_OPTIONS[field][0]
+
+    @pytest.fixture
+    def route(self, field: str) -> Route:
+        return msgspec.structs.replace(PLAIN_ROUTE, **{field: HTTP_OPTIONS[field][1]})
+
+    def test_changes_the_routing_table(self, route: Route) -> None:
+        plain, changed = build_table([PLAIN_ROUTE], {}), build_table([route], {})
+        assert (changed.http, changed.backends) != (plain.http, plain.backends), (
+            "set a RouteFlag in router/rules.py, and act on it in router/haproxy/options.py"
+        )
+
+    def test_is_refused_on_a_tcp_route(self, field: str, route: Route) -> None:
+        try:
+            validate_route(msgspec.structs.replace(route, kind="tcp", domain="", port=3000))
+        except InvalidRoute:
+            assert field not in ALSO_FOR_TCP
+        else:
+            assert field in ALSO_FOR_TCP, "add it to _HTTP_OPTIONS in router/validation.py, or to ALSO_FOR_TCP"
+
+    def test_is_inherited_by_forks(self, field: str, route: Route) -> None:
+        copies = copied_routes(App(id="2", name="copy"), [route], "a.test", "copy.test", "")
+        is_inherited = [getattr(copy, field) for copy in copies] == [getattr(route, field)]
+        assert is_inherited == (field not in NOT_INHERITED), (
+            "copy it in copied_routes in controller/state/fork_settings.py, or add it to NOT_INHERITED"
+        )
+
+    def test_is_in_the_guide(self, arguments: str) -> None:
+        is_described = arguments.split()[0] in (ROOT / "docs/routing.md").read_text()
+        assert is_described, "describe it in docs/routing.md"
+
+    async def test_is_set_shown_exported_and_applied(
+        self, field: str, arguments: str, route: Route, flynn: ThreadedFlynn, raw_store: Store, tmp_path: Path
+    ) -> None:
+        is_accepted = arguments.split()[0] in (await flynn("route add http --help")).out
+        assert is_accepted, "add it to HTTP in controller/cli/edge/route_options.py"
+        await flynn("route add http a.test")
+        plain = await newest_route(raw_store)
+        expected = msgspec.structs.replace(plain, **{field: getattr(route, field)})
+        listed, shown, exported = [(await flynn(line)).out for line in ("route", "route show a.test", "export")]
+
+        await flynn(f"route update a.test {arguments}")
+        assert await newest_route(raw_store) == expected
+        assert (await flynn("route")).out != listed, "add it to _summarize_options in controller/cli/edge/route.py"
+        assert (await flynn("route show a.test")).out != shown, "add it to show in controller/cli/edge/route.py"
+
+        file = tmp_path / "app.yaml"
+        for config, stored in ((exported, plain), ((await flynn("export")).out, expected)):
+            file.write_text(config)
+            await flynn("apply -y", str(file))
+            assert await newest_route(raw_store) == stored
+
+        if getattr(PLAIN_ROUTE, field) is msgspec.UNSET:  # Routers of release 1.0.0 would ignore it.
+            await CLUSTER_VERSION.put(raw_store, "", ClusterVersion(number=OLDEST_SUPPORTED))
+            for line in ("route add http b.test", "route update a.test"):
+                assert "every node is updated" in (await flynn(f"{line} {arguments}", code=None)).err, (
+                    "add it to _check_cluster_version in controller/server/api/endpoints/edge/routes.py"
+                )
 
 
 async def test_http_options_are_stored_shown_and_removed(flynn: ThreadedFlynn, raw_store: Store) -> None:
