@@ -48,6 +48,7 @@ ISOLATION_FILES = (
     "hostd/runtime/security/*",
     "hostd/test_default_job.py",
     "netns/test_isolation_rules.py",
+    "test_releases.py",
 )
 
 

@@ -167,7 +167,7 @@ def run_step(
 
 def _export_source(release: str, directory: Path) -> Path:
     if release != CHECKOUT:
-        cache_images(export_release(release, directory, *SOURCE_PATHS), "postgres")
+        cache_images(export_release(release, directory), "postgres")
         return directory
     directory.mkdir()
     sh("cp", "-a", *(str(ROOT / path) for path in SOURCE_PATHS), str(directory))
