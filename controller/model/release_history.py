@@ -124,8 +124,11 @@ def changed_variables(before: Release, after: Release) -> list[str]:
     ]
 
 
-def creation_reason(release: Release, base: Release | None) -> str:
-    """Describe why a release was created, based on how it differs from the release that was current."""
+def creation_reason(release: Release, base: Release | None, cause: str = "") -> str:
+    """Describe why a release was created, based on how it differs from the release that was current.
+
+    `cause` describes a release with the same code and settings. Databases and links, for example, are not part of it.
+    """
     if STAGED_ON_META_KEY in release.meta:
         return "settings for a build"
     if PLACEHOLDER_PROCESS in release.processes and not release.artifact_ids:
@@ -140,10 +143,16 @@ def creation_reason(release: Release, base: Release | None) -> str:
     parts = changed_variables(base, release)
     old_values, new_values = base.referenced_values or {}, release.referenced_values or {}
     parts += [f"change {key}" for key, value in sorted(new_values.items()) if old_values.get(key, value) != value]
+    parts += [f"remove process {type}" for type in sorted(base.processes.keys() - release.processes.keys())]
     for type, process in sorted(release.processes.items()):
+        if base.artifact_ids and type not in base.processes:
+            parts.append(f"add process {type}")
+            continue
         old = base.processes.get(type, ProcessType())
         if process.volumes != old.volumes:
             parts.append(f"volumes of {type}")
         if replace(process, volumes=old.volumes, env=old.env) != old:
             parts.append(f"settings of {type}")
-    return ", ".join(parts[:3]) + (f" and {len(parts) - 3} more" if len(parts) > 3 else "") or "no change"
+    if not parts:
+        return cause or ("no change" if release.meta == base.meta else "metadata")
+    return ", ".join(parts[:3]) + (f" and {len(parts) - 3} more" if len(parts) > 3 else "")

@@ -20,7 +20,7 @@ CREATE_RELEASE = JsonEndpoint(
     Permission.RELEASE_CREATE,
     body=NewRelease,
     response=Release,
-    query=REDACT_QUERY,
+    query=REDACT_QUERY | {"cause": "why an identical release is needed; ignored unless the controller itself sets it"},
 )
 GET_RELEASE = JsonEndpoint(
     "GET",

@@ -155,7 +155,7 @@ class _CodeDeploy:
         env = settings.env if settings else {}
         new = NewRelease(id=id, artifact_ids=code.artifact_ids, env=env, processes=processes, meta=meta)
         new = await with_secret_key(self._run, new, app.id, current or NO_RELEASE, code.secret_key)
-        release = await operations.create_release(api, app.id, app.release_id, new)
+        release = await operations.create_release(api, app.id, app.release_id, new, "the same code again")
         return await DeployPipeline.begin(self._run, app.id, release.id, app.release_id)
 
     async def _print_notices(self, pipeline: DeployPipeline) -> None:

@@ -43,7 +43,8 @@ _VOLUMES_HINT = "`flynn volume` lists the volumes"
 
 def describe(patch: ConfigPatch) -> str:
     """Return a summary without values. Raises `Invalid` unless the patch has edits that can be combined."""
-    env, port, volume, link = patch.env, patch.port, patch.volume, patch.link
+    env, port, volume, link, redeploy = patch.env, patch.port, patch.volume, patch.link, patch.redeploy
+    resources = f"the resource {redeploy.resource}" if redeploy and redeploy.resource else "the current resources"
     candidates = [
         env and f"change the variables {', '.join([*env.values, *env.unset])}".strip(),
         patch.limits and f"change the limits of {patch.limits.process_type}",
@@ -52,7 +53,7 @@ def describe(patch: ConfigPatch) -> str:
         volume and f"{'unmount' if volume.removes else 'mount'} the volume {volume.name}",
         patch.volume_size and f"resize the volume {patch.volume_size.name}",
         f"change the placement of {', '.join(patch.placement)}" if patch.placement else None,
-        patch.redeploy and "restart with the current resources",
+        redeploy and f"restart with {resources}",
         link and f"{'remove' if link.removes else 'add'} the link {link.hostname}:{link.port}",
         patch.rollback and f"roll back to {patch.rollback.release_id}",
     ]

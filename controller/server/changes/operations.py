@@ -70,8 +70,11 @@ async def wait_for_deployment(run: ChangeRun, app_id: str) -> None:
     await wait_for_holder(run, partial(app_lock.running_deployment, run.api.store.raw, app_id))
 
 
-async def create_release(api: CallerApi, app_id: str, base_id: str, new: NewRelease) -> Release:
-    """Create a changed copy of a release, unless it would lose a setting that a newer controller has added."""
+async def create_release(api: CallerApi, app_id: str, base_id: str, new: NewRelease, cause: str = "") -> Release:
+    """Create a changed copy of a release, unless it would lose a setting that a newer controller has added.
+
+    `cause` becomes its reason if it has the code and settings of the current release.
+    """
     name = f"{app_id}/{base_id}"
     if stored := await api.store.raw.get(tables.RELEASES.key(name)):
         base = tables.RELEASES.decode(name, stored.value)
@@ -80,7 +83,7 @@ async def create_release(api: CallerApi, app_id: str, base_id: str, new: NewRele
         except msgspec.ValidationError as error:
             message = f"v{base.number} has a process setting that this version of the controller would remove: {error}"
             raise ChangeFailed(message, hint="finish the update of the cluster with `hostd update`") from None
-    return await api.send(CREATE_RELEASE(app_id, body=new, query=WITHOUT_SECRETS))
+    return await api.send(CREATE_RELEASE(app_id, body=new, query=WITHOUT_SECRETS | {"cause": cause}))
 
 
 async def run_release_command(run: ChangeRun, release: Release) -> None:

@@ -300,7 +300,7 @@ def _is_built(release: Release) -> bool:
 
 async def deploy_release(run: ChangeRun, app_id: str, current: Release, new: NewRelease) -> None:
     """Create a release and deploy it in place of `current`. One without code only becomes the current release."""
-    release = await operations.create_release(run.api, app_id, current.id, new)
+    release = await operations.create_release(run.api, app_id, current.id, new, run.change.summary)
     announce = partial(run.print, f"Created release v{release.number}")  # The dashboard then shows its progress.
     if release.artifact_ids:
         pipeline = await DeployPipeline.begin(run, app_id, release.id, current.id)

@@ -56,7 +56,10 @@ def test_rollback_restores_the_code_and_keeps_the_current_volumes_and_placement(
         ({"env": dict.fromkeys("BCD", "")}, "unset A, set B, set C and 1 more"),
         ({"processes": {"web": ProcessType(env={"B": "1"})}}, "set B (web)"),
         ({"processes": {"web": ProcessType(volumes=(DATA,))}}, "volumes of web"),
-        ({"processes": {"worker": ProcessType(user="5")}}, "settings of worker"),
+        ({"processes": {"web": ProcessType(user="5")}}, "settings of web"),
+        ({"processes": {"web": ProcessType(), "worker": ProcessType()}}, "add process worker"),
+        ({"processes": {}}, "remove process web"),
+        ({"meta": {"note": "1"}}, "metadata"),
     ],
 )
 def test_reason_names_what_changed(changes: dict[str, Any], reason: str) -> None:

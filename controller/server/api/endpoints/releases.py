@@ -90,7 +90,8 @@ async def admit_release(request: ApiRequest[NewRelease], forecast: PlanForecast 
     if request.principal.kind is not PrincipalKind.CODE_DEPLOY and PLACEHOLDER_PROCESS not in release.processes:
         planned = forecast.providers_by_variable(app.id) if forecast else {}
         await check_references(store, app, added, planned, release)
-    reason = release_history.creation_reason(release, current)
+    cause = request.http.query.get("cause", "") if request.is_local else ""  # The controller trusts some reasons.
+    reason = release_history.creation_reason(release, current, cause)
     variables = release_history.changed_variables(current or replace(release, env={}), release)
     request.audit.details["changes"] = ", ".join(variables) or reason
     return replace(release, reason=reason)

@@ -64,7 +64,8 @@ async def test_app_gets_and_loses_its_url_without_the_client_and_the_first_leade
         assert await error_code_of(client, change) is None
         assert urls_of(host, "shop") == {(await store.resource_env(shop.id)).get("REDIS_URL", "")}
         assert (urls_of(host, "shop") != {""}) == (command is ADD)
-    assert len(await client.releases("shop")) == 3
+    removed, added, _first = await client.releases("shop")
+    assert (added.reason, removed.reason) == ("add a redis resource", f"remove {NAME}")
 
 
 async def test_rotation_revokes_the_old_login_only_after_every_app_was_deployed(
