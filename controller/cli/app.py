@@ -95,14 +95,14 @@ def list_apps(session: Session, show_all: bool, is_json: bool) -> None:
     """List the apps, with their state and URL.
 
     STATE is up (all jobs work), degraded (some do, or a database is down), down (it serves nothing), stopped (scaled
-    to 0), asleep, maintenance, deploying or new (never deployed).
+    to 0), asleep, maintenance, deploying, new (never deployed) or failed (its first deploy failed).
     """
     apps = session.send(LIST_APP_STATUSES(query=urls_query(session)))
     apps = [app for app in apps if show_all or app.meta.get("system") != "true"]
     if is_json:
         output.print_json(apps)
         return
-    rows = [(app.name, app.state, app.url, _appliance_note(app)) for app in apps]
+    rows = [(app.name, app.shown_state, app.url, _appliance_note(app)) for app in apps]
     output.print_table(("NAME", "STATE", "URL", "NOTE" if any(row[-1] for row in rows) else ""), rows)
 
 

@@ -150,13 +150,19 @@ class PendingSetting(msgspec.Struct, frozen=True, kw_only=True):
 class AppStatus(App, frozen=True, kw_only=True):
     """An app with its state and its best URL, which is empty if it has no HTTP route.
 
-    `new` was never deployed, and `stopped` is scaled to 0. `degraded` lacks some jobs that work, or a database.
-    `down` has no web job that serves its visitors or, without a web process, no healthy job.
+    `new` was never deployed, and `stopped` is scaled to 0. `degraded` lacks some jobs that work or a database, or
+    has a crash loop. `down` has no web job that serves its visitors or, without a web process, no healthy job.
     """
 
     state: AppState
     url: str = ""
     host_names: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    has_failed_first_deploy: bool | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def shown_state(self) -> str:
+        """The state for people. `state` cannot be `failed`, because clients of 1.0.0 refuse an unknown value."""
+        return "failed" if self.has_failed_first_deploy else self.state
 
 
 class NewApp(msgspec.Struct, frozen=True, kw_only=True):

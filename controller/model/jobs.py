@@ -18,7 +18,15 @@ ROOT_TRANSFER_PURPOSE = "root-transfer"
 """The `purpose` label of a database dump or load that root has started. No quota or suspension applies to it."""
 POSTDEPLOY_PURPOSE = "postdeploy"
 """The label `purpose` of the job that runs the `postdeploy` script of app.json."""
-
+DEPLOY_PURPOSES = ("build", RELEASE_PROCESS, POSTDEPLOY_PURPOSE)
+"""The `purpose` labels of the one-off jobs that a deploy runs."""
+FAILURE_CAUSES = {
+    "oom": "ran out of memory",
+    "disk-full": "ran out of disk space",
+    "start-timeout": "failed its health check",
+    "down-timeout": "failed its health check",
+}
+"""What a job did, for each `hostd.types.jobs.Job.end_reason` that its exit status and its error do not explain."""
 
 JobState = Literal["pending", "starting", "up", "stopping", "down", "crashed", "failed", "lost"]
 
@@ -50,6 +58,10 @@ class AppJob(msgspec.Struct, frozen=True, kw_only=True):
     """See `hostd.types.jobs.Job`."""
     health_problem: str | msgspec.UnsetType = msgspec.UNSET
     """Why a job that was up is `starting` again, or why a job that is `up` fails its visitors."""
+    failure_cause: str | msgspec.UnsetType = msgspec.UNSET
+    """One of `FAILURE_CAUSES`."""
+    deploy_purpose: str | msgspec.UnsetType = msgspec.UNSET
+    """One of `DEPLOY_PURPOSES`."""
     notices: tuple[str, ...] = ()
     """Lines for the user, such as on a release command's restore point. Only the response to its start has them."""
 

@@ -10,8 +10,8 @@ import msgspec
 from controller import tables
 from controller.model.apps import APPLIANCE_META_KEY, App, AppState, AppStatus
 from controller.model.errors import ReleaseNotFound
+from controller.model.jobs import DEPLOY_PURPOSES
 from controller.model.names import is_web
-from controller.model.releases import RELEASE_PROCESS
 from controller.state.fleet.hosts import HostTracker
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
@@ -58,7 +58,21 @@ def process_state(counts: Mapping[str, int], up_counts: Mapping[str, int], *, is
 
 
 def _is_preparing_release(job: Job) -> bool:
-    return job.spec.labels.get("purpose") in ("build", RELEASE_PROCESS) and job.status not in TERMINAL_JOB_STATUSES
+    return job.spec.labels.get("purpose") in DEPLOY_PURPOSES and job.status not in TERMINAL_JOB_STATUSES
+
+
+async def _has_failed_deploy(store: ControllerStore, hosts: HostTracker, app: App) -> bool:
+    """Return whether a deploy of a new app has failed. A failed build is known only while a host keeps its job."""
+    jobs = [job for job in hosts.jobs_of(app.id) if job.spec.labels.get("purpose") in DEPLOY_PURPOSES]
+    if jobs and max(jobs, key=lambda job: job.created_at).status in ("crashed", "failed"):
+        return True
+    return any(release.outcome == "failed" for release in await store.history(app.id, skips_unreadable=True))
+
+
+async def _apps_with_crash_loop(store: ControllerStore) -> set[str]:
+    """Return the names of the apps that are reported as failing. Their jobs are up between the crashes."""
+    problems = (await PROBLEMS.list(store.raw, "controller/")).readable.values()
+    return {item.app for items in problems for item in items if item.kind == "app-failing"}
 
 
 async def _apps_with_database_outage(store: ControllerStore) -> set[str]:
@@ -81,11 +95,12 @@ async def _apps_with_database_outage(store: ControllerStore) -> set[str]:
 async def app_statuses(store: ControllerStore, hosts: HostTracker, urls: Mapping[str, str]) -> list[AppStatus]:
     """Return the status of every readable app, sorted by name. `urls` is keyed by app ID.
 
-    An app is degraded if its desired state is unknown, or if one of its databases is down.
+    An app is degraded if its desired state is unknown, if one of its databases is down, or if its jobs keep crashing.
     """
     apps, formations = await store.apps(), await tables.FORMATIONS.list(store.raw)
     locks, policies = await tables.DEPLOYMENT_LOCKS.list(store.raw), await POLICIES.list(store.raw)
     sleep_states, outage_ids = await SLEEP_STATES.list(store.raw), await _apps_with_database_outage(store)
+    failing_names = await _apps_with_crash_loop(store)
     frozen_ids = {*map(tables.FORMATIONS.owner_id, formations.unreadable), *locks.unreadable, *sleep_states.unreadable}
     counts: dict[str, dict[str, dict[str, int]]] = {}
     for formation in formations.readable.values():
@@ -110,8 +125,12 @@ async def app_statuses(store: ControllerStore, hosts: HostTracker, urls: Mapping
         up_counts = Counter(job.group.type for job in hosts.fleet.jobs_of(app.id) if job.is_serving)
         is_asleep = sleep_state is not None and sleep_state.phase == "asleep"
         state = process_state(app_counts, up_counts, is_asleep=is_asleep)
-        return "degraded" if state == "up" and app.id in outage_ids else state
+        return "degraded" if state == "up" and (app.id in outage_ids or app.name in failing_names) else state
 
-    return [
-        AppStatus(**msgspec.structs.asdict(app), state=await state_of(app), url=urls.get(app.id, "")) for app in apps
-    ]
+    async def status_of(app: App) -> AppStatus:
+        status = AppStatus(**msgspec.structs.asdict(app), state=await state_of(app), url=urls.get(app.id, ""))
+        if status.state == "new" and await _has_failed_deploy(store, hosts, app):
+            return msgspec.structs.replace(status, has_failed_first_deploy=True)
+        return status
+
+    return [await status_of(app) for app in apps]

@@ -56,8 +56,8 @@ class AgentTool(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class ListAppsTool(AgentTool, frozen=True):
     """List the apps that the user may see, with their state and URL.
 
-    The state is up, degraded (a job or a database fails), down, stopped (scaled to 0), asleep, maintenance, deploying
-    or new (never deployed).
+    The state is up, degraded (a job or a database fails), down, stopped (scaled to 0), asleep, maintenance, deploying,
+    new (never deployed) or failed (its first deploy failed).
     """
 
     is_read_only = True
@@ -65,8 +65,8 @@ class ListAppsTool(AgentTool, frozen=True):
 
     def run(self, call: ToolCall) -> None:
         apps = call.session.send(LIST_APP_STATUSES(query=urls_query(call.session)))
-        rows = [(app.name, app.state, app.url) for app in apps if self.name_contains in app.name and not is_system(app)]
-        output.print_table(("NAME", "STATE", "URL"), rows)
+        apps = [app for app in apps if self.name_contains in app.name and not is_system(app)]
+        output.print_table(("NAME", "STATE", "URL"), [(app.name, app.shown_state, app.url) for app in apps])
 
 
 class GetAppTool(AgentTool, frozen=True):

@@ -24,6 +24,7 @@ from controller.loops.rollouts.room import find_shortfall, has_room_for_copy
 from controller.model.apps import DEFAULT_DEPLOY_TIMEOUT_S, is_system
 from controller.model.deployments import Deployment
 from controller.model.errors import ArtifactNotFound
+from controller.model.jobs import FAILURE_CAUSES
 from controller.model.log_excerpts import without_library_frames
 from controller.model.names import is_web
 from controller.model.releases import Release, initial_counts
@@ -499,8 +500,8 @@ class Rollout:
             return description
         if job.error is not None:
             outcome = f"could not start: {job.error.message} (node {job.host_id})"
-        elif job.end_reason == "start-timeout":
-            outcome = "failed its health check"
+        elif job.end_reason in FAILURE_CAUSES:
+            outcome = FAILURE_CAUSES[job.end_reason]
         elif job.exit_status is None:
             outcome = "ended with an unknown status"
         else:
@@ -516,7 +517,8 @@ class Rollout:
             for old_job in self._hosts.jobs_of(old_group.app_id)
             if group_of(old_job) == old_group and _is_up(old_job)
         ]
-        if not any(mount.name in volumes for old_job in old_jobs for mount in old_job.spec.volumes):
+        is_shared = any(mount.name in volumes for old_job in old_jobs for mount in old_job.spec.volumes)
+        if not is_shared or job.end_reason == "oom":
             return ""
         return (
             "\nThe old job was still using the same volume. "

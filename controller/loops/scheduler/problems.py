@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from msgspec import UNSET
 
 from controller.model.apps import APPLIANCE_META_KEY, App, is_system
+from controller.model.jobs import FAILURE_CAUSES
 from controller.model.names import is_web
 from controller.state.desired import DesiredState
 from controller.state.fleet.diff import JobGroup, ObservedJob
@@ -126,6 +127,9 @@ class AppProblems:
                 continue
             message = f"Process {group.type} of app {app.name} {reason}."
             hint = self._process_hint(app, group.type, kind, up_count)
+            if kind == "app-failing" and failures[-1].end_reason == "oom" and not is_system(app):
+                doubled_mib = 2 * failures[-1].spec.resources.memory_bytes // 2**20
+                hint += f" To double its limit, run `flynn -a {app.name} limit set {group.type} memory={doubled_mib}M`."
             problems.append(
                 Condition(kind, message, hint, app=app.name, subject=group.type, is_outage=is_outage or UNSET)
             )
@@ -198,4 +202,6 @@ def _describe_shortfall(jobs: list[ObservedJob], serving_count: int, desired_cou
 def _describe_failure(job: Job) -> str:
     if job.error:
         return f"on node {job.host_id}: {job.error.message}"
+    if job.end_reason in FAILURE_CAUSES:
+        return f"on node {job.host_id}: it {FAILURE_CAUSES[job.end_reason]}"
     return f"on node {job.host_id}: {job.end_reason or 'exited'} with status {job.exit_status}"

@@ -20,7 +20,7 @@ import msgspec
 
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, is_confined, is_system
 from controller.model.builds import BUILD_COMMAND, COMPOSE_ARGS_VARIABLE, IMAGE_PORT_LABEL, PULL_COMMAND
-from controller.model.jobs import AppJob, JobState, NewJob
+from controller.model.jobs import DEPLOY_PURPOSES, FAILURE_CAUSES, AppJob, JobState, NewJob
 from controller.model.names import is_port, is_web, service_name
 from controller.model.releases import (
     DETECTED_PORT_META_KEY,
@@ -484,6 +484,8 @@ def app_job_of(job: Job) -> AppJob:
         exit_status=job.exit_status,
         detected_port=job.detected_port or msgspec.UNSET,
         health_problem=health_problem_of(job) or msgspec.UNSET,
+        failure_cause=FAILURE_CAUSES.get(job.end_reason, msgspec.UNSET),
+        deploy_purpose=labels["purpose"] if labels.get("purpose") in DEPLOY_PURPOSES else msgspec.UNSET,
         error=job.error.message if job.error else "",
         error_code=job.error.code if job.error else msgspec.UNSET,
     )

@@ -79,7 +79,7 @@ async def test_three_recent_unrequested_exits_are_a_crash_loop(store: Controller
         )
         assert await problems_after(store, 11) == {}
         await report_jobs(host, web_job("e", status="crashed", end_reason="oom", exit_status=137))
-        failing = {"web": "keeps failing, most recently on node one: oom with status 137."}
+        failing = {"web": "keeps failing, most recently on node one: it ran out of memory."}
         assert await problems_after(store, 6) == failing
         assert await problems_after(store, FAILURE_HOLD_S) == {}
         await report_jobs(host, web_job("up"))
