@@ -4,21 +4,27 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from controller.model.builds import BUILD_COMMAND, PULL_COMMAND
 from controller.model.deployments import Deployment
 from controller.model.endpoints.deployments import LIST_DEPLOYMENTS
 from controller.model.endpoints.releases import LIST_RELEASES
 from controller.model.jobs import AppJob
 from controller.model.release_history import changed_variables
-from controller.model.releases import Release
+from controller.model.releases import RELEASE_PROCESS, Release
 from controller.web.pages import PageRequest
 
 REDACTED = {"redact": "1"}
+_RUNNING_STATES = ("pending", "starting", "up")
 
 
 def is_building(jobs: list[AppJob]) -> bool:
     """Return whether one of an app's jobs is fetching or building its code."""
-    return any(job.args in (BUILD_COMMAND, PULL_COMMAND) and job.state in ("pending", "starting", "up") for job in jobs)
+    return any(job.deploy_purpose == "build" and job.state in _RUNNING_STATES for job in jobs)
+
+
+def migrating_release_id(jobs: list[AppJob]) -> str:
+    """Return the ID of the release whose release command is running, or an empty string."""
+    commands = (job for job in jobs if job.deploy_purpose == RELEASE_PROCESS and job.state in _RUNNING_STATES)
+    return next((job.release_id for job in commands), "")
 
 
 @dataclass(frozen=True)

@@ -108,9 +108,9 @@ class HistoryService:
         for key, taken in backups.volumes.items():
             events += _backup_events(f"volume {key.partition('.')[2]}", taken, 0)
         used = [item for item in inventory.resources.values() if records.database_id(item) in backups.databases]
-        for resource in {
-            item.appliance: item for item in sorted(used, key=lambda item: bool(item.attachments))
-        }.values():
+        # A server's backups are listed once, under the name of its oldest attached database.
+        used.sort(key=lambda item: (bool(item.attachments), -item.created_at))
+        for resource in {item.appliance: item for item in used}.values():
             appliance = inventory.appliances[resource.appliance]
             if app.id in (resource.attachments or [resource.last_app_id]):
                 history = current_history(appliance, await self._inventory.status(appliance.id))
@@ -135,7 +135,8 @@ def _describe(item: HistoryEntry, app: AppBackups) -> str:
     match item.kind:
         case EntryKind.RELEASE:
             reason = release.reason if release else ""
-            return f"Deployed {version}" + (f": {reason}" if reason not in ("", "no change") else "")
+            verb = "Saved" if release and not release.artifact_ids else "Deployed"
+            return f"{verb} {version}" + (f": {reason}" if reason not in ("", "no change") else "")
         case EntryKind.DATABASE if item.value:
             name = app.databases[item.value].name if item.value in app.databases else "a database that was deleted"
             is_current = serving(app.history.entries)[1].get(item.subject) == item.value

@@ -53,7 +53,9 @@
 
   function warn(text) {
     part("warning").hidden = !text;
-    part("warning").querySelector("p").textContent = text;
+    const code = (textContent) => Object.assign(document.createElement("code"), { textContent });
+    const pieces = text.split("`").map((piece, index) => (index % 2 ? code(piece) : piece));
+    part("warning").querySelector("p").replaceChildren(...pieces);
   }
 
   function setStatus(textContent, tone = "neutral") {

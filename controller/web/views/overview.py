@@ -35,6 +35,7 @@ async def show_overview(request: PageRequest) -> Response:
     problem_apps = {problem.app for problem in problems.result() or ()}
     statuses.sort(key=lambda app: (app.state not in _UNHEALTHY_STATES, app.name not in problem_apps))
     apps = _with_forks_below_origins([app for app in statuses if not is_system(app)])
+    state_counts = Counter(app.shown_state for app in apps)
     usage = sample.result() or ClusterUsage()
     return request.render(
         "overview.html",
@@ -42,7 +43,7 @@ async def show_overview(request: PageRequest) -> Response:
         problem_apps=problem_apps,
         apps=apps,
         system_apps=[app for app in statuses if is_system(app)],
-        states=", ".join(f"{count} {state}" for state, count in Counter(app.state for app in apps).most_common()),
+        states=", ".join(f"{count} {state}" for state, count in state_counts.most_common()),
         unhealthy_count=sum(app.state in _UNHEALTHY_STATES for app in statuses),
         usage=usage.apps,
         missing_nodes=usage.missing_nodes,

@@ -43,6 +43,7 @@ async def test_lost_node_appears_without_a_reload_and_can_be_drained(
 
     await page.get_by_role("link", name="two").click()
     await page.wait_for_load_state()
+    await expect(page.locator("#totals .stat").filter(has_text="Jobs")).to_contain_text("no response")
     await page.get_by_role("button", name="Drain").click()
     await page.locator("dialog[open] button").last.click()
     await expect(page.get_by_role("button", name="Undrain")).to_be_visible()

@@ -20,7 +20,7 @@ from controller.model.formations import PROCESS_COUNT_MAX, Scale
 from controller.model.names import is_web
 from controller.model.permissions import Permission
 from controller.model.releases import RELEASE_PROCESS
-from controller.web.history import AppHistory, is_building
+from controller.web.history import AppHistory, is_building, migrating_release_id
 from controller.web.pages import PageGroup, PageRequest, fill_path
 from controller.web.views.overview import if_available
 
@@ -54,6 +54,7 @@ async def show_processes(request: PageRequest) -> Response:
         address=next((url.url for url in urls.result() or () if not url.is_wildcard), ""),
         is_in_maintenance=maintenance.result().is_enabled,
         is_building=is_building(jobs),
+        migrating_id=migrating_release_id(jobs),
         sleeping_types=[type for type in processes if sleep.result().is_asleep and is_web(type)],
         waiting=waiting.result(),
         processes={type: process for type, process in processes.items() if type != RELEASE_PROCESS or counts.get(type)},

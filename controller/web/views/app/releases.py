@@ -13,7 +13,7 @@ from controller.model.permissions import Permission
 from controller.model.redaction import has_hidden_values
 from controller.model.release_history import changed_variables
 from controller.model.releases import RELEASE_PROCESS, Release
-from controller.web.history import AppHistory
+from controller.web.history import AppHistory, migrating_release_id
 from controller.web.pages import PageGroup, PageRequest, fill_path
 from discovery.wire.errors import Conflict
 
@@ -26,6 +26,7 @@ pages = PageGroup()
 async def show_releases(request: PageRequest) -> Response:
     api, app, history = request.api, request.app, await AppHistory.load(request)
     releases = list(history.releases.values())[: None if "all" in request.http.query else RELEASES_SHOWN_MAX]
+    jobs = await api.send(LIST_JOBS(app.id))
     return request.render(
         "app/releases.html",
         history=history,
@@ -33,7 +34,8 @@ async def show_releases(request: PageRequest) -> Response:
         rehearsals={item.release_id: item for item in await api.send(LIST_REHEARSALS(app.id, query={"redact": ""}))},
         questions={release.id: _rollback_question(history.current, release) for release in releases},
         failed_at={item.new_release_id: item.finished_at for item in reversed(history.deployments) if item.error},
-        jobs=await api.send(LIST_JOBS(app.id)) if history.rollout else [],
+        jobs=jobs,
+        migrating_id=migrating_release_id(jobs),
         waiting=await api.send(GET_WAITING_REASONS(app.id)) if history.rollout else {},
     )
 

@@ -19,7 +19,7 @@ from controller.model.permissions import Permission
 from controller.model.resources import BackupReport, ResourceInfo
 from controller.model.volume_backups import VolumeBackupReport
 from controller.model.volumes import AppVolume
-from controller.web.history import AppHistory, is_building
+from controller.web.history import AppHistory, is_building, migrating_release_id
 from controller.web.pages import PageGroup, PageRequest
 from controller.web.views.overview import if_available
 
@@ -55,6 +55,7 @@ async def show_summary(request: PageRequest) -> Response:
         up_counts=Counter(job.type for job in jobs if job.type and job.state == "up"),
         waiting=waiting.result(),
         is_building=is_building(jobs),
+        migrating_id=migrating_release_id(jobs),
         is_in_maintenance=status is not None and status.state == "maintenance",
         last_release=next((item for item in history.releases.values() if item.outcome and item.artifact_ids), None),
         deliveries=[item for item in reversed(deliveries) if item.state != "ignored"][:DELIVERIES_SHOWN_MAX],
