@@ -114,7 +114,7 @@ def _for_tenant(problem: Problem, resource: str, app_id: str, app: str) -> Probl
         problem,
         id=problems.from_condition(Condition(problem.kind, "", subject=f"{problem.id}/{resource}"), app_id).id,
         message=f"Database {resource} of app {app} {_SHARED_SERVER_STATES[problem.kind]}.",
-        hint="Other apps use the same server. `flynn problems` shows a cluster admin the reason and the next step.",
+        hint="It is on a shared server. `flynn problems` shows a cluster admin the reason and the next step.",
         app=app,
         app_id=app_id,
     )

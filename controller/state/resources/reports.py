@@ -86,7 +86,7 @@ def _guarantee(resource: Resource, appliance: Appliance, members: Sequence[Obser
             "A primary and a replica. With three or more nodes, failover is automatic. "
             f"A crash loses at most {VALKEY_LOSS_MAX_S} s of writes, and a planned move none."
         )
-    growth = "Its replica is down or catching up." if len(members) > 1 else "It gets a replica with three nodes."
+    growth = "Its replica is down or catching up." if len(members) > 1 else "Three or more nodes give it a replica."
     return f"One current copy, without failover. If its disk is lost, restore its backups. {growth}"
 
 
