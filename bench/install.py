@@ -19,13 +19,13 @@ from vagrant.lab.sandbox import sh
 TIMEOUT_S = 1800
 
 
-def install_s(directory: Path, command: str) -> float:
-    """Copy a directory to a fresh system, and return the time from running `command` there until the API answers."""
+def install_s(directory: Path, command: str, check_script: str = "flynn apps >/dev/null") -> float:
+    """Copy a directory to a fresh system, and return the time that `command` and then `check_script` take there."""
     raise_if_interrupted()
     with fresh_debian("bookworm") as sandbox, forward_interrupts():
         sh("cp", "-a", str(directory), str(sandbox.directory / "files/root/hostd"), timeout_s=TIMEOUT_S)
         sh("sync", timeout_s=TIMEOUT_S)
-        script = f"cd ~/hostd; {command} | sed -n '/ s  /p'; flynn apps >/dev/null"
+        script = f"cd ~/hostd; {command} | sed -n '/ s  /p'; {check_script}"
         started_s = time.monotonic()
         result = sandbox.run(
             *debian_command(sandbox, "bash", "-eo", "pipefail", "-c", script, has_cache=False), timeout_s=TIMEOUT_S

@@ -70,6 +70,7 @@ BENCHMARKS = {
     "scale": Benchmark(15, ("scale_2000",)),
     "client": Benchmark(7, ("client_env_set", "client_ps", "client_size")),
     "install": Benchmark(1, ("install",)),
+    "install_checkout": Benchmark(2, ("install_checkout",)),
     "push_to_200": Benchmark(6, ("push_to_200",)),
     "first_push": Benchmark(
         3,

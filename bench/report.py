@@ -107,6 +107,7 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "dns_rps": RowSpec("DNS over UDP, 1,000 services with 10 instances", 5000.0, True, True),
         "dns_p99": RowSpec("DNS latency at 5,000 queries per second", 5.0, has_absolute_target=True),
         "install": RowSpec("from the release file to a working cluster, on a fresh Debian 12", 0.25),
+        "install_checkout": RowSpec("from `make up` to the first app's answer, on a fresh Debian 12", 0.6),
         "push_to_200": RowSpec("time from `git push` until the change is served"),
         "first_push_nodejs": RowSpec("from the first `git push` to the first answer, React Router", 1.3),
         "first_push_nodejs_release": RowSpec("the same with release 1.0.0"),
