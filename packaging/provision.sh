@@ -27,8 +27,8 @@ source_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 install_prefix=${HOSTD_PREFIX:-/opt/hostd}
 boot_venv=$install_prefix/venv # a symlink to the boot version (see hostd/node/self_update.py)
 up_log=${HOSTD_UP_LOG:-/var/log/hostd-up.log}
-skips_image_build= # "yes" if the images already exist or come from other nodes
 image_build_pid=
+has_updated_apt=
 apt_output=/dev/null
 bin_dir=${HOSTD_BIN_DIR:-/usr/local/bin}
 domain=${CLUSTER_DOMAIN:-flynn.test}
@@ -38,6 +38,7 @@ export DEBIAN_FRONTEND=noninteractive PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_U
 packages=(python3 mmdebstrap nftables iptables iproute2 e2fsprogs zstd libseccomp2
     golang-github-containers-common ca-certificates git openssh-client openssl procps util-linux curl
     wireguard-tools wireguard-go age skopeo)
+image_build_packages=(python3 python3-venv mmdebstrap ca-certificates)
 compiler_packages=(gcc libc6-dev musl-tools)
 test_packages=(etcd-server postgresql haproxy nginx-light docker-registry git-lfs "${compiler_packages[@]}" python3-dev tini
     tcpdump podman runc buildah umoci zsh fish libnginx-mod-stream knot knot-dnsutils chromium libnss3-tools
@@ -238,6 +239,7 @@ finish_interrupted_packages() {
 
 install_packages() {
     local required=("${packages[@]}") missing=() name
+    [ "${1:-}" != image-build ] || required=("${image_build_packages[@]}")
     [ "${1:-}" != test ] || required+=("${test_packages[@]}")
     [ "${1:-}" != compiler ] || required+=("${compiler_packages[@]}")
     [ "${1:-}" != vm ] || required+=("${vm_packages[@]}")
@@ -256,7 +258,8 @@ install_packages() {
         printf '#!/bin/sh\nexit 101\n' >$policy_rc_file && chmod 755 $policy_rc_file
         trap 'rm -f /usr/sbin/policy-rc.d' EXIT
     fi
-    apt_get update || true # the source that failed may be an unrelated one
+    [ -n "$has_updated_apt" ] || apt_get update || true # the source that failed may be an unrelated one
+    has_updated_apt=yes
     apt_get install "${missing[@]}" || { finish_interrupted_packages && apt_get install "${missing[@]}"; } ||
         die "cannot install ${missing[*]}. Check the free disk space and apt's sources. On Ubuntu, they must include the component universe."
 }
@@ -282,13 +285,18 @@ ensure_venv() {
     fi
 }
 
-install_from_index() {
-    local dir=$1 extra=$2
+# Install pip and setuptools into the environment $1. The other arguments are further options for pip.
+install_build_tools() {
+    local dir=$1
     # Unpacking Debian's pip wheel is equivalent to ensurepip and takes a tenth of the time.
     [ -d "$(site_packages "$dir")/pip" ] || $python -m zipfile -e /usr/share/python-wheels/pip-*.whl "$(site_packages "$dir")"
     # Since Python 3.12 a new environment has no setuptools. Install the pinned version first, for all builds.
-    pip_install "$dir" --no-compile -r "$source_dir/packaging/build.lock" -r <(pinned_requirements 'click|msgspec|zstandard')
-    if [ -z "$extra$skips_image_build" ]; then start_image_build; fi
+    pip_install "$dir" --no-compile -r "$source_dir/packaging/build.lock" "${@:2}"
+}
+
+install_from_index() {
+    local dir=$1 extra=$2
+    install_build_tools "$dir"
     pip_install "$dir" --no-deps --no-build-isolation -r "$source_dir/requirements.lock"
     [ -n "$extra" ] || return 0
     pip_install "$dir" -e "$source_dir[$extra]"
@@ -308,10 +316,17 @@ for wheel in sys.argv[2:]:
     zipfile.ZipFile(wheel).extractall(sys.argv[1])' "$(site_packages "$1")")
 }
 
-# The stack image takes longest to build and needs only three libraries. Build it at a high priority while pip
-# installs the other libraries. The foreground build that follows reports any error.
+# The image `build` and its parents take longest, and need only a few packages and libraries. Build them at a high
+# priority while apt and pip install the others. The foreground build that follows reports any error.
 start_image_build() {
-    PYTHONPATH=$source_dir PYTHONDONTWRITEBYTECODE=1 nice -n -10 "$libraries_dir/bin/python" -P -m hostd.cli image build stack >/dev/null 2>&1 &
+    install_packages image-build
+    refuse_if_missing "$(missing_software)"
+    identify_libraries
+    [ ! -e "$libraries_dir/.stamp" ] || return 0 # there is little left to overlap with
+    log_step "Starting the image build"
+    $python -m venv --without-pip "$libraries_dir"
+    install_build_tools "$libraries_dir" -r <(pinned_requirements 'click|msgspec|packaging|zstandard')
+    PYTHONPATH=$source_dir PYTHONDONTWRITEBYTECODE=1 nice -n -10 "$libraries_dir/bin/python" -P -m hostd.cli image build build >/dev/null 2>&1 &
     image_build_pid=$!
     trap '[ -z "$(jobs -r)" ] || kill "$image_build_pid" 2>/dev/null || true' EXIT
 }
@@ -400,7 +415,7 @@ repair() {
     log_step "Adapting hostd to $($python --version)"
     trap '[ $? = 0 ] || echo "provision: hostd cannot run yet. Fix the error above, then run: sudo hostd doctor"' EXIT
     identify_libraries
-    skips_image_build=yes ensure_venv "$libraries_dir"
+    ensure_venv "$libraries_dir"
     install_legacy_backend
     mkdir -p "$libraries_dir/libexec"
     for program in "$version_dir"/libexec/*; do
@@ -578,8 +593,8 @@ acquire_lock() {
 
 install_new_node() {
     activate
-    # The background build uses only one core, so let hostd start and unpack the system image on another core.
-    if [ -n "$(jobs -r)" ]; then
+    # hostd unpacks the images that exist when it starts. Let it do that on one core while the build uses another.
+    if [ -n "$image_build_pid" ]; then
         log_step "Building the system image"
         "$boot_venv/bin/hostd" image build system
         log_step "Starting hostd"
@@ -610,12 +625,15 @@ upgrade_node() {
 # $1 is "yes" if the node is already installed.
 run_up_steps() {
     apt_output=/dev/stdout
-    [ -n "$1" ] || is_release || install_packages compiler # with the other packages, which saves a run of apt
+    if [ -z "$1" ] && ! is_release; then
+        start_image_build
+        install_packages compiler # with the other packages, which saves a run of apt
+    fi
     # hostd unpacks the images in the background, with ten times the CPU weight of a login session. On a single core,
     # that would starve this script and the operator's first commands.
     local preload_options=()
     [ "$(nproc)" != 1 ] || preload_options=(--unpack)
-    skips_image_build=$1 install_all "${preload_options[@]}"
+    install_all "${preload_options[@]}"
     "$version_dir/bin/hostd-bootstrap" --check --domain "$domain"
     if [ -n "$1" ]; then upgrade_node; else install_new_node; fi
     log_step Done
@@ -704,7 +722,7 @@ join() {
     require_root join
     [ -n "${JOIN_URL:-}" ] || die "JOIN_URL is not set. Run \`hostd token\` on a node of the cluster, then run the command that it prints here."
     acquire_lock join
-    skips_image_build=yes install_all
+    install_all
     is_daemon_running || activate
     "$boot_venv/bin/hostd" join --ca "$JOIN_CA" "$JOIN_URL"
     unset JOIN_TOKEN  # keep the daemon from inheriting it
@@ -717,7 +735,7 @@ join() {
 install_for_update() {
     require_root install
     acquire_lock install
-    skips_image_build=yes install_all --unpack
+    install_all --unpack
 }
 
 down() {
@@ -772,7 +790,7 @@ preflight) require_root; preflight; echo "Nothing that hostd needs is missing." 
 packages) refuse_if_missing "$(missing_software)"; install_packages "${2:-}" ;;
 version-id) identify_version; echo "$version_id" ;;
 release-sources) echo "${sources[@]}" "${release_only_sources[@]}" README.md ;;
-venv) skips_image_build=yes ensure_venv "${2:?directory}" "${3:-}" ;;
+venv) ensure_venv "${2:?directory}" "${3:-}" ;;
 install) install_for_update ;;
 up | join | activate | repair | platform | down | purge) "$1" ;;
 *)
