@@ -62,6 +62,7 @@ echo "I: running apt-get update..."
 chroot "$root" apt-get update -qq
 echo "I: installing packages..."
 chroot "$root" apt-get install -qq "$@"
+rm -f "$root"/var/cache/apt/archives/*.deb # the tree may stay in the build cache
 chroot "$root" sh -euc "$POST_INSTALL"
 rm "$root/usr/sbin/policy-rc.d"
 """

@@ -173,7 +173,9 @@ class BuildCache:
         """Move a layer's tree into the cache, so that other layers can be built on it."""
         tree.chmod(0o755)
         self._trees_dir.mkdir(parents=True, exist_ok=True)
-        tree.rename(self._trees_dir / digest_hex(layer.digest))
+        target = self._trees_dir / digest_hex(layer.digest)
+        if not target.exists():  # A rebuild can give the same digest.
+            tree.rename(target)
 
     def prune(self) -> None:
         """Remove unused trees and all but the newest layers of each kind. Every code change adds a layer."""
@@ -331,7 +333,7 @@ class _ImageBuild:
                 if digest_file(source) != layer.digest:
                     self._cache.evict(source)
                     raise ImageBuildFailed(f"cached layer {source} is corrupt and was evicted", hint="build again")
-                store.add_blob(source, layer.digest, layer.size_bytes)
+                store.add_verified_blob(source, layer.digest)
         if name == _STACK_IMAGE or self._recipes[name].is_on_demand:
             _preserve_previous_image(store, name, layers)
         image = store.set_image(name, layers, recipes.image_config(self._recipes, name))
@@ -391,8 +393,8 @@ class _ImageBuild:
                 post_install=recipe.post_install,
             )
             layer = layer_tar.pack_tree(tree, target)
-            if not layers:
-                self._cache.add_tree(layer, tree)
+            if not layers or any(child.extends == recipe.name for child in recipes.select(self._recipes, None)):
+                self._cache.add_tree(layer, tree)  # The next build would otherwise unpack the layer.
             return layer
 
         return self._layer(recipe.name, key, build)

@@ -107,6 +107,12 @@ def test_each_package_layer_is_installed_on_its_ancestors_and_cached(
     assert not (tmp_path / "cache/tmp").exists()
 
 
+def test_new_layer_is_built_on_without_unpacking_it(build: BuildImages, tmp_path: Path) -> None:
+    stack = build("stack", "database")["stack"]
+    trees = {f"sha256:{tree.name}" for tree in tmp_path.glob("cache/trees/*/*")}
+    assert trees == {layer.digest for layer in stack.layers}  # A tree for an on-demand child would mostly waste space.
+
+
 def test_new_base_rebuilds_the_layers_above_it_and_the_previous_stack_is_preserved(
     build: BuildImages, tools: FakeBuildTools, tmp_path: Path
 ) -> None:
@@ -117,7 +123,7 @@ def test_new_base_rebuilds_the_layers_above_it_and_the_previous_stack_is_preserv
         assert layer_files(tmp_path, build("stack")["stack"])[1]["gcc"] == "on newer"
     preserved = [image.layers for image in ImageStore(tmp_path / "store").images() if "-" in image.name]
     assert preserved == [old_stack.layers]
-    assert len(list(tmp_path.glob("cache/trees/*/*"))) == 1
+    assert len(list(tmp_path.glob("cache/trees/*/*"))) == 2  # the new base and the new stack
 
 
 def test_on_demand_image_is_built_on_the_stored_base_of_the_same_suite(
