@@ -105,6 +105,7 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "dns_rps": RowSpec("DNS over UDP, 1,000 services with 10 instances", is_higher_better=True),
         "dns_p99": RowSpec("DNS latency at 5,000 queries per second"),
         "install": RowSpec("from the release file to a working cluster, on a fresh Debian 12"),
+        "install_checkout": RowSpec("from `make up` to the first app's answer, on a fresh Debian 12"),
         "push_to_200": RowSpec("time from `git push` until the change is served"),
         "first_push_nodejs": RowSpec("from the first `git push` to the first answer, React Router"),
         "first_push_nodejs_release": RowSpec("the same with release 1.0.0"),
