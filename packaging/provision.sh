@@ -738,6 +738,9 @@ install_for_update() {
     require_root install
     acquire_lock install
     install_all --unpack
+    # Later versions say this in `hostd update`. Release 1.0.0, which has no packaging/, runs the update without a warning.
+    [ -d "$boot_venv/source/packaging" ] || ! is_daemon_running ||
+        echo "Each database that restarts or moves will be unavailable briefly, and closes its sessions."
 }
 
 down() {
