@@ -1,4 +1,4 @@
-"""Compare the installed `flynn` command with that of release 0.3.0: its speed on a slow link, and its size."""
+"""Compare the installed `flynn` command with that of the last release: its speed on a slow link, and its size."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from bench.idle import running_platform
-from bench.measure import Row, interleave, mean_ms, row
+from bench.measure import BASELINE_RELEASE, Row, interleave, mean_ms, row
 from bench.support.latency import distant_namespace
 from discovery import clock
 from rootfs.build.client import build_wheel
@@ -20,7 +20,6 @@ from vagrant.lab.apps import new_app
 from vagrant.lab.releases import export_release
 from vagrant.lab.sandbox import ROOT, Sandbox, entered_namespace, sh
 
-BASELINE_RELEASE = "0.3.0"
 ROUND_TRIP_MS = 50
 APP_NAME = "distant"
 
@@ -74,6 +73,12 @@ def distant_client(checkout: Path, distribution: Path, suffix: str = "") -> Iter
         yield client
 
 
+def _build_own_wheel(checkout: Path) -> Path:
+    """Build a release's client with that release's code, which knows its modules."""
+    script = "import pathlib, rootfs.build.client as c; print(c.build_wheel(pathlib.Path.cwd(), pathlib.Path.cwd()))"
+    return Path(sh("env", "-C", str(checkout), sys.executable, "-c", script).strip())
+
+
 def measure(rounds: int) -> list[Row]:
     """Return the rows `client_env_set`, `client_ps` and `client_size`."""
     baseline_name = f"release {BASELINE_RELEASE}"
@@ -81,7 +86,7 @@ def measure(rounds: int) -> list[Row]:
         release_dir = export_release(BASELINE_RELEASE, Path(directory, "release"))
         with (
             distant_client(ROOT, build_wheel(ROOT, Path(directory))) as current,
-            distant_client(release_dir, release_dir, "b") as baseline,
+            distant_client(release_dir, _build_own_wheel(release_dir), "b") as baseline,
         ):
             ps = interleave({"current": current.ps_ms, "baseline": baseline.ps_ms}, rounds)
             env_set = interleave({"current": current.env_set_ms, "baseline": baseline.env_set_ms}, rounds)

@@ -1,4 +1,4 @@
-"""Measure the time from power-on to PostgreSQL's first commit on three lab nodes, against release 0.3.0.
+"""Measure the time from power-on to PostgreSQL's first commit on three lab nodes, against the last release.
 
 Only one cluster has power at a time. Each round ends with a power cut of the healthy cluster, just after a commit.
 """
@@ -14,13 +14,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from bench.databases import APP_NAME, BUILD_TIMEOUT_S, SharedPostgres, resource_add_s, wait_for
-from bench.measure import Row, interleave, row
+from bench.measure import BASELINE_RELEASE, Row, interleave, row
 from bench.support.interrupts import forward_interrupts
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.releases import export_release
 
-BASELINE_RELEASE = "0.3.0"
 _RELEASE_DIR = "/root/release"
 
 

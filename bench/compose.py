@@ -1,4 +1,4 @@
-"""Measure the first `flynn compose up` of three services that share one `build`, beside a node of release 0.3.0."""
+"""Measure the first `flynn compose up` of three services that share one `build`, beside a node of the last release."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ import json
 import shutil
 import time
 
-from bench.idle import BASELINE_RELEASE, current_and_baseline_nodes
-from bench.measure import Row, row
+from bench.idle import current_and_baseline_nodes
+from bench.measure import BASELINE_RELEASE, Row, row
 from bench.push_to_200 import fetch_page
 from bench.support.interrupts import raise_if_interrupted
-from vagrant.lab.debian import debian13_program
 from vagrant.lab.registry import open_registry
 from vagrant.lab.sandbox import ROOT, Sandbox
 
@@ -42,9 +41,7 @@ def deploy_s(lab: Sandbox, name: str) -> float:
 
 def measure(rounds: int) -> list[Row]:
     """Return the row `compose_shared_build`."""
-    compose_program = debian13_program("docker-compose")
     with current_and_baseline_nodes() as (current, baseline):
-        (baseline.bin_dir / "docker-compose").symlink_to(compose_program)  # The baseline's client runs it.
         labs = {"current": current, "baseline": baseline}
         samples_s: dict[str, list[float]] = {arm: [] for arm in labs}
         for lab in labs.values():

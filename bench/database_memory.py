@@ -12,12 +12,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from bench.idle import interruptible_sleep, platform_processes, running_platform
-from bench.measure import Row, pss_mib, row
+from bench.measure import BASELINE_RELEASE, Row, pss_mib, row
 from discovery.kit.activator import CLEANUP_INTERVAL_S
 from vagrant.lab.releases import export_release
 from vagrant.lab.sandbox import Sandbox
 
-BASELINE_RELEASE = "1.0.0"
 SETTLE_S, SAMPLE_INTERVAL_S = 90.0, 5.0
 ENGINES = ("postgres", "valkey-server", "haproxy")
 

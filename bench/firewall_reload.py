@@ -9,10 +9,9 @@ import time
 from functools import partial
 
 from bench.idle import SETTLE_S, current_and_baseline_nodes, interruptible_sleep
-from bench.measure import Row, interleave, row
+from bench.measure import BASELINE_RELEASE, Row, interleave, row
 from vagrant.lab.sandbox import Sandbox, entered_namespace
 
-BASELINE_RELEASE = "1.0.0"
 STOCK_RULES = "flush ruleset\ntable inet filter { chain input { type filter hook input priority filter; }; }\n"
 BASELINE_REPAIR_INTERVAL_S = 10.0
 PROBE_INTERVAL_S = 0.005
@@ -39,7 +38,7 @@ def measure_outage_ms(node: Sandbox, delays: random.Random) -> float:
 def measure(rounds: int) -> list[Row]:
     """Return the row `firewall_reload`."""
     delays = random.Random(0)
-    with current_and_baseline_nodes(BASELINE_RELEASE) as (current, baseline):
+    with current_and_baseline_nodes() as (current, baseline):
         interruptible_sleep(SETTLE_S)
         nodes = {"current": current, "baseline": baseline}
         arms = {name: partial(measure_outage_ms, node, delays) for name, node in nodes.items()}

@@ -17,12 +17,11 @@ from functools import partial
 from pathlib import Path
 
 from bench.idle import current_and_baseline_nodes
-from bench.measure import Row, interleave, row
+from bench.measure import BASELINE_RELEASE, Row, interleave, row
 from bench.push_to_200 import POLL_INTERVAL_S, fetch_page
 from vagrant.lab.apps import new_app
 from vagrant.lab.sandbox import COMMAND_TIMEOUT_S, ROOT, Sandbox
 
-RELEASE = "1.0.0"
 PORT = 8000
 """The direct arm runs in the node's network namespace, with its proxy settings."""
 _PREPARATION = """
@@ -87,7 +86,7 @@ def direct_s(lab: Sandbox, source: Path, path: str) -> float:
 def measure(rounds: int) -> list[Row]:
     """Return the rows `first_push_APP` and `first_push_APP_release`, whose first arm is release 1.0.0."""
     rows = []
-    with current_and_baseline_nodes(RELEASE) as (current, release):
+    with current_and_baseline_nodes() as (current, release):
         work_dir = current.directory / "first-push"
         work_dir.mkdir()
         python_dir = work_dir / "python"  # Django needs a newer Python than Debian 12 has.

@@ -9,14 +9,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from bench.idle import interruptible_sleep
-from bench.measure import Row, row
+from bench.measure import BASELINE_RELEASE, Row, row
 from bench.support.interrupts import forward_interrupts, raise_if_interrupted
 from vagrant.lab.apps import new_app, set_up_user
 from vagrant.lab.forks import fill_database, psql, state_disk, used_mib
 from vagrant.lab.releases import export_release
 from vagrant.lab.sandbox import ROOT, Sandbox, open_sandbox
 
-BASELINE_RELEASE = "1.0.0"
 APP, DATABASE_MIB = "shop", 1024
 SETTLE_S = 10.0
 """The time for a node to delete the previous copy."""

@@ -16,13 +16,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.measure import Row, pss_mib, row
+from bench.measure import BASELINE_RELEASE, Row, pss_mib, row
 from bench.support.interrupts import forward_interrupts, raise_if_interrupted
 from vagrant.lab.apps import set_up_user
 from vagrant.lab.releases import export_release
 from vagrant.lab.sandbox import ROOT, Sandbox, open_sandbox
 
-BASELINE_RELEASE = "0.3.0"
 SETTLE_S = 30.0
 """A new node unpacks its images in the background, which can take 15 seconds."""
 SAMPLE_S = 60.0
@@ -95,11 +94,11 @@ def running_platform(checkout: Path = ROOT, suffix: str = "") -> Iterator[Sandbo
 
 
 @contextmanager
-def current_and_baseline_nodes(release: str = BASELINE_RELEASE) -> Iterator[tuple[Sandbox, Sandbox]]:
-    """Run a node of this checkout and a node of `release` at the same time."""
+def current_and_baseline_nodes() -> Iterator[tuple[Sandbox, Sandbox]]:
+    """Run a node of this checkout and a node of the last release at the same time."""
     with (
         tempfile.TemporaryDirectory(prefix="hostd-release-") as directory,
-        running_platform(export_release(release, Path(directory)), "b") as baseline,
+        running_platform(export_release(BASELINE_RELEASE, Path(directory)), "b") as baseline,
         running_platform() as current,
     ):
         yield current, baseline

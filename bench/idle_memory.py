@@ -1,9 +1,9 @@
-"""Compare the memory of an idle node with that of release 0.3.0. Both run at the same time."""
+"""Compare the memory of an idle node with that of the last release. Both run at the same time."""
 
 from __future__ import annotations
 
-from bench.idle import BASELINE_RELEASE, SETTLE_S, current_and_baseline_nodes, interruptible_sleep
-from bench.measure import Row, row
+from bench.idle import SETTLE_S, current_and_baseline_nodes, interruptible_sleep
+from bench.measure import BASELINE_RELEASE, Row, row
 from bench.sleep import memory_mib
 
 

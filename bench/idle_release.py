@@ -1,18 +1,17 @@
-"""Compare the CPU usage of an idle node with that of release 0.3.0, whose loops polled. Both run at the same time."""
+"""Compare the CPU usage of an idle node with that of the last release. Both run at the same time."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 
 from bench.idle import (
-    BASELINE_RELEASE,
     SETTLE_S,
     current_and_baseline_nodes,
     interruptible_sleep,
     measure_cpu_percent,
     platform_processes,
 )
-from bench.measure import Row, row
+from bench.measure import BASELINE_RELEASE, Row, row
 
 
 def measure(rounds: int) -> list[Row]:

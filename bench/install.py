@@ -1,4 +1,4 @@
-"""Measure the installation from a release file, beside `make up` of release 0.3.0, each on a fresh Debian 12."""
+"""Measure the installation from a release file, beside `make up` of the last release, each on a fresh Debian 12."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from bench.idle import BASELINE_RELEASE
-from bench.measure import Row, row
+from bench.measure import BASELINE_RELEASE, Row, row
 from bench.support.interrupts import forward_interrupts, raise_if_interrupted
 from release_builder.archive import create_key
 from rootfs.build.images import CACHE_DIR

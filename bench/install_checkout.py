@@ -6,10 +6,9 @@ import tempfile
 from pathlib import Path
 
 from bench.install import install_s
-from bench.measure import Row, row
+from bench.measure import BASELINE_RELEASE, Row, row
 from vagrant.lab.releases import export_release
 
-RELEASE = "1.0.0"
 _FIRST_APP_SCRIPT = """
 cp -r examples/flask ~/hello
 cd ~/hello
@@ -27,9 +26,9 @@ curl -fsS -o /dev/null http://hello.localhost/
 def measure(rounds: int) -> list[Row]:
     """Return the row `install_checkout`."""
     with tempfile.TemporaryDirectory(prefix="hostd-checkouts-", dir="/var/tmp") as directory:
-        times_s: dict[str, list[float]] = {"HEAD": [], RELEASE: []}
+        times_s: dict[str, list[float]] = {"HEAD": [], BASELINE_RELEASE: []}
         checkouts = {name: export_release(name, Path(directory, name)) for name in times_s}
         for number in range(rounds):
             for name in reversed(times_s) if number % 2 else times_s:
                 times_s[name].append(install_s(checkouts[name], "make up", _FIRST_APP_SCRIPT))
-    return [row("install_checkout", times_s["HEAD"], times_s[RELEASE], f"release {RELEASE}", "s")]
+    return [row("install_checkout", times_s["HEAD"], times_s[BASELINE_RELEASE], f"release {BASELINE_RELEASE}", "s")]

@@ -20,6 +20,8 @@ from bench.support.interrupts import raise_if_interrupted
 
 T = TypeVar("T")
 RESULTS_PATH = Path(__file__).parent / "results.json"
+BASELINE_RELEASE = "1.0.0"
+"""The release that benchmarks compare with if there is no comparable product."""
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Measure pushes of a one-line change to apps with many dependencies, beside a node of release 0.3.0.
+"""Measure pushes of a one-line change to apps with many dependencies, beside a node of the last release.
 
 A client requests the app's page throughout each push. The benchmark fails if our node drops one of these requests.
 """
@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from bench.idle import BASELINE_RELEASE, current_and_baseline_nodes
-from bench.measure import Row, interleave, row
+from bench.idle import current_and_baseline_nodes
+from bench.measure import BASELINE_RELEASE, Row, interleave, row
 from bench.push_to_200 import POLL_INTERVAL_S, fetch_page
 from vagrant.lab.apps import commit, new_app
 from vagrant.lab.sandbox import COMMAND_TIMEOUT_S, ROOT, Sandbox

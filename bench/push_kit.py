@@ -11,12 +11,11 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from bench.idle import running_platform
-from bench.measure import Row, interleave, row
+from bench.measure import BASELINE_RELEASE, Row, interleave, row
 from bench.push_change import PushTimeline, ShopRepository
 from bench.support.s3 import running_s3
 from vagrant.lab.releases import export_release
 
-BASELINE_RELEASE = "1.0.0"
 BASELINE = f"release {BASELINE_RELEASE}"
 WITH_KIT, WITHOUT_KIT = "hostd with a kit", "hostd without a kit"
 

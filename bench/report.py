@@ -70,8 +70,8 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "database_node_pss": RowSpec("memory of our own processes on an idle node with PostgreSQL and Valkey"),
         "valkey_pss": RowSpec("the part of that which each Valkey adds"),
         "idle_cpu": RowSpec("CPU usage of the whole platform with no apps"),
-        "idle_cpu_release": RowSpec("CPU usage of an idle node beside one of release 0.3.0"),
-        "idle_pss_release": RowSpec("memory of an idle node beside one of release 0.3.0"),
+        "idle_cpu_release": RowSpec("CPU usage of an idle node beside one of an earlier release"),
+        "idle_pss_release": RowSpec("memory of an idle node beside one of an earlier release"),
     },
     "Store": {
         "store_put_1": RowSpec("put throughput, 1 client, 3 members, JSON over HTTP", is_higher_better=True),

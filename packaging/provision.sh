@@ -327,7 +327,7 @@ start_image_build() {
     [ ! -e "$libraries_dir/.stamp" ] || return 0 # there is little left to overlap with
     log_step "Starting the image build"
     $python -m venv --without-pip "$libraries_dir"
-    install_build_tools "$libraries_dir" -r <(pinned_requirements 'click|msgspec|packaging|zstandard')
+    install_build_tools "$libraries_dir" -r <(pinned_requirements 'click|msgspec|packaging|pyyaml|zstandard')
     PYTHONPATH=$source_dir PYTHONDONTWRITEBYTECODE=1 nice -n -10 "$libraries_dir/bin/python" -P -m hostd.cli image build build >/dev/null 2>&1 &
     image_build_pid=$!
     trap '[ -z "$(jobs -r)" ] || kill "$image_build_pid" 2>/dev/null || true' EXIT

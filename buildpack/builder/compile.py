@@ -430,7 +430,7 @@ def parse_default_process_types(text: str) -> dict[str, str]:
     hint = "Each entry must be `type: command` in YAML, with a command of one line. Quote one that contains `: `."
     try:
         document = yaml.load(section[0].expandtabs(), yaml.BaseLoader)  # noqa: S506 — this loader makes no objects
-    except yaml.YAMLError as error:  # Its text could quote a variable of the app.
+    except (yaml.YAMLError, RecursionError) as error:  # Its text could quote a variable of the app.
         raise BuildError(message, hint) from error
     types = document["default_process_types"] or {}
     if types in ("null", "~"):

@@ -142,7 +142,7 @@ async def test_other_node_version_is_downloaded_then_cached(
     [
         (
             {"package.json": '{"engines": {"node": "999.x"}}'},
-            ["No Node.js version satisfies '999.x'", "The default version is 22.20.0"],
+            ["No Node.js version satisfies '999.x'", "flynn env set BUILD_NODE_VERSION="],
         ),
         ({"package.json": '{"engines": {"node": "newest"}}'}, ["'newest' is not a version range"]),
         ({"package.json": "{"}, ["Failed to parse package.json"]),
@@ -217,6 +217,7 @@ async def test_python_lock_file_is_honored_and_outdated_one_is_reported(
         mkdir -p /app && cd /app && cat > {project} && {lock_command} >&2 || exit 9
         compile() {{ python3 -P -c '{_COMPILE_SCRIPT}'; }}
         compile && ls .hostd/python/lib/python*/site-packages
+        echo SECOND BUILD
         sed -i s/2.1.2/2.2.0/ {project} && compile || echo REFUSED
     """
     environment = {**BUILD_ENV, "UV_CACHE_DIR": "/cache/uv"}
@@ -227,7 +228,7 @@ async def test_python_lock_file_is_honored_and_outdated_one_is_reported(
         stdout=asyncio.subprocess.PIPE,
     )
     stdout, _ = await asyncio.wait_for(process.communicate(text.encode()), TIMEOUT_S)
-    first_output, _, second_output = stdout.decode().partition("Building runtime environment")
+    first_output, _, second_output = stdout.decode().partition("SECOND BUILD")
     assert "itsdangerous==2.1.2" in first_output
     assert "iniconfig" not in stdout.decode()
     assert f"{package_manager} lock" in second_output  # the command that updates the lock file

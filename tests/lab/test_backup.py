@@ -26,7 +26,8 @@ from controller.cli.session import Session
 from controller.model.endpoints.releases import CREATE_RELEASE
 from controller.model.releases import NewRelease
 from controller.model.releases import Release
-from hostd.types import MIB, VolumeMount
+from hostd.types.limits import MIB
+from hostd.types.volumes import VolumeMount
 
 session = Session("hello")
 current = current_release(session)

@@ -219,7 +219,9 @@ def test_new_cache_volume_is_not_cleared_and_a_link_is_not_followed(tmp_path: Pa
 
 
 @pytest.mark.parametrize(
-    "entry", ["web: a: secret", "web: 'secret", "- secret", "web: [secret]", 'web: "a\\nb: secret"']
+    "entry",
+    ["web: a: secret", "web: 'secret", "- secret", "web: [secret]", 'web: "a\\nb: secret"', "web: " + "[" * 2000],
+    ids=lambda entry: entry[:20],
 )
 def test_invalid_default_types_are_refused_and_not_quoted(entry: str) -> None:
     with pytest.raises(BuildError, match="invalid default_process_types") as caught:

@@ -31,7 +31,7 @@ from discovery.wire.tls.contexts import client_context
 from discovery.wire.errors import ServiceError
 from hostd.client import HostClient
 from hostd.errors import JobExists
-from hostd.types import JobSpec
+from hostd.types.jobs import JobSpec
 
 async def main():
     address, bundle, raw = sys.argv[1:4]

@@ -558,7 +558,7 @@ async def test_mount_source_inside_volume_is_rejected(step: StorageStep, tmp_pat
 async def test_partially_unpacked_layers_are_ignored(tmp_path: Path) -> None:
     script = (
         "import asyncio, os, sys; from pathlib import Path; from hostd.runtime.storage.manager import StorageStep\n"
-        "from hostd.types import JobSpec, LayerRef\n"
+        "from hostd.types.images import LayerRef; from hostd.types.jobs import JobSpec\n"
         "async def main():\n"
         f"    step = StorageStep(Path({str(tmp_path / 'state')!r}))\n"
         "    await step.open()\n"
