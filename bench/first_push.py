@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from bench.idle import current_and_baseline_nodes
-from bench.measure import BASELINE_RELEASE, Row, interleave, row
+from bench.measure import Row, interleave, row
 from bench.push_to_200 import POLL_INTERVAL_S, fetch_page
 from vagrant.lab.apps import new_app
 from vagrant.lab.sandbox import COMMAND_TIMEOUT_S, ROOT, Sandbox

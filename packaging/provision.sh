@@ -43,8 +43,6 @@ compiler_packages=(gcc libc6-dev musl-tools)
 test_packages=(etcd-server postgresql haproxy nginx-light docker-registry git-lfs "${compiler_packages[@]}" python3-dev tini
     tcpdump podman runc buildah umoci zsh fish libnginx-mod-stream knot knot-dnsutils libnss3-tools
     apache2-utils busybox-static rsyslog rsyslog-gnutls xfsprogs btrfs-progs xz-utils systemd)
-# Ubuntu has Chromium only as a snap, which cannot run in a test's namespaces. Only `make test-all` needs a browser.
-grep -qsx ID=ubuntu /etc/os-release || test_packages+=(chromium)
 vm_packages=(qemu-system-x86 qemu-system-arm qemu-utils kmod)
 vagrant_packages=(vagrant vagrant-libvirt libvirt-daemon-system libvirt-clients dnsmasq-base qemu-system-x86 qemu-utils rsync fdisk libfaketime)
 python_packages=(hostd netns discovery controller router buildpack rootfs)
@@ -243,6 +241,8 @@ install_packages() {
     local required=("${packages[@]}") missing=() name
     [ "${1:-}" != image-build ] || required=("${image_build_packages[@]}")
     [ "${1:-}" != test ] || required+=("${test_packages[@]}")
+    # Ubuntu has Chromium only as a snap, which cannot run in a test's namespaces. Only `make test-all` needs a browser.
+    [ "${1:-}" != test ] || grep -qsx ID=ubuntu /etc/os-release || required+=(chromium)
     [ "${1:-}" != compiler ] || required+=("${compiler_packages[@]}")
     [ "${1:-}" != vm ] || required+=("${vm_packages[@]}")
     [ "${1:-}" != vagrant ] || required+=("${vagrant_packages[@]}")

@@ -6,7 +6,14 @@ import ast
 
 from vagrant.lab.sandbox import ROOT
 
-DAEMON_PACKAGES = ("buildpack/receive", "router", "controller/loops", "controller/server", "controller/state")
+DAEMON_PACKAGES = (
+    "buildpack/receive",
+    "router",
+    "controller/compose",
+    "controller/loops",
+    "controller/server",
+    "controller/state",
+)
 SPAWN_FUNCTIONS = ("asyncio.create_subprocess_exec", "subprocess.Popen", "subprocess.check_output", "subprocess.run")
 ONE_OFF_JOB_FILES = {"controller/compose/reader.py"}
 

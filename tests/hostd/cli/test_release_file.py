@@ -202,7 +202,7 @@ def test_guide_verifies_a_file_without_running_it(site: ReleaseSite) -> None:
     blocks = (ROOT / "docs/releases.md").read_text().split("```")
     script = next(block for block in blocks if "-Y verify" in block).removeprefix("sh")
     for key in ("key", "foreign"):
-        site.publish(key=key).rename(site.directory / "hostd-1.0.0-x86_64.run")
+        site.publish(key=key).rename(site.directory / f"hostd-{VERSION}-x86_64.run")
         assert (subprocess.run(["sh", "-ec", script], cwd=site.directory).returncode == 0) == (key == "key")
 
 
