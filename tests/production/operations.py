@@ -351,6 +351,7 @@ def finish_update(operator: ClusterOperator, started_at: float) -> None:
     if installation.has_failover(operator):
         wait_until("the update is complete", lambda: "version is 3" in operator.node.run("hostd", "update"), 300)
         installation.publish_addresses(operator)
+        operator.run("flynn restart worker")  # As docs/releases.md says: a job keeps the init that started it.
 
 
 @operation(2)

@@ -49,12 +49,15 @@ def test_update_under_traffic_keeps_every_order_the_fork_and_the_earlier_backups
             write_item(fork, store, "fork")
         fork_items = read_state(fork).items
 
-        require_step(operator, "update from the file", lambda: update_from(operator, release))
+        def update_and_check_fork() -> None:
+            update_from(operator, release)
+            assert wait_until("the fork serves", lambda: read_state(fork)).items == fork_items
+            operator.run(f"flynn fork delete -y {fork_name}")
+
+        require_step(operator, "update from the file", update_and_check_fork)
         for app in APPS:
             duration_s = timeline.longest_interruption_s(history, app, operator.step.started_at)
             print(f"The longest interruption of the {app} was {duration_s:.1f} s.")
-        assert wait_until("the fork serves", lambda: read_state(fork)).items == fork_items
-        operator.run(f"flynn fork delete -y {fork_name}")
         for step in RESTORES_TO_THE_FIRST_STATE:
             require_step(operator, step)
         print(timeline.describe_run(history))
