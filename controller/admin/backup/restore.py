@@ -190,9 +190,13 @@ class ClusterRestore:
         await release_names(self._records)
         await tables.BOOTSTRAP_OUTPUTS.delete(self._store, f"app-{DASHBOARD}")  # a deleted app's ID cannot be reused
 
-    async def restart_platform(self) -> None:
-        """Deploy the other system apps with the keys that the controller has now, except the dashboard."""
-        printer, manifest = StepPrinter(is_json=False), load_manifest(MANIFEST_PATH).without_dashboard()
+    async def restart_platform(self, *, is_drill: bool) -> None:
+        """Deploy the other system apps with the keys that the controller has now, except the dashboard.
+
+        A drill does not print the cluster key, which also opens the original cluster.
+        """
+        printer = StepPrinter(is_json=False, hides_key=is_drill)
+        manifest = load_manifest(MANIFEST_PATH).without_dashboard()
         await bootstrap(
             self._clients.run_dir, "", printer, manifest=manifest, should_configure_cli=True, within="restore"
         )
@@ -330,7 +334,7 @@ async def restore(
             await cluster_restore.remove_apps(index.id, records, may_remove_apps=may_remove_apps)
             await (drill.mark_as_drill(clients.store, index.id) if is_drill else DRILL.delete(clients.store))
             await cluster_restore.restart_controller(records, with_new_keys=with_new_keys)
-            await cluster_restore.restart_platform()
+            await cluster_restore.restart_platform(is_drill=is_drill)
             await cluster_restore.write_records(records)
             resources = ClusterResourceRestore(clients, records, index.entry_names)
             await resources.create()
@@ -430,7 +434,7 @@ async def _replace_state(
     await cluster.restart_controller(records, with_new_keys=with_new_keys)
     await cluster.write_records([record for record in records if not SUSPENSIONS.name_of(record.key)])
     await data.request_data()
-    await cluster.restart_platform()
+    await cluster.restart_platform(is_drill=is_drill)
     await data.restore_blobs()
     if with_new_keys:
         await configure_clis(clients)

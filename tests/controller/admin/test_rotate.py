@@ -305,13 +305,16 @@ async def test_rotation_does_not_claim_to_have_restarted_a_server_that_is_down(
     assert ["not serving" in line for line in lines] == [True, True]
 
 
-@pytest.mark.parametrize("with_new_keys", [False, True])
+@pytest.mark.parametrize(("with_new_keys", "is_drill"), [(False, False), (True, False), (False, True)])
 async def test_restore_restarts_the_platform_with_the_domain_and_keys_of_the_backup(
     discovery: MemoryDiscovery,
     host: RotatingHost,
     manifest: BootstrapManifest,
     monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    *,
     with_new_keys: bool,
+    is_drill: bool,
 ) -> None:
     manifest = without_steps(manifest, "blobstore", "router", "gitreceive", "gitreceive-route", "dashboard")
     monkeypatch.setattr(restore, "load_manifest", lambda _: manifest)
@@ -325,8 +328,9 @@ async def test_restore_restarts_the_platform_with_the_domain_and_keys_of_the_bac
     ]
     async with rootcommand.connect(discovery.directory) as clients:
         await restore.ClusterRestore(clients).restart_controller(records, with_new_keys=with_new_keys)
-        await restore.ClusterRestore(clients).restart_platform()
+        await restore.ClusterRestore(clients).restart_platform(is_drill=is_drill)
     (job,) = host.up_jobs()
+    assert (job.spec.env["CONTROLLER_KEY"] in capsys.readouterr().out) != is_drill
     assert job.spec.env["CONTROLLER_KEY"] != own_key
     assert (job.spec.env["CONTROLLER_KEY"] != saved_key) == with_new_keys
     assert [route.domain for route in await Routes(host.store).list()] == ["controller.saved.test"]
