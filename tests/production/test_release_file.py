@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import shutil
+import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from controller.loops.recovery_kit.upload import PERIODS_KEPT
 from discovery import clock
 from tests.production import operations, runner, timeline
 from tests.production.history import APPS, STORES
@@ -38,10 +40,18 @@ def update_from(operator: ClusterOperator, release: Path) -> None:
     operations.finish_update(operator, started_at)
 
 
+def wait_for_a_lasting_kit_version(operator: ClusterOperator) -> None:
+    """Of older versions, 1.0.0 keeps only the last of each period. An update writes enough to delete the others."""
+    operator.run("hostd kit check", operator.node, **operator.secrets)
+    time.sleep(-clock.now_s() % min(PERIODS_KEPT))
+
+
 def test_update_under_traffic_keeps_every_order_the_fork_and_the_earlier_backups(tmp_path: Path) -> None:
     release = release_file()
     with runner.production_cluster(["1.0.0", runner.CHECKOUT], tmp_path) as operator:
         history = operator.history
+        wait_for_a_lasting_kit_version(operator)
+        history.states[0] = operator.read_state()
         fork_name = f"copy-{len(history.steps)}"
         fork = operations.fork_client(operator, operations.create_fork(operator))
         wait_until("the fork serves", lambda: read_state(fork))
