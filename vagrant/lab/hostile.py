@@ -87,8 +87,9 @@ class ExtremeRequests:
                 keys = ["web", *(f"k{number}" for number in range(1, count))]
                 return {key: self._value(schema["additionalProperties"], name, size_bytes // count) for key in keys}
             case {"type": "integer" | "number"}:
-                extremes = (schema.get("minimum", -1), schema.get("maximum", 2**63 - 1))
-                return self._random.choice((1, 4, 500, 65535, *extremes)) if size_bytes else 1
+                minimum = schema["exclusiveMinimum"] + 1 if "exclusiveMinimum" in schema else schema.get("minimum", -1)
+                extremes = (minimum, schema.get("maximum", 2**63 - 1))
+                return min(self._random.choice((1, 4, 500, 65535, *extremes)), extremes[1]) if size_bytes else 1
         return self._random.random() < 0.5 if schema["type"] == "boolean" else None
 
     def _count(self, count_max: int, size_bytes: int) -> int:

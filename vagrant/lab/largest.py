@@ -49,7 +49,7 @@ _LARGE_BYTES = 100_000
 _FIRST = ("create_deployment", "restart_jobs", "tunnel_to_job", "scale_app")
 """The handlers that need a running app. The last scales it to 0, so that later deploys end at once."""
 _LAST = (
-    *("create_fork", "ensure_review_app", "apply_config", "deploy_code", "stop_project"),
+    *("plan_fork", "create_fork", "ensure_review_app", "apply_config", "deploy_code", "stop_project"),
     *("set_installed_template", "get_installed_template", "create_setup_link", "open_setup_link", "set_up_account"),
     *("check_password", "sign_in_with_passkey", "add_second_factor", "start_oidc_signin", "sign_in_with_oidc"),
     *("remove_user", "drain_node", "undrain_node", "delete_app", "restore_app", "delete_app", "purge_app", "sign_out"),

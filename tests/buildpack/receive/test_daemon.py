@@ -51,7 +51,7 @@ async def test_push_builds_releases_and_prints_heroku_style_output(server: GitTe
     expected = [
         "-----> Building example...",
         "-----> Static app detected",
-        "-----> Discovering process types",
+        "-----> Process web: ",
         "-----> Compiled slug size is ",
         "-----> Creating release...",
         "       web web-1 up",

@@ -34,7 +34,7 @@ listen controller
     timeout client 60s
     timeout server 60s
     timeout tunnel {ROUTER_IDLE_TIMEOUT_S}s
-    bind "fd@$LISTENER" ssl crt router.pem
+    bind fd@0 ssl crt router.pem
     server controller "127.0.0.1:$CONTROLLER_PORT"
 """
 
@@ -67,11 +67,10 @@ class TunnelLaptop:
         (self._home / "router.cfg").write_text(ROUTER_CONFIG)
         for address in NODE_ADDRESSES:
             with socket.create_server((address, self._port)) as listener:
-                env = {"LISTENER": str(listener.fileno()), "CONTROLLER_PORT": str(controller_port)}
+                env = {"CONTROLLER_PORT": str(controller_port)}
                 command = ("/usr/sbin/haproxy", "-db", "-f", "router.cfg")
-                self.routers.append(
-                    await asyncio.create_subprocess_exec(*command, env=env, pass_fds=[listener.fileno()])
-                )
+                # HAProxy refuses a descriptor whose number exceeds what `maxconn` needs.
+                self.routers.append(await asyncio.create_subprocess_exec(*command, env=env, stdin=listener.fileno()))
 
     async def start(self, *args: str, **options: Any) -> Process:
         pin = certificate_pin(PEM_cert_to_DER_cert(self._pair.certificate_pem.decode()))
