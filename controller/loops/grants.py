@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from msgspec import UNSET
 
+from controller import tables
 from controller.model.apps import App, is_system
 from controller.model.grants import needed_grants
 from controller.model.jobs import DATABASE_OPERATION_LABEL
@@ -46,6 +47,7 @@ class GrantEnforcer:
                 queue.add(app_id)
 
         self._version.subscribe(check_all)
+        informers.of(tables.CLUSTER_RESTORE).subscribe(check_all)
         self._desired.subscribe(queue.add)
         self._hosts.subscribe_apps(supervisor, queue.add)
 
@@ -57,8 +59,9 @@ class GrantEnforcer:
             return None
         if app.grants is not UNSET:
             return await self._end_jobs(await self._offending_jobs(app), app_id)
-        # Until then, a controller of release 1.0.0 can add references without a grant.
-        if cluster_version.number_of(self._version.last_known.get("")) >= cluster_version.RELEASE_1_1:
+        if cluster_version.number_of(self._version.last_known.get("")) < cluster_version.RELEASE_1_1:
+            return None  # A controller of release 1.0.0 can still add references without a grant.
+        if await tables.CLUSTER_RESTORE.get(self._store.raw) is None:  # A restore writes an app before its releases.
             await grants.edit_grants(self._store, app)
         return None
 

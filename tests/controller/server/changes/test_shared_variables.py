@@ -346,6 +346,21 @@ async def test_update_converts_what_the_current_release_uses_into_grants(
     assert ((await client.app("one")).grants, len(host.stops)) == (("TOKEN",), stop_count)
 
 
+async def test_restored_app_of_the_old_release_gets_its_grants_once_its_release_is_back(
+    client: FullControllerClient, store: ControllerStore, team: Team
+) -> None:
+    app = await client.app("one")
+    await tables.CLUSTER_RESTORE.put(store.raw, "", "backup")
+    release = await store.release(app.id, app.release_id)
+    old_app = msgspec.structs.replace(app, grants=msgspec.UNSET, release_id="restored")
+    await store.raw.put(tables.APPS.key(app.id), tables.APPS.encode(old_app))
+    await asyncio.sleep(5)  # A restore writes the app before its releases.
+    await tables.RELEASES.put(store.raw, f"{app.id}/restored", msgspec.structs.replace(release, id="restored"))
+    await tables.CLUSTER_RESTORE.delete(store.raw)
+    await asyncio.sleep(5)
+    assert (await client.app("one")).grants == ("TOKEN",)
+
+
 async def test_plan_shows_each_new_grant_and_applies_only_those_that_were_offered(
     client: FullControllerClient, team: Team
 ) -> None:
