@@ -155,8 +155,15 @@ async def join_cluster(cluster: InProcessCluster, id: str) -> Member:
 async def test_learner_replaces_a_lost_voter(tmp_path: Path) -> None:
     async with members(tmp_path, timeouts=replace(FAST_RAFT_TIMEOUTS, lost_voter_timeout_s=LOST_TIMEOUT_S)) as cluster:
         await join_cluster(cluster, "d")
+        await cluster.wait_for_voters("abc")
+        await async_wait_until(  # On a busy machine, the leader can change meanwhile.
+            "d has caught up",
+            lambda: any(
+                member.core.leader_id == member.member_id and "d" in member.core.ready_peers(0)
+                for member in cluster.live.values()
+            ),
+        )
         leader = await cluster.wait_for_voters("abc")
-        await async_wait_until("d has caught up", lambda: "d" in leader.core.ready_peers(0))
         async with background_writes(cluster) as acknowledged_writes:
             stopped_id = next(id for id in "abc" if id != leader.member_id)
             await cluster.stop(stopped_id)
