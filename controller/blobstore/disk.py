@@ -36,6 +36,7 @@ from controller.blobstore.errors import (
 from controller.blobstore.types import Blob, DiskStatus
 from discovery import clock
 from discovery.fsync import sync_path
+from discovery.kit.files import stat_existing
 from discovery.wire.errors import Invalid
 from hostd.types.limits import MIB
 
@@ -295,11 +296,10 @@ class BlobDisk:
     def delete_expired(self, now_s: float, max_age_s: float) -> int:
         """Delete expired temporary blobs and uploads idle for `max_age_s`. Return the number of deleted files."""
         latest_expiry_s = now_s + 2 * max_age_s  # any later expiry was set while the clock was ahead
-        expired_paths = [
-            path for path in (self.directory / "temp").iterdir() if not now_s <= path.stat().st_mtime <= latest_expiry_s
-        ]
-        uploads = (self.directory / "incoming").iterdir()
-        expired_paths += [path for path in uploads if path.stat().st_mtime < now_s - max_age_s]
+        blobs = stat_existing((self.directory / "temp").iterdir())
+        uploads = stat_existing((self.directory / "incoming").iterdir())
+        expired_paths = [path for path, status in blobs.items() if not now_s <= status.st_mtime <= latest_expiry_s]
+        expired_paths += [path for path, status in uploads.items() if status.st_mtime < now_s - max_age_s]
         for path in expired_paths:
             path.unlink(missing_ok=True)
         return len(expired_paths)

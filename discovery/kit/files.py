@@ -1,8 +1,10 @@
-"""Atomic file replacement."""
+"""Replace and list files that other threads or processes use."""
 
 from __future__ import annotations
 
+import contextlib
 import os
+from collections.abc import Iterable
 from pathlib import Path
 
 
@@ -24,3 +26,12 @@ def write_private(path: Path, text: str, *, sync: bool = False) -> None:
     except BaseException:
         temp_path.unlink(missing_ok=True)
         raise
+
+
+def stat_existing(paths: Iterable[Path]) -> dict[Path, os.stat_result]:
+    """Return the status of each path of a listing, without those that were renamed or deleted since."""
+    statuses = {}
+    for path in paths:
+        with contextlib.suppress(FileNotFoundError):
+            statuses[path] = path.stat()
+    return statuses

@@ -230,7 +230,11 @@ class Member:
 
     def disk_bytes(self) -> int:
         """Return the total size of the WAL and the snapshots."""
-        return sum(path.stat().st_size for path in self._directory.iterdir() if path.is_file())
+        total_bytes = 0
+        for path in self._directory.iterdir():
+            with contextlib.suppress(FileNotFoundError):  # a thread has renamed a new snapshot
+                total_bytes += path.stat().st_size if path.is_file() else 0
+        return total_bytes
 
     async def reencrypt(self) -> None:
         """Replace the files that lack the current key with a snapshot. Raises `Unavailable` or `OSError`."""

@@ -34,6 +34,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 
 from discovery import clock
+from discovery.kit.files import stat_existing
 from discovery.wire.errors import AlreadyExists, Conflict, NotFound
 from hostd.admission import check_volume_name, is_volume_name
 from hostd.errors import HostFull, PauseTooLong, ReflinkUnsupported, VolumeInUse, VolumeMissing
@@ -353,9 +354,10 @@ class VolumeStore:
 
     def snapshots(self, name: str = "") -> tuple[VolumeSnapshot, ...]:
         """Return the snapshots of one volume, or of all volumes, oldest first."""
+        paths = self._snapshots_dir.glob(f"{check_volume_name(name) if name else '*'}/*")
         snapshots = [
-            VolumeSnapshot(volume=path.parent.name, name=path.name, created_at=path.stat().st_mtime)
-            for path in self._snapshots_dir.glob(f"{check_volume_name(name) if name else '*'}/*")
+            VolumeSnapshot(volume=path.parent.name, name=path.name, created_at=status.st_mtime)
+            for path, status in stat_existing(paths).items()
             if not path.name.startswith(".")
         ]
         return tuple(sorted(snapshots, key=lambda snapshot: (snapshot.created_at, snapshot.name)))

@@ -200,6 +200,14 @@ def test_idle_uploads_and_blobs_from_a_clock_that_was_ahead_expire(disk: BlobDis
     assert _files(disk.directory) == ["incoming/b", "temp/b", "temp/c"]
 
 
+@pytest.mark.parametrize("directory", ["incoming", "temp"])
+def test_expiry_skips_a_file_that_is_gone_since_the_listing(disk: BlobDisk, directory: str) -> None:
+    (disk.directory / directory / "stored-meanwhile").symlink_to("missing")  # It is listed, but has no status.
+    (disk.directory / directory / "old").touch()
+    os.utime(disk.directory / directory / "old", (1, 1))
+    assert disk.delete_expired(100, 10) == 1
+
+
 def test_permanent_blob_is_synced_before_it_is_visible_and_its_directory_afterwards(
     disk: BlobDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
