@@ -22,7 +22,7 @@ from controller import tables
 from controller.admin import rootcommand
 from controller.admin.bootstrap.actions import Bootstrapper
 from controller.admin.evacuation import evacuate
-from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
+from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, BLOBSTORE_SERVICE, RootClients, print_line
 from controller.blobstore.client import BlobClient
 from controller.model.cluster import BucketAccess
 from controller.state.bucket import FORMER_PREFIX, PREFIX_MOVE_MESSAGE, ensure_blob_key, new_prefix, read_bucket
@@ -82,7 +82,9 @@ class BlobLocation:
             raise Conflict(f"the recovery kit needs the bucket {access.url}", hint="first run `hostd kit off`")
         if not abandon_bucket and await tables.BLOB_RETENTION.get(self._clients.store) is not None:
             raise Conflict(PREFIX_MOVE_MESSAGE, hint="try again later")
-        await self.redeploy(msgspec.structs.replace(access, is_draining=True))
+        draining_access = msgspec.structs.replace(access, is_draining=True)
+        await self.redeploy(draining_access)
+        await self._wait_for_old_instances(draining_access)
         blobs = await self._clients.blobstore()
         while not abandon_bucket and (bucket_sizes_bytes := await blobs.list_bucket()):
             size_mib = sum(bucket_sizes_bytes.values()) / MIB
@@ -94,6 +96,16 @@ class BlobLocation:
                     hint = "run the command again, or pass --abandon-bucket to discard the remaining blobs"
                     raise Unavailable(f"failed to copy {digest} from the bucket: {error.message}", hint=hint) from error
         await self.redeploy(None)
+
+    async def _wait_for_old_instances(self, access: BucketAccess) -> None:
+        """Wait until the instances with another setting have ended. While they stop, they still fill the bucket."""
+        app = await (await Bootstrapper.open(self._clients)).app(BLOBSTORE_SERVICE)
+        instances = await self._clients.services.instances(BLOBSTORE_SERVICE)
+        for node_id in {instance.meta["host_id"] for instance in instances}:
+            async with self._clients.node(node_id) as host:
+                for job in await host.jobs({"app": app.id}, active_only=True):
+                    if job.spec.env.get("BLOBSTORE_BUCKET") != msgspec.json.encode(access).decode():
+                        await host.stop(job.spec.id, wait=True)
 
     async def redeploy(self, access: BucketAccess | None) -> None:
         """Save the bucket setting and redeploy the blob store with it."""

@@ -37,7 +37,7 @@ def nodes(lab: Lab, node: Machine) -> Sequence[Machine]:
     for _ in range(2):
         new_node, started_s = lab.add(is_empty=True), time.monotonic()
         lab.nft(f"add rule bridge lab cut iifname {new_node.link} oifname outside drop")
-        assert join(new_node, join_command(node)) == 0
+        new_node.run("sh", "-c", join_command(node))
         join_time_s = time.monotonic() - started_s
         wait_until("the new node serves the app", partial(is_serving, new_node), 180)
         print(f"{new_node.name} joined after {join_time_s:.1f} s and served after {time.monotonic() - started_s:.1f} s")
@@ -150,5 +150,5 @@ def test_join_resumes_after_a_power_cut(lab: Lab, node: Machine) -> None:
         wait_until("the node is admitted", lambda: new_node.name in [member.id for member in node_list(node)])
         cut_power([new_node])
     new_node.power_on()
-    assert join(new_node, command) == 0
+    new_node.run("sh", "-c", command)
     wait_until("the new node serves the app", partial(is_serving, new_node), 180)

@@ -23,7 +23,9 @@ from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
 from discovery.wire.http.server import RequestContext
 from hostd.client import NodeRecords
 from hostd.types.cluster import Node
+from hostd.types.jobs import JobSpec
 from tests.controller.admin.stand_ins import MemoryBlobStore, StandInCluster, digest_of
+from tests.controller.fake_host import LAYERS
 
 
 @pytest.fixture
@@ -109,6 +111,36 @@ async def test_blobs_move_to_a_bucket_and_back(
         instance.failure = None
         assert (await run("disks")).endswith("Blobs are on the nodes' disks: 3 blobs.\n")
         assert (deployed[-1], instance.bucket) == (None, set())
+
+
+async def test_blobs_leave_the_bucket_only_after_the_instances_that_upload_have_ended(
+    stand_ins: StandInCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class WatchingBlobStore(MemoryBlobStore):
+        async def put(self, request: RequestContext) -> None:
+            statuses.append({id: job.status for id, job in host.jobs.items()})
+            await super().put(request)
+
+    async def deploy(bootstrapper: Bootstrapper, name: str, variables: dict[str, str]) -> None:
+        labels = {"app": (await bootstrapper.app(name)).id}
+        old_ids = list(host.jobs)
+        spec = JobSpec(id=f"job{len(old_ids)}", layers=LAYERS, args=("serve",), env=variables, labels=labels)
+        await stand_ins.clients.host.start(spec)
+        for id in old_ids:
+            await stand_ins.clients.host.stop(id)  # A rollout does not wait for the end.
+
+    statuses: list[dict[str, str]] = []
+    monkeypatch.setattr(Bootstrapper, "change_environment", deploy)
+    host, instance = await stand_ins.add_host("one"), WatchingBlobStore(b"a")
+    host.stop_delay_s, instance.bucket = 1, {digest_of(b"a")}
+    await stand_ins.add_service("controller", "one")
+    await stand_ins.add_service("blobstore", "one", instance.rows())
+    location = blobstore.BlobLocation(stand_ins.clients)
+    await location.redeploy(
+        BucketAccess(url="https://s3.test/b", prefix="p", region="eu", access_key_id="id", secret_access_key="s")
+    )
+    await location.use_disks(abandon_bucket=False)
+    assert statuses == [{"job0": "done", "job1": "running"}]
 
 
 async def test_bucket_keys_are_prompted_for_and_each_cluster_gets_its_own_prefix(
