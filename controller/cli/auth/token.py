@@ -61,7 +61,8 @@ def create(
     ttl_s = parse_duration_s(expires) or 0
     new = NewToken(name=name, role=role, can_read_secrets=can_read_secrets, team=team, app=app, ttl_s=ttl_s)
     token = session.send(CREATE_TOKEN(body=new))
-    output.print_notice(f"Token {name} is {token.limit} for {expires}. Use it as FLYNN_KEY. It is shown only once.")
+    output.print_notice(f"Token {name} is {token.limit} for {expires}. It is shown only once.")
+    output.print_notice("Use it as FLYNN_KEY, together with FLYNN_DOMAIN and FLYNN_PIN; see `flynn deploy --help`.")
     print(token.secret)
 
 

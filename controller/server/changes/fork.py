@@ -255,6 +255,8 @@ async def _describe(run: ChangeRun, forks: ForkService, copies: Sequence[AppCopy
         for description, texts in leftovers.items():
             if names := fork_settings.settings_containing(copy.release, texts):
                 run.print(f"  These settings still contain {description}: {', '.join(names)}", is_notice=True)
+        if fork_settings.settings_containing(copy.release, set().union(*leftovers.values())):
+            run.print(f"  To change a variable: flynn -a {copy.app.name} env set NAME=VALUE", is_notice=True)
 
 
 def _selection_lines(copy: AppCopy) -> Iterator[str]:

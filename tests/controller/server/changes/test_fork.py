@@ -102,6 +102,7 @@ async def test_fork_has_its_own_data_and_a_password_and_expires_without_a_trace(
     ready_s, copy, info = clock.monotonic_s(), await client.app("copy"), await client.send(GET_FORK("copy"))
     assert "  These settings still contain a host name of the original: SITE" in output
     assert "  These settings still contain a database password of the original: PASS" in output
+    assert output.count("  To change a variable: flynn -a copy env set NAME=VALUE") == 1
     assert (info.original, info.is_ready, up_types(host, "copy")) == ("shop", True, ["web"])
     assert info.password not in "".join(output)
     (job,) = [job for job in host.up_jobs() if job.spec.labels["app"] == copy.id]
