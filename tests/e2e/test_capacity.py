@@ -77,6 +77,13 @@ async def store_sleeping_apps(store: Store) -> list[App]:
     return apps
 
 
+async def wait_until_asleep(store: Store, apps: Sequence[App]) -> None:
+    """The controller wakes an app if it sees the sleep state before the route. That app then falls asleep again."""
+    async with asyncio.timeout(TIMEOUT_S):
+        while {app.id for app in apps} - (await SLEEP_STATES.list(store)).readable.keys():
+            await asyncio.sleep(5)
+
+
 def client_socket(sandbox: Sandbox, number: int) -> socket.socket:
     with Path(f"/run/netns/{sandbox.name}").open() as namespace:
         sock = socket_in(namespace.fileno(), socket.AF_INET)
@@ -177,7 +184,7 @@ async def exercise(sandbox: Sandbox, site: Path, echo: Path) -> None:
         store = await stack.enter_async_context(Store(address, timeout_s=TIMEOUT_S))
         report("both apps are deployed")
         apps = await store_sleeping_apps(store)
-        assert (await SLEEP_STATES.list(store)).readable.keys() >= {app.id for app in apps}
+        await wait_until_asleep(store, apps)
         report(f"{len(apps)} apps are asleep")
         last_host = f"{apps[-1].name}.flynn.test"
         await asyncio.to_thread(

@@ -89,7 +89,7 @@ def test_directory_is_deployed_only_if_it_answers(
     (tmp_path / "Procfile").write_text("release: echo sleeping; exec sleep 600")
     with sandbox.start(*FLYNN, "deploy", cwd=tmp_path, environment=ci_environment, stdout=subprocess.PIPE) as deploy:
         try:
-            assert "sleeping\n" in (deploy.stdout or ())
+            assert "sleeping" in map(str.strip, deploy.stdout or ())
             assert is_sleeping(sandbox)
         finally:
             deploy.send_signal(signal.SIGINT)
