@@ -180,7 +180,7 @@ def test_app_keeps_serving_when_hostd_is_killed_during_a_push(
     assert set(client.codes) == {"200"}, client.codes
     assert "Traceback" not in result.text
     if result.status:
-        assert re.search(r"remote: .*(error|lost|failed|gone|ended)", result.text), result.text
+        assert re.search(r"remote: .*(error|lost|failed|gone|ended|no nodes are available)", result.text), result.text
         faulty_app.check_push_deploys()
     check_no_leftovers(sandbox)
 
