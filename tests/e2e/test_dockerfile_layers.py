@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit
 from vagrant.lab.registry import LabRegistry
 from vagrant.lab.sandbox import Sandbox
@@ -82,6 +83,11 @@ def push(sandbox: Sandbox, repository: Path, files: dict[str, str]) -> str:
     return sandbox.try_run("git", "push", "flynn", "main", cwd=repository).text
 
 
+def wait_for_sleeping_step(sandbox: Sandbox, repository: Path) -> None:
+    """A push does not print the output of a step while it runs, but the log has it."""
+    wait_until("the build has printed at42", lambda: "at42" in sandbox.run("flynn", "log", cwd=repository).out, 300)
+
+
 def test_buildkit_syntax_builds_and_cache_survives_an_interrupted_build(sandbox: Sandbox, repository: Path) -> None:
     settings = ("DOCKERFILE_PATH=docker/web.df", "DOCKERFILE_CONTEXT=site", "DOCKERFILE_TARGET=site")
     sandbox.run("flynn", "env", "set", *settings, "TOKEN=it's sesame", cwd=repository)
@@ -96,7 +102,7 @@ def test_buildkit_syntax_builds_and_cache_survives_an_interrupted_build(sandbox:
     with sandbox.start(
         "git", "push", "flynn", "main", cwd=repository, stderr=subprocess.PIPE, process_group=0
     ) as process:
-        assert any("at42" in line for line in process.stderr or ())
+        wait_for_sleeping_step(sandbox, repository)
         os.killpg(process.pid, signal.SIGKILL)
 
     log = push(sandbox, repository, {"docker/web.df": DOCKERFILE, "site/page": "two\n"})
@@ -142,7 +148,7 @@ def test_what_only_buildkit_accepts_builds_and_a_procfile_keeps_the_builder(sand
 
     commit_files(sandbox, repository, {"Dockerfile": "ARG BASE\nFROM $BASE\nRUN echo at$((6*7)); sleep 900"})
     with sandbox.start("git", "push", "flynn", "main", cwd=repository, stderr=subprocess.PIPE) as process:
-        assert any("at42" in line for line in process.stderr or ())
+        wait_for_sleeping_step(sandbox, repository)
         jobs = json.loads(sandbox.run("flynn", "ps", "--json", cwd=repository).out)
         sandbox.run("flynn", "kill", next(job["id"] for job in jobs if not job["type"]), cwd=repository)
         log = "".join(process.stderr or ())
