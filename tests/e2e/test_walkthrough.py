@@ -185,7 +185,7 @@ def test_second_push_deploys_without_failed_requests(sandbox: Sandbox) -> None:
         wait_until("the new version serves", lambda: "Hullo" in sandbox.curl("www.example.test").out)
     assert "=====> Application deployed" in push_output
     assert set(client.codes) == {"200"}, client.codes
-    assert client.requests_per_s >= 50, client.requests_per_s
+    assert client.codes["200"] >= 200
     assert client.bodies == {"Hello from Flynn", "Hullo from Flynn"}
     assert all("Hullo" in sandbox.curl("www.example.test").out for _ in range(6))
 

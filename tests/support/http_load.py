@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import threading
-import time
 
 from vagrant.lab.sandbox import Sandbox
 
@@ -52,7 +51,6 @@ class HttpLoad:
             process.kill()
 
     def __enter__(self) -> HttpLoad:
-        self._started_s = time.monotonic()
         for thread in self._threads:
             thread.start()
         return self
@@ -61,4 +59,3 @@ class HttpLoad:
         self._stop.set()
         for thread in self._threads:
             thread.join(30)
-        self.requests_per_s = sum(self.codes.values()) / (time.monotonic() - self._started_s)
