@@ -138,7 +138,7 @@ EXPOSE $UNSET
 def test_what_only_buildkit_accepts_builds_and_a_procfile_keeps_the_builder(sandbox: Sandbox, repository: Path) -> None:
     log = push(sandbox, repository, {"Dockerfile": LENIENT_DOCKERFILE, "index.html": "one", "requirements.txt": ""})
     assert sandbox.curl("layered.flynn.test").out == "one", log
-    assert log.count("as Docker does") == 4
+    assert log.count("as Docker does") == 2 * 4, "the warnings are repeated at the end"
 
     sandbox.run("flynn", "env", "set", "PROCFILE_RELEASE=sleep 12", cwd=repository)
     log = push(sandbox, repository, {"Procfile": "worker: sleep 900", "index.html": "two"})
