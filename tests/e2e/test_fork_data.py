@@ -84,4 +84,7 @@ def test_original_keeps_serving_and_its_restore_has_only_its_own_rows(node: Sand
     assert int(visits) >= load.codes["200"]
     node.run("flynn", "-a", "diary", "pg", "restore", "--at", "latest")
     checks = f"SELECT name FROM writer ORDER BY 1; SELECT count(*) FROM diary_visit; {FILLER_SQL}"
-    assert psql(node, "diary", checks, "-r", "diary-postgres-2").split() == ["before", "original", visits, filler]
+    *writers, restored_visits, restored_filler = psql(node, "diary", checks, "-r", "diary-postgres-2").split()
+    assert (writers, restored_filler) == (["before", "original"], filler)
+    # The platform's own requests, such as the check of a new release, also add visits.
+    assert int(visits) <= int(restored_visits) <= int(psql(node, "diary", "SELECT count(*) FROM diary_visit"))

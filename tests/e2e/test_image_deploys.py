@@ -7,7 +7,6 @@ import re
 import shlex
 import subprocess
 from collections.abc import Iterator
-from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -148,8 +147,7 @@ def test_dockerfile_uses_private_images_without_seeing_the_password(
     command = ("flynn", "-a", APP, "deploy", str(source))
     with sandbox.start(*command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as deploy:
         try:
-            assert deploy.stdout
-            print(*takewhile(lambda line: line.strip() != "waiting", deploy.stdout), sep="")
+            wait_until("the step runs", lambda: "| waiting" in sandbox.run("flynn", "-a", APP, "log").out, 300)
             (job,) = json.loads(sandbox.run("flynn", "-a", APP, "ps", "--json").out)
             # Assume that the step has left its chroot, and can read everything in the job.
             script = "cat /run/registries.json /tmp/*/home/.config/containers/auth.json /proc/*/environ; "
