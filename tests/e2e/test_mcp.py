@@ -42,7 +42,7 @@ async def test_agent_deploys_reads_logs_and_rolls_back_without_seeing_secrets(sa
 
     async with coding_agent(tmp_path, env, "--allow-write", wrapper=nsenter) as agent:
         write_project(tmp_path, "one")
-        assert "building with (hidden:PLANTED)" in await agent.call("deploy_directory", app=APP)
+        assert "Application deployed" in await agent.call("deploy_directory", app=APP)
         assert "building with (hidden:PLANTED)" in await agent.call("read_build_log", app=APP)
         await agent.call("set_variables", app=APP, values={"PLANTED": NEW_SECRET})
         write_project(tmp_path, "two")
@@ -55,7 +55,9 @@ async def test_agent_deploys_reads_logs_and_rolls_back_without_seeing_secrets(sa
         write_project(tmp_path, "three", build="echo sleeping; sleep 600")
         async with asyncio.TaskGroup() as group:
             deploy = group.create_task(agent.call("deploy_directory", app=APP))
-            await async_wait_until("the build runs", lambda: "sleeping" in agent.progress[-1], BUILD_TIMEOUT_S)
+            await async_wait_until(
+                "the build runs", lambda: "| sleeping" in sandbox.run(*FLYNN, "log").out, BUILD_TIMEOUT_S
+            )
             deploy.cancel()
         await async_wait_until("the build stops", lambda: not sandbox.run(*FLYNN, "ps", "-q", "-t", "run").out, 90)
 

@@ -107,9 +107,12 @@ def test_variable_set_during_release_command_is_preserved(sandbox: Sandbox) -> N
         commit(sandbox, app.directory, "Migrate")
         with sandbox.start("git", "push", "flynn", "main", cwd=app.directory, stderr=subprocess.PIPE) as push:
             assert any("migrating" in line for line in push.stderr or ())
-            app.flynn("env set SECRET=rotated")
-            app.flynn("run touch /data/go")
-            assert "Application deployed" in push.communicate()[1]
+            command = ("flynn", "env", "set", "SECRET=rotated")
+            with sandbox.start(*command, cwd=app.directory, stderr=subprocess.PIPE) as change:
+                assert any("Waiting for" in line for line in change.stderr or ())
+                app.flynn("run touch /data/go")
+                assert "Application deployed" in push.communicate()[1]
+                change.communicate()
         assert app.flynn("run -- sh -c 'echo $SECRET; ls Procfile'") == "rotated\nProcfile\n"
 
 
