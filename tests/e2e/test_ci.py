@@ -20,6 +20,7 @@ from vagrant.lab.sandbox import Sandbox
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow]
 FLYNN = ("flynn", "-a", "ci")
+SLEEPING_PROCFILE = "release: echo sleeping; until [ -e /tmp/wake ]; do sleep 0.2; done"
 
 
 @pytest.fixture
@@ -69,10 +70,15 @@ def forge(sandbox: Sandbox, ci_environment: dict[str, str], tmp_path: Path) -> I
         yield forge
 
 
-def is_sleeping(sandbox: Sandbox) -> bool:
-    """Return whether the app runs a one-off job that has printed `sleeping`."""
-    jobs = [job for job in json.loads(sandbox.run(*FLYNN, "ps", "--json").out) if not job["type"]]
-    return any("sleeping" in sandbox.run(*FLYNN, "log", "--job", job["id"]).out for job in jobs)
+def sleeping_job_id(sandbox: Sandbox) -> str:
+    """Return the app's running one-off job that has printed `sleeping`, or an empty string."""
+    ids = [job["id"] for job in json.loads(sandbox.run(*FLYNN, "ps", "--json").out) if not job["type"]]
+    return next((id for id in ids if "sleeping" in sandbox.run(*FLYNN, "log", "--job", id).out), "")
+
+
+def wake(sandbox: Sandbox, job_id: str) -> None:
+    """Let the command of `SLEEPING_PROCFILE` succeed. This fails if its job has been stopped."""
+    sandbox.run("hostd", "exec", job_id, "--", "touch", "/tmp/wake")
 
 
 def test_directory_is_deployed_only_if_it_answers(
@@ -86,15 +92,16 @@ def test_directory_is_deployed_only_if_it_answers(
     assert {path.name for path in tmp_path.iterdir()} == files.keys(), "no configuration is written"
 
     (tmp_path / "index.html").write_text("two")
-    (tmp_path / "Procfile").write_text("release: echo sleeping; exec sleep 600")
+    (tmp_path / "Procfile").write_text(SLEEPING_PROCFILE)
     with sandbox.start(*FLYNN, "deploy", cwd=tmp_path, environment=ci_environment, stdout=subprocess.PIPE) as deploy:
         try:
             assert "sleeping" in map(str.strip, deploy.stdout or ())
-            assert is_sleeping(sandbox)
+            job_id = sleeping_job_id(sandbox)
         finally:
             deploy.send_signal(signal.SIGINT)
     assert deploy.returncode == 130
-    wait_until("the release command is stopped", lambda: not is_sleeping(sandbox))
+    wake(sandbox, job_id)
+    wait_until("the deploy has continued", lambda: sandbox.curl("ci.flynn.test").out == "two", BUILD_TIMEOUT_S)
 
     sandbox.run(*FLYNN, "deployment", "timeout", "5")
     (tmp_path / "Procfile").write_text("web: sleep 600")
@@ -102,7 +109,7 @@ def test_directory_is_deployed_only_if_it_answers(
     assert result.status != 0
     assert "failed to start" in result.err
     assert "Application deployed" not in result.text
-    assert sandbox.curl("ci.flynn.test").out == "one"
+    assert sandbox.curl("ci.flynn.test").out == "two"
 
 
 def test_webhook_deploys_the_branch_and_review_apps(sandbox: Sandbox, forge: LabForge) -> None:
@@ -131,12 +138,16 @@ def test_webhook_deploys_the_branch_and_review_apps(sandbox: Sandbox, forge: Lab
 
 @pytest.mark.parametrize("service", ["gitreceive", "controller"])
 def test_interrupted_and_queued_deliveries_are_resumed(sandbox: Sandbox, forge: LabForge, service: str) -> None:
-    forge.repository.commit({"index.html": "one", "Procfile": "release: echo sleeping; exec sleep 600"})
+    forge.repository.commit({"index.html": "one", "Procfile": SLEEPING_PROCFILE})
     first = forge.send(push_event())["number"]
-    wait_until("the release command runs", lambda: is_sleeping(sandbox), BUILD_TIMEOUT_S)
+    job_id = wait_until("the release command runs", lambda: sleeping_job_id(sandbox), BUILD_TIMEOUT_S)
     forge.repository.commit({"index.html": "two", "Procfile": "release: true"})
     second = forge.send(push_event())["number"]
     kill_main_process(up_jobs_of(sandbox, service)[0])
-    assert [forge.wait_for_result(number)["state"] for number in (first, second)] == ["deployed", "skipped"]
+    wake(sandbox, job_id)
+    wait_until("the controller answers", lambda: sandbox.try_run(*FLYNN, "ps").status == 0, BUILD_TIMEOUT_S)
+    first_state, second_state = (forge.wait_for_result(number)["state"] for number in (first, second))
+    assert first_state == "deployed"
+    assert second_state in ("deployed", "skipped")  # A delivery that starts again takes the branch's latest commit.
     assert sandbox.curl("ci.flynn.test").out == "two"
-    assert not is_sleeping(sandbox)
+    assert not sleeping_job_id(sandbox)
