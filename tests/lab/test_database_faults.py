@@ -48,13 +48,18 @@ STORE_OUTAGE_S = 30.0
 
 @pytest.fixture(scope="module")
 def app(node: Machine) -> DatabaseApp:
-    """The app `hello`, with the table `note`. The CLI and the controller were killed twice during `resource add`."""
-    app = DatabaseApp(node, "hello")
-    for progress in ("Creating", "starting the server"):
-        command = ("flynn", "-a", app.name, *ADD_ARGS)
-        node.run("bash", "-c", INTERRUPTED_COMMAND_SCRIPT, "-", progress, *command, timeout_s=BUILD_TIMEOUT_S)
+    """The app `hello`, with the table `note`. During `resource add`, the CLI was killed, and the controller twice."""
+
+    def kill_controllers() -> None:
         for job in active_jobs(node, "controller"):
             node.run("hostd", "kill", job.spec.id)
+
+    app = DatabaseApp(node, "hello")
+    command = ("flynn", "-a", app.name, *ADD_ARGS)
+    node.run("bash", "-c", INTERRUPTED_COMMAND_SCRIPT, "-", "Creating", *command, timeout_s=BUILD_TIMEOUT_S)
+    kill_controllers()
+    wait_until("the server starts", lambda: active_jobs(node, "postgres-"), BUILD_TIMEOUT_S)
+    kill_controllers()
     app.flynn(*ADD_ARGS)
     app.query("CREATE TABLE note (id serial PRIMARY KEY)")
     return app
