@@ -43,6 +43,7 @@ async def test_agent_deploys_reads_logs_and_rolls_back_without_seeing_secrets(sa
     async with coding_agent(tmp_path, env, "--allow-write", wrapper=nsenter) as agent:
         write_project(tmp_path, "one")
         assert "Application deployed" in await agent.call("deploy_directory", app=APP)
+        assert agent.progress, "the deploy has reported no progress"
         assert "building with (hidden:PLANTED)" in await agent.call("read_build_log", app=APP)
         await agent.call("set_variables", app=APP, values={"PLANTED": NEW_SECRET})
         write_project(tmp_path, "two")
@@ -51,6 +52,9 @@ async def test_agent_deploys_reads_logs_and_rolls_back_without_seeing_secrets(sa
         assert '"generated":"(hidden:GENERATED)"' in await agent.call("read_log", app=APP, lines=1000)
         await agent.call("rollback", app=APP)
         assert sandbox.curl(f"{APP}.flynn.test").out == "one"
+
+        write_project(tmp_path, "broken", build="echo failing with $PLANTED; exit 1")
+        assert "failing with (hidden:PLANTED)" in await agent.call("deploy_directory", fails=True, app=APP)
 
         write_project(tmp_path, "three", build="echo sleeping; sleep 600")
         async with asyncio.TaskGroup() as group:
