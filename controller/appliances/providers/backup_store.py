@@ -16,6 +16,7 @@ import os
 import re
 import shutil
 import socket
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -42,6 +43,7 @@ log = logging.getLogger(__name__)
 _RETRY_BACKOFF = Backoff(min_s=0.25, max_s=5.0)
 UNAUTHENTICATED_CONNS_MAX = 64
 LOGIN_TIMEOUT_S = 20.0
+KEEPALIVE_INTERVAL_S = 30.0
 LINGER_S = 45.0
 """How long the server stays loaded after its last client. A database with writes archives its WAL every 30 s."""
 SHARED_FRACTION = 0.8
@@ -149,7 +151,7 @@ class BackupStoreProvider(ServerProvider):
             encryption_algs=_CIPHERS,
             compression_algs=None,
             login_timeout=LOGIN_TIMEOUT_S,
-            keepalive_interval=30,
+            keepalive_interval=KEEPALIVE_INTERVAL_S,
             allow_pty=False,
             agent_forwarding=False,
             gss_host=None,
@@ -206,7 +208,7 @@ async def _mirror(member: LocalMember, term: str) -> NoReturn:
                 client_keys=[key],
                 known_hosts=([key.convert_to_public()], [], []),
                 connect_timeout=LOGIN_TIMEOUT_S,
-                keepalive_interval=30,
+                keepalive_interval=KEEPALIVE_INTERVAL_S,
             ) as connection:
                 reader, writer = await connection.open_unix_connection(term)
                 await MirrorReceiver(member.data_dir).run(reader, writer, partial(member.set_role, "standby"))
@@ -282,6 +284,10 @@ class BackupStoreConnection(asyncssh.SSHServer):
     def auth_completed(self) -> None:
         # The key that was offered last is the one whose signature was verified.
         self.is_authenticated = True
+        if self.has_repository:
+            # pgBackRest reads only after a request, so it answers no keepalive while its workers copy files. They are
+            # still sent, because the router then keeps the connection open, and TCP detects a dead peer.
+            self._ssh.set_keepalive(count_max=sys.maxsize)
 
     def unix_connection_requested(
         self, dest_path: str
