@@ -24,6 +24,7 @@ import pytest
 from tests.lab.temporary import remove_abandoned_labs
 from tests.support.checkout import content_digest, import_digest
 from tests.support.results import FileResult, describe_slowest, read_results
+from tests.support.selection import SCENARIO_FILES
 from vagrant.lab.sandbox import ROOT
 
 RESULTS_DIR = ROOT / "build/test-results"
@@ -41,6 +42,7 @@ SLOW_STALL_TIMEOUT_S = 6000
 """Longer than the timeout of any slow test. A part's last test runs alone, so no other test starts meanwhile."""
 VM_TIMEOUT_S = 4 * 3600
 ISOLATION_FILES = (
+    *SCENARIO_FILES,
     "controller/server/api/test_access_matrix.py",
     "controller/simulation/test_operation_pairs.py",
     "hostd/escape/*",

@@ -10,9 +10,20 @@ README_WALK = "tests/e2e/test_readme.py"
 MACHINE_MARKERS = {"needs_root", "real_time", "timing"}
 SERVER_FIXTURES = {"etcd", "haproxy", "host_key"}
 """`host_key` belongs to git-receive, whose tests run git, ssh and builds."""
+SCENARIO_FILES = (
+    "controller/server/changes/test_data_rollback.py",
+    "controller/server/changes/test_fork.py",
+    "controller/server/changes/test_rehearsal.py",
+    "controller/server/changes/test_shared_variables.py",
+    "controller/server/api/test_grant_model.py",
+    "controller/loops/volume_backups/test_manager.py",
+)
+"""These run a whole controller through long scenarios. They guard data and secrets, so `make test-cluster` has them."""
 INTEGRATION_FILES = (
-    # These run other programs: mypy, builds, or several members of the store.
+    *SCENARIO_FILES,
+    # These run other programs: mypy, pytest, builds, or several members of the store.
     "test_static_checks.py",
+    "test_tiers.py",
     "controller/cli/test_portability.py",
     "controller/cli/test_catalog.py",
     "controller/cli/test_compose.py",
