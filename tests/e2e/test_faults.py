@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from buildpack.receive.pipeline.progress import WARNING_PREFIX
 from discovery.types import Instance
 from discovery.wire.http.sync_client import SyncHttpClient
 from tests.e2e.support import (
@@ -180,7 +181,9 @@ def test_app_keeps_serving_when_hostd_is_killed_during_a_push(
     assert set(client.codes) == {"200"}, client.codes
     assert "Traceback" not in result.text
     if result.status:
-        assert re.search(r"remote: .*(error|lost|failed|gone|ended|no nodes are available)", result.text), result.text
+        last_line = re.findall(r"remote: (.*)", result.text)[-1]
+        assert last_line.startswith(WARNING_PREFIX), result.text
+        assert "internal error" not in result.text
         faulty_app.check_push_deploys()
     check_no_leftovers(sandbox)
 
