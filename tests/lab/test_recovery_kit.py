@@ -53,10 +53,13 @@ EMAIL=me@lab.test git commit -qm Worker
 git push -q flynn main
 """
 KILL_SCRIPT = """
+touch started
+has_restored_key() { [ .flynnrc -nt started ]; }
 "$@" >log 2>&1 &
-until grep -q 'log-complete' log && flynn -a hello resource list | grep -q 'postgres.*ready'; do
+until has_restored_key && flynn -a hello resource list | grep -q 'postgres.*ready'; do
     kill -0 $! || { cat log; exit 1; }
-    if grep -q 'log-complete' log; then kill -STOP $!; sleep 3; else sleep 0.01; fi
+    if has_restored_key; then kill -STOP $!; sleep 3; else sleep 0.01; fi
+    ((SECONDS < 600)) || { kill -9 $!; cat log; exit 1; }
 done
 kill -9 $!
 """
