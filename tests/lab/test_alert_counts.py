@@ -68,7 +68,7 @@ class WatchedCluster:
             if self.app.try_flynn("problems").status:
                 return False
             roles = sorted(member.role for item in self.app.resources() for member in item.members)
-            return roles == ["primary"] * 3 + ["standby"] * 2
+            return roles == ["primary"] * 3 + ["standby"] * 3  # two of PostgreSQL, and one of Valkey
 
         self.wait_for("the cluster is healthy", is_healthy)
 
@@ -275,9 +275,9 @@ def test_loss_of_the_leader_with_two_databases_and_the_volume_sends_at_most_thre
     node, count = cluster.app.node, len(cluster.messages)
     name = next(row["id"] for row in json.loads(node.run("hostd", "nodes", "--json")) if row["is_controller_leader"])
     for app in (cluster.resource("redis").appliance, cluster.resource("mysql").appliance, "hello"):
-        for volume in json.loads(node.run("flynn", "-a", app, "volume", "list", "--json")):
-            if volume["name"] in ("member-1", "data") and volume["host_id"] != name:
-                node.run("flynn", "-a", app, "volume", "move", volume["name"], name)
+        volumes = json.loads(node.run("flynn", "-a", app, "volume", "list", "--json"))
+        if all(volume["host_id"] != name for volume in volumes):
+            node.run("flynn", "-a", app, "volume", "move", volumes[0]["name"], name)
     cluster.wait_until_healthy()
     lost_s = time.monotonic()
     cut_power([cluster.lab[name]])
@@ -289,8 +289,8 @@ def test_loss_of_the_leader_with_two_databases_and_the_volume_sends_at_most_thre
     cluster.wait_until_resolved()
     time.sleep(POWER_OFF_S)
     print(f"{len(cluster.messages) - count} messages, including resolutions")
-    for provider in ("redis", "mysql"):
-        cluster.expect_outage(provider, lost_s)
+    cluster.expect_outage("mysql", lost_s)
+    assert "hello-redis of app hello accepts no writes" not in str(cluster.messages[count:])  # It has a replica.
     assert all(text in listing for text in ("is degraded", f"Start node {name}.", "Start the node."))
     assert len(cluster.messages) - count <= 3
 
