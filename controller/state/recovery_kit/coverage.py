@@ -15,6 +15,7 @@ from controller.model.releases import Release
 from controller.model.resources import BackupHistory, Resource, engine_command
 from controller.model.volume_backups import VolumeBackupState
 from controller.state.missing_blobs import find_missing
+from controller.state.resources.windows import ready_at
 from controller.state.volume_backups import unsupported_reason
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
@@ -136,6 +137,9 @@ class _PartFinder:
             saved_at = 0.0
             if history.backups and history.repository in self._repositories:
                 saved_at = max(history.backups[-1].finished_at, history.restorable_until_at)
+            # A copy's server has backups from before the copy was filled. Their times are in whole seconds.
+            if resource.is_copy and saved_at + 1 < ready_at(resource):
+                saved_at = 0
             group = engine_command(resource.provider)
             advice = f"Run `flynn -a {app.name} {group} backups create -r {resource.name}`."
             error = history.error or (appliance.verification.error if appliance else "")

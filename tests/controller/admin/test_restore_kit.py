@@ -334,6 +334,15 @@ async def test_copy_that_the_archive_lacks_is_never_planned_as_restored(kit: Sto
     await kit.assert_refused(KitPartial, "blog-postgres: it was filled at .*, after the end of its backups")
 
 
+@pytest.mark.parametrize("name", ["blog-postgres", "shop-redis"])
+async def test_copy_is_shown_as_saved_only_if_a_backup_is_newer_than_its_data(kit: StoredKit, name: str) -> None:
+    resource = (await kit.inventory()).resources[name]
+    for ready_at, state in ((clock.now_s() + 5, "missing"), (1, "saved")):
+        await kit.write_records(record(tables.RESOURCES, name, replace(resource, is_copy=True, ready_at=ready_at)))
+        parts = await kit_parts(await kit.items(), kit.s3.access())
+        assert [part.state for part in parts if name in part.name] == [state]
+
+
 async def test_earlier_time_does_not_silently_undo_revocations(kit: StoredKit) -> None:
     token = AccessToken(id="t", kind="api", name="ci", user_id="", secret_sha256="", created_at=0, expires_at=0)
     ann, bob = (User(id=name, name=name, grants=(RoleGrant(role="admin"),)) for name in ("ann", "bob"))
