@@ -38,6 +38,8 @@ REPLACE_AFTER_S = 600.0
 """How long a node may be down before its members are replaced and a store with no other copy is abandoned."""
 STALLED_AFTER_S = 600.0
 """How long a member may be unhealthy beside a primary before it no longer counts as a copy that is catching up."""
+UNRESPONSIVE_AFTER_S = 30.0
+"""How long a primary may fail new sessions before a requested restart no longer waits for a switchover."""
 EXPIRY_INTERVAL_S = 600.0
 UNSETTLED_INTERVAL_S = 10.0
 """The time between passes while a grace period runs."""
@@ -60,6 +62,7 @@ class ResourcePlanner:
         self._statuses: dict[str, ApplianceStatus] = {}
         self._down_node_ages = AgeTracker()
         self._unhealthy_ages: defaultdict[str, AgeTracker] = defaultdict(AgeTracker)
+        self._failing_primary_ages: defaultdict[str, AgeTracker] = defaultdict(AgeTracker)
         self._live_app_ids: set[str] = set()
         self._attached_app_ids: set[str] = set()
         self._last_expiry_s = clock.monotonic_s()
@@ -86,6 +89,7 @@ class ResourcePlanner:
         """Drop the state of an appliance that is deleted or frozen."""
         self._statuses.pop(name, None)
         self._unhealthy_ages.pop(name, None)
+        self._failing_primary_ages.pop(name, None)
 
     def is_frozen(self, inventory: Inventory, appliance: Appliance, status: ApplianceStatus) -> bool:
         """Return whether an appliance must be left as it runs, because its desired or observed state is unknown."""
@@ -103,7 +107,12 @@ class ResourcePlanner:
         by_key = {f"{member.number}/{appliance.volume_bytes}": member for member in members}
         unhealthy = [key for key, member in by_key.items() if has_primary and not member.is_healthy]
         stalled = self._unhealthy_ages[appliance.name].older_than(STALLED_AFTER_S, unhealthy)
-        return [dataclasses.replace(member, is_stalled=key in stalled) for key, member in by_key.items()]
+        failing = [key for key, member in by_key.items() if member.fails_new_sessions]
+        unresponsive = self._failing_primary_ages[appliance.name].older_than(UNRESPONSIVE_AFTER_S, failing)
+        return [
+            dataclasses.replace(member, is_stalled=key in stalled, is_unresponsive=key in unresponsive)
+            for key, member in by_key.items()
+        ]
 
     async def _reconcile(self) -> float:
         await self._hosts.wait_reported()

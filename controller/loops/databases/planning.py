@@ -155,11 +155,15 @@ def plan_restarts(
     Unhealthy members restart at once. Healthy ones restart one at a time, unless there are `restart_blockers`. The
     primary is last, after a switchover. `growing` are the outdated members whose volume the restart enlarges.
     No member restarts during a failover, because all of them are briefly unhealthy then.
+
+    An unresponsive primary restarts first. It cannot switch over, and a restarted standby cannot connect to it.
     """
     healthy = [member for member in members if member.is_healthy]
     draining = {member.number for member in members if member.is_draining}
     if is_failing_over:
         return set(), draining
+    if restarts := {member.number for member in members if member.is_unresponsive} & set(outdated):
+        return restarts, draining
     restarts = set(outdated) - {member.number for member in healthy}
     if restarts or restart_blockers(members, growing):
         return restarts, draining

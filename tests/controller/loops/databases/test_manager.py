@@ -33,6 +33,7 @@ from controller.model.resources import (
     StoredBackup,
     TaskRequest,
     VolumeBackupPolicy,
+    WriteFailure,
 )
 from controller.state.resources import inventory, records
 from controller.tables import FORMATIONS, RELEASES
@@ -194,6 +195,31 @@ async def test_resize_names_the_member_that_it_waits_for_and_passes_a_stalled_on
     await servers.finish_pass()
     await async_wait_until("the primary is resized", lambda: len(resized_members()) == 2)
     assert await waiting_reason() == ""
+
+
+@pytest.mark.parametrize("other_role", ["standby", "starting"])
+@pytest.mark.parametrize(
+    ("failure", "is_restarted"),
+    [
+        (WriteFailure("timeout"), True),
+        (WriteFailure("error"), True),
+        (WriteFailure("connections"), True),
+        (WriteFailure("connections", "one_tenant"), False),
+        (WriteFailure("no-standby"), False),
+    ],
+)
+async def test_primary_that_stays_unresponsive_restarts_without_a_switchover(
+    servers: ManagedServers, other_role: str, failure: WriteFailure, is_restarted: bool
+) -> None:
+    appliance = await servers.add("db", member_count=2)
+    primary_id = servers.jobs(appliance)["member-1"].spec.id
+    await servers.report(appliance, 1, role="primary", write_failures=(failure,))
+    await servers.report(appliance, 2, role=other_role)
+    await servers.change(appliance, restart_request="now")
+    await asyncio.sleep(15)
+    assert servers.jobs(appliance)["member-1"].spec.id == primary_id
+    await asyncio.sleep(45)
+    assert (servers.jobs(appliance)["member-1"].spec.id != primary_id) == is_restarted
 
 
 async def test_resize_keeps_the_volume_if_its_size_is_omitted_or_equal(

@@ -1,0 +1,49 @@
+"""A replicated server whose primary hangs can be restarted, and keeps its data."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.lab.app_databases import DatabaseApp
+from tests.support.waiting import wait_until
+from vagrant.lab.cluster import Lab
+from vagrant.lab.databases import member_jobs
+from vagrant.lab.machine import Machine
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1800)]
+TIMEOUT_S = 300.0
+
+
+def wait_for_members(app: DatabaseApp, standby_count: int) -> None:
+    def is_healthy() -> bool:
+        (resource,) = app.resources()
+        return sorted(member.role for member in resource.members) == ["primary"] + ["standby"] * standby_count
+
+    wait_until("all members are healthy", is_healthy, TIMEOUT_S)
+
+
+def hang_and_restart(lab: Lab, app: DatabaseApp, program: str) -> None:
+    """Stop the primary's main process. Its agent keeps running, and so do PostgreSQL's open sessions."""
+    (resource,) = app.resources()
+    (machine,) = (lab[member.host_id] for member in resource.members if member.role == "primary")
+    (job,) = member_jobs(machine, resource.appliance)
+    machine.run("pkill", "-STOP", "--oldest", "--exact", f"--ns={job.pid}", "--nslist=pid", program)
+    wait_until("the outage is reported", lambda: "accepts no writes" in app.try_flynn("problems").text)
+    app.node.run("flynn", "-a", app.name, "resource", "restart", resource.name, timeout_s=TIMEOUT_S)
+    wait_for_members(app, len(resource.members) - 1)
+
+
+def test_restart_replaces_a_hung_postgres_primary(lab: Lab, three_nodes: list[Machine]) -> None:
+    app = DatabaseApp.create(three_nodes[0], "orders")
+    wait_for_members(app, 2)
+    app.query("CREATE TABLE counter AS SELECT 1 AS n")
+    hang_and_restart(lab, app, "postgres")
+    assert app.query("UPDATE counter SET n = n + 1 RETURNING n") == [(2,)]
+
+
+def test_restart_replaces_a_hung_valkey_primary(lab: Lab, three_nodes: list[Machine]) -> None:
+    app = DatabaseApp.create(three_nodes[0], "queue", "redis")
+    wait_for_members(app, 1)
+    assert app.flynn("redis", "console", "--", "INCR", "n") == "1"
+    hang_and_restart(lab, app, "valkey-server")
+    assert app.flynn("redis", "console", "--", "INCR", "n") == "2"
