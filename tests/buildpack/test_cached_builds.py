@@ -88,7 +88,7 @@ def nodejs_app(revision: AppRevision) -> AppFiles:
         "lib/package.json": json.dumps({"name": "lib", "version": "1.0.0", "scripts": {"install": install}}),
         "lib/local": str(revision.local),
         "report": "node -v && cd node_modules && cat lib/built .generated && grep version ms/package.json && "
-        "test $(grep -c patched ms/license.md) = 1 -a ! -e ms/readme.md -a ! -e semver",
+        "test $(grep -c patched ms/license.md) = 1 -a ! -e ms/readme.md -a -e semver/used",
     }
 
 

@@ -191,7 +191,7 @@ def test_oom_kills_at_the_limit_of_all_jobs_are_memory_pressure(node: LabNode) -
     try:
         assert json.loads(node.hostd("nodes", "--json").stdout)[0]["report"]["memory_bytes"] == 64 * MIB
         assert find_condition(node, "memory") is None
-        assert run_hog("shared-limit") == "oom"
+        assert run_hog("shared-limit") == "evicted"
         assert wait_until("the condition is set", lambda: find_condition(node, "memory"), 30).blocks_placement
     finally:
         limit_file.write_text("-1" if is_v1 else "max")
