@@ -14,6 +14,7 @@ from urllib.parse import urljoin
 
 import packaging
 import pytest
+import yaml
 
 from controller.model.jobs import NewJob
 from rootfs.build.images import build_images
@@ -36,7 +37,7 @@ BUILD_ENV = {"PATH": "/usr/local/bin:/usr/bin:/bin", "PYTHONPATH": "/opt/hostd/c
 # A minimal version of the root filesystem that hostd sets up for a job.
 _JOB_ROOTFS_SCRIPT = """
 set -e
-lower=$1 scratch=$2 cache=$3 code=$4 packaging=$5; shift 5
+lower=$1 scratch=$2 cache=$3 code=$4 packaging=$5 yaml=$6; shift 6
 mount --make-rprivate /
 mount -t tmpfs t "$scratch"
 mkdir "$scratch/upper" "$scratch/work" "$scratch/root"
@@ -44,10 +45,11 @@ mount -t overlay o -o "lowerdir=$lower,upperdir=$scratch/upper,workdir=$scratch/
 cd "$scratch/root"
 mount -t proc proc proc
 mount --bind /dev dev
-mkdir -p cache opt/hostd/code opt/hostd/deps/packaging
+mkdir -p cache opt/hostd/code opt/hostd/deps/packaging opt/hostd/deps/yaml
 mount --bind "$cache" cache
 mount --bind -o ro "$code" opt/hostd/code
 mount --bind -o ro "$packaging" opt/hostd/deps/packaging
+mount --bind -o ro "$yaml" opt/hostd/deps/yaml
 cp /etc/resolv.conf /etc/hosts etc
 [ ! -f "$CA_BUNDLE" ] || { touch "./$CA_BUNDLE"; mount --bind "$CA_BUNDLE" "./$CA_BUNDLE"; }
 unset CA_BUNDLE
@@ -73,6 +75,7 @@ class ImageChroot:
             str(self.scratch_dir / "cache"),
             str(PROJECT_ROOT),
             *packaging.__path__,
+            *yaml.__path__,
         ]
         job_command = ["env", "-i", *(f"{name}={value}" for name, value in environment.items()), *arguments]
         unshare_command = [

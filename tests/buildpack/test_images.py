@@ -317,7 +317,7 @@ async def test_stack_has_tools_that_buildpacks_need(image_chroot: ImageChroot) -
 async def test_app_cannot_shadow_builder_modules(image_server: GitTestServer) -> None:
     shadowing_module = "raise SystemExit('app module was imported')"
     modules = ("json.py", "buildpack/__init__.py", "packaging/__init__.py", "tarfile.py", "platform.py")
-    files = {"index.html": "x", **dict.fromkeys(modules, shadowing_module)}
+    files = {"Staticfile": "root: public", "public/index.html": "x", **dict.fromkeys(modules, shadowing_module)}
     status, text = await push(image_server, files)
     assert status == 0, text
     assert "app module was imported" not in text

@@ -38,7 +38,7 @@ async def test_assets_are_built_after_requirements(image_server: GitTestServer, 
     assert status == 0, text
     app = unpack_slug(image_server, tmp_path / "slug") / "app"
     assert (app / "built").read_text() == "1.2.3\n"
-    assert not (app / "node_modules/semver").exists()
+    assert (app / "node_modules/semver").exists()
 
 
 async def test_django_project_without_server_or_static_root_serves(
@@ -55,6 +55,6 @@ async def test_django_project_without_server_or_static_root_serves(
     }
     status, text = await push(image_server, files)
     assert status == 0, text
-    assert "Static files were not collected" in text
+    assert "manage.py collectstatic" in text
     responses = await request_paths(image_chroot, unpack_slug(image_server, tmp_path / "slug"), ["/", "/static/a.css"])
     assert (responses["/"][0], responses["/static/a.css"]) == (200, (200, "styles"))
