@@ -231,6 +231,8 @@ async def test_damaged_log_is_named(origin: SnapshotServer) -> None:
     await begin(origin)
     await insert(origin, 2)
     await next_second()
+    # The hint is the whole second in which the damaged log was opened. Only a new commit makes a shipment open one now.
+    await sql(origin.url, "CREATE TABLE intact (n INT)")
     await history_of(origin)
     await sql(origin.url, "CREATE TABLE damaged (n INT); INSERT INTO t VALUES (3)")
     await next_second()
