@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -70,6 +71,7 @@ from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import LAYERS, FakeHost
 
 PROCESS_ARGS = {"web": ("serve",), "release": ("/bin/sh", "-c", "migrate")}
+_UNIQUE_NAMES = (f"name-{number}" for number in itertools.count())
 
 
 @dataclass
@@ -205,11 +207,11 @@ OPERATIONS = {
     "image": _request("source", lambda user: DEPLOY_SOURCE(user.app.id, body=_IMAGE), migrates=True),
     "compose-up": _request("compose-up", lambda user: DEPLOY_PROJECT(body=user.compose_request()), migrates=True),
     "compose-down": _request("compose-down", _take_down),
-    "variable": _request("config", lambda user: _patch(user, env=EnvEdit(values={"A": str(id(user))}))),
+    "variable": _request("config", lambda user: _patch(user, env=EnvEdit(values={"A": next(_UNIQUE_NAMES)}))),
     "rollback": _request("config", lambda user: _patch(user, rollback=Rollback(release_id=user.first_release_id))),
     "shared-variable": _request(
         "shared-env",
-        lambda user: EDIT_TEAM_ENV(user.app.team_id or "", body=SharedEnvEdit(values={"S": str(id(user))})),
+        lambda user: EDIT_TEAM_ENV(user.app.team_id or "", body=SharedEnvEdit(values={"S": next(_UNIQUE_NAMES)})),
     ),
     "data-rollback": _on_database("data-rollback", lambda user: ROLL_BACK_DATA(user.app.id, body=NewDataRollback())),
     "fork": AppOperation(_fork, "fork create_fork", keeps_lock=False),
@@ -220,7 +222,7 @@ OPERATIONS = {
     "restart-database": _on_database("resource", lambda user: _command(RestartResource(resource=user.resource))),
     "import": AppOperation(_import_dump, "run_resource_job", migrates=True, needs_database=True),
     "restart": _request("restart_jobs", lambda user: RESTART_JOBS(user.app.id, body=NewRestart())),
-    "rename": _request("rename_app", lambda user: RENAME_APP(user.app.id, body=AppRename(name=f"app-{id(user)}"))),
+    "rename": _request("rename_app", lambda user: RENAME_APP(user.app.id, body=AppRename(name=next(_UNIQUE_NAMES)))),
     "delete": _request("delete_app", lambda user: DELETE_APP(user.app.id)),
     "api-deployment": _request(
         "create_deployment",
