@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 from collections.abc import Iterable
 from contextlib import suppress
 
@@ -107,6 +108,9 @@ def _download(url: str, max_bytes: int) -> bytes:
         raise Invalid(message, hint="use a smaller catalog or template") from None
     except outbound.UnexpectedStatus as error:
         raise Invalid(f"cannot fetch {url}: the server answered {error.status}", hint=_FORMAT_HINT) from None
+    except ssl.SSLCertVerificationError as error:  # It is also a ValueError.
+        message = f"cannot fetch {url}: the server's certificate is not trusted ({error.verify_message})"
+        raise Invalid(message, hint="use a server whose certificate is valid for its name") from None
     except (outbound.MalformedResponse, ValueError):
         raise Invalid(f"cannot fetch {url}: the response is incomplete or not HTTP", hint="try again") from None
     except outbound.UnusableResponse as error:
