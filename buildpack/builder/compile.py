@@ -423,6 +423,7 @@ def parse_default_process_types(text: str) -> dict[str, str]:
     """
     import yaml
 
+    text = text.replace("\r\n", "\n")
     section = re.search(r"^default_process_types *:(?!\S).*(?:\n(?:[ \t#].*)?)*", text, re.MULTILINE)
     if section is None:
         return {}
@@ -430,8 +431,8 @@ def parse_default_process_types(text: str) -> dict[str, str]:
     hint = "Each entry must be `type: command` in YAML, with a command of one line. Quote one that contains `: `."
     try:
         document = yaml.load(section[0].expandtabs(), yaml.BaseLoader)  # noqa: S506 — this loader makes no objects
-    except (yaml.YAMLError, RecursionError) as error:  # Its text could quote a variable of the app.
-        raise BuildError(message, hint) from error
+    except (yaml.YAMLError, RecursionError, ValueError, OverflowError) as error:  # The last two are for bad escapes.
+        raise BuildError(message, hint) from error  # The error's text could quote a variable of the app.
     types = document["default_process_types"] or {}
     if types in ("null", "~"):
         return {}

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -102,6 +103,7 @@ def test_env_dir_omits_variables_that_affect_tools(tmp_path: Path) -> None:
         ("# c\ndefault_process_types:\n  # c\n\n  a: true\n  b: 010\n", {"a": "true", "b": "010"}),
         ("default_process_types:\naddons:\n", {}),
         ("default_process_types: null\n", {}),
+        ("default_process_types:\r\n  web: a\r\n\r\n  worker: b\r\n", {"web": "a", "worker": "b"}),
         ("default_process_types:\n  web: a\n    b\n  w: |\n    c\n", {"web": "a b", "w": "c"}),
         ("Releasing: now: [\n---\nconfig_vars:\n  A: %b: c\ndefault_process_types:\n\tweb: a\ndone\n", {"web": "a"}),
     ],
@@ -220,7 +222,10 @@ def test_new_cache_volume_is_not_cleared_and_a_link_is_not_followed(tmp_path: Pa
 
 @pytest.mark.parametrize(
     "entry",
-    ["web: a: secret", "web: 'secret", "- secret", "web: [secret]", 'web: "a\\nb: secret"', "web: " + "[" * 2000],
+    [
+        *("web: a: secret", "web: 'secret", "- secret", "web: [secret]", 'web: "a\\nb: secret"', "web: " + "[" * 2000),
+        *(f'web: "\\U{code_point:08X}"' for code_point in (sys.maxunicode + 1, 2**32 - 1)),
+    ],
     ids=lambda entry: entry[:20],
 )
 def test_invalid_default_types_are_refused_and_not_quoted(entry: str) -> None:
