@@ -1,13 +1,17 @@
-"""A replicated server whose primary hangs can be restarted, and keeps its data."""
+"""A replicated server whose primary hangs or has no free connection can be restarted, and keeps its data."""
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
 import pytest
 
+from controller.appliances.providers.postgres.provider import SHARED_CONNECTIONS_MAX
+from controller.appliances.providers.postgres.settings import CONNECTIONS_MAX
 from tests.lab.app_databases import DatabaseApp
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
-from vagrant.lab.databases import member_jobs
+from vagrant.lab.databases import connect_from, member_jobs
 from vagrant.lab.machine import Machine
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -39,6 +43,21 @@ def test_restart_replaces_a_hung_postgres_primary(lab: Lab, three_nodes: list[Ma
     app.query("CREATE TABLE counter AS SELECT 1 AS n")
     hang_and_restart(lab, app, "postgres")
     assert app.query("UPDATE counter SET n = n + 1 RETURNING n") == [(2,)]
+
+
+def test_restart_frees_the_connections_of_a_full_postgres_server(three_nodes: list[Machine]) -> None:
+    """Its standbys restart first, so they must be able to connect to the full primary."""
+    node = three_nodes[0]
+    apps = [DatabaseApp.create(node, f"tenant-{i}") for i in range(CONNECTIONS_MAX // SHARED_CONNECTIONS_MAX)]
+    wait_for_members(app := apps[0], 2)
+    app.query("CREATE TABLE counter AS SELECT 1 AS n")
+    with ExitStack() as sessions:
+        for url in [tenant.url() for tenant in apps] * SHARED_CONNECTIONS_MAX:
+            sessions.callback(connect_from(node, url, connect_timeout=30).close)
+        wait_until("the outage is reported", lambda: "resource restart" in app.try_flynn("problems").text)
+        node.run("flynn", "-a", app.name, "resource", "restart", app.resources()[0].name, timeout_s=TIMEOUT_S)
+        wait_for_members(app, 2)
+        assert app.query("UPDATE counter SET n = n + 1 RETURNING n") == [(2,)]
 
 
 def test_restart_replaces_a_hung_valkey_primary(lab: Lab, three_nodes: list[Machine]) -> None:

@@ -126,6 +126,8 @@ class ServerProvider(ABC):
     members_max: ClassVar[int] = 1
     has_copy_set: ClassVar[bool] = False
     """Whether its members elect their primary through `controller.appliances.providers.copy_set`."""
+    has_reserved_connections: ClassVar[bool] = False
+    """Whether its agent and its standbys can still connect when clients use all their connections."""
     port_count: ClassVar[int] = 1
     uses_secrets: ClassVar[bool] = False
     """Whether the server uses `config.secrets`. `serve` must then reload them, and set `secrets_revision`."""

@@ -39,7 +39,7 @@ REPLACE_AFTER_S = 600.0
 STALLED_AFTER_S = 600.0
 """How long a member may be unhealthy beside a primary before it no longer counts as a copy that is catching up."""
 UNRESPONSIVE_AFTER_S = 30.0
-"""How long a primary may fail new sessions before a requested restart no longer waits for a switchover."""
+"""How long a primary may refuse the other members before a pending restart no longer waits for a switchover."""
 EXPIRY_INTERVAL_S = 600.0
 UNSETTLED_INTERVAL_S = 10.0
 """The time between passes while a grace period runs."""
@@ -107,7 +107,7 @@ class ResourcePlanner:
         by_key = {f"{member.number}/{appliance.volume_bytes}": member for member in members}
         unhealthy = [key for key, member in by_key.items() if has_primary and not member.is_healthy]
         stalled = self._unhealthy_ages[appliance.name].older_than(STALLED_AFTER_S, unhealthy)
-        failing = [key for key, member in by_key.items() if member.fails_new_sessions]
+        failing = [key for key, member in by_key.items() if planning.refuses_members(appliance, member)]
         unresponsive = self._failing_primary_ages[appliance.name].older_than(UNRESPONSIVE_AFTER_S, failing)
         return [
             dataclasses.replace(member, is_stalled=key in stalled, is_unresponsive=key in unresponsive)

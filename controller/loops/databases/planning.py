@@ -143,6 +143,13 @@ def plan_members(
     return replace(appliance, members=appliance.members | {number: host_id}, last_member=number)
 
 
+def refuses_members(appliance: Appliance, member: ObservedMember) -> bool:
+    """Return whether a member is a primary that a standby cannot connect to, according to its last write probe."""
+    causes = {failure.cause for failure in member.write_failures if not failure.database}
+    is_full = "connections" in causes and not server_provider(appliance.provider).has_reserved_connections
+    return member.role == "primary" and (is_full or not causes.isdisjoint(("error", "timeout")))
+
+
 def plan_restarts(
     members: Sequence[ObservedMember],
     outdated: Collection[int],

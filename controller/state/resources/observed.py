@@ -39,7 +39,7 @@ class ObservedMember:
     is_stalled: bool = False
     """Whether it has been unhealthy for longer than a restart should take. Only the resource manager tracks this."""
     is_unresponsive: bool = False
-    """Whether `fails_new_sessions` has lasted for some time. Only the resource manager tracks this."""
+    """Whether it is a primary that has refused other members for some time. Only the resource manager tracks this."""
     volume_used_percent: int = 0
     is_promotable: bool = False
     requires_standby: bool = False
@@ -56,12 +56,6 @@ class ObservedMember:
     def is_healthy(self) -> bool:
         """Whether it is the primary or is streaming from it."""
         return self.role in ("primary", "standby")
-
-    @property
-    def fails_new_sessions(self) -> bool:
-        """Whether it is a primary whose whole server refused the last write probe, or did not answer it."""
-        causes = {failure.cause for failure in self.write_failures if not failure.database}
-        return self.role == "primary" and not causes.isdisjoint(("connections", "error", "timeout"))
 
     @property
     def is_lost(self) -> bool:

@@ -72,6 +72,7 @@ class PostgresProvider(Provider):
     members_max = 3
     port_count = 2
     uses_secrets = True
+    has_reserved_connections = True
     is_shareable = True
     has_physical_restore = True
     can_observe = True

@@ -62,9 +62,9 @@ class ManagedServers:
         client = FullControllerClient(f"http://127.0.0.1:{self.controller.port}", KEY)
         self.client = await self.leader.enter_async_context(client)
 
-    async def add(self, name: str, member_count: int = 1) -> Appliance:
+    async def add(self, name: str, member_count: int = 1, provider: str = "postgres") -> Appliance:
         def add(current: Inventory) -> Appliance:
-            appliance = add_appliance(current)
+            appliance = add_appliance(current, provider=provider)
             add_resource(current, appliance, name, attachments={})
             return appliance
 

@@ -199,19 +199,21 @@ async def test_resize_names_the_member_that_it_waits_for_and_passes_a_stalled_on
 
 @pytest.mark.parametrize("other_role", ["standby", "starting"])
 @pytest.mark.parametrize(
-    ("failure", "is_restarted"),
+    ("provider", "failure", "is_restarted"),
     [
-        (WriteFailure("timeout"), True),
-        (WriteFailure("error"), True),
-        (WriteFailure("connections"), True),
-        (WriteFailure("connections", "one_tenant"), False),
-        (WriteFailure("no-standby"), False),
+        ("postgres", WriteFailure("timeout"), True),
+        ("postgres", WriteFailure("error"), True),
+        ("postgres", WriteFailure("connections"), False),
+        ("postgres", WriteFailure("connections", "one_tenant"), False),
+        ("postgres", WriteFailure("no-standby"), False),
+        ("redis", WriteFailure("connections"), True),
     ],
 )
 async def test_primary_that_stays_unresponsive_restarts_without_a_switchover(
-    servers: ManagedServers, other_role: str, failure: WriteFailure, is_restarted: bool
+    servers: ManagedServers, other_role: str, provider: str, failure: WriteFailure, is_restarted: bool
 ) -> None:
-    appliance = await servers.add("db", member_count=2)
+    await servers.inventory.set_image("valkey", servers.image)
+    appliance = await servers.add("db", member_count=2, provider=provider)
     primary_id = servers.jobs(appliance)["member-1"].spec.id
     await servers.report(appliance, 1, role="primary", write_failures=(failure,))
     await servers.report(appliance, 2, role=other_role)
