@@ -127,11 +127,21 @@ def check_deploys(history: ProductionHistory, page: ShopPage) -> Iterator[Broken
             yield BrokenPromise("deploy", f"the shop's {name} is {value!r}, but the commands reported {expected}")
 
 
+def _omitted_trash(history: ProductionHistory) -> Iterator[str]:
+    """Yield the deleted apps that a restore in the last step has named as left out (docs/recovery-kit.md)."""
+    for command in history.commands:
+        listed = re.search(r"apps in the trash: LEFT OUT: (.+)", command.output)
+        if listed and command.started_at >= history.steps[-1].started_at:
+            yield from listed[1].split(", ")
+
+
 def check_inventory(history: ProductionHistory, state: ShopState) -> Iterator[BrokenPromise]:
-    """No setting, database or backup disappears, except what is newer than a restored cluster."""
+    """No setting, database or backup disappears, except what a restored cluster is too old for or says it omits."""
     rewind = history.steps[-1].rewinds.get("page", Rewind(state.at, state.at))
     earlier = next((item for item in reversed(history.states) if item.at <= rewind.earliest_at), state)
-    if missing := (earlier.inventory & history.states[-1].inventory) - state.inventory:
+    expected = earlier.inventory & history.states[-1].inventory
+    omitted_prefixes = tuple(f"database {app}-" for app in _omitted_trash(history))
+    if missing := [item for item in expected - state.inventory if not item.startswith(omitted_prefixes)]:
         yield BrokenPromise("inventory", f"no longer listed: {sorted(missing)}")
     missing_ids = (earlier.backup_ids & history.states[-1].backup_ids) - state.backup_ids
     if missing_ids and len(state.backup_ids) < BACKUPS_KEPT_MIN:

@@ -106,6 +106,16 @@ def test_inventory_may_grow_but_not_shrink(history: ProductionHistory) -> None:
     assert names(checks.check_inventory(history, replace(state, at=70, inventory=frozenset("bc")))) == ["inventory"]
 
 
+def test_restore_may_omit_only_the_deleted_apps_that_it_names(history: ProductionHistory) -> None:
+    kept, deleted = "database shop-postgres (1)", "database moved-1-postgres (1)"
+    history.states[0] = replace(history.states[0], inventory=frozenset({kept, deleted}))
+    state = replace(history.states[0], at=70, inventory=frozenset({kept}))
+    assert names(checks.check_inventory(history, state)) == ["inventory"]
+    history.commands.append(OperatorCommand("hostd restore", 5, 30, 0, "apps in the trash: LEFT OUT: blog, moved-1\n"))
+    assert not names(checks.check_inventory(history, state))
+    assert names(checks.check_inventory(history, replace(state, inventory=frozenset()))) == ["inventory"]
+
+
 @pytest.mark.parametrize(("count", "may_expire"), [(23, False), (24, True)])
 def test_backup_may_expire_only_beyond_the_retention(history: ProductionHistory, count: int, may_expire: bool) -> None:
     history.states[0] = replace(history.states[0], backup_ids=frozenset({"oldest"}))
