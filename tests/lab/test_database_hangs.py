@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
+import psycopg
 import pytest
 
 from controller.appliances.providers.postgres.provider import SHARED_CONNECTIONS_MAX
@@ -51,10 +52,17 @@ def test_restart_frees_the_connections_of_a_full_postgres_server(three_nodes: li
     apps = [DatabaseApp.create(node, f"tenant-{i}") for i in range(CONNECTIONS_MAX // SHARED_CONNECTIONS_MAX)]
     wait_for_members(app := apps[0], 2)
     app.query("CREATE TABLE counter AS SELECT 1 AS n")
+    urls = [tenant.url() for tenant in apps]
     with ExitStack() as sessions:
-        for url in [tenant.url() for tenant in apps] * SHARED_CONNECTIONS_MAX:
-            sessions.callback(connect_from(node, url, connect_timeout=30).close)
-        wait_until("the outage is reported", lambda: "resource restart" in app.try_flynn("problems").text)
+
+        def is_reported_as_full() -> bool:
+            for url in urls:  # The server's own sessions come and go, so refill it each time.
+                with suppress(psycopg.OperationalError):
+                    for _ in range(SHARED_CONNECTIONS_MAX):
+                        sessions.callback(connect_from(node, url, connect_timeout=30).close)
+            return "resource restart" in app.try_flynn("problems").text
+
+        wait_until("the outage is reported", is_reported_as_full, TIMEOUT_S)
         node.run("flynn", "-a", app.name, "resource", "restart", app.resources()[0].name, timeout_s=TIMEOUT_S)
         wait_for_members(app, 2)
         assert app.query("UPDATE counter SET n = n + 1 RETURNING n") == [(2,)]
