@@ -130,7 +130,8 @@ def test_recovered_store_continues_in_a_new_prefix_with_its_history(
     assert shop.query(ITEMS_SQL, "OLD_URL") == rows
     assert "blobs: 0" not in node.run("hostd", "backup", "/root/after")
     for part in json.loads(node.try_run("hostd", "kit", "--json").out)["parts"]:
-        if part["state"] == "missing":  # The restored database is newer than its server's last backup.
+        # The restored database is newer than its server's last backup.
+        if (part["name"], part["state"]) == ("database shop-postgres-2 of app shop", "missing"):
             node.run(*hint_command(part["advice"], "create"))
     wait_until("the kit is complete", lambda: node.try_run("hostd", "kit").status == 0, 180)
     assert "The cluster is protected." in node.run("hostd", "kit", "check", stdin=key.text)
