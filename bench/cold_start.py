@@ -18,7 +18,7 @@ from bench.measure import BASELINE_RELEASE, Row, interleave, row
 from bench.support.interrupts import forward_interrupts
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.releases import export_release
+from vagrant.lab.releases import cache_images, export_release
 
 _RELEASE_DIR = "/root/release"
 
@@ -60,6 +60,8 @@ class PowerCycledCluster:
 def install(lab: Lab, release: str | None) -> None:
     """Install a release or this checkout on three nodes, and add a database."""
     if release:
+        with tempfile.TemporaryDirectory(prefix="hostd-release-") as directory:
+            cache_images(export_release(release, Path(directory)), "postgres")
         node = lab.add()
         export_release(release, node.root / _RELEASE_DIR.removeprefix("/"))
         node.run("make", "up", cwd=_RELEASE_DIR, timeout_s=BUILD_TIMEOUT_S)
