@@ -153,7 +153,8 @@ class Links:
     async def set_device_group(self, name: str, group: int) -> None:
         """Move a device to a group from 0 to 2**31 - 1."""
         with _kernel_errors("RTM_SETLINK", name):
-            await self._iproute.link("set", index=link_index(name), ifname=name, group=group)
+            # An index together with a name is a rename, which kernels before 6.2 refuse for a device that is up.
+            await self._iproute.link("set", ifname=name, group=group)
 
     async def filter_bridges(self, ignored_bridge: str, ignored_prefix: str) -> list[str]:
         """Pass the other bridges' IPv4 traffic to the firewall whatever the value of `bridge-nf-call-iptables`.
