@@ -333,11 +333,12 @@ def main() -> int:
         for path, reason in SKIPPED_BY_DEFAULT.items():
             print(f"vm: skipped: {path} ({reason})")
         print("vm: skipped: tests that do not need root, because they do not depend on the kernel", flush=True)
-    selected_args = shlex.join(pytest_args or pytest_args_for_part(arguments.part))
-    has_systemd_tests = not arguments.shell and SYSTEMD_TESTS in selected_args
-    release = release_file() if SMALL_SERVER_TESTS in (arguments.shell or selected_args) else None
+    selected_args = pytest_args or pytest_args_for_part(arguments.part)
+    selected_paths = {arg.partition("::")[0] for arg in selected_args}  # not those that follow `--ignore=`
+    has_systemd_tests = not arguments.shell and SYSTEMD_TESTS in selected_paths
+    release = release_file() if SMALL_SERVER_TESTS in (arguments.shell or selected_paths) else None
     memory_mib = arguments.memory_mib or (SMALL_SERVER_MEMORY_MIB if release else MEMORY_MIB)
-    first_boot_command = arguments.shell or pytest_command + selected_args
+    first_boot_command = arguments.shell or pytest_command + shlex.join(selected_args)
     command = f"if [ $VM_TESTS_BOOT = 1 ]; then {first_boot_command}; else {pytest_command} {SYSTEMD_TESTS}; fi"
     cache_dir = VM_CACHE_DIR / arguments.arch
     try:
