@@ -39,6 +39,7 @@ NODE_TIMEOUT_S = 15
 """After this time, the cluster treats a silent node as down."""
 WAL_LOSS_MAX_S = 60
 """Twice the interval at which WAL is archived (docs/databases.md)."""
+FIREWALL_REPAIR_MAX_S = 2
 FIREWALL_RELOAD_COUNT = 50
 PORT_PROBE = """
 const reached = new Set();
@@ -377,8 +378,11 @@ def drain_node(operator: ClusterOperator, choice: int) -> None:
 
 @operation(1)
 def reload_firewall(operator: ClusterOperator, _: int) -> None:
+    """Delete hostd's tables. Until they are repaired, a connection that sends is reset (docs/networking.md)."""
+    operator.begin_fault("the firewall is reloaded")
     for node in operator.lab.machines():
         operator.run("cat >/etc/nftables.conf && sync -f /etc && systemctl reload nftables", node, OPEN_FIREWALL)
+    operator.history.interruptions[-1].ended_at = clock.now_s() + FIREWALL_REPAIR_MAX_S
 
 
 @operation(1)

@@ -236,4 +236,4 @@ class ClusterOperator:
 
         self.wait("recovery", obstacle, RECOVERY_TIMEOUT_S if interruptions else SETTLE_TIMEOUT_S)
         for interruption in interruptions:
-            interruption.ended_at = clock.now_s()
+            interruption.ended_at = min(interruption.ended_at, clock.now_s())
