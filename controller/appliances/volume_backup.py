@@ -12,7 +12,7 @@ import errno
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -32,7 +32,18 @@ _FILE_CLOCK_LAG_S = 0.05
 _ST_NOSYMFOLLOW = 0x2000  # statfs(2)
 
 
-def surplus_snapshots(snapshots: Sequence[ResticSnapshot]) -> list[ResticSnapshot]:
+def surplus_snapshots(snapshots: Sequence[ResticSnapshot], listed_ids: Collection[str]) -> list[ResticSnapshot]:
+    """Return the snapshots to delete, given all of them, oldest first, and the IDs of those that users can restore.
+
+    The others come from failed runs, or from a history that a cluster restore discarded. They never displace a listed
+    backup. They are not deleted at once, because another version of the recovery kit may list them.
+    """
+    listed = [snapshot for snapshot in snapshots if snapshot.backup.id in listed_ids]
+    retained = set(listed) - set(_beyond_retention(listed))
+    return [snapshot for snapshot in _beyond_retention(snapshots) if snapshot not in retained]
+
+
+def _beyond_retention(snapshots: Sequence[ResticSnapshot]) -> list[ResticSnapshot]:
     """Return the expired snapshots, and all but one per hour of those before the newest `RECENT_SNAPSHOT_COUNT`."""
     older, expired = snapshots[:-RECENT_SNAPSHOT_COUNT], expired_snapshots(snapshots)
     last_by_hour = {snapshot.time.timestamp() // 3600: snapshot for snapshot in older}
@@ -103,7 +114,8 @@ async def _back_up(repository: ResticRepository, item: VolumeJobItem) -> VolumeJ
     outcome = _snapshot_outcome(Path(MOUNTS_DIR, item.name))
     snapshot_id = await _store_files(repository, item, outcome)
     try:
-        await repository.expire(surplus_snapshots)
+        # The new snapshot does not count yet, because the leader may still abandon this run.
+        await repository.expire(lambda snapshots: surplus_snapshots(snapshots, item.listed_ids or ()))
     except EngineFailed as failure:
         error = f"the backup was stored, but old ones were not deleted: {failure.message}"
     backups = await repository.backups()

@@ -128,12 +128,16 @@ class VolumeBackupState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VolumeJobItem(msgspec.Struct, frozen=True, kw_only=True):
-    """A volume that is mounted at `MOUNTS_DIR/NAME`, and the backup to restore into it."""
+    """A volume that is mounted at `MOUNTS_DIR/NAME`, and the backup to restore into it.
+
+    `listed_ids` tells a backup job which snapshots are in `VolumeBackupStatus.backups`.
+    """
 
     name: str
     repository: RepositoryAccess
     backup_id: str = ""
     needs_repair: bool = False
+    listed_ids: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class VolumeJobRequest(msgspec.Struct, frozen=True, kw_only=True):

@@ -45,6 +45,11 @@ def test_each_restore_returns_its_time_of_a_random_history(tmp_path: Path) -> No
     runner.run(runner.history_steps(1, 30), tmp_path, servers=runner.ONE_SERVER)
 
 
+def test_backups_of_a_discarded_history_do_not_displace_the_listed_ones(tmp_path: Path) -> None:
+    steps = "back_up " * 2 + "set_variable " + "back_up " * 4 + "restore_earlier_cluster:2 " + "back_up " * 22
+    runner.run(steps.split(), tmp_path, servers=runner.ONE_SERVER)
+
+
 @pytest.mark.parametrize("past", ["1.0.0", "0.3.0 1.0.0"])
 def test_cluster_of_the_last_release_updates_under_traffic(tmp_path: Path, past: str) -> None:
     steps = ["update", "push", "restore_database:1", "rotate_password"]

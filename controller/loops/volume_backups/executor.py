@@ -44,8 +44,10 @@ from controller.state.resources.configs import repository_access
 from controller.state.resources.images import ApplianceImages
 from controller.state.resources.inventory import InventoryStore, is_applied
 from controller.state.store import ControllerStore
+from discovery.errors import RecordUnreadable
 from discovery.kit.stored_task import Attempt, AttemptEnded, AttemptMissing, AttemptRunning, PreparedAttempt, StoredTask
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
+from hostd import cluster_version
 from hostd.client import HostClient
 from hostd.errors import HostFull
 from hostd.types.jobs import Job, JobSpec, SecretFile
@@ -171,12 +173,12 @@ class VolumeRuns(JobExecutor):
         """Return the attempt of the recorded run. All attempts have its job ID, which is unique on its node."""
         state = await tables.VOLUME_BACKUPS.get(self._store.raw, task.owner)
         run = state.run if state else None
-        if run is None or run.job_id != task.inputs["job"]:
+        if state is None or run is None or run.job_id != task.inputs["job"]:
             return None
 
         async def start() -> AttemptEnded | None:
             try:
-                await raise_if_refused(self._start(task.owner, run))
+                await raise_if_refused(self._start(task.owner, state, run))
             except ServiceError as error:
                 return AttemptEnded(error.message)
             return None
@@ -189,10 +191,11 @@ class VolumeRuns(JobExecutor):
         policy = await tables.VOLUME_POLICIES.get(self._store.raw, f"{app_id}.{run.items[0].name}")
         return DEFAULT_PAUSE_MAX_S if policy is None or policy.pause_max_s is msgspec.UNSET else policy.pause_max_s
 
-    async def _start(self, app_id: str, run: VolumeRun) -> None:
+    async def _start(self, app_id: str, state: VolumeBackupState, run: VolumeRun) -> None:
         """Create the run's new volumes and start its job. Raises `ServiceError`."""
         client, is_backup = self._client(run.host_id), run.kind == "backup"
         artifacts = await self._store.artifacts(await self._artifact_ids())
+        request = await self._request(state, run)
         spec = JobSpec(
             id=run.job_id,
             layers=translate.layers_of(artifacts),
@@ -212,7 +215,7 @@ class VolumeRuns(JobExecutor):
                 )
                 for item in run.items
             ),
-            secrets=(SecretFile(path=REQUEST_PATH, content=msgspec.json.encode(await self._request(run)).decode()),),
+            secrets=(SecretFile(path=REQUEST_PATH, content=msgspec.json.encode(request).decode()),),
             read_only_paths=("/",),
             resources=Resources(is_batch=run.kind in ("backup", "verify")),
             is_singleton=True,  # A node that loses contact with the cluster must stop writing to the repository.
@@ -222,19 +225,33 @@ class VolumeRuns(JobExecutor):
             await client.reserve_volume(item.name_on_host)
         await self._jobs.start(run.host_id, spec)
 
-    async def _request(self, run: VolumeRun) -> VolumeJobRequest:
+    async def _request(self, state: VolumeBackupState, run: VolumeRun) -> VolumeJobRequest:
         if run.kind == "backup" and not await claim_prefix(self._store.raw):
             raise Unavailable(PREFIX_MOVE_MESSAGE)
         inventory, bucket = await self._inventory.read(), await self._inventory.bucket()
+        has_listed_ids = run.kind == "backup" and await self._is_cluster_updated()
         items = []
         for item in run.items:
             if (access := repository_access(inventory, item.repository, bucket)) is None:
                 raise NotFound(f"the backup destination of volume {item.name} no longer exists")
-            backup_id = item.backup.id if item.backup else ""
+            listed_ids = tuple(backup.id for backup in state.status(item.name).backups)
             items.append(
-                VolumeJobItem(name=item.name, repository=access, backup_id=backup_id, needs_repair=item.needs_repair)
+                VolumeJobItem(
+                    name=item.name,
+                    repository=access,
+                    backup_id=item.backup.id if item.backup else "",
+                    needs_repair=item.needs_repair,
+                    listed_ids=listed_ids if has_listed_ids else msgspec.UNSET,
+                )
             )
         return VolumeJobRequest(kind=run.kind, items=tuple(items))
+
+    async def _is_cluster_updated(self) -> bool:
+        """Return whether no job can have the code of release 1.0.0, which refuses new fields in its request."""
+        try:
+            return await cluster_version.current(self._store.raw) >= cluster_version.RELEASE_1_1
+        except RecordUnreadable:  # This must not stop the backups.
+            return False
 
     async def observe(self, task: StoredTask) -> AttemptRunning | AttemptEnded | AttemptMissing:
         host_id = task.attempt.location

@@ -122,8 +122,8 @@ async def test_restic_gets_the_location_and_credentials(
 async def test_volume_is_backed_up_only_without_symlinks_and_despite_a_failed_repair_or_expiry(
     programs: ScriptedPrograms, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def back_up(*, needs_repair: bool = False) -> VolumeJobResult:
-        item = VolumeJobItem(name="data", repository=ACCESS, needs_repair=needs_repair)
+    async def back_up(*, needs_repair: bool = False, listed_ids: tuple[str, ...] = ()) -> VolumeJobResult:
+        item = VolumeJobItem(name="data", repository=ACCESS, needs_repair=needs_repair, listed_ids=listed_ids)
         return await job.perform(VolumeJobRequest(kind="backup", items=(item,)))
 
     monkeypatch.setattr(job, "MOUNTS_DIR", str(tmp_path))
@@ -147,6 +147,8 @@ async def test_volume_is_backed_up_only_without_symlinks_and_despite_a_failed_re
     assert programs.take(WRITES) == [*repair, "unlock", "backup", "--tag=sequence=5", "--force", expiry]
     assert "old ones were not deleted" in (await back_up()).error
     assert programs.take(WRITES) == ["unlock", "backup", "--tag=sequence=5", expiry]
+    await back_up(listed_ids=("00000001",))
+    assert programs.take(WRITES) == ["unlock", "backup", "--tag=sequence=5"]
     programs.reply(" repair ", ProgramExit())
     result = await back_up(needs_repair=True)
     assert ("was not repaired" in result.error, bool(result.new_backup)) == (True, True)

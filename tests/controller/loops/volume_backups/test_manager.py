@@ -32,8 +32,10 @@ from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery.kit.cli import run_cli
 from discovery.wire.errors import Conflict, Invalid, NotFound
+from hostd.cluster_version import OLDEST_SUPPORTED
 from hostd.errors import ImageNotFound, JobEvicted, LaunchFailed, MemoryShortage
-from hostd.tables import PROBLEMS, VOLUMES
+from hostd.tables import CLUSTER_VERSION, PROBLEMS, VOLUMES
+from hostd.types.cluster import ClusterVersion
 from hostd.types.jobs import JobSpec
 from tests.controller.cli.conftest import home as home
 from tests.controller.conftest import KEY
@@ -196,6 +198,18 @@ async def test_move_interrupts_a_backup_and_deleting_the_app_leaves_nothing(shop
 def job_request(host: FakeHost, job_id: str) -> VolumeJobRequest:
     (spec,) = [spec for spec in host.starts if spec.id == job_id]
     return msgspec.json.decode(spec.secrets[0].content, type=VolumeJobRequest)
+
+
+async def test_backup_job_gets_the_listed_backups_once_every_node_is_updated(shop: BackedUpShop) -> None:
+    async def back_up() -> JobSpec:
+        await shop.service.request(shop.app, "data", "backup")
+        return await shop.finish("backup")
+
+    (listed,) = (await shop.report()).backups
+    assert job_request(shop.cluster.two, (await back_up()).id).items[0].listed_ids == (listed.id,)
+    for record in (encode(ClusterVersion(number=OLDEST_SUPPORTED)), b"unreadable"):
+        await shop.store.raw.put(CLUSTER_VERSION.key(), record)
+        assert job_request(shop.cluster.two, (await back_up()).id).items[0].listed_ids is msgspec.UNSET
 
 
 async def test_failed_test_restore_makes_the_next_read_only_backup_repair_the_repository(shop: BackedUpShop) -> None:

@@ -129,8 +129,24 @@ def test_failover_keeps_the_obsolete_copies_of_an_earlier_move() -> None:
 
 def test_frequent_backups_are_thinned_to_one_per_hour() -> None:
     snapshots = [ResticSnapshot(str(minute), datetime.fromtimestamp(minute * 60, UTC)) for minute in range(144)]
-    surplus = surplus_snapshots(snapshots)
+    surplus = surplus_snapshots(snapshots, {snapshot.id for snapshot in snapshots})
     assert [int(snapshot.id) for snapshot in snapshots if snapshot not in surplus] == [59, *range(119, 144)]
+
+
+@pytest.mark.parametrize(
+    ("interval_s", "listed", "kept"),
+    [
+        pytest.param(60, range(0, 144, 2), [58, 59, *range(94, 119, 2), *range(119, 144)], id="every other run fails"),
+        pytest.param(60, range(10), [*range(10), 59, *range(119, 144)], id="runs fail for hours"),
+        pytest.param(86400, range(3), [*range(3), *range(134, 144)], id="runs fail for months"),
+    ],
+)
+def test_snapshots_of_failed_runs_do_not_displace_listed_backups(
+    interval_s: int, listed: range, kept: list[int]
+) -> None:
+    snapshots = [ResticSnapshot(str(run), datetime.fromtimestamp(run * interval_s, UTC)) for run in range(144)]
+    surplus = surplus_snapshots(snapshots, set(map(str, listed)))
+    assert [int(snapshot.id) for snapshot in snapshots if snapshot not in surplus] == kept
 
 
 UNCREATED = replace(DATA, state="new")
@@ -299,8 +315,9 @@ def test_outdated_errors_and_history_are_dropped_but_replaced_copies_are_not() -
 
 def test_expired_backup_is_deleted_even_if_there_are_few() -> None:
     snapshots = [ResticSnapshot(str(day), datetime.fromtimestamp(day * 86400, UTC)) for day in range(20)]
-    assert snapshots[0] in surplus_snapshots(snapshots)
-    assert not set(snapshots[-7:]) & set(surplus_snapshots(snapshots))
+    surplus = surplus_snapshots(snapshots, {snapshot.id for snapshot in snapshots})
+    assert snapshots[0] in surplus
+    assert not set(snapshots[-7:]) & set(surplus)
 
 
 def test_backups_in_former_repositories_stay_restorable_until_they_expire() -> None:
