@@ -31,6 +31,7 @@ from tests.controller.appliances.programs import ProgramExit, ScriptedPrograms
 from tests.controller.appliances.programs import programs as programs
 from tests.controller.appliances.support import in_background
 from tests.controller.state.resources.inventories import local_member
+from tests.support.waiting import wait_until
 
 PRIMARY = {"role": "primary", "state": "running", "xlog_location": 200 * MIB}
 STANDBY = PRIMARY | {"role": "replica", "replication_state": "streaming", "xlog_location": 72 * MIB}
@@ -168,6 +169,8 @@ async def test_rewound_standby_is_copied_again_once_it_waits_for_wal_that_is_gon
 def startup_process(activity: str, data_dir: Path) -> Iterator[None]:
     with subprocess.Popen([f"postgres: one: startup {activity}", "600"], executable="sleep", cwd=data_dir) as process:
         try:
+            # `Popen` can return before the kernel has set the arguments, and virtual time would not wait for that.
+            wait_until("the title is set", lambda: activity in Path(f"/proc/{process.pid}/cmdline").read_text())
             yield
         finally:
             process.kill()
