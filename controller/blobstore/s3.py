@@ -11,9 +11,13 @@ KEY is the ID of the key that encrypts the object. Before cluster version 2 ther
 from __future__ import annotations
 
 import asyncio
+import atexit
 import math
 import random
 import re
+import sys
+import threading
+import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -50,6 +54,7 @@ _COPY_BYTES_MAX = 1024**3
 _WHOLE_OBJECT_BYTES_MAX = 2 * 1024**3
 _SMALL_OBJECT_BYTES_MAX = 2 * 1024**2
 _UPLOAD_MIN_BYTES_PER_S = 50_000
+_EXIT_TIMEOUT_S, _EXIT_POLL_INTERVAL_S = 5.0, 0.02
 _PROBE_KEY = "probe"
 _BLOB_NAME = re.compile(r"sha256/[0-9a-f]{64}/(0|[1-9][0-9]{0,11})(\.[^/]+)?")
 _REASON_PATTERNS = (
@@ -58,6 +63,19 @@ _REASON_PATTERNS = (
     r'(?:message|error): "(.+?)"',
     r"(InvalidCertificate)",
 )
+
+
+@atexit.register
+def _wait_for_native_threads() -> None:
+    """Delay the interpreter's shutdown until only threads of the `threading` module run Python code.
+
+    obstore 0.12.1 has native threads and no way to join them, and can abort the process during that shutdown.
+    """
+    deadline_s = time.monotonic() + _EXIT_TIMEOUT_S
+    while time.monotonic() < deadline_s:
+        time.sleep(_EXIT_POLL_INTERVAL_S)  # A thread that waits for the GIL has no frame yet.
+        if sys._current_frames().keys() <= {thread.ident for thread in threading.enumerate()}:
+            return
 
 
 class _BlobVersion(NamedTuple):

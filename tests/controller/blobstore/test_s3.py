@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import random
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -157,3 +159,18 @@ async def test_search_reports_why_the_bucket_is_unusable(stores: BlobStoreCluste
     await stores.start("one", bucket=encode_access(s3.access(secret_access_key="other")))
     with pytest.raises(Unavailable, match=r"cannot be used: .*signature"):
         await BlobClient(BLOBSTORE_URL, "key").find([DIGEST])
+
+
+def test_exit_waits_for_a_native_thread_that_runs_python_code() -> None:
+    program = """
+import _thread, threading, time
+import controller.blobstore.s3
+def finish_late():
+    started.set()
+    time.sleep(0.5)
+    print("finished", flush=True)
+started = threading.Event()
+_thread.start_new_thread(finish_late, ())
+started.wait()
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60) == "finished\n"
