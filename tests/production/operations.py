@@ -550,8 +550,14 @@ def lose_node(operator: ClusterOperator, choice: int) -> None:
         expect_rewind(operator, store, from_backups(operator, lost_at)[store], lost_at)
 
 
+def wait_for_archived_account(operator: ClusterOperator) -> None:
+    """Wait until a disaster may no longer lose the visitor's account, which is older than the first state."""
+    time.sleep(max(0, operator.history.states[0].at + WAL_LOSS_MAX_S - clock.now_s()))
+
+
 def replace_all_nodes(operator: ClusterOperator) -> float:
     """Destroy all disks, install new nodes, and return the time of the disaster."""
+    wait_for_archived_account(operator)
     lost_at = operator.begin_fault(DISASTER)
     operator.lab.remove(*operator.lab.machines())
     installation.install_nodes(operator)

@@ -25,6 +25,7 @@ from tests.production.operations import (
     restore_cluster,
     rotate_keys,
     set_variable,
+    wait_for_archived_account,
 )
 from tests.production.operator import ClusterOperator
 from tests.production.visitor import DOMAIN, WebClient, parse_code
@@ -160,6 +161,7 @@ def _lose_cluster_at(
     operator: ClusterOperator, line: str, text: str, page: ShopPage, on: Machine | str = "shop"
 ) -> float:
     """Destroy all disks as soon as a command has printed `text`, and return that time."""
+    wait_for_archived_account(operator)
     operator.begin_fault(f"a disaster follows {text!r}")
     command = operator.run(_STOP_AT_LINE.format(line=shlex.quote(line), text=shlex.quote(text)), on)
     operator.step.deploys.append((replace(command, status=1), page))
