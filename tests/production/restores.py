@@ -178,6 +178,8 @@ def _restore_newest(operator: ClusterOperator, lost_at: float, *pages: ShopPage)
     operator.require(reported_at >= lost_at - WAL_LOSS_MAX_S, "data", f"the orders since {reported} are lost")
     rewind = operator.step.rewinds["orders"]
     operator.step.rewinds["orders"] = replace(rewind, earliest_at=reported_at, latest_at=reported_at + 1)
+    if "is deployed, because the disaster interrupted that" in command.output:  # A rollout outlasts the command.
+        operator.wait("restore", lambda: "" if operator.read_shop().page in pages else "the deploy has not finished")
     page = operator.read_shop().page
     operator.require(page in pages, "restore", f"the shop shows {page}, which is none of {pages}")
     print(f"     state {pages.index(page) + 1} of {len(pages)}, and {lost_at - reported_at:.0f} s of orders are lost")
