@@ -376,13 +376,19 @@ def drain_node(operator: ClusterOperator, choice: int) -> None:
     operator.run(f"hostd drain {name} && hostd undrain {name}", operator.node)
 
 
-@operation(1)
-def reload_firewall(operator: ClusterOperator, _: int) -> None:
-    """Delete hostd's tables. Until they are repaired, a connection that sends is reset (docs/networking.md)."""
+def _reload_firewalls(operator: ClusterOperator) -> None:
+    """Load each node's /etc/nftables.conf. Until hostd has repaired its tables, requests fail (docs/networking.md)."""
     operator.begin_fault("the firewall is reloaded")
     for node in operator.lab.machines():
-        operator.run("cat >/etc/nftables.conf && sync -f /etc && systemctl reload nftables", node, OPEN_FIREWALL)
+        operator.run("systemctl reload nftables", node)
     operator.history.interruptions[-1].ended_at = clock.now_s() + FIREWALL_REPAIR_MAX_S
+
+
+@operation(1)
+def reload_firewall(operator: ClusterOperator, _: int) -> None:
+    for node in operator.lab.machines():
+        operator.run("cat >/etc/nftables.conf && sync -f /etc", node, OPEN_FIREWALL)
+    _reload_firewalls(operator)
 
 
 @operation(1)
@@ -391,8 +397,7 @@ def reload_saved_firewall(operator: ClusterOperator, choice: int) -> None:
         operator.run("(echo flush ruleset; nft list ruleset) >/etc/nftables.conf && sync -f /etc", node)
     cut_all_power(operator, choice)
     operator.settle()
-    for node in operator.lab.machines():
-        operator.run("systemctl reload nftables", node)
+    _reload_firewalls(operator)
 
 
 def _start_port_probe(operator: ClusterOperator, team: str) -> str:
