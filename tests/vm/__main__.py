@@ -88,7 +88,7 @@ GUEST_PACKAGES = (
     "systemd systemd-sysv dbus udev kmod python3 python3-venv "
     "nftables iptables iproute2 tini zstd libseccomp2 golang-github-containers-common ca-certificates e2fsprogs "
     "git openssh-client openssl procps util-linux curl wireguard-tools wireguard-go mmdebstrap strace gcc libc6-dev "
-    "musl-tools skopeo age"
+    "musl-tools skopeo age xfsprogs btrfs-progs"
 ).split()
 ALTERNATIVES = {
     "usr/bin/awk": "mawk",
