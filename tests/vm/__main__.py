@@ -52,6 +52,8 @@ KERNEL_TESTS = (
 """Tests that depend on the kernel. Only those that need root are run. The others behave the same on any kernel."""
 SKIPPED_BY_DEFAULT = {
     "tests/hostd/host/test_image_builder.py": "downloads packages, and the VM has no network",
+    "tests/hostd/test_instant_backups.py": "downloads restic, and the VM has no network",
+    "tests/hostd/test_volume_clones.py": "downloads restic, and the VM has no network",
     "tests/hostd/test_podman_differential.py": "the VM has no podman",
     "tests/hostd/test_fault_points.py": "starts 99 nodes and takes an hour; pass its path to run it",
     "tests/hostd/test_crash_recovery.py": "35 restarts take half an hour; pass its path to run it",
