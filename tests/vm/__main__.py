@@ -90,7 +90,7 @@ GUEST_PACKAGES = (
     "systemd systemd-sysv dbus udev kmod python3 python3-venv "
     "nftables iptables iproute2 tini zstd libseccomp2 golang-github-containers-common ca-certificates e2fsprogs "
     "git openssh-client openssl procps util-linux curl wireguard-tools wireguard-go mmdebstrap strace gcc libc6-dev "
-    "musl-tools skopeo age xfsprogs btrfs-progs"
+    "musl-tools skopeo age xfsprogs btrfs-progs rsyslog rsyslog-gnutls"
 ).split()
 ALTERNATIVES = {
     "usr/bin/awk": "mawk",
@@ -275,7 +275,8 @@ def boot(directory: Path, arch: str, root_disk: Path, payload_disk: Path, memory
         *(["-monitor", f"unix:{monitor},server,nowait"] if monitor else []),
         "-kernel", str(directory / "vmlinuz"),
         "-append", f"root=/dev/nvme0n1 rootwait rw console={CONSOLE_BY_ARCH[arch]} mitigations=off quiet panic=-1 "
-        "systemd.show_status=false systemd.getty_auto=0 systemd.condition-first-boot=false",
+        "systemd.show_status=false systemd.getty_auto=0 systemd.condition-first-boot=false "
+        "systemd.mask=rsyslog.service",  # the tests of log drains start their own
         # Debian's cloud kernels have the NVMe driver built in, so they need no initrd.
         "-drive", f"file={root_disk},format=qcow2,if=none,id=root,cache=unsafe", "-device", "nvme,drive=root,serial=0",
         "-drive", f"file={payload_disk},format=raw,if=virtio,cache=unsafe",
