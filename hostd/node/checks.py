@@ -26,6 +26,8 @@ _RECHECK_DELAY_S = 2.0
 """The delay of a check that confirms a change, or that waits for the end of a failure."""
 SHORTAGE_HOLD_S = 15.0
 """The time for which a kill counts as pressure. The kill itself frees memory, so the usage alone would flap."""
+_PRESSURE_WINDOW_S = 10.0
+"""The time that the kernel's `avg10` covers."""
 STORE_CHECK_INTERVAL_S = 10.0
 STORE_TASK_CHECK_INTERVAL_S = 30.0
 STORE_GRACE_S = 8.0
@@ -81,8 +83,7 @@ def memory_condition(
 ) -> Condition | None:
     """Return the condition of the memory available to jobs. `stalled_percent` is the memory PSI `full avg10`.
 
-    PSI also counts a job that thrashes within its own limit. It is therefore used only while memory is scarce.
-    Otherwise one app could take a node out of service. `shortage` describes a recent kill, or is empty.
+    It counts only while memory is scarce. `shortage` describes a recent kill, or is empty.
     """
     available_percent = 100 * memory.available_bytes / max(1, memory.size_bytes)
     low_percent = 5 + (_HYSTERESIS_PERCENT if previous_condition else 0)
@@ -141,12 +142,22 @@ class NodeChecks:
         is_memory_low = self._was_memory_low or self._conditions.has("memory")
         return _RECHECK_DELAY_S if is_memory_low else clock.until_tick_s(RESOURCE_CHECK_INTERVAL_S)
 
-    def _check_memory(self) -> None:
+    def _stalled_percent(self) -> float:
+        """Return the host's memory PSI, or 0 unless the node has stalled.
+
+        PSI also counts a build that swaps, and a job that thrashes within its own limit. Neither may take a node out
+        of service, and a build makes memory scarce by design, because it gets all that is spare.
+        """
+        if not self.has_stalled(clock.monotonic_s() - _PRESSURE_WINDOW_S):
+            return 0.0
         match = re.search(r"^full avg10=([\d.]+)", read_file("/proc/pressure/memory"), re.MULTILINE)
+        return float(match[1]) if match else 0.0
+
+    def _check_memory(self) -> None:
         condition = memory_condition(
             self._config.host_id,
             self.memory(),
-            float(match[1]) if match else 0.0,
+            self._stalled_percent(),
             shortage=self._shortage if clock.monotonic_s() - self._shortage_at_s < SHORTAGE_HOLD_S else "",
             previous_condition=self._conditions.get("memory"),
         )

@@ -107,6 +107,24 @@ async def test_oom_kill_is_memory_pressure_for_a_while(stand_in: StandInNode, mo
     assert samples == [False, True, True, False], "one sample alone must not set the condition"
 
 
+async def test_build_that_thrashes_on_a_full_node_is_memory_pressure_only_while_other_jobs_wait(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    conditions = Conditions("a")
+    checks = NodeChecks(stand_in.config, cast(Any, None), conditions)
+    monkeypatch.setattr(checks, "memory", lambda: MemoryCapacity(2048 * MIB, 160 * MIB))
+    monkeypatch.setattr("hostd.node.checks.read_file", lambda _: "some avg10=20.00\nfull avg10=17.00\n")
+    stand_in.supervise(checks.watch_resources)
+    samples = []
+    for do_others_wait in (False, True, False):
+        for _ in range(20):
+            if do_others_wait:
+                checks.record_stall()
+            await asyncio.sleep(1)
+        samples.append(conditions.has("memory"))
+    assert samples == [False, True, False]
+
+
 async def test_store_failure_blocks_placement_only_after_the_grace_period(stand_in: StandInNode) -> None:
     conditions, lease_error = Conditions("a"), ""
     stand_in.supervise(
