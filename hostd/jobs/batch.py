@@ -24,9 +24,9 @@ from hostd.errors import SHORTAGE_HINT, MemoryShortage
 from hostd.node.checks import NodeChecks
 from hostd.runtime.cgroup.tree import CgroupStep, MemoryCapacity, read_meminfo_bytes
 from hostd.types.jobs import SHORT_JOB_LABEL, JobSpec, MemoryGrant
-from hostd.types.limits import MIB
+from hostd.types.limits import GRANT_MIN_BYTES, MIB
 
-GRANT_MIN_BYTES, SWAPPING_GRANT_MIN_BYTES = 128 * MIB, 80 * MIB
+SWAPPING_GRANT_MIN_BYTES = 80 * MIB
 FAIR_SHARE = 0.75
 """A job starts at once if it gets this much of what it would get alone."""
 FULL_CLAIM_S = 30.0

@@ -13,6 +13,8 @@ MIB = 1024 * 1024
 MEMORY_SCALED_APPS = ("controller", "router")
 """The system apps whose memory limit is at least `platform_memory_bytes`, because they grow with the cluster."""
 PLATFORM_BASE_MEMORY_BYTES = 256 * MIB
+GRANT_MIN_BYTES = 128 * MIB
+"""The least memory that a node grants to a batch job without swap."""
 OPEN_FILES_PER_MIB = 64
 ArgumentList = Annotated[tuple[TextStr, ...], max_items(4096)]
 Variables = Annotated[dict[str, TextStr], max_entries(4096)]

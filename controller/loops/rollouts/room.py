@@ -52,7 +52,8 @@ async def _has_memory(hosts: HostTracker, host_id: str, jobs: list[ObservedJob],
         return False
     job_ids = {job.id for job in jobs}
     used_bytes = sum(job.usage.memory_bytes for job in stats.jobs if job.id in job_ids)
-    return used_bytes <= min(AVAILABLE_MEMORY_SHARE * stats.node.memory_available_bytes, stats.node.memory_spare_bytes)
+    unclaimed_bytes = memory.unclaimed_bytes(hosts, host_id, stats)
+    return used_bytes <= min(AVAILABLE_MEMORY_SHARE * stats.node.memory_available_bytes, unclaimed_bytes)
 
 
 async def find_shortfall(hosts: HostTracker, app_id: str, type: str) -> MemoryShortfall | None:
@@ -68,11 +69,11 @@ async def find_shortfall(hosts: HostTracker, app_id: str, type: str) -> MemorySh
     if not any(uses_bytes) or len(samples) < len(host_ids):
         return None
     room_bytes, host_id = max(
-        (stats.node.memory_spare_bytes + memory_reserve_bytes(stats.node.memory_bytes) // 2, id)
+        (memory.unclaimed_bytes(hosts, id, stats) + memory_reserve_bytes(stats.node.memory_bytes) // 2, id)
         for id, stats in samples.items()
     )
     if min(filter(None, uses_bytes)) <= room_bytes:
         return None
     needed_mib, room_mib = min(filter(None, uses_bytes)) // MIB, max(0, room_bytes) // MIB
     reason = f"one more job needs about {needed_mib} MiB of memory, and node {host_id} can spare {room_mib} MiB"
-    return MemoryShortfall(reason, any(memory.batch_job_count(hosts, id) for id in host_ids))
+    return MemoryShortfall(reason, any(memory.batch_job_ids(hosts, id) for id in host_ids))

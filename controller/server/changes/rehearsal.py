@@ -136,11 +136,12 @@ async def _wait_for_memory(run: ChangeRun, hosts: HostTracker) -> None:
 
     async def find_shortfall() -> memory.MemoryShortfall | None:
         samples = await memory.read_stats(hosts, list(hosts.by_id))
-        spare_bytes = max((stats.node.memory_spare_bytes for stats in samples.values()), default=MEMORY_MIN_BYTES)
+        sizes_bytes = (memory.unclaimed_bytes(hosts, id, stats) for id, stats in samples.items())
+        spare_bytes = max(sizes_bytes, default=MEMORY_MIN_BYTES)
         if len(samples) < len(hosts.by_id) or spare_bytes >= MEMORY_MIN_BYTES:
             return None
         reason = f"it needs {MEMORY_MIN_BYTES // MIB} MiB, but a node can spare only {max(0, spare_bytes) // MIB} MiB"
-        return memory.MemoryShortfall(reason, any(memory.batch_job_count(hosts, id) for id in samples))
+        return memory.MemoryShortfall(reason, any(memory.batch_job_ids(hosts, id) for id in samples))
 
     async def report(reason: str) -> None:
         run.print(f"Waiting for a build or backup to free memory: {reason}")

@@ -10,6 +10,7 @@ from controller.state.fleet.hosts import HostTracker
 from discovery import clock
 from discovery.wire.errors import ServiceError
 from hostd.types.jobs import TERMINAL_JOB_STATUSES
+from hostd.types.limits import GRANT_MIN_BYTES
 from hostd.types.stats import Stats
 
 STATS_TIMEOUT_S = 1.0
@@ -54,7 +55,18 @@ async def read_stats(hosts: HostTracker, host_ids: Collection[str]) -> dict[str,
     return {host_id: stats for host_id, stats in zip(host_ids, samples, strict=True) if stats is not None}
 
 
-def batch_job_count(hosts: HostTracker, host_id: str) -> int:
-    """Return the number of batch jobs that run or wait on a node."""
+def batch_job_ids(hosts: HostTracker, host_id: str) -> set[str]:
+    """Return the batch jobs that run or wait on a node."""
     jobs = hosts.by_id[host_id].jobs.values() if host_id in hosts.by_id else ()
-    return sum(job.spec.resources.is_batch and job.status not in TERMINAL_JOB_STATUSES for job in jobs)
+    return {job.spec.id for job in jobs if job.spec.resources.is_batch and job.status not in TERMINAL_JOB_STATUSES}
+
+
+def unclaimed_bytes(hosts: HostTracker, host_id: str, stats: Stats) -> int:
+    """Return a node's spare memory, less what its batch jobs need to reach the smallest grant. It can be negative.
+
+    A build that has just started uses almost nothing, so a job that took its memory would get it evicted. Its whole
+    grant does not count, because that is often all the spare memory, and every deploy would wait for it.
+    """
+    job_ids = batch_job_ids(hosts, host_id)
+    used_bytes = sum(job.anon_memory_bytes or 0 for job in stats.jobs if job.id in job_ids)
+    return stats.node.memory_spare_bytes - (max(0, GRANT_MIN_BYTES - used_bytes) if job_ids else 0)

@@ -261,8 +261,9 @@ class AppJobs:
             ]
 
         samples = await memory.read_stats(self._hosts, candidate_ids()) if len(candidate_ids()) > 1 else {}
+        job_counts = {id: 1 + len(memory.batch_job_ids(self._hosts, id)) for id in samples}
         shares_bytes = {
-            id: min(memory_bytes, samples[id].node.memory_spare_bytes // (1 + memory.batch_job_count(self._hosts, id)))
+            id: min(memory_bytes, samples[id].node.memory_spare_bytes // job_counts[id])
             for id in candidate_ids()
             if id in samples
         }

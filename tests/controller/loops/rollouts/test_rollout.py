@@ -31,6 +31,8 @@ from discovery.types import Put
 from discovery.wire.errors import Invalid
 from hostd.types.conditions import Condition
 from hostd.types.health import HealthCheck
+from hostd.types.jobs import Job, JobSpec
+from hostd.types.limits import MIB, Resources
 from hostd.types.network import Port
 from hostd.types.volumes import VolumeMount
 from tests.controller.client import FullControllerClient
@@ -78,6 +80,25 @@ async def test_old_job_stops_first_on_a_full_node_unless_it_is_the_only_server(
     assert deployment.status == "complete"
     assert min_jobs_up(host, history_start, old_job_ids) == min_up_count
     assert any("one more job needs about 256 MiB" in event.wait_reason for event in events) == (count > 1)
+
+
+@pytest.mark.parametrize(
+    ("build_status", "available_mib", "must_wait"),
+    [("running", 256, True), ("starting", 256, True), ("done", 256, False), ("running", 400, False)],
+)
+async def test_new_job_does_not_take_the_memory_that_a_build_has_yet_to_use(
+    client: FullControllerClient, host: FakeHost, build_status: str, available_mib: int, must_wait: bool
+) -> None:
+    app = await running_app(client, host, count=1)
+    host.anon_memory_bytes_per_job, host.memory_available_bytes = 16 * MIB, available_mib * MIB
+    spec = JobSpec(id="build", layers=host.starts[0].layers, args=("build",), resources=Resources(is_batch=True))
+    await report_jobs(host, replace(Job(spec=spec, host_id=host.id, status="running"), status=build_status))
+    new = NewDeployment(release_id=(await new_release(client, app, "up-after", "0.05")).id)
+    deployment = await client.create_deployment("example", new)
+    await asyncio.sleep(30)
+    assert len(host.starts) == (1 if must_wait else 2)
+    host.end("build", status="done", exit_status=0)
+    assert (await wait_finished(client, deployment))[0].status == "complete"
 
 
 @pytest.mark.parametrize(("args", "status"), [(("serve",), "complete"), (("crash", "7"), "failed")])
