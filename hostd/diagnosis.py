@@ -101,7 +101,7 @@ def node_down(name: str, address: str) -> Condition:
     """Return the condition of a node whose registration has expired."""
     hint = (
         "Start the node. It rejoins automatically. If it is running, run `hostd doctor` there. "
-        f"If it is permanently lost, run `hostd remove {name}`."
+        f"If it is permanently lost, run `hostd recover {name}`."
     )
     return Condition("node-down", f"Node {name} ({address}) is down.", hint, node=name)
 

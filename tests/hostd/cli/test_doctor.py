@@ -50,6 +50,7 @@ def test_unavailable_store_produces_no_destructive_hint(report: ClusterReport) -
     text = " ".join(finding.message + finding.hint for finding in diagnose(report))
     assert "force-new-cluster" not in text
     assert "hostd remove" not in text
+    assert "hostd recover" not in text
 
 
 def test_published_problems_and_a_missing_leader_are_findings() -> None:
