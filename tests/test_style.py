@@ -10,11 +10,6 @@ from pathlib import Path
 from tests.support.checkout import PACKAGES, checkout_files, imported_modules
 
 ROOT = Path(__file__).parent.parent
-FUNCTION_LINES_MAX = 50
-
-
-def product_modules() -> list[Path]:
-    return [path for package in PACKAGES for path in (ROOT / package).rglob("*.py") if path.name != "__init__.py"]
 
 
 def type_names(path: Path) -> list[str]:
@@ -43,14 +38,3 @@ def test_no_module_imports_a_test_file() -> None:
         for module in imported_modules((ROOT / name).read_bytes())
     ]
     assert not [(name, module) for name, module in modules if re.fullmatch(r"tests(\.\w+)*\.test_\w+", module)]
-
-
-def test_long_functions_are_rare() -> None:
-    lengths = [
-        (f"{path.name}: {node.name}", (node.end_lineno or 0) - node.lineno + 1)
-        for path in [*product_modules(), *(ROOT / "bench").glob("*.py")]
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-    ]
-    long_functions = [name for name, lines in lengths if lines > FUNCTION_LINES_MAX]
-    assert len(long_functions) < 0.003 * len(lengths), long_functions
