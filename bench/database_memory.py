@@ -8,11 +8,10 @@ from __future__ import annotations
 import tempfile
 import time
 from collections import defaultdict
-from contextlib import suppress
 from pathlib import Path
 
-from bench.idle import interruptible_sleep, platform_processes, running_platform
-from bench.measure import BASELINE_RELEASE, Row, pss_mib, row
+from bench.idle import interruptible_sleep, platform_processes, read_proc_file, running_platform
+from bench.measure import BASELINE_RELEASE, Row, row
 from discovery.kit.activator import CLEANUP_INTERVAL_S
 from vagrant.lab.releases import export_release
 from vagrant.lab.sandbox import Sandbox
@@ -25,9 +24,8 @@ def own_memory_mib(lab: Sandbox) -> dict[str, float]:
     """Return the PSS of each component, without the database servers and HAProxy."""
     usage = defaultdict[str, float](float)
     for process in platform_processes(lab):
-        with suppress(OSError):
-            if Path(f"/proc/{process.pid}/comm").read_text().strip() not in ENGINES:
-                usage[process.name] += pss_mib(process.pid)
+        if read_proc_file(process.pid, "comm").strip() not in ENGINES:
+            usage[process.name] += process.pss_mib()
     return usage
 
 
@@ -37,8 +35,7 @@ def mean_memory_mib(labs: tuple[Sandbox, ...]) -> list[dict[str, float]]:
     while time.monotonic() < deadline_s:
         interruptible_sleep(SAMPLE_INTERVAL_S)
         for index, lab in enumerate(labs):
-            with suppress(OSError):  # A process has ended during the listing.
-                samples[index].append(own_memory_mib(lab))
+            samples[index].append(own_memory_mib(lab))
     return [
         {name: sum(item.get(name, 0) for item in items) / len(items) for name in set().union(*items)}
         for _, items in sorted(samples.items())

@@ -90,7 +90,7 @@ def measure(_: int) -> list[Row]:
         hostd = PlatformProcess(lab_node.pid, "hostd")
         spawner = PlatformProcess(int((lab_node.run_dir / "spawner.pid").read_text()), "spawner")
         interruptible_sleep(SETTLE_S)
-        cpu_percent = measure_cpu_percent([hostd, spawner])
+        cpu_percent = measure_cpu_percent([hostd, spawner], include_descendants=False)
         memory_mib = [pss_mib(hostd.pid), pss_mib(spawner.pid)]
         print(f"idle_500: hostd and the spawner use {memory_mib} MiB and {cpu_percent} % of a core", file=sys.stderr)
         # `job.pid` is the job's init process.

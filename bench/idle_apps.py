@@ -52,5 +52,5 @@ def measure(_: int) -> list[Row]:
                 asyncio.run(deploy_apps(lab))
                 daemons.append(PlatformProcess(int((lab.run_dir / "hostd.pid").read_text()), "hostd"))
             interruptible_sleep(SETTLE_S)
-            current_percent, baseline_percent = measure_cpu_percent(daemons)
+            current_percent, baseline_percent = measure_cpu_percent(daemons, include_descendants=False)
     return [row("idle_apps_cpu", [current_percent], [baseline_percent], f"commit {BASELINE_COMMIT}", "% core")]

@@ -4,25 +4,17 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from bench.idle import (
-    SETTLE_S,
-    current_and_baseline_nodes,
-    interruptible_sleep,
-    measure_cpu_percent,
-    platform_processes,
-)
+from bench.idle import current_and_baseline_nodes, measure_cpu_percent, platform_processes, wait_until_settled
 from bench.measure import BASELINE_RELEASE, Row, row
 
 
 def measure(rounds: int) -> list[Row]:
     """Print the mean usage per component, and return the row `idle_cpu_release`."""
     with current_and_baseline_nodes() as (current, baseline):
-        interruptible_sleep(2 * SETTLE_S)
+        wait_until_settled(current, baseline)
         current_processes = platform_processes(current)
         processes = current_processes + platform_processes(baseline)
         samples = [measure_cpu_percent(processes) for _ in range(rounds)]
-        if platform_processes(current) + platform_processes(baseline) != processes:
-            raise RuntimeError("a platform process started or exited during the measurement")
     split = len(current_processes)
     current_percent, baseline_percent = defaultdict[str, float](float), defaultdict[str, float](float)
     for index, process in enumerate(processes):

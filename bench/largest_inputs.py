@@ -120,8 +120,8 @@ def measure(rounds: int) -> list[Row]:
         lab.run("hostd", "signin", "oidc", "set", outside.url, "flynn", f"--ca={ca_file}", stdin="secret\n")
         interruptible_sleep(SETTLE_S)
         alone_ms = [api_p99_ms(lab.host_ip, tokens["blue"]) for _ in range(rounds)]
-        pids = [process.pid for process in platform_processes(lab) if process.name == "controller"]
-        pid = max(pids, key=lambda pid: status_mib(pid, "VmRSS"))
+        processes = [process for process in platform_processes(lab) if process.name == "controller"]
+        pid = max(processes, key=lambda process: process.pss_mib()).pid
         (tokens["push"],) = re.findall(r"\bPUSH_KEY=(\w+)", Path(f"/proc/{pid}/environ").read_text())
         idle_mib = status_mib(pid, "VmRSS")
         Path(directory, "index.json").write_text(largest_catalog())

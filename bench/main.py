@@ -207,7 +207,7 @@ def main() -> int:
         if not args.names or {benchmark, *spec.rows} & set(args.names)
     ]
     rows: list[Row] = []
-    has_failed = False
+    failed_benchmarks: list[str] = []
     with tempfile.TemporaryDirectory(prefix="hostd-bench-") as name:
         for benchmark in selected_benchmarks:
             try:
@@ -220,11 +220,13 @@ def main() -> int:
                 return 130
             except (RuntimeError, subprocess.TimeoutExpired) as error:
                 print(f"bench: {error}", file=sys.stderr)
-                has_failed = True
+                failed_benchmarks.append(benchmark)
     print(format_table(rows))
     print(f"\nSaved the results to {RESULTS_PATH.relative_to(ROOT)}. See bench/README.md for what they mean.")
     print("Run `bench/run --report` to update docs/benchmarks.md.")
-    return 1 if has_failed else 0
+    if failed_benchmarks:
+        print(f"bench: these benchmarks failed: {' '.join(failed_benchmarks)}", file=sys.stderr)
+    return 1 if failed_benchmarks else 0
 
 
 if __name__ == "__main__":

@@ -10,8 +10,15 @@ import asyncio
 import time
 from collections import Counter
 
-from bench.idle import SETTLE_S, interruptible_sleep, measure_cpu_percent, platform_processes, running_platform
-from bench.measure import Row, interleave, pss_mib, row
+from bench.idle import (
+    SETTLE_S,
+    interruptible_sleep,
+    measure_cpu_percent,
+    platform_processes,
+    running_platform,
+    wait_until_settled,
+)
+from bench.measure import Row, interleave, row
 from bench.support.interrupts import raise_if_interrupted
 from controller.model.apps import App
 from discovery.client import Services, Store
@@ -47,13 +54,12 @@ def memory_mib(lab: Sandbox) -> Counter[str]:
     """Return the PSS of each platform component and app."""
     usage = Counter[str]()
     for process in platform_processes(lab):
-        usage[process.name] += pss_mib(process.pid)  # type: ignore[assignment]  # a Counter also sums floats
+        usage[process.name] += process.pss_mib()  # type: ignore[assignment]  # a Counter also sums floats
     return usage
 
 
 def idle_usage(lab: Sandbox, title: str) -> tuple[float, float]:
-    """Print the usage per component once the node has settled. Return the total PSS and the CPU usage in percent."""
-    interruptible_sleep(SETTLE_S)
+    """Print the usage per component. Return the total PSS and the CPU usage in percent."""
     memory, processes = memory_mib(lab), platform_processes(lab)
     cpu_percent = list(zip(processes, measure_cpu_percent(processes), strict=True))
     for name in sorted(memory):
@@ -97,6 +103,7 @@ async def keep_awake(lab: Sandbox, copies: AppCopies, apps: list[App]) -> None:
 def measure(rounds: int) -> list[Row]:
     """Return the rows `sleep_memory`, `sleep_cpu` and `sleep_wake`."""
     with running_platform() as lab, asyncio.Runner() as runner:
+        wait_until_settled(lab)
         empty_mib, empty_cpu_percent = idle_usage(lab, "no apps")
         lab.run("flynn", "key-add")
         repository = new_app(lab, "source", ROOT / "examples" / "flask", "main")
@@ -106,6 +113,7 @@ def measure(rounds: int) -> list[Row]:
         store, services = Store(address), Services(address)
         copies = AppCopies(store, services, "source")
         apps = runner.run(create_sleeping_apps(copies))
+        interruptible_sleep(SETTLE_S)  # After the push, gitreceive does not exit for hours.
         asleep_mib, asleep_cpu_percent = idle_usage(lab, "asleep")
         next_apps = iter(apps)
         arms = {

@@ -3,13 +3,35 @@
 from __future__ import annotations
 
 import ast
+import subprocess
+import sys
+from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from bench import idle
 from bench.main import BENCHMARKS, ROOT
 from bench.report import SECTIONS
 from bench.support.sched_trace import attribute_s
+
+CHILD_CPU_S = 0.2
+CHILD_SCRIPT = f"""
+import os, time
+while time.process_time() < {CHILD_CPU_S}:
+    pass
+print(os.getpid(), flush=True)
+input()
+"""
+# Like the activator, this process starts a child on request and reaps it.
+PARENT_SCRIPT = f"""
+import subprocess, sys
+print(0, flush=True)
+while sys.stdin.readline():
+    subprocess.run([sys.executable, "-S", "-c", {CHILD_SCRIPT!r}])
+    print(0, flush=True)
+"""
 
 
 def imported_packages(path: Path) -> set[str]:
@@ -31,6 +53,73 @@ def test_benchmarks_and_lab_do_not_import_tests() -> None:
 def test_report_describes_every_row() -> None:
     measured_rows = {name for benchmark in BENCHMARKS.values() for name in benchmark.rows}
     assert measured_rows == {name for section in SECTIONS.values() for name in section}
+
+
+def test_runner_lists_every_benchmark_module() -> None:
+    modules = {path.stem for path in (ROOT / "bench").glob("*.py") if "\ndef measure(" in path.read_text()}
+    assert modules == set(BENCHMARKS)
+
+
+@pytest.fixture
+def parent() -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-S", "-c", PARENT_SCRIPT]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1) as process:
+        assert process.stdout
+        process.stdout.readline()
+        yield process
+
+
+def toggle_child(parent: subprocess.Popen[str]) -> int:
+    """Start a child and return its pid once it has used `CHILD_CPU_S`. If a child is running, end it instead."""
+    assert parent.stdin
+    assert parent.stdout
+    parent.stdin.write("\n")
+    return int(parent.stdout.readline())
+
+
+@pytest.mark.parametrize(
+    ("is_running_before", "toggle_count", "expected_s"),
+    [(True, 1, 0), (True, 3, CHILD_CPU_S), (False, 1, CHILD_CPU_S), (False, 2, CHILD_CPU_S)],
+    ids=["ends", "ends-and-runs-again", "starts", "starts-and-ends"],
+)
+def test_cpu_time_of_short_lived_process_is_counted_once(
+    parent: subprocess.Popen[str],
+    monkeypatch: pytest.MonkeyPatch,
+    is_running_before: bool,
+    toggle_count: int,
+    expected_s: float,
+) -> None:
+    processes = [idle.PlatformProcess(parent.pid, "parent")]
+    if is_running_before:
+        processes.append(idle.PlatformProcess(toggle_child(parent), "child"))
+    fake_time = SimpleNamespace(monotonic=lambda: 0.0)
+
+    def pass_one_second(_: float) -> None:
+        for _count in range(toggle_count):
+            toggle_child(parent)
+        fake_time.monotonic = lambda: 1.0
+
+    monkeypatch.setattr(idle, "time", fake_time)
+    monkeypatch.setattr(idle, "interruptible_sleep", pass_one_second)
+    used_s = sum(idle.measure_cpu_percent(processes)) / 100
+    assert used_s == pytest.approx(expected_s, abs=CHILD_CPU_S / 2)
+
+
+def test_measurement_fails_if_no_measured_process_inherits_the_cpu_time(
+    parent: subprocess.Popen[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    child = idle.PlatformProcess(toggle_child(parent), "child")
+    monkeypatch.setattr(idle, "interruptible_sleep", lambda _: toggle_child(parent))
+    with pytest.raises(RuntimeError, match=str(child.pid)):
+        idle.measure_cpu_percent([child])
+
+
+def test_process_that_has_ended_uses_no_memory(parent: subprocess.Popen[str]) -> None:
+    child = idle.PlatformProcess(toggle_child(parent), "child")
+    assert child.pss_mib() > 0
+    toggle_child(parent)
+    assert child.pss_mib() == 0
+    assert not list(idle.descendants(child.pid))
 
 
 def test_waiting_time_is_attributed_to_whatever_holds_the_cpu() -> None:
