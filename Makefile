@@ -4,9 +4,10 @@ PROVISION := packaging/provision.sh
 VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
 TIER := $(VENV)/bin/python -m tests.tiers
+TIER_OPTIONS = $(addprefix --part=,$(PART)) $(if $(SINCE),--since='$(SINCE)') $(ARGS)
 LIST_TARGETS := awk -F ':.*\#\# ' '/^\#\#@ / { print "\n" substr($$0, 5) } /^[a-z-]+:.*\#\# / { printf "  make %-22s %s\n", $$1, $$2 }'
 
-.PHONY: help up down purge check test test-cluster lab test-production test-all scaffolds release campaigns deps images
+.PHONY: help up down purge check test test-cluster lab test-production test-all scaffolds release campaigns deps vm-deps images
 
 help:
 	@echo 'Most targets need root. `make campaigns` lists the long tests of single parts.'
@@ -31,12 +32,12 @@ purge: ## Stop all jobs, and delete the data and the installed code
 check: deps ## Check lint, types, imports and documents
 	@$(PYTEST) -q tests/test_static_checks.py tests/test_style.py tests/test_documents.py
 
-# The three tiers are defined in tests/tiers.py. ARGS holds further options for pytest.
+# The tiers are defined in tests/tiers/parts.py. ARGS holds further options for the runner or for pytest.
 test: images ## Run the logic tests and the README's commands
-	@$(TIER) test $(ARGS)
+	@$(TIER) test $(TIER_OPTIONS)
 
-test-cluster: images ## Test isolation, and the operations that can lose data
-	@$(TIER) test-cluster $(ARGS)
+test-cluster: images vm-deps ## Test isolation, the operations that can lose data, and a start on Debian's kernel
+	@$(TIER) test-cluster $(TIER_OPTIONS)
 
 lab: images ## Start a cluster in namespaces, to try it by hand (N=3)
 	@$(VENV)/bin/python -m vagrant.lab up $(or $(N),3)
@@ -46,21 +47,24 @@ lab: images ## Start a cluster in namespaces, to try it by hand (N=3)
 test-production: images ## Run the shop on three nodes through random faults (SEED=1 STEPS=30)
 	@$(VENV)/bin/python -m tests.production --seed $(or $(SEED),1) --steps $(or $(STEPS),30) $(if $(REPLAY),--replay $(REPLAY)) $(if $(RELEASES),--releases $(RELEASES)) $(ARGS)
 
-test-all: images ## Run all other tests, and resume after an interruption (hours; PART=NAME)
-	@$(TIER) test-all $(addprefix --part=,$(PART)) $(ARGS)
+test-all: images vm-deps ## Run the release gate, or resume it (one to two hours; PART=NAME, SINCE=REVISION)
+	@$(TIER) test-all $(TIER_OPTIONS)
 
 scaffolds: images ## Push projects of the newest scaffolders, and use them in a browser (APP=astro)
 	@$(VENV)/bin/python -m tests.scaffolds $(APP) $(ARGS)
 
-release: ## Build a signed release file in dist/ (KEY=ssh-private-key)
+release: ## Build a signed release file in dist/, after make test-all (KEY=ssh-private-key; FOR_TEST=1 needs no gate)
 	@$(PROVISION) packages compiler
 	@$(PROVISION) venv build/release-venv
-	@PYTHONPATH=packaging build/release-venv/bin/python -m release_builder $(if $(KEY),--key $(KEY)) $(if $(AUDIT),--audit $(AUDIT)) $(if $(IMAGE_CACHE),--image-cache $(IMAGE_CACHE))
+	@PYTHONPATH=packaging build/release-venv/bin/python -m release_builder $(if $(filter 1,$(FOR_TEST)),--for-test) $(if $(KEY),--key $(KEY)) $(if $(AUDIT),--audit $(AUDIT)) $(if $(IMAGE_CACHE),--image-cache $(IMAGE_CACHE))
 
 deps:
 	@$(PROVISION) packages test
 	@$(PROVISION) venv $(VENV) test,legacy
 	@$(VENV)/bin/python -m tests.support.npm
+
+vm-deps:
+	@$(PROVISION) packages vm
 
 APPLIANCE_IMAGES := mariadb postgres postgres-extensions restic valkey
 test: APPLIANCE_IMAGES :=

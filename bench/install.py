@@ -40,7 +40,7 @@ def measure(rounds: int) -> list[Row]:
         key_file, dist_dir = Path(directory, "key"), Path(directory, "dist")
         create_key(key_file)
         options = [f"--key={key_file}", f"--output={dist_dir}", f"--image-cache={CACHE_DIR}", "--audit=skip"]
-        sh(sys.executable, "-m", "release_builder", *options, timeout_s=TIMEOUT_S)
+        sh(sys.executable, "-m", "release_builder", "--for-test", *options, timeout_s=TIMEOUT_S)
         checkout = export_release(BASELINE_RELEASE, Path(directory, "baseline"))
         times_s, baseline_times_s = [], []
         for _ in range(rounds):

@@ -1,14 +1,18 @@
 # Long tests and measurements of single parts. `make campaigns` lists them.
 
-.PHONY: apps test-vm test-vagrant database-failover-test partition-test wake-test hostile-deployer-test soak-test crash-recovery-test crash-test corruption-test hostile-clients properties failover scale simulation growth fuzz bench
+.PHONY: long-tests apps test-vm test-vagrant database-failover-test partition-test wake-test hostile-deployer-test soak-test crash-recovery-test crash-test corruption-test hostile-clients properties failover scale simulation growth fuzz bench
+
+##@ The rest of the test suite
+
+long-tests: images vm-deps ## Run or resume the tests that are marked `campaign`, such as soaks and disasters (root, many hours; ARGS='-k NAME')
+	@$(TIER) long-tests $(TIER_OPTIONS)
 
 ##@ Apps and other machines
 
 apps: images ## Deploy about thirty sample apps and check that each serves (root, an hour; APP="flask next" or BROKEN=50)
 	@$(VENV)/bin/python -m tests.e2e.apps $(APP) --broken $(or $(BROKEN),0)
 
-test-vm: images ## Run the kernel tests in a VM with cgroup v2, systemd and a power cut (root, three hours; PART=isolation, kernel, jobs, systemd or small-server; ARCH=arm64)
-	@$(PROVISION) packages vm
+test-vm: images vm-deps ## Run the kernel tests in a VM with cgroup v2, systemd and a power cut (root, three hours; PART=boot, isolation, kernel, jobs, systemd, install or small-server; ARCH=arm64)
 	@$(VENV)/bin/python -m tests.vm $(if $(PART),--part $(PART)) $(if $(ARCH),--arch $(ARCH))
 
 test-vagrant: deps ## Run vagrant up, the README and hostd patch on three emulated machines (root, a release, two hours; STAGE=up, walkthrough, patch or down)

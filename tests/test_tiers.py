@@ -1,24 +1,38 @@
-"""The tiers omit no test, and their runner reports the truth and resumes."""
+"""The tiers omit no test, their runner reports the truth and resumes, and a release needs its record."""
 
 from __future__ import annotations
 
 import fnmatch
-import itertools
 import json
-import re
-from collections import Counter
-from collections.abc import Callable
+import math
+import os
+import signal
+import subprocess
+import sys
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
 
-from tests import tiers
+from release_builder import gate
 from tests.support.checkout import import_digest
+from tests.support.releases import checkout_copy
 from tests.support.selection import INTEGRATION_FILES, README_WALK
-from tests.tiers import TIERS, TierPart, part_files, run_tier
-from vagrant.lab.sandbox import ROOT
+from tests.support.waiting import wait_until
+from tests.tiers import batches
+from tests.tiers.affected import is_affected
+from tests.tiers.batches import BatchProcess, FileBatch, can_start, in_start_order, run_batches, split_into_batches
+from tests.tiers.history import read_durations
+from tests.tiers.parts import GATE, PARTS, PARTS_BY_NAME, TIERS, SuitePart, part_of
+from vagrant.lab.sandbox import ROOT, sh
 
-PART = TierPart("sample", "", worker_count=1)
+PYTEST_SETTINGS = """
+[pytest]
+addopts = -p tests.support.results -p no:hypothesispytest --import-mode=importlib
+markers =
+    slow
+    campaign
+"""
 PASSING_TEST = "def test_it():\n    with open(__file__ + '.runs', 'a') as runs: runs.write('.')\n"
 FAILING_TEARDOWN = """
 import pytest
@@ -28,117 +42,290 @@ def broken():
     raise RuntimeError
 def test_it(broken): pass
 """
-RunSampleTier = Callable[[], tuple[bool, str]]
+WAITING_TEST = """
+import os, pathlib, time, pytest
+@pytest.fixture
+def lab():
+    yield
+    pathlib.Path("build/cleaned").touch()
+def test_it(lab):
+    pathlib.Path("build/started").touch()
+    while not os.path.exists("build/go"):
+        time.sleep(0.05)
+"""
 
 
-def test_no_test_falls_between_the_tiers() -> None:
-    """Each file is in exactly one part of `test-all` or the part `cluster`, for every combination of markers."""
-    parts = [(tier, part) for tier in TIERS for part in TIERS[tier] if tier == "test-all" or part.name == "cluster"]
-    files = {part: part_files(tier, part) for tier, part in parts}
-    sources = {str(path.relative_to(ROOT)): path.read_text() for path in ROOT.glob("tests/**/test_*.py")}
-    cluster_files = [name for name, source in sources.items() if re.search(r"mark\.cluster\b", source)]
-    for values in itertools.product((False, True), repeat=4):
-        markers = dict(zip(("cluster", "integration", "slow", "timing"), values, strict=True))
-        # A marker expression is also a Python expression.
-        counts = Counter(name for part in files if eval(part.markers, {}, markers) for name in files[part])
-        assert not [name for name in (cluster_files if markers["cluster"] else sources) if counts[name] != 1], markers
+@dataclass(frozen=True)
+class SampleCheckout:
+    """A git repository with a few tests, on which the real runner runs the gate."""
+
+    root: Path
+
+    def write(self, name: str, text: str) -> None:
+        (self.root / "tests" / name).write_text(text)
+
+    def commit(self) -> None:
+        git = ("git", "-C", str(self.root), "-c", "user.name=Dev", "-c", "user.email=dev@example.test")
+        sh(*git, "add", "--all")
+        sh(*git, "commit", "-q", "--no-gpg-sign", "--allow-empty", "-m", "Change")
+
+    def start(self, *options: str, **variables: str) -> subprocess.Popen[str]:
+        command = [sys.executable, "-P", "-m", "tests.tiers", GATE, f"--root={self.root}", *options]
+        inherited = {name: value for name, value in os.environ.items() if name != "PYTEST_ADDOPTS"}
+        env = inherited | variables | {"PYTHONPATH": str(ROOT)}
+        return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=env)
+
+    def run(self, *options: str, status: int = 0, **variables: str) -> str:
+        process = self.start(*options, **variables)
+        output, _ = process.communicate()
+        assert process.returncode == status, output
+        return output
+
+    def run_count(self, name: str) -> int:
+        runs_file = self.root / f"tests/{name}.runs"
+        return len(runs_file.read_text()) if runs_file.exists() else 0
+
+    def refusal(self) -> str:
+        """Return why this checkout cannot be released."""
+        with pytest.raises(gate.CommitNotVerified) as caught:
+            gate.require_complete_record(self.root)
+        return str(caught.value)
 
 
-def test_every_pattern_matches_a_file() -> None:
-    patterns = {pattern for parts in TIERS.values() for part in parts for pattern in part.patterns}
+@pytest.fixture
+def sample(tmp_path: Path) -> SampleCheckout:
+    checkout = SampleCheckout(tmp_path / "checkout")
+    (checkout.root / "tests/durations").mkdir(parents=True)
+    (checkout.root / "pytest.ini").write_text(PYTEST_SETTINGS)
+    (checkout.root / ".gitignore").write_text("build/\n*.runs\n__pycache__/\n.pytest_cache/\n")
+    checkout.write("test_good.py", PASSING_TEST)
+    sh("git", "init", "-q", str(checkout.root))
+    checkout.commit()
+    return checkout
+
+
+# The parts
+
+
+def test_every_part_is_in_a_tier_and_every_pattern_matches_a_file() -> None:
+    assert {name for names in TIERS.values() for name in names} == set(PARTS_BY_NAME)
+    patterns = [pattern for part in PARTS for pattern in part.patterns]
     names = [str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py")]
     assert not [pattern for pattern in (*patterns, *INTEGRATION_FILES) if not fnmatch.filter(names, f"tests/{pattern}")]
     assert README_WALK in names
 
 
-@pytest.fixture
-def run_samples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> RunSampleTier:
-    """Run `test-all` on the test files in `tmp_path`, and return its verdict and its last line."""
-    (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -p tests.support.results -p no:hypothesispytest\n")
+@pytest.mark.parametrize(
+    ("path", "markers", "name"),
+    [
+        ("tests/router/test_table.py", "", "logic"),
+        ("tests/hostd/escape/test_escape.py", "integration", "isolation"),
+        ("tests/hostd/escape/test_escape.py", "integration timing", "timing"),
+        ("tests/lab/test_rotate.py", "integration slow", "lab"),
+        ("tests/lab/test_rotate.py", "integration slow campaign cluster", "cluster"),
+        ("tests/lab/test_rotate.py", "integration slow campaign", "campaign"),
+    ],
+)
+def test_markers_and_file_decide_the_part(path: str, markers: str, name: str) -> None:
+    assert part_of(path, markers.split()).name == name
+
+
+@pytest.mark.parametrize("part", [part for part in PARTS if part.budget_min], ids=lambda part: part.name)
+def test_recorded_durations_fit_the_budget(part: SuitePart) -> None:
+    """If this fails, merge tests that repeat each other, or move a long one to the campaigns."""
+    durations_s = read_durations(ROOT, part.name)
+    assert durations_s, f"record them with: make {GATE} ARGS=--record"
+    assert sum(durations_s.values()) <= 60 * part.budget_min
+
+
+# The queue
+
+
+def test_long_and_unknown_files_start_first_and_short_ones_share_a_process() -> None:
+    durations_s = {"long": 90.0, "medium": 40.0, "short": 30.0, "tiny": 1.0}
+    shared = split_into_batches(SuitePart("shared", batch_s=60), [*durations_s, "new"], durations_s)
+    other = split_into_batches(SuitePart("other"), ["longest"], {"longest": 500.0})
+    alone = split_into_batches(SuitePart("alone", runs_alone=True), ["timing"], {"timing": 2.0})
+    order = [batch.paths for batch in in_start_order([*shared, *other, *alone])]
+    assert order == [("timing",), ("new",), ("longest",), ("long",), ("medium", "short"), ("tiny",)]
+
+
+def test_further_batches_start_only_while_the_machine_has_idle_time() -> None:
+    batch = FileBatch(SuitePart("shared"), ("file",), math.inf)
+    assert can_start(batch, [batch] * (batches.RUNNING_MIN - 1), idle_share=0)
+    assert not can_start(batch, [batch] * batches.RUNNING_MIN, idle_share=0)
+    assert not can_start(batch, [batch] * batches.RUNNING_MAX, idle_share=1)
+    alone = replace(batch, part=SuitePart("alone", runs_alone=True))
+    assert can_start(alone, [], idle_share=0)
+    assert not can_start(alone, [batch], idle_share=1)
+    assert not can_start(batch, [alone], idle_share=1)
+
+
+def test_process_that_ignores_its_timeout_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batches, "CLEANUP_TIMEOUT_S", 0.5)
+    command = ["sh", "-c", "trap '' INT; echo test_stuck; sleep 600"]
+    stuck = FileBatch(SuitePart("stuck", stall_timeout_s=1), ("tests/test_stuck.py",), 1)
+    (outcome,) = run_batches([stuck], lambda batch: BatchProcess(batch, command, tmp_path, tmp_path), lambda: False)
+    assert outcome.failure == "it made no progress for 1 s"
+
+
+# The runner and its record
+
+
+@pytest.mark.needs_root
+def test_second_run_repeats_only_the_file_that_failed_and_completes_the_record(sample: SampleCheckout) -> None:
+    sample.write("test_bad.py", FAILING_TEARDOWN)
+    sample.commit()
+    assert "has no record" in sample.refusal()
+    assert "1 passed, 1 failed, 0 skipped" in sample.run(status=1)
+    assert sample.refusal().endswith("has not passed these parts: logic")
+    sample.write("test_bad.py", PASSING_TEST)
+    assert "2 passed, 0 failed, 0 skipped" in sample.run()
+    assert "uncommitted changes, such as tests/test_bad.py" in sample.refusal()
+    sample.commit()
+    assert "has no record" in sample.refusal()
+    sample.run()
+    assert gate.require_complete_record(sample.root)
+    assert sample.run_count("test_good.py") == 1
+    sample.run("--fresh")
+    assert sample.run_count("test_good.py") == 2
+
+
+@pytest.mark.needs_root
+def test_record_needs_every_part_but_no_campaign(sample: SampleCheckout) -> None:
+    sample.write("test_slow.py", f"import pytest\npytestmark = pytest.mark.slow\n{PASSING_TEST}")
+    sample.write("test_soak.py", f"import pytest\npytestmark = pytest.mark.campaign\n{PASSING_TEST}")
+    sample.commit()
+    sample.run("--part=logic")
+    assert sample.refusal().endswith("has not passed these parts: components")
+    sample.run("--part=components", "--record")
+    assert list(json.loads((sample.root / "tests/durations/components.json").read_text())) == ["tests/test_slow.py"]
+    sample.commit()
+    sample.run()
+    assert gate.require_complete_record(sample.root)
+    assert [sample.run_count(f"test_{name}.py") for name in ("good", "slow", "soak")] == [1, 1, 0]
+
+
+@pytest.mark.needs_root
+def test_passed_file_runs_again_after_a_change_to_a_shared_file(sample: SampleCheckout) -> None:
+    sample.run()
+    (sample.root / "product.py").write_text("")
+    sample.run()
+    assert sample.run_count("test_good.py") == 2
+
+
+@pytest.mark.needs_root
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import no_such_module\n",
+        "import os\ndef test_crash(): os._exit(0)\n" + PASSING_TEST,
+        "import atexit, os\ndef test_it(): atexit.register(os._exit, 3)\n",
+    ],
+    ids=["bad import", "exit in a test", "failure after the last test"],
+)
+def test_file_whose_process_fails_never_counts_as_passed(sample: SampleCheckout, source: str) -> None:
+    sample.write("test_crash.py", source)
+    sample.commit()
+    sample.run(status=1)
+    sample.run(status=1)
+    assert sample.refusal()
+
+
+@pytest.mark.needs_root
+def test_selection_of_single_tests_is_neither_resumed_nor_recorded(sample: SampleCheckout) -> None:
+    sample.write("test_mixed.py", PASSING_TEST + "def test_bad(): assert False\n")
+    sample.commit()
+    sample.run("-k", "test_it")
+    sample.run(PYTEST_ADDOPTS="-k test_it")
+    assert "has no record" in sample.refusal()
+    sample.run(status=1)
+
+
+@pytest.mark.needs_root
+def test_interrupted_run_cleans_up_and_resumes(sample: SampleCheckout) -> None:
+    sample.write("test_waiting.py", WAITING_TEST)
+    sample.write("durations/logic.json", json.dumps({"tests/test_good.py": 2, "tests/test_waiting.py": 1}))
+    sample.commit()
+    process = sample.start()
+    wait_until("the second file runs", (sample.root / "build/started").exists)
+    assert "already running" in sample.run(status=1)
+    process.send_signal(signal.SIGTERM)
+    process.communicate()
+    assert process.returncode == 130
+    assert (sample.root / "build/cleaned").exists()
+    assert sample.refusal().endswith("has not passed these parts: logic")
+    (sample.root / "build/go").touch()
+    sample.run()
+    assert gate.require_complete_record(sample.root)
+    assert sample.run_count("test_good.py") == 1
+
+
+@pytest.mark.needs_root
+def test_commit_during_a_run_gets_no_record(sample: SampleCheckout) -> None:
+    sample.write("test_waiting.py", WAITING_TEST)
+    sample.commit()
+    process = sample.start()
+    wait_until("the test runs", (sample.root / "build/started").exists)
+    (sample.root / "product.py").write_text("")
+    sample.commit()
+    (sample.root / "build/go").touch()
+    output, _ = process.communicate()
+    assert "the checkout changed during the run" in output
+    assert "has no record" in sample.refusal()
+
+
+def test_release_builder_refuses_a_checkout_without_a_record() -> None:
+    with checkout_copy() as checkout:
+        command = [sys.executable, "-m", "release_builder"]
+        env = os.environ | {"PYTHONPATH": "packaging"}
+        result = subprocess.run(command, cwd=checkout, env=env, capture_output=True, text=True, check=False)
+        assert not (checkout / "dist").exists()
+    assert result.returncode == 1
+    assert "make release FOR_TEST=1" in result.stderr
+
+
+# What a change can affect
+
+
+def test_since_lists_the_parts_of_the_changed_files(sample: SampleCheckout) -> None:
+    (sample.root / "tests/router").mkdir()
+    sample.write("router/test_slow.py", f"import pytest\npytestmark = pytest.mark.slow\n{PASSING_TEST}")
+    sample.commit()
+    assert sample.run("--list", "--since=HEAD") == "No test is selected.\n"
+    assert "components: 1 files" in sample.run("--list", "--since=HEAD~")
+    assert "no-such-branch" in sample.run("--list", "--since=no-such-branch", status=1)
+
+
+@pytest.mark.parametrize(
+    ("changed_name", "affected_dirs"),
+    [
+        ("netns/links.py", "netns router hostd lab"),
+        ("router/table.py", "router hostd lab"),
+        ("controller/daemon.py", "hostd lab"),
+        ("buildpack/daemon.py", "lab"),
+        ("packaging/provision.sh", "netns router hostd lab"),
+        ("tests/router/test_it.py", "router"),
+        ("docs/apps.md", ""),
+    ],
+)
+def test_change_affects_its_own_layer_and_those_above(tmp_path: Path, changed_name: str, affected_dirs: str) -> None:
+    sources = {"netns": "", "router": "", "hostd": "from tests.hostd.support import node", "lab": ""}
+    for directory, source in sources.items():
+        (tmp_path / "tests" / directory).mkdir(parents=True)
+        (tmp_path / "tests" / directory / "test_it.py").write_text(source)
+    (tmp_path / "tests/hostd/support.py").write_text("import controller.tables")
+    affected = [name for name in sources if is_affected(tmp_path, f"tests/{name}/test_it.py", [changed_name])]
+    assert affected == affected_dirs.split()
+
+
+def test_result_depends_on_the_modules_that_its_file_imports_and_the_files_that_it_names(tmp_path: Path) -> None:
     (tmp_path / "tests").mkdir()
-    monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
-    monkeypatch.setattr(tiers, "ROOT", tmp_path)
-    monkeypatch.setattr(tiers, "RESULTS_DIR", tmp_path / "results")
-    monkeypatch.setattr(tiers, "content_digest", lambda *_: "unchanged")
-    monkeypatch.setitem(TIERS, "test-all", (PART,))
-    return lambda: (run_tier("test-all", [PART], []), capfd.readouterr().out.splitlines()[-1])
-
-
-def test_second_run_repeats_only_the_file_that_failed(tmp_path: Path, run_samples: RunSampleTier) -> None:
-    (tmp_path / "tests/test_good.py").write_text(PASSING_TEST)
-    (tmp_path / "tests/test_bad.py").write_text(FAILING_TEARDOWN)
-    has_passed, summary = run_samples()
-    assert not has_passed
-    assert re.match(r"make test-all FAILED in .*: 1 passed, 1 failed, 0 skipped", summary)
-    (tmp_path / "tests/test_bad.py").write_text(PASSING_TEST)
-    has_passed, summary = run_samples()
-    assert has_passed
-    assert re.match(r"make test-all passed in .*: 2 passed, 0 failed, 0 skipped", summary)
-    assert (tmp_path / "tests/test_good.py.runs").read_text() == "."
-
-
-@pytest.mark.usefixtures("run_samples")
-def test_longest_file_starts_first_and_durations_are_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tiers, "DURATIONS_DIR", tmp_path)
-    new, long, short = names = ["tests/test_c.py", "tests/test_b.py", "tests/test_a.py"]
-    for name in names:
-        (tmp_path / name).write_text(PASSING_TEST)
-    (tmp_path / "sample.json").write_text(json.dumps({short: 1, long: 9}))
-    assert run_tier("test-all", [PART], [], records_durations=True)
-    assert [result.path for result in tiers.latest_results(tmp_path / "results/sample-unchanged.jsonl")] == names
-    assert new in json.loads((tmp_path / "sample.json").read_text())
-
-
-def test_passed_file_runs_again_after_a_change_to_a_file_that_it_imports(
-    tmp_path: Path, run_samples: RunSampleTier
-) -> None:
-    (tmp_path / "tests/test_base.py").write_text(PASSING_TEST)
-    (tmp_path / "tests/test_importer.py").write_text(PASSING_TEST + "def unused(): from tests import test_base\n")
-    (tmp_path / "tests/test_other.py").write_text(PASSING_TEST)
-    assert run_samples()[0]
-    (tmp_path / "tests/test_base.py").write_text(PASSING_TEST + "# changed\n")
-    assert "3 passed" in run_samples()[1]
-    runs = [(tmp_path / f"tests/test_{name}.py.runs").read_text() for name in ("base", "importer", "other")]
-    assert runs == ["..", "..", "."]
-
-
-def test_file_whose_worker_crashed_is_not_recorded_as_passed(tmp_path: Path, run_samples: RunSampleTier) -> None:
-    (tmp_path / "tests/test_crash.py").write_text("import os\ndef test_crash(): os._exit(1)\n" + PASSING_TEST)
-    assert not run_samples()[0]
-    assert not [result for file in (tmp_path / "results").glob("*.jsonl") for result in tiers.latest_results(file)]
-
-
-def test_resumed_run_fails_if_its_worker_dies_during_collection(tmp_path: Path, run_samples: RunSampleTier) -> None:
-    (tmp_path / "tests/test_good.py").write_text(PASSING_TEST)
-    assert run_samples()[0]
-    (tmp_path / "tests/test_crash.py").write_text("import os\nos._exit(1)\n")
-    assert not run_samples()[0]
-
-
-def test_selection_through_the_environment_is_not_resumed(
-    tmp_path: Path, run_samples: RunSampleTier, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "tests/test_mixed.py").write_text(PASSING_TEST + "def test_bad(): assert False\n")
-    monkeypatch.setenv("PYTEST_ADDOPTS", "-k test_it")
-    assert run_samples()[0]
-    monkeypatch.delenv("PYTEST_ADDOPTS")
-    assert not run_samples()[0]
-
-
-def test_result_depends_only_on_the_documents_that_its_file_names(tmp_path: Path) -> None:
-    (tmp_path / "test_guide.py").write_text('GUIDE = "guide.md"\n')
-    (tmp_path / "guide.md").write_text("make up")
+    (tmp_path / "test_guide.py").write_text('from tests import helper\nNAMES = "guide.md", "tests/test_in_vm.py"\n')
     digest = import_digest(tmp_path, "test_guide.py")
     (tmp_path / "other.md").write_text("make down")
     assert import_digest(tmp_path, "test_guide.py") == digest
-    (tmp_path / "guide.md").write_text("make down")
-    assert import_digest(tmp_path, "test_guide.py") != digest
-
-
-def test_file_that_cannot_be_imported_fails_the_run(tmp_path: Path, run_samples: RunSampleTier) -> None:
-    (tmp_path / "tests/test_good.py").write_text(PASSING_TEST)
-    (tmp_path / "tests/test_bad.py").write_text("import no_such_module\n")
-    has_passed, summary = run_samples()
-    assert not has_passed
-    assert summary.endswith("the part sample failed")
+    for name in ("guide.md", "tests/helper.py", "tests/test_in_vm.py"):
+        (tmp_path / name).write_text("# new")
+        assert import_digest(tmp_path, "test_guide.py") != digest
+        digest = import_digest(tmp_path, "test_guide.py")

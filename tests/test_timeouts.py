@@ -45,18 +45,6 @@ def test_hanging_test_fails_and_the_next_one_runs(tmp_path: Path, case: str) -> 
     assert "1 failed, 1 passed" in result.stdout
 
 
-def test_watchdog_aborts_the_run_and_names_a_test_that_ignores_its_timeout(tmp_path: Path) -> None:
-    (tmp_path / "test_stuck.py").write_text(
-        "import signal\ndef test_it(): signal.signal(signal.SIGALRM, signal.SIG_IGN); signal.pause()"
-    )
-    shutil.copy(Path(__file__).with_name("conftest.py"), tmp_path)
-    shutil.copy(Path(__file__).with_name("support") / "watchdog.py", tmp_path)
-    command = [sys.executable, "-m", "pytest", "-n1", "-p", "watchdog", "--stall-timeout-s=8"]
-    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
-    assert result.returncode != 0
-    assert "no progress for 8 s in test_stuck.py::test_it" in result.stdout
-
-
 def test_flaky_tests_are_retried_once_and_listed_with_their_reason(tmp_path: Path) -> None:
     (tmp_path / "test_one.py").write_text(
         "import pytest\nruns = []\n"

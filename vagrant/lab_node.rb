@@ -124,7 +124,7 @@ class LabNode
     path = ENV["LAB_RELEASE"] || Pathname(__dir__).parent.glob("dist/*.run").max_by(&:mtime)
     return File.expand_path(path) if path && File.file?(path)
 
-    raise LabError, "There is no release file at #{path || "dist/*.run"}. Build one with `make release`, or set LAB_RELEASE."
+    raise LabError, "There is no release file at #{path || "dist/*.run"}. Build one with `make release FOR_TEST=1`, or set LAB_RELEASE."
   end
 
   def prepare(address)

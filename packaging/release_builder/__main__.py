@@ -12,7 +12,7 @@ import click
 
 from discovery.wire.errors import ServiceError
 from discovery.wire.version import VERSION
-from release_builder import archive, contents
+from release_builder import archive, contents, gate
 from release_builder.audit import audit
 from release_builder.feed import write_feed
 from rootfs.build.client import build_wheel
@@ -27,6 +27,15 @@ def _default_key() -> Path:
         archive.create_key(DEFAULT_KEY_FILE)
         click.echo(f"Created the signing key {DEFAULT_KEY_FILE}. Back it up: nodes accept updates only from this key.")
     return DEFAULT_KEY_FILE
+
+
+def _require_verified_commit() -> None:
+    try:
+        commit = gate.require_complete_record(contents.ROOT)
+    except gate.CommitNotVerified as error:
+        hint = "Run `make test-all` on a commit first. If the file is only for a test, run `make release FOR_TEST=1`."
+        raise click.ClickException(f"cannot release, because {error}.\n{hint}") from error
+    click.echo(f"Commit {commit[:12]} has passed `make test-all`.")
 
 
 def _audit(work_dir: Path, policy: str) -> str:
@@ -63,8 +72,17 @@ def _build(work_dir: Path, key_file: Path, output_dir: Path, image_cache_dir: Pa
 @click.option("--output", type=_DIRECTORY, default=contents.ROOT / "dist", help="The directory for the results.")
 @click.option("--image-cache", type=_DIRECTORY, help="Reuse this cache's layers, whose packages may be outdated.")
 @click.option("--audit", "audit_policy", type=click.Choice(["fail", "warn", "skip"]), default="fail")
-def main(key: Path | None, output: Path, image_cache: Path | None, audit_policy: str) -> None:
+@click.option(
+    "--for-test", is_flag=True, help="The file is only for a test, so its commit need not have passed the gate."
+)
+def main(key: Path | None, output: Path, image_cache: Path | None, audit_policy: str, for_test: bool) -> None:
     """Build a signed release from this checkout."""
+    if for_test:
+        click.echo(
+            "This file is only for a test. Its commit may not have passed `make test-all`, so do not publish it."
+        )
+    else:
+        _require_verified_commit()
     if os.geteuid() != 0:
         raise click.ClickException("building the images requires root. Try: sudo make release")
     os.umask(0o022)

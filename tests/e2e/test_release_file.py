@@ -53,9 +53,9 @@ def block_package_indexes(sandbox: Sandbox) -> None:
 @pytest.mark.parametrize(
     ("suite", "is_ubuntu", "last_step"),
     [
-        pytest.param("bookworm", False, "sh ~/hostd-*.run", id="debian-12"),
+        pytest.param("bookworm", False, "sh ~/hostd-*.run", id="debian-12", marks=pytest.mark.campaign),
         pytest.param("trixie", False, "hostd patch --reboot never", id="debian-13"),
-        pytest.param("trixie", True, "hostd image build --fresh valkey", id="ubuntu"),
+        pytest.param("trixie", True, "hostd image build --fresh valkey", id="ubuntu", marks=pytest.mark.campaign),
     ],
 )
 def test_minimal_system_installs_the_release_and_serves_an_app(suite: str, is_ubuntu: bool, last_step: str) -> None:
@@ -76,6 +76,7 @@ def test_minimal_system_installs_the_release_and_serves_an_app(suite: str, is_ub
         assert network_state(sandbox.name) == before
 
 
+@pytest.mark.campaign
 def test_two_builds_on_the_same_debian_layers_give_the_same_bytes(tmp_path: Path) -> None:
     release_file()  # fills the shared cache
     checksums = []
@@ -85,7 +86,8 @@ def test_two_builds_on_the_same_debian_layers_give_the_same_bytes(tmp_path: Path
         for name in (name for name, recipe in recipes.load().items() if recipe.is_in_release):
             sh("cp", *map(str, CACHE_DIR.glob(f"{name}-*")), str(cache_dir))
         with checkout_copy() as checkout:  # with its own path, file times and virtual environment
-            make = f"umask {umask}; make -C {checkout} release KEY={KEY_FILE} IMAGE_CACHE={cache_dir} AUDIT=skip"
+            options = f"FOR_TEST=1 KEY={KEY_FILE} IMAGE_CACHE={cache_dir} AUDIT=skip"
+            make = f"umask {umask}; make -C {checkout} release {options}"
             sh("sh", "-c", f"{make} && cd {checkout}/dist && sha256sum --check SHA256SUMS", timeout_s=1800)
             checksums.append((checkout / "dist/SHA256SUMS").read_text())
     assert f"{os.uname().machine}.run" in checksums[0]

@@ -12,7 +12,13 @@ from tests.production import full_node, runner, timeline
 from tests.production.infrastructure import RentedServers
 from tests.production.operator import StepAborted
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(3600),
+]
 
 GIB = 2**30
 STEPS = (

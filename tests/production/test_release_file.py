@@ -18,7 +18,13 @@ from tests.production.visitor import read_state, write_item
 from tests.support.releases import release_file
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(5400)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(5400),
+]
 
 RESTORES_TO_THE_FIRST_STATE = ("restore_database:5", "fork_earlier:5", "restore_volume:5", "restore_earlier_cluster:5")
 

@@ -1,4 +1,7 @@
-"""Fixed runs of the production test: regressions, updates from earlier releases, and the known faults."""
+"""Fixed runs of the production test: regressions, updates from earlier releases, and the known faults.
+
+Each installs its own cluster, so they are campaigns. The release gate has test_every_operation.py instead.
+"""
 
 from __future__ import annotations
 
@@ -9,36 +12,25 @@ import pytest
 from tests.production import runner
 from tests.production.known_faults import KNOWN_FAULTS
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(3600),
+]
 
 REGRESSIONS = {
-    "broken-views-and-hung-jobs": "push_broken_views hang_process",
     "interruptions-are-announced": "restore_volume drain_node:1 drain_node:2 rotate_keys update",
     "nodes-fail": "migrate+cut_all_power isolate_node:2 fill_disk:2 lose_node:1 lose_node:0 lose_cluster",
     "firewall-is-reloaded": "reload_firewall reload_saved_firewall reload_firewall_often",
     "kit-has-the-state-after-each-deploy": "set_variable " * 12 + "restore_earlier_cluster:5",
-    "history-continues-across-a-rollback": "undo_migration restore_database:1 fork_earlier:2",
-}
-DISASTERS = {
-    "deploy": [f"lose_cluster_in_deploy:{choice}" for choice in range(6)],
-    "rollback": [f"lose_cluster_in_rollback:{choice}" for choice in range(5)],
-    "rotation": [f"lose_cluster_in_rotation:{choice}" for choice in range(6)],
-    "others": [
-        "lose_cluster_in_password_rotation:0",
-        "lose_cluster_in_password_rotation:1",
-        "lose_cluster_without_bucket",
-    ],
 }
 
 
 @pytest.mark.parametrize("name", REGRESSIONS)
 def test_steps_break_no_promise(tmp_path: Path, name: str) -> None:
     runner.run(REGRESSIONS[name].split(), tmp_path)
-
-
-@pytest.mark.parametrize("name", DISASTERS)
-def test_disaster_after_any_step_gives_the_old_state_or_the_new_one(tmp_path: Path, name: str) -> None:
-    runner.run(DISASTERS[name], tmp_path, servers=runner.ONE_SERVER)
 
 
 def test_each_restore_returns_its_time_of_a_random_history(tmp_path: Path) -> None:

@@ -14,30 +14,39 @@ from vagrant.lab.sandbox import ROOT, sh
 PACKAGES = ("buildpack", "controller", "discovery", "hostd", "netns", "rootfs", "router")
 
 
-def checkout_files(*pathspecs: str) -> list[str]:
+def checkout_files(*pathspecs: str, root: Path = ROOT) -> list[str]:
     """Return the files that match git pathspecs, in which `*` also matches `/`, except those that .gitignore names.
 
     An empty repository lists them as untracked, so a clone and an unpacked archive give the same result.
     """
     with tempfile.TemporaryDirectory() as git_dir:
-        git = ("git", "-C", str(ROOT), f"--git-dir={git_dir}", "--work-tree=.")
+        git = ("git", "-C", str(root), f"--git-dir={git_dir}", "--work-tree=.")
         sh(*git, "init")
         listing = sh(*git, "ls-files", "-z", "--others", "--exclude-standard", "--", *pathspecs)
-    return sorted(name for name in listing.split("\0") if (ROOT / name).is_file())
+    return sorted(name for name in listing.split("\0") if (root / name).is_file())
 
 
-def content_digest(*pathspecs: str) -> str:
+def content_digest(*pathspecs: str, root: Path = ROOT) -> str:
     """Return a short digest of the files that match git pathspecs, including uncommitted changes and new files."""
     digest = hashlib.sha256()
-    for name in checkout_files(*pathspecs):
-        digest.update(f"{name}\0".encode() + hashlib.sha256((ROOT / name).read_bytes()).digest())
+    for name in checkout_files(*pathspecs, root=root):
+        digest.update(f"{name}\0".encode() + hashlib.sha256((root / name).read_bytes()).digest())
     return digest.hexdigest()[:12]
 
 
 def import_digest(root: Path, name: str) -> str:
-    """Return a short digest of a file in `root` and of every module in tests/ that it imports, directly or not.
+    """Return a short digest of `imported_sources`."""
+    digest = hashlib.sha256()
+    for source_name, source in sorted(imported_sources(root, name).items()):
+        digest.update(f"{source_name}\0".encode() + hashlib.sha256(source).digest())
+    return digest.hexdigest()[:12]
 
-    The digest includes the documents that these modules name, because some tests run a document's commands.
+
+def imported_sources(root: Path, name: str) -> dict[str, bytes]:
+    """Return the content of a file in `root` and of every module in tests/ that it imports, directly or not.
+
+    The documents and the test files that these modules name are included too. Some tests run a document's commands,
+    and others start a virtual machine that runs test files.
     """
     sources: dict[str, bytes] = {}
     pending_names = [name]
@@ -47,10 +56,10 @@ def import_digest(root: Path, name: str) -> str:
             sources[name] = (root / name).read_bytes()
             modules = imported_modules(sources[name])
             pending_names += [f"{module.replace('.', '/')}.py" for module in modules if module.startswith("tests.")]
-    for name in re.findall(r'"(\w[\w/-]*\.md)"', b"".join(sources.values()).decode()):
+    for name in re.findall(r'"(\w[\w/-]*\.md|tests/[\w/]+\.py)"', b"".join(sources.values()).decode()):
         if (root / name).is_file():
             sources[name] = (root / name).read_bytes()
-    return hashlib.sha256(repr(sorted(sources.items())).encode()).hexdigest()[:12]
+    return sources
 
 
 @functools.cache

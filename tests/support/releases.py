@@ -54,7 +54,7 @@ def release_file(version: str = VERSION) -> Path:
         if not (output_dir / "SHA256SUMS").exists():
             options = [f"--key={KEY_FILE}", f"--output={output_dir}", f"--image-cache={CACHE_DIR}", "--audit=skip"]
             with checkout_copy(version) as checkout:
-                builder = ("PYTHONPATH=packaging", sys.executable, "-m", "release_builder")
+                builder = ("PYTHONPATH=packaging", sys.executable, "-m", "release_builder", "--for-test")
                 sh("env", "-C", str(checkout), *builder, *options, timeout_s=1800)
         output_dir.touch()
         for old_dir in sorted(RELEASES_DIR.glob("*-*"), key=os.path.getmtime)[:-KEPT_RELEASE_COUNT]:

@@ -1,24 +1,18 @@
 """A pytest plugin that records the outcome and the durations of each test file, as one line of JSON.
 
-Each pytest-xdist worker appends a file's line as soon as its last test has ended, so an interrupted run loses only the
-files that were running.
+A file's line is appended as soon as its last test has ended, so an interrupted run loses only the file that was
+running.
 """
 
 from __future__ import annotations
 
-import json
-import math
 import os
 import time
-from collections import Counter
-from collections.abc import Generator, Iterable
+from collections.abc import Generator
 from pathlib import Path
 
 import msgspec
 import pytest
-
-SLOWEST_COUNT = 10
-FAILURE_LINE_COUNT = 25
 
 
 class FileResult(msgspec.Struct):
@@ -48,50 +42,13 @@ def read_results(file: Path) -> list[FileResult]:
     return msgspec.json.Decoder(FileResult).decode_lines(file.read_bytes()) if file.exists() else []
 
 
-def describe_slowest(results: Iterable[FileResult]) -> str:
-    """Return a table of the slowest files and fixtures."""
-    slowest_first = sorted(results, key=lambda result: result.duration_s, reverse=True)
-    fixtures_s: Counter[str] = Counter()
-    for result in slowest_first:
-        fixtures_s.update(result.fixtures_s)
-    lines = ["Slowest files:"]
-    lines += [f"{r.duration_s:7.1f} s  {r.path} ({r.cpu_s:.0f} s of CPU)" for r in slowest_first[:SLOWEST_COUNT]]
-    lines += ["Slowest fixtures, summed over all setups:"]
-    lines += [f"{setup_s:7.1f} s  {name}" for name, setup_s in fixtures_s.most_common(SLOWEST_COUNT)]
-    return "\n".join(lines)
-
-
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--results-file", type=Path, help="append the outcome and durations of each test file")
-    parser.addoption("--durations-file", type=Path, help="order the test files by the durations in it, if it exists")
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Start the longest files first, so that the workers finish together. A file without a record may be long."""
-    file = config.option.durations_file
-    if file and file.exists() and not config.getoption("shuffle_files", None):
-        durations_s = json.loads(file.read_text())
-        items.sort(key=lambda item: -durations_s.get(item.nodeid.partition("::")[0], math.inf))
 
 
 def pytest_configure(config: pytest.Config) -> None:
     if config.option.results_file:
         config.pluginmanager.register(ResultRecorder(config.option.results_file))
-        if config.option.verbose > 0 and not hasattr(config, "workerinput"):
-            config.pluginmanager.register(FailurePrinter(config))
-
-
-class FailurePrinter:
-    """Print the end of each failure at once. pytest prints failures when the run ends, which can be an hour later."""
-
-    def __init__(self, config: pytest.Config) -> None:
-        self._config = config
-
-    @pytest.hookimpl(trylast=True)
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if report.failed:
-            lines = [line for line in report.longreprtext.splitlines() if line.startswith(("E ", "> ", "tests/"))]
-            self._config.get_terminal_writer().line("\n".join(["", *lines[-FAILURE_LINE_COUNT:]]), red=True)
 
 
 def _cpu_s() -> float:
@@ -111,7 +68,7 @@ class ResultRecorder:
         has_run = yield
         result.cpu_s += _cpu_s() - started_cpu_s
         if nextitem is None or nextitem.path != item.path:
-            with self._file.open("ab", buffering=0) as file:  # one write, so that the workers' lines cannot interleave
+            with self._file.open("ab", buffering=0) as file:
                 file.write(msgspec.json.encode(result) + b"\n")
             self._result = None
         return has_run
@@ -128,8 +85,7 @@ class ResultRecorder:
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         result = self._result
-        if result is None:  # the process that controls the workers runs no tests
-            return
+        assert result is not None
         result.tests_s[report.nodeid] = result.tests_s.get(report.nodeid, 0.0) + report.duration
         if report.failed or report.skipped or (report.passed and report.when == "call"):
             result.outcomes[report.nodeid] = report.outcome

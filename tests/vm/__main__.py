@@ -33,6 +33,7 @@ from rootfs.build import layer_tar, python_layers, recipes, sources
 from rootfs.build.images import build_images
 from rootfs.oci.documents import ARCHITECTURE as HOST_ARCH
 from rootfs.oci.store import ImageStore
+from tests.lab.temporary import remove_abandoned_labs, temporary_lab_dir
 from tests.support.checkout import checkout_files
 from tests.support.releases import release_file
 
@@ -64,6 +65,10 @@ SMALL_SERVER_TESTS = "tests/vm/test_small_server.py"
 """They install a release file, and need a machine of their own."""
 MEMORY_MIB, SMALL_SERVER_MEMORY_MIB = 3072, 1024
 TEST_PARTS = {
+    "boot": (
+        f"{SYSTEMD_TESTS}::test_unit_starts_hostd_and_waits_for_readiness",
+        f"{SYSTEMD_TESTS}::test_job_has_its_limits_and_its_volume_and_serves_its_port",
+    ),
     "isolation": tuple(
         f"tests/hostd/{name}" for name in ("escape", "test_default_job.py", "runtime/security/test_idmap.py")
     ),
@@ -74,9 +79,15 @@ TEST_PARTS = {
     ),
     "jobs": (),
     "systemd": (SYSTEMD_TESTS,),
+    "install": (f"{SMALL_SERVER_TESTS}::test_release_installs",),
     "small-server": (SMALL_SERVER_TESTS,),
 }
-"""Subsets that can run separately, because the whole run takes three hours. `jobs` is what no other part covers."""
+"""Subsets that can run separately, because the whole run takes three hours. `jobs` is what no other part covers.
+
+`boot` is the beginning of `systemd`, without the power cut. `install` is the beginning of `small-server`.
+"""
+QEMU_NICENESS = -10
+"""A lab machine has four times the CPU weight of an ordinary process. Beside a few labs, QEMU would hardly run."""
 QEMU_CLOCK_ARGS = ("-smp", "1", "-icount", "shift=1,sleep=on")
 """Advance the guest clock by 2 ns per instruction, so that load on the host cannot cause timeouts in the guest.
 
@@ -198,7 +209,7 @@ def build_root_disk(arch: str) -> Path:
 
 @contextlib.contextmanager
 def lock_cache(cache_dir: Path) -> Iterator[None]:
-    """Take the lock on an architecture's cache, and delete outdated disks and the leftovers of killed runs."""
+    """Take the lock on an architecture's cache, and delete outdated disks and the leftovers of killed builds."""
     cache_dir.mkdir(parents=True, exist_ok=True)
     with (cache_dir / ".lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -268,7 +279,7 @@ def boot(directory: Path, arch: str, root_disk: Path, payload_disk: Path, memory
         VmError: The VM stopped without reporting a status.
     """
     command = [
-        "setpriv", "--pdeathsig", "KILL",
+        "nice", "-n", str(QEMU_NICENESS), "setpriv", "--pdeathsig", "KILL",
         f"qemu-system-{MACHINE_BY_ARCH[arch]}", "-accel", "tcg,thread=single,tb-size=1536",
         *QEMU_CPU_ARGS[arch], *QEMU_CLOCK_ARGS,
         "-m", str(memory_mib), "-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio",
@@ -295,9 +306,14 @@ _STATUS_POWER_CUT = -1
 
 def _run_vm(command: list[str]) -> int | None:
     status = None
-    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as vm:
+    with subprocess.Popen(
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True
+    ) as vm:
         assert vm.stdout is not None
         try:
+            # If the kernel groups processes by session, only the niceness of the session counts (sched(7)).
+            with contextlib.suppress(OSError):
+                Path(f"/proc/{vm.pid}/autogroup").write_text(str(QEMU_NICENESS))
             for raw in vm.stdout:
                 line = raw.decode(errors="replace").rstrip()
                 print(line, flush=True)
@@ -338,20 +354,21 @@ def main() -> int:
         print("vm: skipped: tests that do not need root, because they do not depend on the kernel", flush=True)
     selected_args = pytest_args or pytest_args_for_part(arguments.part)
     selected_paths = {arg.partition("::")[0] for arg in selected_args}  # not those that follow `--ignore=`
-    has_systemd_tests = not arguments.shell and SYSTEMD_TESTS in selected_paths
+    cuts_power = not arguments.shell and SYSTEMD_TESTS in selected_args  # only if all tests of that file run
     release = release_file() if SMALL_SERVER_TESTS in (arguments.shell or selected_paths) else None
     memory_mib = arguments.memory_mib or (SMALL_SERVER_MEMORY_MIB if release else MEMORY_MIB)
     first_boot_command = arguments.shell or pytest_command + shlex.join(selected_args)
     command = f"if [ $VM_TESTS_BOOT = 1 ]; then {first_boot_command}; else {pytest_command} {SYSTEMD_TESTS}; fi"
-    cache_dir = VM_CACHE_DIR / arguments.arch
     try:
-        with lock_cache(cache_dir), tempfile.TemporaryDirectory(dir=cache_dir, prefix="run-") as name:
+        with lock_cache(VM_CACHE_DIR / arguments.arch):
             directory = build_root_disk(arguments.arch)
+        remove_abandoned_labs()  # This also deletes the disks of a run that was killed.
+        with temporary_lab_dir() as name:
             root = Path(name) / "root.qcow2"
             run_tool(
                 "qemu-img", "create", "-q", "-f", "qcow2", "-b", str(directory / "root.raw"), "-F", "raw", str(root)
             )
-            disk = create_payload_disk(Path(name), arguments.arch, command, has_systemd_tests, release)
+            disk = create_payload_disk(Path(name), arguments.arch, command, cuts_power, release)
             return boot(directory, arguments.arch, root, disk, memory_mib, arguments.monitor)
     except VmError as error:
         print(f"vm: {error}", file=sys.stderr)

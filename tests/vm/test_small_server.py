@@ -108,8 +108,11 @@ def test_app_with_postgresql_is_deployed() -> None:
 def test_build_that_allocates_without_end_is_stopped() -> None:
     output = push("tail /dev/zero", status=1)
     print(output)
-    assert "ran out of memory" in output or "was evicted because" in output
-    assert "hostd swap enable" in output
+    assert "hostd swap enable" in output, "only a shortage of memory gets this hint"
+    jobs = json.loads(run("hostd ps --all --json"))
+    statuses = [job["status"] for job in jobs if job["spec"]["labels"].get("purpose") == "build"]
+    assert statuses
+    assert "failed" not in statuses, "the shortage must have stopped the build, and not prevented its start"
 
 
 @pytest.mark.usefixtures("servers_keep_their_processes")

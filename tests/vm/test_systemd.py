@@ -15,6 +15,8 @@ from pathlib import Path
 import pytest
 
 from hostd.types.jobs import Job
+from hostd.types.limits import MIB, Resources
+from hostd.types.network import Port
 from hostd.types.volumes import VolumeMount
 from tests.support import machine
 from tests.support.waiting import wait_until
@@ -104,6 +106,30 @@ def test_unit_starts_hostd_and_waits_for_readiness(node: SystemdNode) -> None:
     status = node.status()
     assert status.cgroup_version == 2
     assert status.features["cgroup controllers missing"] == "none"
+
+
+@first_boot
+def test_job_has_its_limits_and_its_volume_and_serves_its_port(node: SystemdNode) -> None:
+    limits = Resources(memory_bytes=96 * MIB, pids_max=32, cpu_quota_millicores=900)
+    volumes = (VolumeMount(name="site", path="/site", size_bytes=16 * MIB),)
+    # The first job fills the volume, and then reads more than its memory can hold.
+    script = (
+        "echo Hello >/site/index.html; head -c 32M /dev/zero >/site/big; echo $?; rm /site/big; exec tail /dev/zero"
+    )
+    node.start(node.spec("writer", "/bin/sh", "-c", script, resources=limits, volumes=volumes))
+    assert node.wait_ended("writer").end_reason == "oom"
+    assert "1" in node.log("writer"), "the volume has accepted more than its size"
+
+    command = ("python3", "-m", "http.server", "--directory", "/site", "8080")
+    ports = (Port(service="site", target=8080),)
+    node.start(node.spec("server", *command, image="system", resources=limits, volumes=volumes, ports=ports))
+    job = node.wait_up("server")
+    assert node.curl(f"http://{job.host_ip}:{job.ports[0]}/") == "Hello\n"
+    cgroup = Path("/sys/fs/cgroup/hostd/server")
+    assert (cgroup / "memory.max").read_text() == f"{96 * MIB}\n"
+    assert (cgroup / "pids.max").read_text() == "32\n"
+    assert (cgroup / "cpu.max").read_text() == "90000 100000\n"
+    assert node.stop("server").status == "done"
 
 
 @first_boot

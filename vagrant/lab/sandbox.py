@@ -165,8 +165,11 @@ def host_state(markers: Sequence[str]) -> dict[str, str]:
     """Return the host's network namespaces and mounts, hostd's cgroups, and the processes that match `markers`."""
 
     def without_other_labs(text: str) -> str:
-        """Drop the lines of other tests and labs, which start and stop at any time on a shared host."""
-        other_labs = re.compile(r"hostd[-_](?:e2e|test|bench)[-_]|\bhte[-\d]")
+        """Drop the lines of other tests and labs, which start and stop at any time on a shared host.
+
+        They are recognized by their names, or by a mount point in a temporary directory or in the image cache.
+        """
+        other_labs = re.compile(r"hostd[-_](?:e2e|test|bench)[-_]|\bhte[-\d]|^\S+ /(?:tmp|var/tmp|var/cache/hostd)/")
 
         def is_relevant(line: str) -> bool:
             return any(marker in line for marker in markers) or not other_labs.search(line)

@@ -18,7 +18,7 @@ class BridgedNetwork:
 
     def __init__(self, members: Sequence[str], tag: str = "") -> None:
         self.members = list(members)
-        self._tag = f"crash{os.getpid()}{tag}"
+        self._tag = f"hostd-test-crash{os.getpid()}{tag}"
 
     def address(self, member: str) -> str:
         return f"10.77.0.{self.members.index(member) + 1}"
