@@ -264,7 +264,14 @@ class RevisionBuilder:
         return ObservedBuild("\n".join(lines), files, text, [layer.digest for layer in output.slug.layers[:-1]])
 
 
-@pytest.mark.parametrize("app_files", [python_app, nodejs_app, ruby_app, php_app, java_app, go_app, rust_app])
+@pytest.mark.parametrize(
+    "app_files",
+    [
+        python_app,
+        nodejs_app,
+        *(pytest.param(app, marks=pytest.mark.campaign) for app in (ruby_app, php_app, java_app, go_app, rust_app)),
+    ],
+)
 async def test_cached_build_equals_clean_build_after_each_change(
     server: GitTestServer,
     cluster: GitTestCluster,

@@ -114,7 +114,7 @@ async def assert_reported(cluster: PopulatedCluster, written: dict[str, bytes]) 
     [
         # Related tables are neighbors in the catalog, so they end up in different batches.
         *(pytest.param(TABLES[start::BATCH_COUNT], id=f"batch{start}") for start in range(BATCH_COUNT)),
-        *(pytest.param([table], id=label(table), marks=pytest.mark.slow) for table in TABLES),
+        *(pytest.param([table], id=label(table), marks=[pytest.mark.slow, pytest.mark.campaign]) for table in TABLES),
     ],
 )
 async def test_unreadable_record_is_reported_and_stops_nothing(

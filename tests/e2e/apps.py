@@ -66,8 +66,8 @@ class SampleSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """`flynn` commands to run after the first push."""
     broken_change: tuple[str, str, str] | None = None
     """A file, a line that makes it fail to load when prepended, and the error that `git push` must show."""
-    runs_in_test_all: bool = False
-    """Whether `make test-all` also deploys this app."""
+    runs_in_long_tests: bool = False
+    """Whether `make long-tests` also deploys this app."""
 
 
 def read_apps() -> dict[str, SampleSpec]:

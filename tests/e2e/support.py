@@ -19,6 +19,8 @@ from vagrant.lab.sandbox import ProcessResult, Sandbox, sh
 DOMAIN = "faulty.flynn.test"
 RECOVERY_TIMEOUT_S = 30.0
 BUILD_TIMEOUT_S = 180
+UNKNOWN_IMAGE_PATTERN = "(?i)manifest unknown|name unknown|repository name not known"
+"""A registry's answer to a request for an image that it does not have, as skopeo and buildah print it."""
 USER_SETUP = """
 ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
 export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'

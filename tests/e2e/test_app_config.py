@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 
 from buildpack.builder.context import write
 from tests.e2e.apps import sample_app
+from tests.e2e.support import UNKNOWN_IMAGE_PATTERN
 from vagrant.lab.apps import commit
 from vagrant.lab.registry import LabRegistry
 from vagrant.lab.sandbox import Sandbox
@@ -46,17 +48,24 @@ def test_app_json_is_applied_once_across_failed_first_pushes(sandbox: Sandbox) -
             assert (result.status == 0) == ("Application deployed" in result.text) == succeeds, result.text
             return result.text
 
+        def exit_statuses(type: str) -> set[int]:
+            jobs = json.loads(app.flynn("ps --all --json"))
+            return {job["exit_status"] for job in jobs if job["type"] == type}
+
         (app.directory / "app.json").write_text(json.dumps(APP_JSON))
         app.flynn("volume add data:/data")
         app.flynn("limit set worker memory=100M")
         output = push("exit 1", succeeds=False)
         assert "flynn -a static env set TOKEN=VALUE" in output
-        assert "'papertrail' is not available" in output
+        assert "papertrail" in output
         app.flynn("env set TOKEN=wrong")
-        assert "the postdeploy script exited with status 1" in push("exit 2", succeeds=False)
+        assert "postdeploy" in push("exit 2", succeeds=False)
+        assert 1 in exit_statuses(""), "the script has failed"
+        assert 2 not in exit_statuses("worker"), "no process starts after a failed script"
         key = app.flynn("env get KEY")
         app.flynn("env set TOKEN=right")
-        assert "ended with status 3" in push("exit 3", succeeds=False)
+        assert "static-worker-" in push("exit 3", succeeds=False)
+        assert 3 in exit_statuses("worker")
         assert key.strip() not in push("test -s /data/seeded && exec sleep inf", succeeds=True)
         assert app.flynn("run cat /data/seeded") == key
         assert app.flynn("scale").split() == ["web=2", "worker=1"]
@@ -94,7 +103,9 @@ def test_dokku_app_gets_its_schedule_check_scripts_and_buildpacks(sandbox: Sandb
         assert app.flynn("run cat /data/log").split() == ["predeploy", "release", "postdeploy", "cron"]
 
         app.flynn("deployment timeout 20")
-        assert "failed to start" in push(healthchecks={"web": [{"path": "/missing.txt"}]})
+        output = push(healthchecks={"web": [{"path": "/missing.txt"}]})
+        statuses = [deployment["status"] for deployment in json.loads(app.flynn("deployment --json"))]
+        assert statuses.count("failed") == 1, output
         assert (schedules(), "/ready.txt" in app.flynn("healthcheck")) == ([name], True)
         assert "Application deployed" in push()
         assert (schedules(), "/ready.txt" in app.flynn("healthcheck")) == ([], False)
@@ -111,7 +122,8 @@ def test_image_starts_with_its_configuration_in_one_deployment(sandbox: Sandbox,
         flynn("apply", str(file), "-y")
         assert len(json.loads(flynn("deployment", "--json"))) == 1
         assert flynn("run", "cat", "/data/log").split() == ["started"] * 2
-        assert flynn("apply", str(file), "--prune") == "No changes to queue\n"
+        plan = flynn("apply", str(file), "--prune")
+        assert len(plan.splitlines()) == 1, "each change would have a line below the heading"
 
         exported = flynn("export")
         file.write_text(CONFIG.replace("IMAGE", image + "-missing") + "env: {A: b}\ndeploy_timeout_s: 99")
@@ -135,7 +147,7 @@ def test_failed_apply_creates_no_app_or_fails_again(sandbox: Sandbox, registry: 
     image = registry.add("tiny")
     sandbox.run("flynn", "registry", "add", registry.address, "--insecure")
     try:
-        assert "failed to pull" in failed_apply(image + "-missing")
+        assert re.search(UNKNOWN_IMAGE_PATTERN, failed_apply(image + "-missing"))
         apps = sandbox.run("flynn", "apps").out
         assert "broken" not in apps
         assert "image-check" not in apps

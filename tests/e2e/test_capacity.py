@@ -38,7 +38,13 @@ from vagrant.lab.apps import commit, new_app
 from vagrant.lab.copies import request_status, store_stopped_copies
 from vagrant.lab.sandbox import ROOT, Sandbox
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(3600),
+]
 
 WEBSOCKET_COUNT, APP_COUNT = 9000, 3000
 WAKE_COUNT = int(os.environ.get("WAKE_COUNT", "60"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -52,7 +53,8 @@ def test_data_and_values_survive_an_upgrade_and_a_restore(
     registry.push(f"docker://{image}", "notes:latest", "--src-tls-verify=false", "--format=oci")
     catalog.publish_coolify("notes", text.replace("echo one", "echo two"))
     output = run_catalog(sandbox, "upgrade", "notes", "-y")
-    assert (f"{image} has a newer image" in output, "Pulling" in output) == (True, False)
+    assert re.search(rf"{re.escape(image)} .*sha256:.*--pull", output), "the newer image is offered with its digest"
+    assert "Pulling" not in output
     content = f"one {password} {url}\ntwo {password} {url}\n"
     assert sandbox.curl(url.removeprefix("http://")).out == content
     run_catalog(sandbox, "upgrade", "notes", "--pull", "-y")

@@ -13,6 +13,8 @@ from typing import Any
 
 import pytest
 
+from controller.model.errors import DeploymentFailed
+from discovery.wire.errors import Unauthorized
 from tests.e2e.support import BUILD_TIMEOUT_S, kill_main_process, up_jobs_of
 from tests.support.forge import TOKEN, ForgeRequest, ServedRepository, pull_event, push_event, serve_repository
 from tests.support.waiting import wait_until
@@ -66,7 +68,7 @@ def forge(sandbox: Sandbox, ci_environment: dict[str, str], tmp_path: Path) -> I
         (tmp_path / "ca.pem").write_text(sandbox.run("flynn", "cert", "ca").out)
         forge = LabForge(sandbox, repository, webhook["url"], webhook["secret"], tmp_path / "ca.pem")
         refusal = wait_until("the route has a certificate", lambda: forge.send(push_event(), "forged"))
-        assert "signature or token is wrong" in refusal["message"]
+        assert refusal["code"] == Unauthorized.code
         yield forge
 
 
@@ -106,8 +108,7 @@ def test_directory_is_deployed_only_if_it_answers(
     sandbox.run(*FLYNN, "deployment", "timeout", "5")
     (tmp_path / "Procfile").write_text("web: sleep 600")
     result = sandbox.try_run("sh", "-c", "tar -cz . | flynn -a ci deploy -", cwd=tmp_path, environment=ci_environment)
-    assert result.status != 0
-    assert "failed to start" in result.err
+    assert result.status == DeploymentFailed.exit_code, result.text
     assert "Application deployed" not in result.text
     assert sandbox.curl("ci.flynn.test").out == "two"
 
@@ -128,9 +129,12 @@ def test_webhook_deploys_the_branch_and_review_apps(sandbox: Sandbox, forge: Lab
     assert "ci-review-fix" not in sandbox.run("flynn", "apps").out
 
     sandbox.run(*FLYNN, "deployment", "timeout", "5")
-    assert forge.deliver(push_event("github", forge.repository.commit({"Procfile": "web: sleep 600"}))) == "failed"
+    broken_push = push_event("github", forge.repository.commit({"Procfile": "web: sleep 600"}))
+    delivery = forge.wait_for_result(forge.send(broken_push)["number"])
+    assert delivery["state"] == "failed"
+    assert "ci-web-" in delivery["message"], "the reason names the job that did not start"
     output = sandbox.run(*FLYNN, "webhook", "log").out
-    assert "failed to start" in output
+    assert delivery["message"].splitlines()[0] in output
     assert "Application deployed" not in output
     assert sandbox.curl("ci.flynn.test").out == "new"
     assert TOKEN not in sandbox.run(*FLYNN, "webhook").out + sandbox.run(*FLYNN, "log").out
@@ -141,13 +145,17 @@ def test_interrupted_and_queued_deliveries_are_resumed(sandbox: Sandbox, forge: 
     forge.repository.commit({"index.html": "one", "Procfile": SLEEPING_PROCFILE})
     first = forge.send(push_event())["number"]
     job_id = wait_until("the release command runs", lambda: sleeping_job_id(sandbox), BUILD_TIMEOUT_S)
-    forge.repository.commit({"index.html": "two", "Procfile": "release: true"})
+    latest_commit = forge.repository.commit({"index.html": "two", "Procfile": "release: true"})
     second = forge.send(push_event())["number"]
     kill_main_process(up_jobs_of(sandbox, service)[0])
     wake(sandbox, job_id)
     wait_until("the controller answers", lambda: sandbox.try_run(*FLYNN, "ps").status == 0, BUILD_TIMEOUT_S)
-    first_state, second_state = (forge.wait_for_result(number)["state"] for number in (first, second))
-    assert first_state == "deployed"
-    assert second_state in ("deployed", "skipped")  # A delivery that starts again takes the branch's latest commit.
+
+    # The service was killed before the release command could end, so the first attempt cannot have had a result.
+    # The next attempt takes the branch's latest commit, which leaves nothing to deploy for the queued delivery.
+    interrupted, queued = forge.wait_for_result(first), forge.wait_for_result(second)
+    assert (interrupted["state"], interrupted["commit"]) == ("deployed", latest_commit)
+    assert interrupted["attempt_count"] > 1
+    assert (queued["state"], queued["commit"]) == ("skipped", latest_commit)
     assert sandbox.curl("ci.flynn.test").out == "two"
     assert not sleeping_job_id(sandbox)

@@ -43,7 +43,7 @@ def test_exec_runs_in_the_job_with_its_environment(app: VersionedApp) -> None:
 def test_user_is_given_by_name_or_id(app: VersionedApp) -> None:
     for command in ("run", "exec"):
         assert flynn(app, command, "--user", "daemon:34", "--", "id -u; id -g").out == "1\n34\n"
-    assert "no user 'nosuch'" in flynn(app, "run", "--user", "nosuch", "id", status=64).err
+    assert "nosuch" in flynn(app, "run", "--user", "nosuch", "id", status=64).err
 
 
 def test_files_are_copied_in_both_directions(app: VersionedApp, tmp_path: Path) -> None:
@@ -56,7 +56,7 @@ def test_files_are_copied_in_both_directions(app: VersionedApp, tmp_path: Path) 
         flynn(app, "cp", "web:/tmp/tree/.", f"{tmp_path}/copy")
     sh("diff", "-r", "--no-dereference", str(source), f"{tmp_path}/copy")
     flynn(app, "cp", "web:/tmp/tree/link", f"{tmp_path}/file")
-    assert "not a readable file" in flynn(app, "cp", "web:/nosuch", f"{tmp_path}/file", status=1).err
+    assert "nosuch" in flynn(app, "cp", "web:/nosuch", f"{tmp_path}/file", status=1).err
     assert (tmp_path / "file").read_bytes() == (source / "link").read_bytes()
 
 

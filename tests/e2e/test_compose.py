@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.wire.errors import NotFound
 from tests.support.waiting import wait_until
 from vagrant.lab.registry import LabRegistry
 from vagrant.lab.sandbox import ProcessResult, Sandbox
@@ -137,8 +138,8 @@ def test_refused_files_change_nothing(project: ComposeDirectory) -> None:
     project.sandbox.run("flynn", "create", "shop-b", "-r", "")
     project.write("compose.yaml", "services: {a: {image: a, privileged: true}, b: {image: b}}")
     output = project.fail()
-    assert [part for part in ("a: privileged", "the app shop-b exists") if part not in output] == []
-    assert "has no apps" in project.try_compose("down", "--volumes").text
+    assert [part for part in ("a: privileged", "shop-b") if part not in output] == []
+    assert project.try_compose("down", "--volumes").status == NotFound.exit_code
     project.sandbox.run("flynn", "-a", "shop-b", "delete", "--purge", "-y")
 
 
@@ -167,7 +168,7 @@ def test_crashing_client_is_retried_and_a_silent_port_is_not_deployed(project: C
     project.write_cgi("start.sh", "mkdir /data/first-attempt && exit 1; exec nc -ll -p 80 -e echo hello")
     output = project.fail()
     assert "Retrying client" in output
-    assert re.search(r"shop-client is not serving: no valid HTTP/1.1 response at .* flynn.http-port=none", output)
+    assert re.search(r"shop-client\b.*HTTP/1\.1.*flynn\.http-port=none", output)
 
 
 def test_migration_runs_before_the_services_that_share_its_volume(project: ComposeDirectory) -> None:
@@ -185,7 +186,8 @@ def test_migration_runs_before_the_services_that_share_its_volume(project: Compo
         """
     project.write("compose.yaml", text)
     output = project.fail(V="bad")
-    assert ("schema exited with status 1" in output, "deployed" in output.lower()) == (True, False)
+    assert re.search(r"\bschema .*status 1\b", output), "the error names the service and its exit status"
+    assert "deployed" not in output.lower()
     project.compose("up", V="1")
     assert "No changes" in project.compose("up", V="1")
     project.compose("up", V="2")
@@ -318,6 +320,6 @@ def test_ports_get_names_and_paths_until_the_label_drops_them(project: ComposeDi
     assert project.get("front") + project.get("front", "/api/") + project.get("console") == "tiny\napi\nconsole\n"
     project.sandbox.run("flynn", "-a", "shop-front", "route", "add", "http", "manual.example.test")
     assert "No changes" in project.compose("up", MORE=",9001=console")
-    assert "refused at http://shop-closed." in project.fail(MORE=",9002=closed")
+    assert re.search(r"shop-front\b.* http://shop-closed\.", project.fail(MORE=",9002=closed"))
     assert project.sandbox.http_status("shop-console.localhost") == 404
     assert project.sandbox.curl("manual.example.test").out == "tiny\n"

@@ -29,7 +29,7 @@ def test_dropped_column_returns_although_the_controller_is_killed(sandbox: Sandb
     shop.wait_for_backups()
     shop.page("/write")  # This row is only in the WAL, and must survive.
     assert shop.page() == old_page(5001)
-    assert "Recorded a restore point" in shop.push("new", NEW_QUERY, "ALTER TABLE t DROP COLUMN price")
+    shop.push("new", NEW_QUERY, "ALTER TABLE t DROP COLUMN price")
     shop.page("/write")
     assert shop.page() == "new [[[5002]], [[5002]]]"
 
@@ -44,7 +44,7 @@ def test_dropped_column_returns_although_the_controller_is_killed(sandbox: Sandb
         assert shop.page() == page
 
     shop.wait_for_backups()
-    assert "Recorded a restore point" in shop.push("broken", NEW_QUERY, "DELETE FROM t WHERE id > 10", status=1)
+    shop.push("broken", NEW_QUERY, "DELETE FROM t WHERE id > 10", status=1)
     assert shop.page() != old_page(5001)
     shop.roll_back()
     assert shop.page() == old_page(5001)

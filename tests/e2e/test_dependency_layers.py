@@ -29,7 +29,8 @@ def test_dependencies_are_reused_until_they_change_or_a_rebuild_is_requested(san
         log = sandbox.run("git", "push", *options, "flynn", "main", cwd=directory).text
         print(log)
         assert sandbox.curl("reuse.flynn.test").out == f"ms semver ms/license.md {version} Hello, world!\n"
-        return "Reusing the dependencies" in log and "Installing" not in log
+        # Only a build that reuses the dependencies offers the option that installs them again.
+        return "-o rebuild" in log and "Installing" not in log
 
     directory = sandbox.directory / "reuse"
     sandbox.run("git", "init", "-q", "-b", "main", str(directory))

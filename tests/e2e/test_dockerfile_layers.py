@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -11,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from buildpack.receive.pipeline.progress import WARNING_PREFIX
+from tests.e2e.support import UNKNOWN_IMAGE_PATTERN
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit
 from vagrant.lab.registry import LabRegistry
@@ -110,9 +113,9 @@ def test_buildkit_syntax_builds_and_cache_survives_an_interrupted_build(sandbox:
     assert "uploaded 2 of" in log
     assert "Installing buildah" not in log
 
-    assert "The registry has no such image" in push(
-        sandbox, repository, {"docker/web.df": "ARG BASE\nFROM $BASE:missing AS site\n"}
-    )
+    log = push(sandbox, repository, {"docker/web.df": "ARG BASE\nFROM $BASE:missing AS site\n"})
+    assert re.search(UNKNOWN_IMAGE_PATTERN, log), log
+    assert sandbox.curl("layered.flynn.test").out == "two\n2\n"
 
 
 def test_image_with_120_layers_runs(sandbox: Sandbox, repository: Path) -> None:
@@ -138,12 +141,14 @@ EXPOSE $UNSET
 def test_what_only_buildkit_accepts_builds_and_a_procfile_keeps_the_builder(sandbox: Sandbox, repository: Path) -> None:
     log = push(sandbox, repository, {"Dockerfile": LENIENT_DOCKERFILE, "index.html": "one", "requirements.txt": ""})
     assert sandbox.curl("layered.flynn.test").out == "one", log
-    assert log.count("as Docker does") == 2 * 4, "the warnings are repeated at the end"
+    warnings = [line for line in log.splitlines() if WARNING_PREFIX in line]
+    for subject in ("--chown=0:9", "--chown=7", "COPY .env*", "EXPOSE $UNSET"):
+        assert sum(subject in line for line in warnings) == 2, f"the warning about {subject} is repeated at the end"
 
     sandbox.run("flynn", "env", "set", "PROCFILE_RELEASE=sleep 12", cwd=repository)
     log = push(sandbox, repository, {"Procfile": "worker: sleep 900", "index.html": "two"})
     assert sandbox.curl("layered.flynn.test").out == "two", log
-    for text in ("Keeping the builder", "Still working", "flynn scale worker=1"):
+    for text in ("flynn env set BUILDPACK_URL=", "Still working", "flynn scale worker=1"):
         assert text in log
 
     commit_files(sandbox, repository, {"Dockerfile": "ARG BASE\nFROM $BASE\nRUN echo at$((6*7)); sleep 900"})
@@ -152,4 +157,4 @@ def test_what_only_buildkit_accepts_builds_and_a_procfile_keeps_the_builder(sand
         jobs = json.loads(sandbox.run("flynn", "ps", "--json", cwd=repository).out)
         sandbox.run("flynn", "kill", next(job["id"] for job in jobs if not job["type"]), cwd=repository)
         log = "".join(process.stderr or ())
-    assert ("was stopped on request" in log, "memory" in log) == (True, False)
+    assert ("flynn kill" in log, "memory" in log) == (True, False)

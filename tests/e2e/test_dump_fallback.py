@@ -6,13 +6,15 @@ from pathlib import Path
 
 import pytest
 
+from controller.state.resources import reports
 from tests.controller.appliances.providers.postgres_support import UNLOADABLE_SQL
 from tests.e2e.rollback_support import DeployedShop
 from tests.support.waiting import wait_until
 from vagrant.lab.sandbox import Sandbox
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1500)]
-NOTICE = "got a dedicated server"
+NOTICE = reports._COPY_NOTICE.split("{}")[1].strip()
+"""The text between the name of the copy and the reason."""
 
 
 @pytest.mark.usefixtures("registered_key")
@@ -29,7 +31,8 @@ def test_restores_forks_and_rollbacks_fall_back_and_say_so(sandbox: Sandbox, tmp
     query(UNLOADABLE_SQL)
     shop.push("old", "SELECT 1", "SELECT 1")
     shop.wait_for_backups()
-    assert "Restores and forks use a dedicated server" in flynn("pg", "backups", "verify", "-r", "DATABASE_URL")
+    warning = flynn("pg", "backups", "verify", "-r", "DATABASE_URL")
+    assert "hostd backup" in warning, "the check passes, and names the commands that still need a dump"
     query("INSERT INTO t VALUES ('ü')")
 
     assert NOTICE in flynn("pg", "restore", "-r", "DATABASE_URL", "--at", "latest", "--as", "COPY")

@@ -367,7 +367,7 @@ def _push_to_a_full_disk(sandbox: Sandbox, faulty_app: VersionedApp, push: Calla
     with HttpLoad(sandbox, DOMAIN) as client:
         result = push()
     assert result.status != 0
-    assert re.search(r"disk.* full|[Nn]o space left|not enough disk space", result.text), result.text
+    assert re.search(r"disk.* full|[Nn]o space left|disk space", result.text), result.text
     assert "Traceback" not in result.text
     assert (set(client.codes), client.bodies) == ({"200"}, {page}), client.codes
     (sandbox.state_dir / "filler").unlink()
@@ -435,7 +435,7 @@ def test_build_that_fills_its_cache_and_slug_does_not_affect_other_apps(
         )
     assert result.status != 0
     assert "No space left on device" in result.text
-    assert "The slug is more than 4.0G unpacked" in result.text
+    assert re.search(r"slug.*\b4\.0G", result.text), result.text
     assert ".slugignore" in result.text
     assert sum(client.codes.values()) > 100
     assert client.codes["200"] >= 0.99 * sum(client.codes.values()), client.codes

@@ -42,7 +42,8 @@ def network_problems(sandbox: Sandbox) -> list[str]:
 def test_push_and_curl_work_from_outside(sandbox: Sandbox, app: VersionedApp, rules: str) -> None:
     problems = network_problems(sandbox)
     if rules == "UFW_RULES":  # with ufw, the operator must open the ports
-        assert [text.partition("to allow it, run: ")[2] for text in problems] == ["ufw allow 80,443,2222/tcp"]
+        (problem,) = problems
+        assert problem.endswith(" ufw allow 80,443,2222/tcp")
         allow_rule = "-p tcp -m multiport --dports 80,443,2222 -j ACCEPT"  # the rule that this ufw command adds
         sandbox.run("iptables-nft", "-A", "ufw-user-input", *allow_rule.split())
         problems = network_problems(sandbox)

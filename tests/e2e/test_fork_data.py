@@ -1,8 +1,7 @@
-"""Fork a Django app with a dedicated database and a volume under constant writes. FORK_DATABASE_MIB sets the size."""
+"""Fork a Django app with a dedicated database and a volume under constant writes."""
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Iterator
 
@@ -16,8 +15,13 @@ from vagrant.lab.apps import new_app, set_up_user
 from vagrant.lab.forks import fill_database, psql, state_disk
 from vagrant.lab.sandbox import Sandbox, open_sandbox
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(2400)]
-DATABASE_MIB = int(os.environ.get("FORK_DATABASE_MIB", "1024"))
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(2400),
+]
 FILLER_SQL = "SELECT count(*), sum(hashtext(id || data)) FROM filler"
 VOLUME_VIEWS = """
 import os
@@ -60,8 +64,11 @@ def node(file_system: str) -> Iterator[Sandbox]:
 
 
 @pytest.mark.parametrize("file_system", ["ext4", pytest.param("xfs", marks=pytest.mark.needs(machine.XFS))])
-def test_original_keeps_serving_and_its_restore_has_only_its_own_rows(node: Sandbox, file_system: str) -> None:
-    fill_database(node, "diary", DATABASE_MIB)
+@pytest.mark.parametrize("database_mib", [64, 1024])
+def test_original_keeps_serving_and_its_restore_has_only_its_own_rows(
+    node: Sandbox, file_system: str, database_mib: int
+) -> None:
+    fill_database(node, "diary", database_mib)
     filler = psql(node, "diary", f"CREATE TABLE writer AS SELECT 'before' AS name; {FILLER_SQL}")
     node.run("flynn", "-a", "diary", "pg", "backups", "create")
     with HttpLoad(node, "diary.flynn.test") as load:
@@ -78,7 +85,7 @@ def test_original_keeps_serving_and_its_restore_has_only_its_own_rows(node: Sand
     assert method in node.run("flynn", "-a", "copy", "resource", "log", "copy-postgres", "-n", "200").text
     assert node.curl("copy.flynn.test", "/hosts").out.split() == ["copy.flynn.test", "diary.flynn.test"]
     assert node.curl("diary.flynn.test", "/hosts").out.split() == ["diary.flynn.test"]
-    assert "has no backups" in node.try_run("flynn", "-a", "copy", "pg", "backups", "create").text
+    assert "no backups" in node.try_run("flynn", "-a", "copy", "pg", "backups", "create").text
 
     visits = psql(node, "diary", "SELECT count(*) FROM diary_visit")
     assert int(visits) >= load.codes["200"]

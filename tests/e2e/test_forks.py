@@ -1,9 +1,8 @@
-"""Fork an app with a volume and a tenant of the shared PostgreSQL server. FORK_COUNT sets how many forks expire."""
+"""Fork an app with a volume and a tenant of the shared PostgreSQL server."""
 
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Iterator
 
 import pytest
@@ -14,7 +13,6 @@ from vagrant.lab.apps import commit
 from vagrant.lab.sandbox import Sandbox
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(5400)]
-FORK_COUNT = int(os.environ.get("FORK_COUNT", "100"))
 HISTORY_PREFIXES = ("/controller/audit/", "/controller/changes/", "/controller/events/", "/controller/tasks/")
 """These describe what has happened, and have their own retention."""
 SHARED_PREFIXES = ("/controller/auth/", "/controller/artifacts/", "/controller/monitor/", "/router/ports_re")
@@ -92,10 +90,11 @@ def test_masked_fork_of_a_tenant_has_only_its_own_data_and_takes_a_push(sandbox:
     app.flynn("fork delete copy -y")
 
 
-def test_expired_forks_leave_nothing(sandbox: Sandbox, app: SampleApp) -> None:
+@pytest.mark.parametrize("fork_count", [3, pytest.param(100, marks=pytest.mark.campaign)])
+def test_expired_forks_leave_nothing(sandbox: Sandbox, app: SampleApp, fork_count: int) -> None:
     before = holdings(sandbox)
-    for number in range(FORK_COUNT):
-        output = app.flynn(f"fork brief{number} --ttl 10s")
+    for number in range(fork_count):
+        output = app.flynn(f"fork brief{fork_count}-{number} --ttl 10s")
         assert "Copied volume data" in output
         assert "Copied static-postgres" in output
     assert holdings(sandbox) - before

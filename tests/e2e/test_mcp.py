@@ -23,9 +23,15 @@ SERVER = """
 console.log(JSON.stringify({old: process.env.PLANTED, generated: process.env.GENERATED}));
 require("http").createServer((request, response) => response.end("%s")).listen(process.env.PORT);
 """
+BUILD_COMMAND = "echo building with $PLANTED $GENERATED"
+RELEASE_COMMAND = "echo releasing with $PLANTED $GENERATED"
+MASKED_RELEASE_LINE = "releasing with (hidden:PLANTED) (hidden:GENERATED)"
+WAITING_RELEASE_COMMAND = f"until [ -e /tmp/wake ]; do {RELEASE_COMMAND}; sleep 0.2; done"
+"""The server only samples a call's last line as progress, so this command repeats its line until the test has it."""
 
 
-def write_project(directory: Path, answer: str, build: str = "echo building with $PLANTED $GENERATED") -> None:
+def write_project(directory: Path, answer: str, build: str = BUILD_COMMAND, release: str = RELEASE_COMMAND) -> None:
+    (directory / "Procfile").write_text(f"web: node server.js\nrelease: {release}\n")
     (directory / "package.json").write_text(json.dumps({"scripts": {"build": build, "start": "node server.js"}}))
     (directory / "app.json").write_text(json.dumps({"env": {"GENERATED": {"generator": "secret"}}}))
     (directory / "server.js").write_text(SERVER % answer)
@@ -42,12 +48,22 @@ async def test_agent_deploys_reads_logs_and_rolls_back_without_seeing_secrets(sa
 
     async with coding_agent(tmp_path, env, "--allow-write", wrapper=nsenter) as agent:
         write_project(tmp_path, "one")
-        assert "Application deployed" in await agent.call("deploy_directory", app=APP)
-        assert agent.progress, "the deploy has reported no progress"
-        assert "building with (hidden:PLANTED)" in await agent.call("read_build_log", app=APP)
+        # A successful deploy omits the output of the build script, but it shows that of the release command.
+        assert MASKED_RELEASE_LINE in await agent.call("deploy_directory", app=APP)
+        assert "building with (hidden:PLANTED) (hidden:GENERATED)" in await agent.call("read_build_log", app=APP)
         await agent.call("set_variables", app=APP, values={"PLANTED": NEW_SECRET})
-        write_project(tmp_path, "two")
-        await agent.call("deploy_directory", app=APP)
+
+        write_project(tmp_path, "two", release=WAITING_RELEASE_COMMAND)
+        earlier_count = len(agent.progress)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(agent.call("deploy_directory", app=APP))
+            await async_wait_until(
+                "the masked line arrives as progress",
+                lambda: MASKED_RELEASE_LINE in map(str.strip, agent.progress[earlier_count:]),
+                BUILD_TIMEOUT_S,
+            )
+            (job_id,) = sandbox.run(*FLYNN, "ps", "-q", "-t", "run").out.split()
+            sandbox.run("hostd", "exec", job_id, "--", "touch", "/tmp/wake")
         assert sandbox.curl(f"{APP}.flynn.test").out == "two"
         assert '"generated":"(hidden:GENERATED)"' in await agent.call("read_log", app=APP, lines=1000)
         await agent.call("rollback", app=APP)

@@ -18,6 +18,7 @@ pytestmark = [
     pytest.mark.e2e,
     pytest.mark.needs_root,
     pytest.mark.slow,
+    pytest.mark.campaign,
     pytest.mark.timeout(1800),
     pytest.mark.usefixtures("registered_key"),
 ]
@@ -148,8 +149,9 @@ def deployed(sandbox: Sandbox, name: str, source_dir: Path) -> Iterator[StrictAp
         sandbox.run("rm", "-rf", str(app.directory))
 
 
-@pytest.mark.parametrize("name", APPS)
+@pytest.mark.parametrize("name", ["fastapi", "express", "rails"])
 def test_good_release_deploys_and_broken_one_reaches_no_visitor(sandbox: Sandbox, tmp_path: Path, name: str) -> None:
+    """The production test does the same with Django."""
     with deployed(sandbox, name, tmp_path) as app:
         assert app.get(f"http://{DOMAIN}/")[-3:] in ("301", "307")
         assert app.get(f"https://{name}.flynn.test/")[-3:] in ("400", "403")
@@ -166,6 +168,8 @@ def test_gunicorn_is_kept_while_busy_reported_while_failing_and_replaced_when_hu
     sandbox: Sandbox, tmp_path: Path
 ) -> None:
     with deployed(sandbox, "django", tmp_path) as app:
+        assert app.get(f"http://{DOMAIN}/")[-3:] == "301"
+        assert app.get("https://django.flynn.test/")[-3:] == "400"
         app.flynn("healthcheck", "set", "web", "--down-timeout", "30")
         wait_until("the old job has ended", lambda: len(app.flynn("ps", "-q").split()) == 1, 60)
         job_id = app.flynn("ps", "-q").strip()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import socket
@@ -42,10 +43,8 @@ def test_idle_connections_to_git_port_do_not_block_pushes(sandbox: Sandbox, othe
         if job_label(job, "app_name") == "gitreceive"
     ]
     fingerprint = sh("ssh-keygen", "-l", "-f", f"{other_app.key_file}.pub").split()[1]
-    assert (
-        f"push to faulty by {fingerprint} faulty@lab from {sandbox.host_ip}"
-        in sandbox.run("hostd", "log", receive_job_id).text
-    )
+    log = sandbox.run("hostd", "log", receive_job_id).text
+    assert re.search(rf"push .*faulty .*{re.escape(fingerprint)} faulty@lab .*{sandbox.host_ip}", log)
 
 
 def test_git_lfs_files_are_deployed(sandbox: Sandbox, other_app: VersionedApp) -> None:
@@ -67,7 +66,7 @@ def test_slow_builds_of_one_key_do_not_block_other_keys(sandbox: Sandbox, other_
     url = sandbox.run("git", "remote", "get-url", "flynn", cwd=other_app.directory).out.strip()
     pushes: list[subprocess.Popen[str]] = []
     status_line = ""
-    while "position 1 in the queue" not in status_line:  # exceed the per-key build limit by one
+    while "queue" not in status_line:  # exceed the per-key build limit by one
         app = f"slow{len(pushes)}"
         sandbox.run("flynn", "create", app)
         sandbox.run("flynn", "-a", app, "env", "set", "BUILDPACK_URL=./pack")
@@ -80,7 +79,8 @@ def test_slow_builds_of_one_key_do_not_block_other_keys(sandbox: Sandbox, other_
         )
         pushes.append(push)
         assert push.stdout is not None
-        status_line = next(line for line in push.stdout if "started" in line or "in the queue" in line)
+        status_line = next(line for line in push.stdout if "started" in line or "queue" in line)
+    assert re.search(r"\b1\b", status_line), "the last push has the first position"
     assert len(pushes) >= 3
     with HttpLoad(sandbox, DOMAIN) as client:
         other_app.check_push_deploys()

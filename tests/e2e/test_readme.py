@@ -19,7 +19,8 @@ def test_every_readme_command_succeeds() -> None:
         network_before = network_state(sandbox.name)
         result = sandbox.run("bash", "-c", shell_script(README_PATH.read_text()), cwd=ROOT, timeout_s=TIMEOUT_S)
         assert len(re.findall(r"Hello from Flynn on port \d+", result.out)) == 2
-        assert re.search(r"The rehearsal of v\d+ at .* passed", result.out)
+        rehearsal_output = result.out.partition("$ flynn rehearsal show\n")[2].partition("\n$ ")[0]
+        assert re.search(r"\bv\d+ .*passed", rehearsal_output), result.out
         # The README ends with `make down`.
         assert network_state(sandbox.name) == network_before
         assert not [path for path in cgroups() if sandbox.name in path.parts]

@@ -28,7 +28,7 @@ def test_branch_has_a_review_app_until_it_is_deleted(sandbox: Sandbox) -> None:
         push_command = ("git", "push", "flynn", "HEAD:refs/heads/fix/title")
         assert "flynn review enable" in sandbox.try_run(*push_command, cwd=app.directory).text
         warning = sandbox.run("flynn", "review", "enable", "--from", "static", cwd=app.directory).text
-        assert "can now read all variables of static" in warning
+        assert "--app" in warning, "the warning says that even a key with this limit can read the variables"
         app.flynn("review enable")
         assert f"http://{REVIEW_APP}.localhost" in sandbox.run(*push_command, cwd=app.directory).text
         wait_until("the branch is served", lambda: sandbox.curl(f"{REVIEW_APP}.flynn.test").out == "A better title")

@@ -25,7 +25,13 @@ from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit, new_app
 from vagrant.lab.sandbox import ROOT, ProcessResult, Sandbox
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.needs_root,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(3600),
+]
 
 GUIDE = ROOT / "docs/stopping.md"
 WORK_S, STOP_TIMEOUT_S = 30, 60

@@ -21,7 +21,8 @@ from tests.support.waiting import wait_until
 from vagrant.lab.node import kernel_state, node
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_root]
-VICTIMS = ("hostd", "spawner", "both")
+VICTIMS = ("hostd", *(pytest.param(victim, marks=pytest.mark.campaign) for victim in ("spawner", "both")))
+"""The release gate kills only hostd at each point. test_crash_recovery.py kills the others at random moments."""
 _SHORT_SCRIPT = "echo run >> /runs/$NAME; for i in 1 2 3 4 5; do echo o $i; echo e $i >&2; done; sleep 0.2; exit 3"
 _LONG_SCRIPT = "trap '$ON_TERM' TERM; echo run >> /runs/$NAME; echo ready; while :; do sleep 0.05; done"
 

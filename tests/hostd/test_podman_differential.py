@@ -23,7 +23,7 @@ from tests.rootfs.tars import device, directory, file, link, tar_of
 from tests.support.waiting import TIMEOUT_MULTIPLIER
 from vagrant.lab.node import LabNode, node, sh
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs_root]
+pytestmark = [pytest.mark.slow, pytest.mark.campaign, pytest.mark.needs_root]
 # some hosts do not allow podman's higher defaults
 ULIMITS = ("--ulimit", "nofile=1024:1024", "--ulimit", "nproc=1000:1000")
 IGNORED_VARIABLES = re.compile(r"(HOSTNAME|container|TERM|[a-zA-Z_]*proxy|[A-Z_]*PROXY|PWD|OLDPWD|SHLVL|_)=")

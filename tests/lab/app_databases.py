@@ -53,5 +53,9 @@ class DatabaseApp:
     def resources(self, *options: str) -> list[ResourceInfo]:
         return msgspec.json.decode(self.flynn("resource", "list", "--json", *options), type=list[ResourceInfo])
 
+    def restorable_spans(self) -> list[Any]:
+        """Return the periods to which PostgreSQL can be restored."""
+        return list(msgspec.json.decode(self.flynn("pg", "backups", "list", "--json"))["spans"])
+
     def backups(self, command: str = "pg") -> BackupReport:
         return msgspec.json.decode(self.flynn(command, "backups", "list", "--json"), type=BackupReport)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -117,6 +118,11 @@ def receiving(address: str, messages: list[dict[str, Any]]) -> Iterator[str]:
             yield f"http://{address}:{server.server_port}/"
         finally:
             server.shutdown()
+
+
+def times_in(text: str) -> list[str]:
+    """Return the times in a message that `restore --at` accepts."""
+    return re.findall(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ", text)
 
 
 def hints_of(machine: Machine, kind: str) -> list[str]:

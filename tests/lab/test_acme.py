@@ -27,7 +27,13 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.e2e,
+    pytest.mark.needs_root,
+    pytest.mark.timeout(1800),
+]
 TIMEOUT_S = 240
 NODE_PROBLEM_KINDS = {"node-down", "node-unreachable", "store", "leader", "app-degraded"}
 FALLBACK_LIFETIME_S = 150
@@ -198,7 +204,8 @@ def check_renewal_by_ari(acme: AcmeLab) -> None:
 def check_late_dns(acme: AcmeLab) -> None:
     wrong_address = f"{acme.lab.subnet_prefix}.99"
     acme.add_route("late.test", wrong_address)
-    acme.wait_for_error("late.test", f"late.test points to {wrong_address}, which does not respond on port 80")
+    acme.wait_for_error("late.test", wrong_address)
+    acme.wait_for_error("late.test", "port 80")
     assert wrong_address in acme.node.run("flynn", "-a", "hello", "cert")
     assert acme.ca.order_count("late.test") == 0
     acme.knot.set("late.test", "A", acme.node.address)

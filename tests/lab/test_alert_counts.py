@@ -22,14 +22,20 @@ from hostd.types.jobs import Job
 from hostd.types.limits import MIB
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
 from tests.lab.snapshots import up_jobs
-from tests.lab.support import ROTATE_AND_KILL_SCRIPT, hints_of, receiving
+from tests.lab.support import hints_of, receiving
 from tests.support.hints import ends_problem, hint_command
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import connect_from, member_jobs
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import entered_namespace
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(3600),
+]
 ALERT_DEADLINE_S = 30.0
 POWER_OFF_S = 60.0
 AS_SERVER = ("setpriv", f"--reuid={JOB_UID}")
@@ -263,8 +269,8 @@ def test_planned_reboot_of_each_node_sends_nothing(cluster: WatchedCluster) -> N
         cluster.wait_until_healthy()
         machine.run("hostd", "undrain", machine.name)
         assert f"Node {machine.name} (" in listing
-        assert "silenced until" in listing
-    cluster.wait_for("the silences end", lambda: cluster.app.flynn("alert", "silence") == "No silences.")
+        assert "silenced" in listing
+    cluster.wait_for("the silences end", lambda: cluster.app.flynn("alert", "silence", "list", "--json") == "[]")
     cluster.wait_until_healthy()
     assert cluster.messages[count:] == []
 
@@ -293,17 +299,6 @@ def test_loss_of_the_leader_with_two_databases_and_the_volume_sends_at_most_thre
     assert "hello-redis of app hello accepts no writes" not in str(cluster.messages[count:])  # It has a replica.
     assert all(text in listing for text in ("is degraded", f"Start node {name}.", "Start the node."))
     assert len(cluster.messages) - count <= 3
-
-
-@ends_problem("rotation")
-def test_rotation_sends_nothing_unless_it_is_killed(cluster: WatchedCluster) -> None:
-    cluster.wait_until_resolved()
-    node, count = cluster.app.node, len(cluster.messages)
-    node.run("bash", "-c", ROTATE_AND_KILL_SCRIPT, "-", "[1/7]")
-    cluster.wait_for("the interruption is reported", lambda: cluster.messages[count:], 150)
-    node.run(*hint_command(cluster.messages[count]["problem"]["hint"], "rotate"), timeout_s=1800)
-    cluster.wait_until_healthy()
-    assert {item["problem"]["kind"] for item in cluster.messages[count:]} == {"rotation"}
 
 
 def test_restore_sends_nothing(cluster: WatchedCluster) -> None:

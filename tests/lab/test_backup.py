@@ -89,7 +89,7 @@ def test_fresh_node_restores_the_lost_cluster(lab: Lab, saved_files: Path) -> No
     assert new_node.run("curl", "-s", "-H", "Host: hello.flynn.test", "http://127.0.0.1") == "Again\n"
     assert run_in_app(new_node, "cat /data/note") == "saved\n"
     refusal = new_node.try_run("hostd", "restore", BACKUP_FILE)
-    assert (refusal.status, "already has apps, including hello" in refusal.text) == (75, True)
+    assert (refusal.status, "hello" in refusal.text, "--remove-apps" in refusal.text) == (75, True, True)
     new_node.run("hostd", "restore", "--remove-apps", BACKUP_FILE)
     wait_until("the app serves the restored version", lambda: is_serving(new_node), 60)
 

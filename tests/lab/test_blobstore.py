@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -42,11 +43,11 @@ def test_blobs_move_to_an_s3_server_and_back(lab: Lab, node: Machine, s3: S3Serv
     other_node = lab.add_node()
     refusal = switch_to_s3(node, s3, "wrong")
     assert (refusal.status, "signature" in refusal.text) == (69, True)
-    assert "on the nodes' disks" in other_node.run("hostd", "blobstore")
+    assert s3.access().url not in other_node.run("hostd", "blobstore")
     assert s3.objects() == {}
 
     result = switch_to_s3(other_node, s3, s3.secret)
-    assert (result.status, "Blobs are stored in" in result.out) == (0, True), result.text
+    assert (result.status, s3.access().url in result.out) == (0, True), result.text
     wait_until("all blobs have moved", lambda: node.try_run("hostd", "blobstore").out.endswith("MiB.\n"), 120)
     assert push(node).status == 0
     node.run("flynn", "-a", "hello", "scale", "web=4")
@@ -62,7 +63,8 @@ def test_blobs_move_to_an_s3_server_and_back(lab: Lab, node: Machine, s3: S3Serv
     node.power_on()
     other_node.power_on()
     wait_until("both nodes serve while S3 is down", lambda: is_serving(node) and is_serving(other_node), 120)
-    wait_until("a push reports the S3 outage", lambda: "cannot be used: no response" in push(node).text, 300)
+    bucket_and_reason = re.compile(re.escape(s3.access().url) + r".*: \w")
+    wait_until("a push reports the S3 outage", lambda: bucket_and_reason.search(push(node).text), 300)
     s3.resume()
     wait_until("a push succeeds again", lambda: push(node).status == 0, 300)
 

@@ -77,7 +77,8 @@ def test_one_line_from_a_joined_node_installs_the_client_and_signs_in(lab: Lab, 
     with running(laptop, line) as output:
         code = next(text.strip() for text in output if re.fullmatch(r" +\w{4}-\w{4}-\w{4}\n", text))
         browser.send(APPROVE_CLI_LOGIN(body=CliLoginCode(code=code)))
-        assert "Signed in to cluster 'default' as alice" in output.read()
+        print(output.read())  # The output ends when the client has signed in.
+    assert "alice" in laptop.run(*AS_ALICE, "flynn user me", cwd=HOME)
 
 
 def test_updated_client_pushes_an_app(lab: Lab, laptop: Machine) -> None:

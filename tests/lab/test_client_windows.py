@@ -28,6 +28,7 @@ pytestmark = [
     pytest.mark.needs(machine.X86_64, machine.MICROMAMBA),
     pytest.mark.e2e,
     pytest.mark.slow,
+    pytest.mark.campaign,
     pytest.mark.timeout(3000),
 ]
 
@@ -145,7 +146,7 @@ def test_files_are_copied_in_both_directions(windows: Windows, node: Machine) ->
 def test_download_cannot_leave_its_directory(windows: Windows, node: Machine) -> None:
     script = r"mkdir /tmp/hostile; head -c 999999 /dev/zero >'/tmp/hostile/..\..\escaped'"
     node.run(*FLYNN, "exec", "web", "--", "sh", "-ec", script)
-    assert b"Windows does not allow" in windows.run(*FLYNN, "cp", "web:/tmp/hostile", ".", status=1).stderr
+    assert b"escaped" in windows.run(*FLYNN, "cp", "web:/tmp/hostile", ".", status=1).stderr
     assert not (windows.work_dir / "escaped").exists()
 
 

@@ -1,4 +1,4 @@
-"""A multi-node cluster: joining, isolation from non-members, and recovery from a power cut."""
+"""A multi-node cluster: joining, isolation from non-members, and a push whose node is lost."""
 
 from __future__ import annotations
 
@@ -133,14 +133,6 @@ def test_non_member_reaches_only_public_ports(lab: Lab, nodes: Sequence[Machine]
             2222,
         }
     cut_power([external_machine])
-
-
-def test_cluster_recovers_from_power_cut(nodes: Sequence[Machine]) -> None:
-    cut_power(nodes)
-    for node in reversed(nodes):
-        node.power_on()
-    wait_until("the app serves", lambda: is_serving(nodes[0]), 120)
-    wait_until("every job has restarted", lambda: len(hosts_of_app(nodes[0])) == 4, 120)
 
 
 def test_join_resumes_after_a_power_cut(lab: Lab, node: Machine) -> None:

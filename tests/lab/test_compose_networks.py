@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -111,7 +112,7 @@ def test_networks_are_announced_and_apply_to_running_jobs_on_both_nodes(project:
         assert project.probe("shop-proxy", "web", "cache 6379", *queue_addresses()) == [True] * 3
         assert (project.probe("shop-proxy", "reader", outside), is_open_to_hello()) == ([True], True)
         project.write("compose.override.yaml", NETWORKS)
-        assert "networks.queue: open to the team -> in shop_back (cannot reach the Internet)" in project.up()
+        assert re.search(r"networks\.queue: .* -> .*shop_back", project.up())
         targets = (outside, "app 8080", "proxy 8080", "cache 6379", *queue_addresses())
         assert project.probe("shop-proxy", "app", *targets) == [True] * 6
         assert project.probe("shop-proxy", "web", *targets) == [True] * 3 + [False] * 3

@@ -51,7 +51,7 @@ def test_member_recovers_without_an_operator(lab: Lab, node: Machine) -> None:
     corrupt_and_reboot(b, "nodes.json", "hostd.db")
     wait_until("node b has recovered", partial(is_healthy, b), 90)
     b.run("cmp", "nodes.json", "nodes.json.backup", cwd=STATE_DIR)
-    assert "restored it from" in b.run("cat", f"{STATE_DIR}/hostd.log")
+    assert "nodes.json.backup" in b.run("cat", f"{STATE_DIR}/hostd.log")
     assert volume_names(b) >= volumes_before
 
 
@@ -60,7 +60,7 @@ def test_member_without_its_key_refuses_to_start_and_recovers_from_its_peer(lab:
     b.run("hostd", "down")
     b.run("rm", f"{STATE_DIR}/encryption/keys")
     refusal = b.try_run("hostd", "up")
-    assert (refusal.status != 0, "encryption/keys is missing" in refusal.text) == (True, True), refusal.text
+    assert (refusal.status != 0, "encryption/keys" in refusal.text) == (True, True), refusal.text
     b.run("hostd", "down")
     b.run("sh", "-c", "mkdir lost-key && mv discovery encryption hostd.db* lost-key", cwd=STATE_DIR)
     b.run("hostd", "up")

@@ -9,7 +9,13 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(2400)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(2400),
+]
 SEPARATE_DOMAIN = "admin.example.test"
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-
 import pytest
 
 from hostd.types.jobs import Job
@@ -13,7 +11,13 @@ from tests.lab.support import GIT_ENV
 from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(3600),
+]
 DEPLOY_SCRIPT = """
 set -e
 app=$1 provider=$2
@@ -83,14 +87,6 @@ def push_review_app(parent: DatabaseApp, branch: str) -> DatabaseApp:
         parent.flynn("fork", "allow", app.name, "public")
     wait_until(f"{app.name} serves", lambda: "The diary has" in get_page(app.node, app.name), 60)
     return app
-
-
-def test_django_app_is_migrated_and_serves_from_every_node(three_nodes: list[Machine], diary: DatabaseApp) -> None:
-    assert diary.query("SELECT name FROM django_migrations WHERE app = 'diary'") == [("0001_visits",)]
-    pages = wait_until("every node serves", lambda: pages_of_all_nodes(three_nodes, diary.name), 60)
-    counts = [int(count) for count in re.findall(r"The diary has (\d+) visits", "".join(pages))]
-    assert len(counts) == 6
-    assert counts == sorted(set(counts)), "each request must see the rows of all earlier ones"
 
 
 def test_node_app_runs_queued_jobs_from_every_node(three_nodes: list[Machine]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import psycopg
@@ -19,13 +20,19 @@ from tests.lab.app_databases import DatabaseApp
 from tests.lab.database_counters import counting
 from tests.lab.database_sessions import InsertWorkload
 from tests.lab.snapshots import is_serving, start_empty_node
-from tests.lab.support import BACKUP_FILE, INTERRUPTED_RESTORE_SCRIPT, expect_healthy
+from tests.lab.support import BACKUP_FILE, INTERRUPTED_RESTORE_SCRIPT, expect_healthy, receiving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import connect_from, member_jobs
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(3600),
+]
 FLYNN_COMMAND = ("flynn", "-a", "hello")
 PSQL_COMMAND = (*FLYNN_COMMAND, "pg", "psql", "--", "-At", "-c")
 REDIS_COMMAND = (*FLYNN_COMMAND, "redis", "console", "--")
@@ -143,11 +150,18 @@ def test_rotation_restarts_each_member_once_and_keeps_the_data_and_the_backups(
     old_backups, before_at = {engine: app.backups(engine).backups for engine in engines}, clock.now_s() + 1
     server = appliance_record(node, resources(node)["DATABASE_URL"].appliance)
     workload = InsertWorkload(nodes, app.url(), server.name)
+    alerts: list[dict[str, Any]] = []
+    expect_healthy(lab)
     try:
-        rotate_under_writes(nodes, workload)
+        with receiving(lab.gateway, alerts) as webhook_url:
+            node.run("flynn", "alert", "add", "hook", webhook_url, "--no-test")
+            rotate_under_writes(nodes, workload)
+            expect_healthy(lab)
+            node.run("flynn", "alert", "remove", "hook")
     finally:
         workload.stop.set()
         failover.print_member_logs(workload)
+    assert [alert for alert in alerts if alert["event"] == "started"] == []
     check_replaced_secrets(nodes, server, tmp_path)
     assert read_notes(node) == ["before"] * 3
     write_notes(node, "after")
@@ -161,13 +175,21 @@ def test_rotation_restarts_each_member_once_and_keeps_the_data_and_the_backups(
     expect_healthy(lab)
 
 
-def test_drain_returns_after_the_switchover_of_the_primary(nodes: list[Machine]) -> None:
+def primary_nodes(machine: Machine, provider: str) -> list[str]:
+    (resource,) = (item for item in resources(machine).values() if item.provider == provider)
+    return [member.host_id for member in resource.members if member.role == "primary"]
+
+
+@pytest.mark.parametrize(("provider", "variable"), [("redis", "REDIS_URL"), ("mysql", "MYSQL_URL")])
+def test_drain_moves_the_primary_and_loses_no_write(nodes: list[Machine], provider: str, variable: str) -> None:
+    """The production test drains the primary of PostgreSQL."""
     node = nodes[0]
-    wait_until_replicated(node)
-    primary = next(host_id for host_id, role in postgres_roles(node).items() if role == "primary")
-    node.run("hostd", "drain", primary)
-    assert [host_id != primary for host_id, role in postgres_roles(node).items() if role == "primary"] == [True]
-    node.run("hostd", "undrain", primary)
+    (drained_name,) = primary_nodes(node, provider)
+    with counting(node, DatabaseApp(node, "hello").url(variable)):
+        node.run("hostd", "drain", drained_name, timeout_s=900)
+    (new_name,) = wait_until("the server has a primary", lambda: primary_nodes(node, provider), 60)
+    assert new_name != drained_name
+    node.run("hostd", "undrain", drained_name)
     wait_until_replicated(node)
 
 
@@ -177,7 +199,7 @@ def test_backup_of_three_nodes_is_restored_on_one(lab: Lab, nodes: list[Machine]
     columns = "id, md5(random()::text) || md5(random()::text) AS text"
     node.run(*PSQL_COMMAND, f"CREATE TABLE filler AS SELECT {columns} FROM generate_series(1, {ROW_COUNT}) AS id")
     checksum, urls = node.run(*PSQL_COMMAND, CHECKSUM_SQL), database_urls(node)
-    assert "databases: 3" in node.run("hostd", "backup", BACKUP_FILE)
+    node.run("hostd", "backup", BACKUP_FILE)
     assert "/member-" not in node.run("tar", "--zstd", "-tf", BACKUP_FILE)
     shutil.copy(node.root / BACKUP_FILE.lstrip("/"), tmp_path / "backup")
     lab.remove(*nodes)

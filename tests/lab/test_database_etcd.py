@@ -19,7 +19,13 @@ from vagrant.lab.databases import member_jobs
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ROOT
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(1800),
+]
 
 
 @pytest.fixture(scope="module")

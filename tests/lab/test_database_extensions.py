@@ -14,7 +14,13 @@ from tests.support.waiting import wait_until
 from vagrant.lab.databases import connect_from, member_jobs
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(1500)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.e2e,
+    pytest.mark.timeout(1500),
+]
 TICKS_SQL = "SELECT count(*) FROM tick"
 COPY_VARIABLE = "HELLO_POSTGRES_2_URL"
 

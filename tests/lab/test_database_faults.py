@@ -16,19 +16,27 @@ import pytest
 from controller.appliances.providers.postgres.patroni import REINITIALIZE_AFTER_S
 from controller.appliances.providers.postgres.settings import LEASE_TTL_S, wal_limit_bytes
 from controller.appliances.store_keys import patroni_prefix
-from controller.model.resources import JOB_UID, ResourceInfo
+from controller.model.resources import JOB_UID, ResourceInfo, format_time
 from controller.state.resources.records import APPLIANCE_VOLUME_MIN_BYTES as VOLUME_BYTES
+from controller.state.resources.reports import guarantee_of
 from hostd.types.jobs import Job
 from hostd.types.limits import MIB
+from tests.controller.state.resources import inventories
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
 from tests.lab.database_sessions import InsertWorkload, split_brain_problems
-from tests.lab.support import active_jobs, doctor_findings, newest_backup
+from tests.lab.support import active_jobs, doctor_findings, newest_backup, times_in
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import connect_from, member_jobs, signal_supervisors
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(3600),
+]
 ADD_ARGS = ("resource", "add", "postgres", "--dedicated", "--memory", "512M", "--disk", f"{VOLUME_BYTES // MIB}M")
 INTERRUPTED_COMMAND_SCRIPT = """
 pattern=$1
@@ -147,7 +155,7 @@ def test_interrupted_add_is_completed_by_running_it_again(app: DatabaseApp) -> N
 def test_archive_outage_leaves_a_reported_gap_and_is_followed_by_a_new_backup(app: DatabaseApp) -> None:
     old_backup = newest_backup(app)
     wait_until("the first backup is verified", lambda: app.backups().verified_at, 180)
-    assert app.flynn("pg", "backups").count("any time from") == 1
+    assert len(app.restorable_spans()) == 1
     with stopped_backup_store(app.node):
         write_more_wal_than_fits(app)
         ((time_in_gap,),) = app.query("SELECT clock_timestamp()")
@@ -157,12 +165,13 @@ def test_archive_outage_leaves_a_reported_gap_and_is_followed_by_a_new_backup(ap
         assert "Backup error:" in app.flynn("pg", "backups")
     wait_until("a new backup replaces the old one", lambda: newest_backup(app).id != old_backup.id, 180)
     assert [backup.kind for backup in app.backups().backups] == ["full"]
-    wait_until("there are two windows", lambda: app.flynn("pg", "backups").count("any time from") == 2)
+    wait_until("there are two windows", lambda: len(app.restorable_spans()) == 2)
     wait_until("doctor no longer reports the outage", lambda: not findings(app.node, "backup-failed"), 30)
 
     result = app.try_flynn("pg", "restore", "--at", time_in_gap.isoformat(), "--as", "GAP")
-    assert (result.status != 0, "it has no backup of that time" in result.err) == (True, True), result.text
-    assert (", or from " in result.err, len(app.resources())) == (True, 1), result.text
+    assert (result.status, len(app.resources())) == (64, 1), result.text
+    window_starts = {format_time(span["first_at"]) for span in app.restorable_spans()}
+    assert window_starts <= set(times_in(result.err)), f"the hint names both windows: {result.text}"
     # No commit follows this time, and it is on a later timeline than the first backup.
     app.flynn("pg", "restore", "--at", app.query("SELECT clock_timestamp()")[0][0].isoformat(), "--as", "COPY")
     assert app.query(NOTES_SQL, "COPY_URL") == notes
@@ -184,7 +193,8 @@ def test_restoring_an_old_store_does_not_rewind_the_database(app: DatabaseApp) -
 def test_two_members_acknowledge_on_one_disk_only_after_the_standby_is_lost(lab: Lab, app: DatabaseApp) -> None:
     standby = lab.add_node()
     wait_for_members(app, 2)
-    assert "Commits are on both nodes while both are up, and on one otherwise" in app.flynn("pg", "info")
+    primary = inventories.member(1, "primary", requires_standby=False)
+    assert server(app).guarantee == guarantee_of([primary, inventories.member(2, "standby")], 3)
     with app.connect() as session:
 
         def awaited_standbys() -> str:
@@ -197,7 +207,8 @@ def test_two_members_acknowledge_on_one_disk_only_after_the_standby_is_lost(lab:
         print(f"the first commit without the standby took {time.monotonic() - started_s:.1f} s")
         assert time.monotonic() - started_s < 30
         assert awaited_standbys() == ""
-    wait_until("the guarantee is lowered", lambda: "New commits are on one disk only" in app.flynn("pg", "info"))
+    one_disk_guarantee = guarantee_of([primary, inventories.member(2, "down", node_state="down")], 3)
+    wait_until("the guarantee is lowered", lambda: server(app).guarantee == one_disk_guarantee)
     wait_until("doctor reports the lost standby", lambda: findings(app.node, "database-degraded"))
 
 
@@ -311,7 +322,8 @@ def test_member_of_a_removed_node_is_retired_at_once_and_replaced_on_a_new_node(
 
 def test_last_standby_is_promoted_only_on_request_after_a_forced_recovery(lab: Lab, app: DatabaseApp) -> None:
     wait_for_members(app, 3)
-    assert "already has a primary" in app.try_flynn("pg", "promote", "-y").err
+    refusal = app.try_flynn("pg", "promote", "-y")
+    assert (refusal.status, "flynn pg info" in refusal.err) == (75, True), refusal.text
     notes = add_note(app)
     survivor = lab[next(member.host_id for member in reversed(server(app).members) if member.role == "standby")]
     job = member_job(app, survivor)
@@ -326,7 +338,7 @@ def test_last_standby_is_promoted_only_on_request_after_a_forced_recovery(lab: L
         return report if "flynn -a hello pg promote -r hello-postgres" in " ".join(report.split()) else ""
 
     print(wait_until("doctor names the command", advice, 180))
-    assert "may lack the newest commits" in app.flynn("pg", "info")
+    assert "pg promote" in " ".join(app.flynn("pg", "info").split())
     assert server(app).state == "unavailable"
     survivor.run("flynn", "pg", "promote", "-r", "hello-postgres", "-y")
     assert add_note(app)[:-1] == notes

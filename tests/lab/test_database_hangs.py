@@ -15,7 +15,13 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import connect_from, member_jobs
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(1800),
+]
 TIMEOUT_S = 300.0
 
 
@@ -33,7 +39,7 @@ def hang_and_restart(lab: Lab, app: DatabaseApp, program: str) -> None:
     (machine,) = (lab[member.host_id] for member in resource.members if member.role == "primary")
     (job,) = member_jobs(machine, resource.appliance)
     machine.run("pkill", "-STOP", "--oldest", "--exact", f"--ns={job.pid}", "--nslist=pid", program)
-    wait_until("the outage is reported", lambda: "accepts no writes" in app.try_flynn("problems").text)
+    wait_until("the outage is reported", lambda: '"database-down"' in app.try_flynn("problems", "--json").out)
     app.node.run("flynn", "-a", app.name, "resource", "restart", resource.name, timeout_s=TIMEOUT_S)
     wait_for_members(app, len(resource.members) - 1)
 

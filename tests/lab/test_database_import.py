@@ -21,7 +21,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.campaign, pytest.mark.timeout(900)]
 PASSWORD, ENCODED_PASSWORD = "hunter/p@ss", "hunter%2Fp%40ss"
 ROLES_SQL = f"CREATE ROLE heroku_admin SUPERUSER; CREATE ROLE analyst; CREATE USER u7 PASSWORD '{PASSWORD}'"
 # The layout follows published dumps of Heroku databases, and heroku/cli#1648 for the unreadable table.
@@ -109,7 +109,7 @@ def test_heroku_dump_is_restored(node: Machine, admin_url: str) -> None:
     app = DatabaseApp.create(node, "dumped")
     for options in ((), ("--clean", "-y")):
         result = app.try_flynn("pg", "restore", "-f", "/root/latest.dump", *options)
-        assert (result.status, "skipping event trigger log_create_ext" in result.err) == (0, True), result.text
+        assert (result.status, "log_create_ext" in result.err) == (0, True), result.text
         check_import(app, admin_url)
     app.flynn("pg", "diagnose")
 
@@ -122,7 +122,7 @@ def test_running_server_is_copied(node: Machine, admin_url: str) -> None:
     check_import(app, admin_url)
     rows = app.query(ACCOUNTS_SQL)
     for source_url, options, reason in (
-        (url, (), "the database is not empty"),
+        (url, (), "--clean"),
         (url.replace("hunter", "hunter2"), ("--clean", "-y"), "password authentication failed"),
         (url.replace("require", "verify-full"), ("--clean", "-y"), "certificate verify failed"),
     ):

@@ -17,7 +17,13 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import member_jobs
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(3600),
+]
 APPS = ("celery", "bullmq", "sidekiq")
 RECOVERY_TIMEOUT_S = 90
 

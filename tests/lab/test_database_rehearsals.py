@@ -111,14 +111,18 @@ def test_rehearsal_stops_harmful_migrations_and_production_does_not_notice(shop:
     with unfailing_requests(shop.node):
         result = push(shop, UNIQUE_SQL, "-o", "rehearse")
         assert result.status
-        assert "the rehearsal failed: the release command exited with status 1" in result.out
+        error = report_of(shop)["error"]
+        assert "release" in error
+        assert error in result.out
         assert "could not create unique index" in result.out
         assert "(twice@example.test) is duplicated" in " ".join(report_of(shop)["output"])
 
         shop.flynn("rehearsal", "require", "--max-lock", "500ms")
         result = push(shop, REWRITE_SQL)
         assert result.status
-        assert "the rehearsal failed: table public.orders" in result.out
+        error = report_of(shop)["error"]
+        assert "public.orders" in error
+        assert error in result.out
         (table,) = report_of(shop)["tables"]
         assert table["is_rewritten"]
         assert table["size_bytes"] > 50_000_000
@@ -127,7 +131,7 @@ def test_rehearsal_stops_harmful_migrations_and_production_does_not_notice(shop:
 
         result = push(shop, HARMLESS_SQL)
         assert result.status == 0
-        assert "The rehearsal passed" in result.out
+        assert report_of(shop)["error"] == ""
     assert current_release(shop)["id"] == report_of(shop)["release_id"]
     assert result.out.count("Creating release") == 1
     assert shop.query(STATE_SQL) == [(*state[0][:2], ["id", "email", "note"])]

@@ -14,7 +14,13 @@ from tests.lab.snapshots import up_jobs
 from tests.lab.update_support import CHECKOUT_DIR, copy_checkout, versions
 from vagrant.lab.cluster import Lab
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(3600),
+]
 
 
 def test_old_router_returns_before_the_old_hostd(lab: Lab) -> None:
@@ -32,7 +38,7 @@ def test_old_router_returns_before_the_old_hostd(lab: Lab) -> None:
         workload.start()
         result = node.try_run("make", "up", "VERBOSE=1", cwd=CHECKOUT_DIR, timeout_s=failover.BUILD_TIMEOUT_S)
         print(result.text)
-        assert f"rolled back to version {old_version}." in result.text
+        assert (result.status != 0, versions(node)[0]) == (True, old_version)
         failover.wait_for_commit(workload, 0, time.monotonic(), failover.REJOIN_TIMEOUT_S)
         hostd_started_at = (node.root / "var/lib/hostd/hostd.lock").stat().st_mtime
         (router,) = up_jobs(node, "router")

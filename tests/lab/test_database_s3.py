@@ -21,7 +21,13 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.sandbox import ROOT
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(1800),
+]
 COMMANDS = ("pg", "redis")
 SWITCH_TO_S3_SCRIPT = """
 read AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY
@@ -56,7 +62,8 @@ def state_before_s3(shop: DatabaseApp, s3: S3Server) -> tuple[datetime, list[Any
     state = mark_time(shop, "before S3")
     shop.flynn("redis", "console", "--", "SET", "note", "in S3")
     shop.flynn("pg", "backups", "verify")  # This also archives the WAL.
-    assert "no S3 bucket" in shop.try_flynn("resource", "backup-keys").err
+    refusal = shop.try_flynn("resource", "backup-keys")
+    assert (refusal.status, "hostd blobstore s3" in refusal.err) == (75, True), refusal.text
     (shop.node.root / "root/s3-ca.pem").write_text(s3.ca_file.read_text())
     output = shop.node.run("sh", "-c", SWITCH_TO_S3_SCRIPT, "-", s3.access().url, stdin=f"{s3.key} {s3.secret}\n")
     assert "flynn resource backup-keys" in output

@@ -14,14 +14,24 @@ import pytest
 
 from controller.appliances.providers.base import COPY_STARTED
 from controller.appliances.providers.postgres.provider import SHARED_CONNECTIONS_MAX
+from controller.model.errors import EngineFailed
 from controller.model.resources import JOB_UID, format_time
 from discovery import clock
+from discovery.wire.errors import Invalid
 from hostd.types.limits import MIB
 from tests.controller.appliances.providers.postgres_support import BOUND_TO_NAME_SQL
 from tests.e2e.readme import README_PATH, command_blocks
 from tests.lab.app_databases import BUILD_TIMEOUT_S, CONNECT_TIMEOUT_S, DatabaseApp
 from tests.lab.snapshots import is_serving
-from tests.lab.support import FILL_SQL, ITEMS_SQL, NEXT_SEGMENT_SQL, active_jobs, doctor_findings, newest_backup
+from tests.lab.support import (
+    FILL_SQL,
+    ITEMS_SQL,
+    NEXT_SEGMENT_SQL,
+    active_jobs,
+    doctor_findings,
+    newest_backup,
+    times_in,
+)
 from tests.support.hints import ends_problem, hint_command
 from tests.support.waiting import wait_until
 from vagrant.lab.databases import connect_from, member_jobs
@@ -243,8 +253,8 @@ def test_corrupt_dump_changes_nothing(shop: DatabaseApp) -> None:
     for corrupt_dump in (dump[:middle], dump[:middle] + bytes([dump[middle] ^ 1]) + dump[middle + 1 :]):
         (shop.node.root / "root/corrupt.dump").write_bytes(corrupt_dump)
         result = shop.try_flynn("pg", "restore", "--clean", "-y", "-f", "/root/corrupt.dump")
-        assert result.status != 0
-        assert re.search("nothing was changed|rolled back", result.err), result.text
+        # The dump is refused as invalid, or PostgreSQL fails on one of its statements.
+        assert result.status in (Invalid.exit_code, EngineFailed.exit_code), result.text
         assert shop.query(ITEMS_SQL) == rows
     (shop.node.root / "root/corrupt.dump").write_bytes(dump.replace(b"name text NOT NULL", rb"name text \echo ok"))
     result = shop.try_flynn("pg", "restore", "--clean", "-y", "-f", "/root/corrupt.dump")
@@ -272,7 +282,8 @@ def test_point_in_time_restore_has_exactly_the_rows_of_that_time(shop: DatabaseA
     assert not run_in_repository(shop.node, "find archive -name '00000002*'"), "the restored copy archived its timeline"
     for args in (("restore", "--at", "latest", "--as", "PAST"), ("fork", "--as", "DATABASE")):
         result = shop.try_flynn("pg", *args)
-        assert (result.status, "is set by resource" in result.err) == (75, True), result.text
+        assert (result.status, "--as" in result.err) == (75, True), result.text
+        assert any(resource.name in result.err for resource in shop.resources()), result.text
 
 
 def test_time_outside_the_recovery_window_is_refused(shop: DatabaseApp) -> None:
@@ -280,7 +291,8 @@ def test_time_outside_the_recovery_window_is_refused(shop: DatabaseApp) -> None:
     names = {resource.name for resource in shop.resources()}
     for time_text in ("2001-01-01T00:00:00Z", "2201-01-01T00:00:00Z"):
         result = shop.try_flynn("pg", "restore", "--at", time_text)
-        assert (result.status, "choose a time from" in result.err) == (64, True), result.text
+        suggested_times = set(times_in(result.err)) - {time_text}
+        assert (result.status, bool(suggested_times)) == (64, True), result.text
     assert {resource.name for resource in shop.resources()} == names
 
 

@@ -18,7 +18,13 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ROOT
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.needs_root,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(1800),
+]
 USER_SETUP_SCRIPT = """
 ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
 printf 'Host *\\n StrictHostKeyChecking accept-new\\n' >~/.ssh/config
@@ -110,7 +116,7 @@ def test_readme_commands_work_on_etcd(lab: Lab, etcd: TlsEtcdCluster) -> None:
     wait_until(
         "both nodes serve again", lambda: "Hello" in fetch_page(first_node) and "Hello" in fetch_page(second_node), 120
     )
-    wait_until("doctor finds no problems", lambda: first_node.run("hostd", "doctor") == "No problems found.\n", 120)
+    wait_until("doctor finds no problems", lambda: first_node.try_run("hostd", "doctor").status == 0, 120)
     first_node.run("hostd", "remove", second_node.name)
     assert [node.id for node in first_node.request("api/hostd.sock", "/nodes", list[NodeStatus])] == [first_node.name]
     cut_power([first_node, second_node])

@@ -77,7 +77,8 @@ def test_only_a_commit_whose_checks_pass_is_deployed(node: Machine, gitea: Gitea
     for name, state in {"a": "pending", "b": "success", "unit": "failure", "y": "success", "z": "success"}.items():
         gitea.set_check(broken, name, state)  # They fill several pages.
     gitea.wait_for_status(broken, "flynn/shop", "failure")
-    assert "checks failed: unit" in node.run(*FLYNN, "webhook")
+    deliveries = json.loads(node.run(*FLYNN, "webhook", "show", "--json"))["deliveries"]
+    assert any(item["commit"] == broken and "unit" in item["message"].split() for item in deliveries), deliveries
 
     good = gitea.push("good")
     gitea.wait_for_status(good, "flynn/shop", "pending")

@@ -11,7 +11,13 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.needs_root,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(1200),
+]
 
 
 def test_cluster_grows_to_five_nodes_and_shrinks_without_failed_requests(lab: Lab, node: Machine) -> None:

@@ -37,7 +37,13 @@ git commit -q -a -m "$1"
 git push -q flynn main
 """
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(DURATION_S + 1800)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(DURATION_S + 1800),
+]
 
 
 def deployer_token(node: Machine, team: str, app: str) -> str:

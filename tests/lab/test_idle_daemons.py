@@ -17,7 +17,13 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(1200)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.e2e,
+    pytest.mark.timeout(1200),
+]
 IDLE_TIMEOUT_S = 420
 SERVERS = {"redis": "valkey-server", "mysql": "mariadbd"}
 

@@ -33,10 +33,10 @@ PUSH_AGAIN = "echo >> app.py && git commit -qam Again && git push flynn main"
 @pytest.mark.cluster
 def test_no_acknowledged_write_is_lost_on_the_way_to_a_volume(node: Machine) -> None:
     app = PushedApp(node, "notes", FILES)
-    assert "To fix it, run: flynn -a notes volume keep /app/notes.db" in app.shell("git push flynn main").text
+    assert "flynn -a notes volume keep /app/notes.db" in app.shell("git push flynn main").text
     acknowledged, is_done = set(app.page("add/first").split()), threading.Event()
     refusal = app.shell(PUSH_AGAIN, 1)
-    assert "/app/notes.db, /app/uploads/, which no volume keeps" in refusal.text
+    assert "DISPOSABLE_PATHS='/app/notes.db /app/uploads/'" in refusal.text
 
     def write() -> None:
         for number in range(100_000):
@@ -58,7 +58,9 @@ def test_no_acknowledged_write_is_lost_on_the_way_to_a_volume(node: Machine) -> 
     assert acknowledged <= set(app.page().split())
     assert "first" in app.shell("flynn run ls uploads/").out
     app.shell("flynn exec web -- sh -c 'cp notes.db new && mv new notes.db'")
-    assert "has replaced the link /app/notes.db with a file" in app.shell("flynn env set A=1", 1).text
+    advice = app.shell("flynn env set A=1", 1).text
+    # `volume keep` cannot help an app that replaces the link, so the operator has to copy the file.
+    assert ("/app/notes.db" in advice, "flynn exec" in advice, "volume keep /" in advice) == (True, True, False), advice
 
 
 def test_app_continues_with_its_files_if_the_move_fails_and_may_declare_them_disposable(node: Machine) -> None:
@@ -69,8 +71,8 @@ def test_app_continues_with_its_files_if_the_move_fails_and_may_declare_them_dis
     assert set(app.page("add/second").split()) == {"first", "second"}
     later = "mkdir -p notes/a/b && touch -d '+5 minutes' notes/a/b/text settings.json && touch generated.js /tmp/a.db"
     app.shell(f'flynn exec web -- sh -c "{later}"')
-    paths = "/app/notes.db, /app/notes/, /app/settings.json, /app/uploads/, /tmp/a.db"
-    assert f"has written to {paths}, which" in app.shell("flynn env set A=1", 1).text
+    paths = "/app/notes.db /app/notes/ /app/settings.json /app/uploads/ /tmp/a.db"
+    assert f"DISPOSABLE_PATHS='{paths}'" in app.shell("flynn env set A=1", 1).text
     app.shell("flynn env set DISPOSABLE_PATHS='/app /tmp'")
     assert app.page() == ""
     assert "overlaps" in app.shell("flynn volume keep /app", 64).text

@@ -46,7 +46,8 @@ def key(node: Machine, s3: S3Server) -> RecoveryKey:
     keys = f"{s3.key} {s3.secret}\n"
     result = node.try_run("sh", "-c", SETUP_SCRIPT, "-", s3.access().url, stdin=keys, timeout_s=BUILD_TIMEOUT_S)
     print(result.text, node.try_run("hostd", "doctor").text)
-    assert "The cluster is protected." in result.out
+    assert (result.status, "hostd restore --from" in result.out) == (0, True)
+    assert excluded_parts(node) == []
     assert re.search(r"volume data of app hello +saved", result.out)
     return RecoveryKey(*re.findall(r"AGE-SECRET-KEY-\w+", result.out))
 
@@ -59,6 +60,11 @@ def diagnostics(node: Machine) -> Iterator[None]:
 
 def problem_kinds(node: Machine) -> set[str]:
     return {item["kind"] for item in json.loads(node.try_run("hostd", "doctor", "--json").out)}
+
+
+def excluded_parts(node: Machine) -> list[str]:
+    parts = json.loads(node.try_run("hostd", "kit", "--json").out)["parts"]
+    return [part["name"] for part in parts if part["state"] == "excluded"]
 
 
 def newest_kit(s3: S3Server, key: RecoveryKey) -> RecoveryKit:
@@ -134,5 +140,6 @@ def test_recovered_store_continues_in_a_new_prefix_with_its_history(
         if (part["name"], part["state"]) == ("database shop-postgres-2 of app shop", "missing"):
             node.run(*hint_command(part["advice"], "create"))
     wait_until("the kit is complete", lambda: node.try_run("hostd", "kit").status == 0, 180)
-    assert "The cluster is protected." in node.run("hostd", "kit", "check", stdin=key.text)
+    assert "hostd restore --from" in node.run("hostd", "kit", "check", stdin=key.text)
+    assert excluded_parts(node) == []
     assert not [name for name in s3.objects() if name.startswith(old_prefix)]

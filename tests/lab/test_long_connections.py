@@ -24,7 +24,13 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(1800),
+]
 NAME = "live.example.test"
 UPLOAD_BYTES, CHUNK_BYTES = 1024**3, 256 * 1024
 PUBLIC_CA = certificates.create_ca("Public CA")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import re
 from typing import Any
 
 import pytest
@@ -29,6 +30,6 @@ def test_missing_blobs_are_reported_with_their_app(node: Machine) -> None:
     assert backup.status == 69, backup.text
     wait_until("the controller reports the blobs", lambda: published_problems(node), SINGLE_NODE_CHECK_INTERVAL_S + 90)
     for report in (backup.text, published_problems(node)):
-        assert "the slug of app hello (sha256:" in report
-        assert "the git repository of app hello (sha256:" in report
+        for kind in ("slug", "git repository"):
+            assert re.search(rf'{kind}[^"\n]*hello[^"\n]*sha256:', report), report
         assert "git push -o rebuild" in report

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from discovery.types import Instance
-from discovery.wire.errors import Conflict, ServiceError
+from discovery.wire.errors import Conflict, ServiceError, Unauthorized
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.types.cluster import HostStatus, JoinRequest, NodeStatus, Roster
@@ -23,7 +23,13 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(1200),
+]
 VOLUME_DIR = "/var/lib/hostd/volumes/marker"
 
 
@@ -122,11 +128,11 @@ def test_token_admits_one_machine_and_is_revoked_on_its_removal(lab: Lab) -> Non
     client = SyncHttpClient(
         join_token["url"].removesuffix("/join"), key=join_token["secret"], tls=unverified_tls_context()
     )
-    with pytest.raises(Conflict, match="was used by c"):
+    with pytest.raises(Conflict, match=r"\bc\b"):
         client.request("POST", "/join", body=cloned_request, query={"cluster_version": str(MAX_CLUSTER_VERSION)})
     cut_power([c])
     lab["b"].run("hostd", "remove", "c")
-    with pytest.raises(ServiceError, match="has been removed"):
+    with pytest.raises(Unauthorized, match=r"\bc\b"):
         client.request("GET", "/join")
     c.power_on()
     wait_until("node c detects its removal at boot", partial(is_deactivated, c, "was removed"), 60)

@@ -16,7 +16,13 @@ from tests.lab.observers import SingletonMonitor, http_load
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.needs_root,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(1800),
+]
 NODE_NAMES = "abc"
 LINK_DIRECTIONS = list(permutations(NODE_NAMES, 2))
 PARTITIONS = {
@@ -61,7 +67,7 @@ def test_minority_rejects_writes_and_cluster_recovers(lab: Lab, monitor: Singlet
     healed_at_s = time.monotonic()
     wait_until(
         "doctor finds no problems",
-        lambda: all(m.run("hostd", "doctor") == "No problems found.\n" for m in machines),
+        lambda: all(m.try_run("hostd", "doctor").status == 0 for m in machines),
         120,
     )
     wait_until("the formation is complete", lambda: has_full_formation(lab["a"]), 60)

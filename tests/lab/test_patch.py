@@ -6,7 +6,9 @@ Lab machines share the host's kernel, so their `reboot` only creates a file. The
 from __future__ import annotations
 
 import errno
+import json
 import os
+import re
 import subprocess
 import time
 from collections import Counter
@@ -30,7 +32,13 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(3600),
+]
 POWER_OFF_S = START_DELAY_S + 15
 """Long enough for an alert, if the node were not silenced."""
 BALANCER_CONFIG = """
@@ -79,7 +87,8 @@ def test_three_reboots_fail_no_request_lose_no_commit_and_send_no_alert(cluster:
             a.run("hostd", "patch", "--no-images", "--detach")
             for machine, other in ((b, a), (c, a), (a, b)):
                 power_off_on_request(machine)
-                assert "locked by `hostd patch`" in other.try_run("hostd", "update").err
+                refusal = other.try_run("hostd", "update")
+                assert (refusal.status != 0, "`hostd patch`" in refusal.err) == (True, True), refusal.text
                 time.sleep(POWER_OFF_S)
                 machine.power_on()
             print(b.run("hostd", "patch", "status", "--follow", timeout_s=900))
@@ -148,8 +157,10 @@ def test_node_that_does_not_return_stops_the_run(cluster: Lab) -> None:
     a.run("hostd", "patch", "--no-images", "--detach", "--timeout", "90")
     power_off_on_request(b)
     result = c.try_run("hostd", "patch", "status", "--follow")
-    assert result.status
-    assert "stopped at node b, which stays drained: it has not come back" in result.err
+    run = json.loads(c.run("hostd", "patch", "status", "--json"))["run"]
+    assert (run["nodes"][0], run["has_drained"]) == ("b", True), run
+    assert re.search(r"\b90\b", run["error"]), "the error names the timeout"
+    assert (result.status, run["error"] in result.err) == (70, True), result.text
     b.power_on()
     wait_until("b is back", lambda: node_states(a) == ["up", "draining", "up"], 300)
     assert (installed(a), installed(c)) == versions
@@ -162,7 +173,8 @@ def test_doctor_reports_updates_and_reboots_until_they_are_done(cluster: Lab) ->
     a, b, c = cluster.machines()
     c.run("apt-mark", "hold", "lab-package")
     a.run("touch", "/run/reboot-required")
-    assert "security updates of lab-package" in a.try_run("hostd", "patch", "check").out
+    check = a.try_run("hostd", "patch", "check")
+    assert (check.status, "lab-package" in check.out) == (1, True), check.text
     (hint,) = wait_until("the doctor reports it", lambda: hints_of(b, "security-updates"), 90)
     assert wait_until("the doctor reports the reboot", lambda: hints_of(b, "reboot-required"), 90) == [hint]
     b.run(*hint_command(hint, "patch"), "--no-images", "--detach")

@@ -11,7 +11,13 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.fresh_debian import add_debian_machine
 from vagrant.lab.sandbox import ROOT
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(3600),
+]
 DATA_SCRIPT = """
 hostd kit accept-risk
 flynn resource add postgres

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 
 import pytest
@@ -31,7 +32,9 @@ def test_window_patches_one_node(lab: Lab, node: Machine) -> None:
     node.run("sh", "-ec", SETUP_SCRIPT)
     publish(lab, "2")
     node.run("hostd", "patch", "window", *time.strftime("%a %H:%M", time.gmtime()).split(), "--no-images")
-    assert "a: is patched" in reboot_and_follow(node)
+    reboot_and_follow(node)
+    run = json.loads(node.run("hostd", "patch", "status", "--json"))["run"]
+    assert (run["nodes"], run["error"]) == ([], ""), run
     assert (installed(node), node_states(node)) == ("2 installed", ["up"])
 
 

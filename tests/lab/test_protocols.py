@@ -16,12 +16,19 @@ import psycopg
 import pytest
 from dns.message import make_query
 
+from router.errors import RouteExists
 from tests.e2e.apps import APPS_DIR
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(3600),
+]
 TIMEOUT_S = 120
 DEPLOY_SCRIPT = """
 set -e
@@ -113,7 +120,7 @@ def test_apps_share_a_port_but_not_a_name(nodes: list[Machine]) -> None:
     wait_for_output(nodes[0], "Hello\n", *curl)
     for args in ("http db.example.test", "tcp -p 5432", "tcp --domain rpc.example.test --tls terminate"):
         refusal = nodes[0].try_run("flynn", "-a", "hello", "route", "add", *args.split())
-        assert (refusal.status != 0, "is already routed" in refusal.err) == (True, True), refusal.text
+        assert refusal.status == RouteExists.exit_code, refusal.text
 
 
 def test_mail_server_sees_the_address_of_each_client(lab: Lab, nodes: list[Machine]) -> None:

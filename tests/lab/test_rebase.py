@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,7 +19,13 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 from vagrant.lab.sandbox import sh
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(3600),
+]
 
 FRAGILE_APP_SCRIPT = """
 set -e
@@ -111,7 +118,7 @@ def test_newer_base_package_reaches_every_job_but_the_failing_app(lab: Lab, node
     wait_until("the second node is ready", lambda: all(up_jobs(other, app) for app in PLATFORM_SERVICES), 300)
     for machine in lab.machines():
         machine.run("sh", "-c", OWN_CACHE_SCRIPT)
-    assert "These apps do not use them: fragile\n" in rebase(node)
+    assert re.search(r": fragile$", rebase(node), re.MULTILINE), "the summary lists only this app as not moved"
     apps = set(server_jobs(lab).values())
     assert any("postgres" in app for app in apps)
     assert {app: has_patch(lab, app) for app in apps} == {app: {app != "fragile"} for app in apps}

@@ -24,10 +24,10 @@ import pytest
 from discovery import clock
 from discovery.wire.errors import ServiceError
 from discovery.wire.tls.certificates import create_self_signed
-from hostd.types.cluster import HostStatus
+from hostd.types.cluster import DRILL_NOTICE, HostStatus
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
 from tests.lab.snapshots import is_serving, start_empty_node, start_node, start_three_nodes, up_jobs, wait_for_platform
-from tests.lab.support import run_in_app
+from tests.lab.support import hints_of, run_in_app
 from tests.lab.temporary import task_bugs_on
 from tests.support.s3 import S3Engine, S3Server, best_engine, s3_server
 from tests.support.secret_scan import find_secrets
@@ -37,7 +37,13 @@ from vagrant.lab.databases import connect_from
 from vagrant.lab.machine import Machine
 from vagrant.lab.sandbox import ProcessResult, entered_namespace
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(5400)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(5400),
+]
 PROVIDERS = {"pg": "postgres", "redis": "redis", "mysql": "mysql"}
 POSTGRES_LOSS_MAX_S = 60
 WRITE_INTERVAL_S = 0.5
@@ -121,7 +127,7 @@ class KitCluster:
 
     def set_up(self, commands: Sequence[str]) -> None:
         result = self.run_with_keys("kit", "setup", "--wait", "0")
-        assert "The key opens the recovery kit" in result.out, result.text
+        assert "AGE-SECRET-KEY-1" in result.out, result.text
         (self.key,) = set(re.findall(r"AGE-SECRET-KEY-1\w+", result.out))
         self.app.flynn("scale", "web=1")
         for command in commands:
@@ -303,7 +309,7 @@ def check_drill(cluster: KitCluster) -> None:
     wait_for_platform(cluster.lab)
     wait_until("the app serves after a reboot", lambda: is_serving(node), 180)
     wait_until("the databases run", lambda: {item.state for item in cluster.app.resources()} == {"ready"}, 300)
-    assert "This cluster is a drill" in cluster.wait_until_healthy()
+    assert DRILL_NOTICE.partition(".")[0] in cluster.wait_until_healthy()
     assert all(map(cluster.last_write_at, cluster.urls))
     cluster.app.flynn("pg", "backups", "create")
     assert volume_times_at(node)[-1] < cluster.destroyed_at
@@ -375,7 +381,7 @@ def test_killed_restore_is_repeated_and_survives_a_second_disaster(lab: Lab, tmp
         node = start_empty_node(lab)
         result = cluster.run_with_keys("restore", "--from", script=KILL_SCRIPT)
         assert result.status == 0, result.text
-        assert "A restore has not finished" in node.try_run("hostd", "doctor").out
+        assert hints_of(node, "restore-unfinished")
         assert (len(cluster.prefixes()), len(cluster.prefixes("/kit/"))) == (2, 1)
         cluster.restore()
         assert len(cluster.prefixes()) == len(cluster.prefixes("/kit/")) == 2

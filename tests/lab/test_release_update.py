@@ -9,12 +9,15 @@ import shutil
 import socket
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
 
 from discovery import clock
+from discovery.wire.errors import ServiceError
 from discovery.wire.version import MAX_CLUSTER_VERSION
+from hostd.tables import CLUSTER_VERSION
 from hostd.types.jobs import Job
 from release_builder.archive import create_key
 from tests.lab import database_failover as failover
@@ -42,7 +45,13 @@ from vagrant.lab.machine import Machine
 from vagrant.lab.releases import export_release
 from vagrant.lab.sandbox import ROOT
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(3600),
+]
 
 INSTALL_TIMEOUT_S = 1800
 NEXT_RELEASE = "1.99.0"
@@ -167,7 +176,7 @@ def test_cluster_returns_to_the_release_after_the_new_controllers_have_run(lab: 
         result = node.try_run("hostd", "update", timeout_s=INSTALL_TIMEOUT_S)
         print(result.text)
         assert "The new controller reports the drain." in result.out
-        assert f"The cluster was rolled back to version {old_version}." in result.err
+        assert (result.status, old_version in result.err) == (70, True)
     assert_cluster_runs(lab.machines(), old_version)
     (drain,) = json.loads(node.run("flynn", "-a", "hello", "drain", "list", "--json"))
     node.run("flynn", "-a", "hello", "drain", "remove", drain["id"])
@@ -178,6 +187,17 @@ def test_cluster_returns_to_the_release_after_the_new_controllers_have_run(lab: 
     failover.check_history(workload)
     assert_teams_are_isolated(lab, workload)
     expect_healthy(lab)
+
+
+def cluster_version(node: Machine) -> int | None:
+    """Return the cluster version in the store, if one is recorded."""
+    body = {"key": base64.b64encode(CLUSTER_VERSION.key().encode()).decode()}
+    try:
+        response = node.request("discovery/discovery.sock", "/v3/kv/range", dict[str, Any], body)
+    except ServiceError as error:
+        raise AssertionError(error.message) from error  # `wait_until` retries this.
+    items = response.get("kvs", ())
+    return json.loads(base64.b64decode(items[0]["value"]))["number"] if items else None
 
 
 @pytest.mark.cluster
@@ -195,12 +215,12 @@ def test_update_from_the_release_fails_no_request_and_loses_no_data(lab: Lab, wo
         output = node.run("hostd", "update", timeout_s=INSTALL_TIMEOUT_S)
         print(output)
         updated_at = clock.now_s()
-        assert f"The cluster runs version {new_version}." in output
+        assert new_version in output
         assert_cluster_runs(lab.machines(), new_version)
 
         wait_until("the databases run the new code", lambda: not member_releases(workload) & old_releases, 600)
-        announcement = f"The cluster version is {MAX_CLUSTER_VERSION}."
-        wait_until("the cluster version rises", lambda: announcement in node.run("hostd", "update"), 600)
+        wait_until("the cluster version rises", lambda: cluster_version(node) == MAX_CLUSTER_VERSION, 600)
+        node.run("hostd", "update")  # Repeating a finished update succeeds.
         failover.wait_until_rejoined(workload)
         assert_teams_are_isolated(lab, workload)
     failover.check_history(workload)

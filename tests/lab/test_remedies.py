@@ -11,7 +11,7 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 from vagrant.lab.registry import open_registry
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.campaign, pytest.mark.timeout(900)]
 DJANGO_APP = {
     "requirements.txt": "django==5.2.*\ngunicorn\ndj-database-url\npsycopg2-binary\n",
     "Procfile": "web: gunicorn shop.wsgi\nconsole: echo at $FLYNN_COMMIT\n",
@@ -53,7 +53,7 @@ def test_django_gets_its_host_name_database_and_tables(node: Machine) -> None:
     app.shell("flynn env set DISABLE_COLLECTSTATIC=1")
     refusal = app.shell("git push flynn main", 1)
     assert "Application deployed" not in refusal.text
-    assert "is current, but GET / answered 500" in app.fix(refusal).text  # before the migration
+    assert re.search(r"GET / .*\b500\b", app.fix(refusal).text)  # before the migration
     assert app.page() == "rows: 0"
 
     app.shell("flynn run python manage.py migrate sessions zero")
@@ -67,9 +67,10 @@ def test_django_gets_its_host_name_database_and_tables(node: Machine) -> None:
     assert app.page() == "rows: 0"
 
     assert app.shell("flynn run console").out == f"at {commit}\n"
-    assert "would hide the code" in app.shell("flynn volume add d:/app", 64).text
-    warning = app.shell("flynn maintenance on && flynn env set A=1").text
-    app.shell(re.findall(r"maintenance page; to end that: (.*)", warning)[0])
+    assert "/app/data" in app.shell("flynn volume add d:/app", 64).text
+    app.shell("flynn maintenance on")
+    warning = app.shell("flynn env set A=1").text
+    app.shell(re.findall(r"flynn (?:-a \S+ )?maintenance off", warning)[0])
     assert app.page() == "rows: 0"
 
 
@@ -89,8 +90,8 @@ def test_vite_server_gets_its_package_address_and_host_name(node: Machine) -> No
     }
     app = PushedApp(node, "vite", files)
     failure = app.fix(app.shell("git push flynn main", 1), 1)
-    assert "only on localhost for 15 s" in failure.text
-    assert "It must listen on 0.0.0.0" in failure.text
+    assert "flynn deployment timeout 300" in failure.text  # The deploy did not wait for its timeout.
+    assert "0.0.0.0" in failure.text
     app.fix(app.shell("flynn env set OPTIONS=--host && git push flynn main", 1))
     assert "reached" in app.page()
 
@@ -98,7 +99,7 @@ def test_vite_server_gets_its_package_address_and_host_name(node: Machine) -> No
 def test_crashing_node_app_gets_its_database_tables_and_port(node: Machine) -> None:
     app = PushedApp(node, "items", NODE_APP)
     app.shell("flynn deployment timeout 3600")
-    assert "listens on port 3000" in app.fix(app.shell("git push flynn main", 1)).text
+    assert re.search(r"\b3000\b", app.fix(app.shell("git push flynn main", 1)).text)
     assert app.page() == "rows: 0"
 
 
@@ -145,7 +146,7 @@ http.server.test(http.server.SimpleHTTPRequestHandler, port=7001, bind=os.getenv
     app = PushedApp(node, "local", files)
     app.shell("flynn limit set web memory=128M && flynn env set PORT=80 && flynn deployment timeout 27")
     result = app.shell("git push flynn main", 1)
-    for cause, next_status in (("128 MiB", 1), ("only on localhost", 1), ("listens on port 7001", 0)):
+    for cause, next_status in (("128 MiB", 1), ("HOST=0.0.0.0", 1), ("7001", 0)):
         assert cause in result.text
         result = app.fix(result, next_status)
     assert app.page() == "reached"
@@ -159,7 +160,7 @@ def test_image_gets_its_secret_and_keeps_its_code_visible(lab: Lab, node: Machin
         app.shell(f"flynn registry add {registry.address} --insecure && flynn env set DOCKERFILE_PATH=Dockerfile")
         app.fix(app.shell("git push flynn main", 1))
     assert app.page() == "hi"
-    assert "would hide the code" in app.shell("flynn volume add d:/www", 64).text
+    assert "/www/data" in app.shell("flynn volume add d:/www", 64).text
 
 
 def test_compose_service_that_never_starts_gets_its_cause(lab: Lab, node: Machine) -> None:

@@ -9,6 +9,7 @@ import pytest
 from discovery.types import Instance
 from netns import floating
 from tests.lab.snapshots import start_empty_node
+from tests.lab.update_support import node_list
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
@@ -72,5 +73,6 @@ def test_dead_node_needs_force_if_apps_lack_blobs(lab: Lab) -> None:
     refusal = a.try_run("hostd", "remove", dead_node.name)
     assert refusal.status == 75, refusal.text
     for app in APPS:
-        assert f"the git repository of app {app}" in refusal.text
-    assert "was removed" in a.run("hostd", "remove", "--force", dead_node.name)
+        assert f"app {app}" in refusal.text
+    a.run("hostd", "remove", "--force", dead_node.name)
+    assert [member.id for member in node_list(a)] == [a.name]

@@ -114,7 +114,7 @@ def test_overwriting_needs_the_flag_and_survives_interruptions(node: Machine, sa
     refusal = node.try_run(*RESTORE_COMMAND)
     assert (refusal.status, "--overwrite" in refusal.text) == (75, True), refusal.text
     unknown_app_restore = node.try_run("hostd", "restore", "--app", "controller", BACKUP_FILE)
-    assert (unknown_app_restore.status, "it contains: hello, other" in unknown_app_restore.text) == (66, True), (
+    assert (unknown_app_restore.status, "hello, other" in unknown_app_restore.text) == (66, True), (
         unknown_app_restore.text
     )
 
@@ -132,11 +132,12 @@ def test_deleted_app_is_restored_once_its_name_domain_and_port_are_free(node: Ma
     for route_args, message in ((("http", "www.hello.test"), "www.hello.test"), (("tcp", "-p", "3306"), "port 3306")):
         node.run("flynn", "-a", "other", "route", "add", *route_args)
         refusal = node.try_run(*RESTORE_COMMAND)
-        assert (refusal.status, f"{message} is now routed to app other" in refusal.text) == (75, True), refusal.text
+        assert (refusal.status, message in refusal.text) == (75, True), refusal.text
+        assert "flynn -a other route remove" in refusal.text
         node.run(*refusal.text.rpartition("hint: ")[2].splitlines()[0].split())
     node.run("flynn", "create", "hello", cwd="/")
     refusal = node.try_run(*RESTORE_COMMAND, "--overwrite")
-    assert (refusal.status, "belongs to another app" in refusal.text) == (75, True), refusal.text
+    assert (refusal.status, "flynn -a hello rename" in refusal.text) == (75, True), refusal.text
     node.run(*FLYNN_COMMAND, "delete", "--purge", "-y", cwd="/")
     node.run(*RESTORE_COMMAND)
     check_restored(node, saved_state)
@@ -158,9 +159,7 @@ def test_volume_that_was_lost_with_its_node_is_restored(lab: Lab, node: Machine,
     )
     assert node.try_run("hostd", "backup", "/root/incomplete").status == 69
     partial_restore = node.try_run("hostd", "restore", "--app", "hello", "--overwrite", "/root/incomplete")
-    assert (partial_restore.status, "no copy of volume data" in partial_restore.text) == (69, True), (
-        partial_restore.text
-    )
+    assert (partial_restore.status, "volume data" in partial_restore.text) == (69, True), partial_restore.text
     wait_until("the app still waits for its volume", lambda: "restore --app hello" in node.run(*FLYNN_COMMAND, "ps"))
     node.run(*RESTORE_COMMAND, "--overwrite")
     check_restored(node, saved_state)

@@ -13,14 +13,21 @@ from hostd.types.jobs import Job
 from tests.lab.observers import http_load
 from tests.lab.planted_secrets import current_key_id, plant_secrets, state_files
 from tests.lab.snapshots import is_serving, wait_for_platform
-from tests.lab.support import ROTATE_AND_KILL_SCRIPT
+from tests.lab.support import ROTATE_AND_KILL_SCRIPT, hints_of
+from tests.support.hints import ends_problem, hint_command
 from tests.support.keyring import uses_key
 from tests.support.secret_scan import find_secrets
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = [
+    pytest.mark.needs_root,
+    pytest.mark.e2e,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(1500),
+]
 TLS_DIR = "/var/lib/hostd/tls"
 PUSH_SCRIPT = """
 set -e
@@ -190,6 +197,7 @@ def test_encrypted_backup_is_restored_with_new_keys(nodes: list[Machine]) -> Non
     node.run("bash", "-c", PUSH_SCRIPT)
 
 
+@ends_problem("rotation")
 def test_killed_rotations_are_completed_from_another_node(nodes: list[Machine]) -> None:
     a, b, c = nodes
     keys = platform_keys(a)
@@ -197,7 +205,9 @@ def test_killed_rotations_are_completed_from_another_node(nodes: list[Machine]) 
         a.run("bash", "-c", ROTATE_AND_KILL_SCRIPT, "-", "[2/7]")
         assert "being replaced" in b.try_run("hostd", "token").text
         b.run("bash", "-c", ROTATE_AND_KILL_SCRIPT, "-", "[5/7]")
-        c.run("hostd", "rotate")
+        (hint,) = wait_until("doctor reports the rotation", lambda: hints_of(c, "rotation"), 150)
+        c.run(*hint_command(hint, "rotate"))
+    wait_until("the problem ends", lambda: not hints_of(c, "rotation"), 60)
     assert [request for request in requests if request.failure] == []
     assert key_statuses(a, keys) == ["401"] * 3
     a.run("bash", "-c", PUSH_SCRIPT)

@@ -1,20 +1,40 @@
-"""Scheduling on three nodes: jobs spread, leave a drained node, and are replaced when a node is lost."""
+"""Scheduling on three nodes: jobs spread, leave a drained node, and are replaced when a node is lost.
+
+The last test uses `flynn` and `git push` from a machine that is not a node, while their configured node is down.
+"""
 
 from __future__ import annotations
 
 import time
+import tomllib
 
 import pytest
 
 from tests.lab.conftest import has_full_formation, job_nodes
 from tests.lab.observers import SingletonMonitor, http_load
+from tests.lab.snapshots import is_serving, wait_for_platform
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
-from vagrant.lab.machine import cut_power
+from vagrant.lab.machine import Machine, cut_power
+from vagrant.lab.sandbox import ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1200)]
 FAILOVER_TIMEOUT_S = 20.0
 """The jobs of a lost node must run on other nodes within this time."""
+FIRST_PUSH_SCRIPT = """
+set -e
+ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
+git config --global user.email me@lab.test
+git config --global user.name me
+git init -q -b main site
+cd site
+echo one >index.html
+git add .
+git commit -q -m One
+flynn key-add
+flynn create site
+git push flynn main
+"""
 
 
 def test_jobs_spread_and_every_node_serves(lab: Lab, monitor: SingletonMonitor) -> None:
@@ -66,3 +86,27 @@ def test_jobs_leave_a_drained_node_and_return_after_undrain(lab: Lab, monitor: S
     assert "c" in job_nodes(lab["a"])[0]
     assert len(monitor.lifetimes) > 1
     assert not monitor.overlaps()
+
+
+def test_flynn_and_git_push_work_without_the_first_node(lab: Lab, three_nodes: list[Machine]) -> None:
+    node, second_node, _ = three_nodes
+    wait_for_platform(lab)
+    wait_until("every node serves", lambda: all(map(is_serving, three_nodes)), 240)
+    client = lab.add(is_empty=True)
+    script = client.root / "usr/local/bin/flynn"
+    script.write_text(f'#!/bin/sh\nPYTHONPATH={ROOT} exec {ROOT}/.venv/bin/python -m controller.cli.main "$@"\n')
+    script.chmod(0o755)
+    cluster = tomllib.loads(node.run("cat", ".flynnrc"))["cluster"][0]
+    client.run(
+        "flynn", "cluster", "add", "-p", cluster["pin"], "--address", node.address, "lab", "flynn.test", cluster["key"]
+    )
+
+    client.run("bash", "-c", FIRST_PUSH_SCRIPT)
+
+    cut_power([node])
+    wait_until("the store has a leader", lambda: "down" in second_node.run("hostd", "nodes"), 60)
+    started_s = time.monotonic()
+    assert "site" in client.run("flynn", "apps")
+    print(f"flynn failed over in {time.monotonic() - started_s:.1f} s")
+    assert time.monotonic() - started_s < 15
+    client.run("sh", "-c", "echo two >index.html && git commit -qam Two && git push flynn main", cwd="/root/site")

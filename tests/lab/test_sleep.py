@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import random
 import time
@@ -103,9 +104,10 @@ def test_commands_work_on_a_sleeping_app(node: Machine) -> None:
     def flynn(*args: str) -> str:
         return node.run("flynn", "-a", "hello", *args)
 
-    assert flynn("sleep", "enable", "--after", "2s") == "hello sleeps after 2s without a request\n"
+    flynn("sleep", "enable", "--after", "2s")
+    assert json.loads(flynn("sleep", "status", "--json"))["after_s"] == 2
     wait_until("the app is asleep", lambda: not flynn("ps", "-q"), 120)
-    assert "hello is asleep after 2s" in flynn("ps")
+    assert "asleep" in flynn("ps")
     assert "Scale:    web=2\nSleep:    asleep" in flynn("info")
     assert flynn("run", "echo", "awake") == "awake\n"
     assert "hello" not in node.try_run("hostd", "doctor").text

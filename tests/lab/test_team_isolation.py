@@ -63,8 +63,12 @@ def test_drain_is_added_only_if_the_nodes_can_connect(lab: Lab, node: Machine) -
     with socket.create_server((lab.gateway, 8514)) as listener:
         assert "(connected)" in node.run(*drain, "add", "-", stdin=f"http://{listener.getsockname()[0]}:8514/secret")
         node.run("flynn", "-a", "hello", "run", "-d", "echo", "unanswered")
-        wait_until("the stall is reported", lambda: "not accepting data" in node.try_run(*drain).err)
-    wait_until("it is a problem", lambda: "cannot send the logs of hello" in node.try_run("flynn", "problems").out, 120)
+        wait_until("the stall is reported", lambda: json.loads(node.run(*drain, "list", "--json"))[0]["errors"])
+
+    def problems() -> list[tuple[str, str]]:
+        return [(item["kind"], item["app"]) for item in json.loads(node.try_run("flynn", "problems", "--json").out)]
+
+    wait_until("it is a problem", lambda: ("log_drain", "hello") in problems(), 120)
     listing = node.run(*drain)
     assert "secret" not in listing
     node.run(*drain, "remove", listing.splitlines()[1].split()[0])

@@ -13,7 +13,13 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 from vagrant.lab.sandbox import ROOT
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.needs_root,
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.timeout(1800),
+]
 ENABLE_UFW = "apt-get update -qq && apt-get install -y -qq ufw && ufw logging off && ufw --force enable"
 
 

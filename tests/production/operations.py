@@ -11,7 +11,7 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -24,7 +24,7 @@ from controller.model.resources import VALKEY_LOSS_MAX_S
 from controller.model.survival import SurvivalReport
 from discovery import clock
 from tests.lab.snapshots import up_jobs
-from tests.production import checks, installation
+from tests.production import checks, effects, installation
 from tests.production.history import APPS, STORES, OperatorCommand, Rewind
 from tests.production.infrastructure import OPEN_FIREWALL
 from tests.production.operator import SETTLE_TIMEOUT_S, ClusterOperator
@@ -83,10 +83,12 @@ def push_line(commit: ShopCommit, remote: str = "flynn") -> str:
     return f"git push {remote} {commit.id[:12]}:refs/heads/main"
 
 
-def _push_mistake(operator: ClusterOperator, file: str, line: str) -> None:
+def _push_mistake(operator: ClusterOperator, file: str, line: str, exception_name: str) -> None:
     commit = operator.repository.commit(mistake=(file, line))
     command = operator.try_deploy(push_line(commit), commit.page)
     operator.require(command.status, "deploy", "the push of broken code succeeded")
+    if installation.has_failover(operator):  # Release 1.0.0 is not under test.
+        effects.check_exception_is_shown(operator, command, exception_name)
 
 
 @operation(3, "any")
@@ -128,12 +130,13 @@ def set_shared_variable(operator: ClusterOperator, _: int) -> None:
 
 @operation(2)
 def push_broken_views(operator: ClusterOperator, _: int) -> None:
-    _push_mistake(operator, "shop/views.py", "render = redirect = None")
+    _push_mistake(operator, "shop/views.py", "render = redirect = None", "TypeError")
 
 
 @operation(2)
 def push_broken_start(operator: ClusterOperator, choice: int) -> None:
-    _push_mistake(operator, ("config/wsgi.py", "shop/migrations/0002_products.py")[choice % 2], "1 / 0")
+    file = ("config/wsgi.py", "shop/migrations/0002_products.py")[choice % 2]
+    _push_mistake(operator, file, "1 / 0", "ZeroDivisionError")
 
 
 @operation(4)
@@ -327,14 +330,16 @@ def rotate_keys(operator: ClusterOperator, _: int) -> None:
 @operation(1)
 def update(operator: ClusterOperator, _: int) -> None:
     """Install the next release, or else a change that replaces every daemon and every job of the platform."""
-    if len(operator.sources) > 1:
+    is_next_release = len(operator.sources) > 1  # A release may also move the apps to a newer stack.
+    if is_next_release:
         del operator.sources[0]
     else:
         with (operator.sources[0] / "discovery/clock.py").open("a") as file:
             file.write("# changed\n")
     started_at = clock.now_s()  # With one node, `make up` already does the whole update.
-    installation.make_up(operator, operator.node)
-    operator.run("hostd update", operator.node)
+    with nullcontext() if is_next_release else effects.keeping_app_jobs(operator):
+        installation.make_up(operator, operator.node)
+        operator.run("hostd update", operator.node)
     finish_update(operator, started_at)
 
 
@@ -373,7 +378,9 @@ def resize_volume(operator: ClusterOperator, _: int) -> None:
 @operation(1)
 def drain_node(operator: ClusterOperator, choice: int) -> None:
     name = _nodes_by_role(operator)[choice].name
-    operator.run(f"hostd drain {name} && hostd undrain {name}", operator.node)
+    operator.run(f"hostd drain {name}", operator.node)
+    effects.check_postgres_has_left(operator, name)
+    operator.run(f"hostd undrain {name}", operator.node)
 
 
 def _reload_firewalls(operator: ClusterOperator) -> None:
@@ -397,6 +404,7 @@ def reload_saved_firewall(operator: ClusterOperator, choice: int) -> None:
         operator.run("(echo flush ruleset; nft list ruleset) >/etc/nftables.conf && sync -f /etc", node)
     cut_all_power(operator, choice)
     operator.settle()
+    effects.wait_until_every_node_serves(operator)
     _reload_firewalls(operator)
 
 

@@ -140,6 +140,7 @@ def test_pulled_image_is_published_only_for_this_platform(
     monkeypatch: pytest.MonkeyPatch,
     blob_server: MemoryBlobServer,
     job_environment: dict[str, str],
+    capfd: pytest.CaptureFixture[str],
     architecture: str,
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
@@ -151,6 +152,7 @@ def test_pulled_image_is_published_only_for_this_platform(
         status = job.main()
     if architecture == OTHER_ARCHITECTURE:
         assert (status, blob_server.uploads) == (1, [])
+        assert f"is an image for linux/{OTHER_ARCHITECTURE}" in "".join(capfd.readouterr())
         return
     assert (status, blob_server.uploads) == (0, ["layer--0", "layer--1", "result"])
     result = msgspec.json.decode(blob_server.blobs["result"], type=BuildResult)

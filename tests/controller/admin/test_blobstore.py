@@ -94,7 +94,9 @@ async def test_blobs_move_to_a_bucket_and_back(
     instance.failure = Unavailable("access denied")
     await run("s3", "https://s3.test/b", code=69)
     instance.failure, instance.bucket = None, {digest_of(b"a"), digest_of(b"b")}
-    assert ": 2 blobs, 2.0 MiB. Another 1 on the nodes' disks" in await run("s3", "https://s3.test/b/", "--region=eu")
+    output = await run("s3", "https://s3.test/b/", "--region=eu")
+    assert "Blobs are stored in https://s3.test/b, " in output
+    assert ": 2 blobs, 2.0 MiB. Another 1 on the nodes' disks" in output
     (access,) = deployed
     assert access is not None
     assert (access.url, access.region, access.access_key_id) == ("https://s3.test/b", "eu", "id")

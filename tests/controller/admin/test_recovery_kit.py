@@ -63,6 +63,7 @@ class KitHarness:
 
     async def set_up(self) -> RecoveryKey:
         output = await self.run("kit", "setup", self.s3.access().url)
+        assert "The key opens the recovery kit" in output
         assert "The cluster is protected." in output
         return printed_key(output)
 

@@ -26,7 +26,7 @@ from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.client import Services, Store
 from discovery.types import Delete, Put
-from discovery.wire.errors import Conflict, Invalid
+from discovery.wire.errors import Conflict, Invalid, NotFound
 from discovery.wire.tls.certificates import create_self_signed
 from hostd.client import HostClient, NodeRecords
 from hostd.tables import APP_LOG_DRAINS, NODES, VOLUMES
@@ -251,6 +251,13 @@ def backup_of(cluster: StandInCluster, values: Mapping[str, object], *entries: s
     """Return a backup with `SHOP`, its release and `values`, for a cluster in which no controller reacts."""
     values = {tables.APPS.key(SHOP.id): SHOP, RELEASE_KEY: RELEASE, **values}
     return AppBackup(cluster.clients, [BackupRecord(key, encode(value)) for key, value in values.items()], entries)
+
+
+def test_unknown_app_is_refused_with_the_names_in_the_backup() -> None:
+    records = [BackupRecord(tables.APPS.key(SHOP.id), encode(SHOP))]
+    with pytest.raises(NotFound, match="the backup has no app 'typo'") as caught:
+        SavedApp("typo", records, BackupIndex(created_at=0, chunks=[]))
+    assert caught.value.hint == "it contains: shop"
 
 
 async def test_overwrite_replaces_history_and_schedules_but_keeps_revocations_and_secrets(

@@ -575,6 +575,7 @@ async def test_repeated_restore_keeps_data_once_apps_may_have_started(
     await tables.VOLUME_BACKUPS.put(store, SHOP.id, VolumeBackupState().with_status("data", last_restore=done))
     monkeypatch.setattr(restore, "wait_for_version", lambda *_: asyncio.sleep(0))  # It needs a controller.
     inventory, (problem,) = await InventoryStore(store).read(), await PROBLEMS.get(store, "restore") or []
+    assert problem.message.startswith("A restore has not finished.")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", kit.s3.key)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", kit.s3.secret)
     monkeypatch.setenv("HOSTD_RECOVERY_KEY", KEY.text)

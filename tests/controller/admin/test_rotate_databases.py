@@ -29,7 +29,7 @@ def add_server(inventory: Inventory) -> Appliance:
 
 @pytest.mark.parametrize("confirmed_step_count", range(3))
 async def test_interrupted_rotation_is_completed_and_members_always_trust_each_other(
-    raw_store: Store, confirmed_step_count: int
+    raw_store: Store, confirmed_step_count: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     store = InventoryStore(raw_store)
     server, states = await store.update(add_server), []
@@ -47,6 +47,7 @@ async def test_interrupted_rotation_is_completed_and_members_always_trust_each_o
         await asyncio.gather(replace_database_credentials(raw_store), confirm(confirmed_step_count))
     interrupted = await store.read()
     await asyncio.gather(replace_database_credentials(raw_store), confirm(3))
+    assert capsys.readouterr().out.count(f"Replaced the credentials of {server.name}\n") == 1
 
     for earlier, later in pairwise(states):
         assert earlier.certificate in later.trusted_pem

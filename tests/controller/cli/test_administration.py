@@ -110,6 +110,7 @@ async def test_app_joins_a_team_and_allows_other_apps_to_connect(
 
 async def test_settings_are_changed_and_shown(flynn: AsyncFlynnRunner, client: FullControllerClient) -> None:
     _, staging = [await client.create_app(NewApp(name=name, meta={"note": "kept"})) for name in ("example", "staging")]
+    assert (await flynn("sleep", "enable", "--after", "2s")).out == "example sleeps after 2s without a request\n"
     for change, show, text in (
         ("sleep enable --after 90s", "sleep --json", '"after_s": 90'),
         ("sleep disable", "sleep", "disabled\n"),

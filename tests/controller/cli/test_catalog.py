@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 
@@ -24,6 +25,7 @@ from controller.model.endpoints.catalog import (
 )
 from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, DEPLOY_PROJECT, PLAN_PROJECT, RESOLVE_PROJECT
 from controller.model.endpoints.deletion import DELETE_APP, RESTORE_APP
+from controller.server import pulls
 from controller.state.store import ControllerStore
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Conflict, Forbidden
@@ -67,6 +69,17 @@ async def test_project_keeps_its_values_through_upgrade_and_down(
     assert "as installed" in (await flynn("catalog", "install", "notes", "-y")).out
     assert [(spec.env["KEY"], spec.env["OWNER"]) for spec in host.app_starts()] == [(key, "me")] * 3
     assert "--set OWNER=VALUE" in (await flynn(*install, "--unset", "OWNER", code=64)).err
+
+
+@pytest.mark.usefixtures("client")
+async def test_upgrade_reports_a_tag_that_has_moved(
+    flynn: AsyncFlynnRunner, served_catalog: ServedCatalog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = served_catalog.publish_coolify("notes", NOTES)
+    await flynn("catalog", "install", "notes", "-y", "--catalog", url, "--set", "OWNER=me")
+    monkeypatch.setattr(pulls, "current_digests", lambda *_: asyncio.sleep(0, {"notes:1": "sha256:moved"}))
+    result = await flynn("catalog", "upgrade", "notes", "-y")
+    assert "notes:1 has a newer image (sha256:moved); only --pull deploys it" in result.out
 
 
 async def test_search_and_show_trust_nothing_in_a_catalog(

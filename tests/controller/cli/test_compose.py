@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, patch
@@ -98,7 +99,7 @@ async def test_project_with_a_missing_image_or_a_port_conflict_leaves_no_app(
     compose_file(a={}, b={"image": "missing"})
     assert "no such image" in (await flynn("compose", "up", "-y", code=64)).err
     assert (await app_names(client), host.app_starts()) == ([], [])
-    await flynn("compose", "down", "-y", code=66)
+    assert "the project shop has no apps" in (await flynn("compose", "down", "-y", code=66)).err
 
 
 @pytest.mark.usefixtures("client")
@@ -147,6 +148,8 @@ async def test_rehearsal_precedes_every_change_and_its_image_is_deployed(
     assert "more than 0.5 s" in (await flynn("-a", "shop-api", "rehearsal", "require", "--max-lock", "500ms")).out
     host.task_status = 0
     assert "The rehearsal passed" in (await flynn("compose", "up", "-y")).out
+    shown = (await flynn("-a", "shop-api", "rehearsal", "show")).out
+    assert re.search(r"The rehearsal of v\d+ at .* passed", shown)
     report = json.loads((await flynn("-a", "shop-api", "rehearsal", "show", "--json")).out)["report"]
     rehearsed = await client.release("shop-api", report["release_id"])
     assert (await client.current_release("shop-api")).artifact_ids == rehearsed.artifact_ids

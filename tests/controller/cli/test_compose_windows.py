@@ -20,6 +20,7 @@ from tests.support.wine import start_windows
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.campaign,
     pytest.mark.needs_root,
     pytest.mark.needs(machine.X86_64, machine.MICROMAMBA),
     pytest.mark.timeout(1800),

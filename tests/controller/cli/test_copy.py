@@ -12,7 +12,7 @@ from tarfile import CHRTYPE, DIRTYPE, FIFOTYPE, LNKTYPE, REGTYPE, SYMTYPE
 import pytest
 
 from controller.cli.copy import UNPACK_SCRIPT, pack
-from controller.cli.extract import extract, merge
+from controller.cli.extract import extract, local_path, merge
 from discovery.kit.cli import CommandFailed
 
 
@@ -80,3 +80,10 @@ def test_only_a_complete_upload_replaces_a_file(tmp_path: Path, size_bytes: int 
     result = subprocess.run(command, input=(tmp_path / "tar").read_bytes()[:size_bytes], cwd=tmp_path, check=False)
     assert (result.returncode == 0, (tmp_path / "old").read_text()) == (size_bytes is None, expected)
     assert {path.name for path in tmp_path.iterdir()} == {"old", "new", "tar"}
+
+
+def test_name_that_windows_reserves_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("sys.platform", "win32")
+        with pytest.raises(CommandFailed, match="Windows does not allow the file name 'NUL'"):
+            local_path(tmp_path, "logs", "NUL")

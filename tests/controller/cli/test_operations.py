@@ -235,7 +235,7 @@ def test_login_replaces_the_saved_key_and_logout_revokes_only_a_personal_token(
     assert "CODE" in flynn.ok("login", "-f")
     assert controller.received[-2].body == {"code": "CODE", "secret": "secret"}
     assert {request.key for request in controller.received if "signin" in request.line} == {""}
-    flynn.ok("login", url)
+    assert "Signed in to cluster 'default' as ann" in flynn.ok("login", url)
     assert [cluster.key for cluster in config.load().clusters] == [TOKEN_PREFIX + "2"]
     flynn.ok("logout")
     assert [cluster.key for cluster in config.load().clusters] == [""]

@@ -28,6 +28,7 @@ from controller.model.metrics import DeployMark, MetricSeries
 from controller.model.progress import format_destination
 from controller.model.releases import HIDDEN_VALUE, IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY, ProcessType
 from controller.model.resources import BackupKey, BackupReport, StoredBackup
+from controller.model.restore_points import DatabaseRewind, DataRollbackPlan
 from controller.model.routes import RouteUrl
 from controller.model.ssh_keys import SshKey
 from controller.model.volume_backups import VolumeBackupReport
@@ -428,6 +429,27 @@ def test_rejected_mirror_is_undone(flynn: FlynnRunner, controller: ScriptedContr
         {"is_insecure": False},
         {"ca_pem": "PEM"},
     ]
+
+
+def test_rollback_with_data_lists_the_writes_that_will_be_lost(
+    flynn: FlynnRunner, controller: ScriptedController
+) -> None:
+    for _ in range(2):
+        controller.add_release("shop")
+    old, new = sorted(controller.releases["shop"], key=lambda release: release.number)
+    rewind = DatabaseRewind(resource="shop-db", variable="DATABASE_URL", since_at=86400)
+    plan = DataRollbackPlan(
+        base_id=new.id,
+        base_number=2,
+        release_id=old.id,
+        number=1,
+        before_id=new.id,
+        before_number=2,
+        databases=(rewind,),
+    )
+    controller.script(f"POST {APP}/data-rollbacks/plan", plan)
+    output = flynn.ok("release", "rollback", "--with-data", "--dry-run")
+    assert re.search(r"These writes will be lost:\n  shop-db: from 1970-01-02.* to now", output)
 
 
 def test_sleep_and_autoscaling_explain_their_state(flynn: FlynnRunner, controller: ScriptedController) -> None:

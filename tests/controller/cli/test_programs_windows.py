@@ -15,7 +15,13 @@ from tests.support import machine
 from tests.support.wine import start_windows
 from vagrant.lab.sandbox import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.needs(machine.X86_64), pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.campaign,
+    pytest.mark.needs_root,
+    pytest.mark.needs(machine.X86_64),
+    pytest.mark.timeout(1800),
+]
 
 SCRIPT = r"""
 import os, pathlib, shutil, subprocess

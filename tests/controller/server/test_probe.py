@@ -212,6 +212,8 @@ async def test_silence_is_accepted_only_from_a_port_with_another_protocol(
         formation = Formation(app_id="a", release_id="r", processes={"web": 1})
         result = await probe_release(RELEASE, formation, jobs=[job], routes=routes, urls=[url], is_asleep=False)
     assert result == (AppProbe(url=url, path="/api", error=error) if error else AppProbe())
+    if not is_listening:
+        assert result.problem == "the connection was refused at https://shop.test/api"
 
 
 async def test_port_without_a_url_need_not_speak_http() -> None:
@@ -236,3 +238,4 @@ def test_setting_that_keeps_visitors_away_is_named(
     routes = [Route(id="1", kind="http", service=service) for service in services]
     obstacle = find_obstacle("shop", RELEASE, formation, routes, is_in_maintenance=is_in_maintenance)
     assert obstacle.rpartition("flynn -a shop ")[2] == command
+    assert ("maintenance page; to end that: flynn" in obstacle) == is_in_maintenance

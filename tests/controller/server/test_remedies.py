@@ -54,6 +54,11 @@ def test_output_selects_the_command(output: str, command: str) -> None:
     assert diagnosis.command.replace("flynn -a a ", "") == command
 
 
+def test_app_on_localhost_is_told_where_to_listen() -> None:
+    output = "the connection was refused; the job listens on 127.0.0.1:81"
+    assert "It must listen on 0.0.0.0" in diagnose(FailureEvidence(app="a", output=output)).hint
+
+
 def test_external_database_and_compose_file_are_not_overridden() -> None:
     evidence = replace(DJANGO, output="connect ECONNREFUSED 192.0.2.1:5432")
     assert diagnose(evidence).command

@@ -118,6 +118,7 @@ def test_scenario_runs_and_the_guide_has_its_rows() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.campaign
 def test_work_and_traffic_grow_at_most_linearly() -> None:
     factor = 5
     with counting_lines() as lines:

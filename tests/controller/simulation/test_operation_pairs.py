@@ -231,7 +231,11 @@ async def test_every_kind_of_operation_has_a_driver(controller: ControllerDaemon
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "first", [pytest.param(name, marks=[] if name == "promote" else [pytest.mark.slow]) for name in OPERATIONS]
+    "first",
+    [
+        pytest.param(name, marks=[] if name == "promote" else [pytest.mark.slow, pytest.mark.campaign])
+        for name in OPERATIONS
+    ],
 )
 async def test_no_operation_disturbs_the_migration_of_another(cluster: PairCluster, first: str) -> None:
     """Each pair has an app of its own. A few share the virtual time, whose cost grows with the open connections."""

@@ -24,5 +24,6 @@ def test_invariants_hold_and_seeds_replay_exactly_in_another_process() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(100, 1100, 100))
+@pytest.mark.campaign
 def test_invariants_hold_for_more_seeds(first: int) -> None:
     run_seeds(first, 100)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.discovery.crash import corruption
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.campaign]
 
 
 async def test_corrupt_files_and_failing_disks_never_produce_wrong_data(tmp_path: Path) -> None:

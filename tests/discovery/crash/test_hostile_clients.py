@@ -6,7 +6,7 @@ import pytest
 
 from tests.discovery.crash import hostile_clients
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs_root]
+pytestmark = [pytest.mark.slow, pytest.mark.campaign, pytest.mark.needs_root]
 
 
 async def test_hostile_clients_cannot_exhaust_memory_read_or_write() -> None:

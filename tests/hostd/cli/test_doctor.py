@@ -1,4 +1,7 @@
-"""The findings of `hostd doctor` and the summary of `hostd nodes`. tests/lab/test_doctor.py uses real faults."""
+"""The findings of `hostd doctor` and the summary of `hostd nodes`.
+
+tests/lab/test_unhealthy_nodes.py uses real faults.
+"""
 
 from __future__ import annotations
 

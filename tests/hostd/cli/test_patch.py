@@ -343,7 +343,16 @@ async def test_another_node_stops_the_run_of_an_absent_one(rig: PatchRig) -> Non
     await asyncio.sleep(80)
     assert (await rig.stored()).is_active
     await asyncio.sleep(30)
-    assert "has not come back" in (await rig.node.hostd("patch status")).stderr
+    stderr = (await rig.node.hostd("patch status")).stderr
+    assert "Patching stopped at node " in stderr
+    assert "it has not come back within 30 s" in stderr
+
+
+def test_stopped_run_says_that_its_node_stays_drained() -> None:
+    run = PatchRun(id="1", nodes=("b",), step="reboot", has_drained=True, error="it has not come back")
+    assert (
+        runs.failure_condition(run).message == "Patching stopped at node b, which stays drained: it has not come back."
+    )
 
 
 def window_in(delay_s: int) -> PatchWindow:
@@ -395,6 +404,7 @@ async def test_security_updates_of_all_nodes_are_one_problem(rig: PatchRig) -> N
     assert status.security_updates == ("libc6", "linux-image-6.8.0-40")
     conditions = [replace(item, node=node) for node in "abc" for item in packages.conditions_of(node, status)]
     assert (len(conditions), len(merge_by_id(map(from_condition, conditions)))) == (3, 1)
+    assert conditions[0].message.startswith("Node a lacks security updates of libc6")
 
 
 @pytest.mark.parametrize(

@@ -155,11 +155,12 @@ def test_incomplete_rollback_continues_and_reports_each_failure(rig: UpdateRig) 
     assert rig.versions() == everywhere(OLD) | {"c": NEW}
 
 
-def test_nodes_that_are_down_or_postponed_switch_later(rig: UpdateRig) -> None:
+def test_nodes_that_are_down_or_postponed_switch_later(rig: UpdateRig, capsys: pytest.CaptureFixture[str]) -> None:
     rig.nodes["b"].outcomes[NEW] = "postponed"
     rig.nodes["c"].is_up = False
     rig.update()
     assert (rig.versions(), rig.pending_versions()) == (everywhere(NEW) | {"c": OLD}, {"b": NEW, "c": NEW})
+    assert "c is down and was skipped" in capsys.readouterr().out
 
 
 def test_node_that_is_down_does_not_switch_to_a_version_that_was_rolled_back(rig: UpdateRig) -> None:

@@ -120,6 +120,7 @@ async def test_status_500_is_accepted_only_if_no_other_instance_is_healthy(
     peer_status: str, is_accepted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(health, "_REGRESSION_GRACE_S", 0.2)
+    problems: list[str] = []
     registry, outcomes = InMemoryRegistry(), asyncio.Queue[str]()
     async with (
         raw_server(b"HTTP/1.1 500 Error\r\n\r\n") as port,
@@ -134,13 +135,14 @@ async def test_status_500_is_accepted_only_if_no_other_instance_is_healthy(
             check=HealthCheck(kind="http-any"),
             instance=new_instance,
             registry=registry,
-            on_change=lambda is_up, _: outcomes.put_nowait("up") if is_up else None,
+            on_change=lambda is_up, problem: outcomes.put_nowait("up") if is_up else problems.append(problem),
             on_timeout=outcomes.put_nowait,
         )
         async with asyncio.timeout(15 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
             checker_task = group.create_task(checker.run())
             assert await outcomes.get() == ("up" if is_accepted else "start-timeout")
             assert registry.registered_ids == ({"new"} if is_accepted else set())
+            assert any("status 500, unlike other instances of s" in text for text in problems) != is_accepted
             checker_task.cancel()
 
 

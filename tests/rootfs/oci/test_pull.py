@@ -113,8 +113,10 @@ def test_image_is_pulled_from_a_real_registry_with_a_password(store: ImageStore,
             with pytest.raises(AccessDenied) as raised:
                 attempt()
             assert "wrong" not in str(raised.value)
-        with pytest.raises(ImageMissing):
+        assert f"refused the login of {USER}" in str(raised.value)
+        with pytest.raises(ImageMissing) as missing:
             pull_image(store, name, "team/app:nosuch", credentials=credentials)
+        assert missing.value.hint == "check the image's name and tag"
         with pytest.raises(FetchFailed):  # The registry serves plain HTTP, which this pull does not allow.
             pull(store, parse(f"{name}/team/app:1.2"), name="y", credentials=credentials)
 
@@ -275,8 +277,9 @@ def test_pulled_layers_are_validated(store: ImageStore) -> None:
 
 
 def test_error_names_the_unreachable_registry(store: ImageStore) -> None:
-    with pytest.raises(FetchFailed, match=r"127\.0\.0\.1:1.*connection refused"):
+    with pytest.raises(FetchFailed, match=r"127\.0\.0\.1:1.*connection refused") as caught:
         pull_image(store, "127.0.0.1:1")
+    assert "check the registry's address" in caught.value.hint
 
 
 # --- authentication

@@ -6,6 +6,7 @@ import asyncio
 import io
 
 import pytest
+from msgspec.structs import replace
 
 from buildpack.errors import AppBuildFailed
 from buildpack.receive.pipeline.build_log import BuildLogRelay
@@ -18,6 +19,7 @@ from controller.model.apps import App
 from controller.model.builds import BuildOutcome
 from controller.model.endpoints.jobs import STOP_JOB
 from controller.model.jobs import AppJob, NewJob
+from hostd.errors import JobEvicted
 from tests.buildpack.receive.pipeline.conftest import ProgressLines, next_job
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import FakeHost
@@ -86,3 +88,11 @@ async def test_stopped_job_is_not_blamed_on_the_app(
     request = NewJob(args=("build",), artifact_ids=(settings.build_artifact,), inherits_env=False, is_detached=True)
     with pytest.raises(AppBuildFailed, match="was stopped on request"):
         await asyncio.gather(JobRunner(client, timeout_s=60).run(app, request, report), stop())
+
+
+async def test_evicted_build_names_the_cause(app: App, report: ProgressLines) -> None:
+    source = BuildSource(app=app, commit="c" * 40, branch="main", pusher="me", content=file_chunks(io.BytesIO()))
+    job = AppJob(id="j", app_id=app.id, release_id="", type="", host_id="h", state="down", exit_status=137)
+    evicted = replace(job, error="evicted because memory ran out", error_code=JobEvicted.code)
+    with pytest.raises(AppBuildFailed, match="the build was evicted because memory ran out"):
+        await BuildLogRelay(source, report).check(evicted)

@@ -320,7 +320,7 @@ def test_notices_ignore_the_release_command_and_types_with_their_own_check() -> 
         "shop", Release(app_id="1", number=1, artifact_ids=(), processes=processes), image
     )
     assert check.strip().startswith("web uses the image's HEALTHCHECK")
-    assert advice.endswith("flynn -a shop volume add data:/_")
+    assert advice.endswith("To keep it: flynn -a shop volume add data:/_")
 
 
 def test_pull_jobs_cannot_mount_and_have_their_own_memory_limit() -> None:

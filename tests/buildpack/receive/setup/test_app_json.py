@@ -46,6 +46,7 @@ def test_every_spelling_of_the_schema_is_read() -> None:
     )
     assert result.postdeploy == "seed"
     assert [warning.split("'")[1] for warning in result.warnings] == ["papertrail:choklad", "worker"]
+    assert "'papertrail:choklad' is not available" in result.warnings[0]
 
 
 def test_keys_of_dokku_are_translated_and_the_others_are_named() -> None:

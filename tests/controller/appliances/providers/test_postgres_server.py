@@ -191,3 +191,18 @@ async def test_copy_shows_the_app_the_rows_that_the_owner_saw(
         await PROVIDER.load(target, file.fileno(), replaces_data=False)
     assert re.findall("ALTER POLICY (.*) ON|sorts text", capsys.readouterr().err) == ["everything"]
     assert await sql(target, "INSERT INTO e VALUES (4); TABLE e; TABLE mv; SELECT length(lo_get(7))") == "1\n4\n1\n5"
+
+
+async def test_load_names_what_it_skips(
+    member: LocalMember, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    source, target = [await ensure(member, records.new_database(7)) for _ in range(2)]
+    admin_env = client.socket_env(member.run_dir, member.ports[0])
+    source_env = admin_env | {"PGDATABASE": client.libpq_env(source)["PGDATABASE"]}
+    await sql(source, "CREATE FUNCTION public.f() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END'")
+    await client.query(source_env, "CREATE EVENT TRIGGER audit ON table_rewrite EXECUTE FUNCTION public.f()")
+    with (tmp_path / "dump").open("w+b", buffering=0) as file:
+        await client.dump(source_env, file.fileno())
+        file.seek(0)
+        await PROVIDER.load(target, file.fileno(), replaces_data=False)
+    assert "skipping event trigger audit, which needs a superuser" in capsys.readouterr().err

@@ -91,6 +91,7 @@ async def test_silence_is_listed_and_audited_and_postpones_only_its_problems(
     assert (await operator.flynn("problems", code=1)).count("silenced until") == 1
     assert "app shop" in await operator.flynn("alert", "silence")
     await operator.flynn("alert", "silence", "remove", id)
+    assert "No silences." in await operator.flynn("alert", "silence")
     assert await events_after(hook, 45) == [("started", "disk"), ("started", "blob")]
     assert (await operator.flynn("audit")).count(id) == 2
 

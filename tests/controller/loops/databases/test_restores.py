@@ -9,7 +9,7 @@ import pytest
 
 from controller import tables
 from controller.model.endpoints.resources import ADD_RESOURCE, GET_BACKUPS, GET_RESOURCE
-from controller.model.progress import format_destination
+from controller.model.progress import describe_dump_error, format_destination
 from controller.model.recovery_kit import KitSettings
 from controller.model.resources import (
     DATABASES_FAILED_STATUS,
@@ -44,6 +44,7 @@ async def test_database_that_cannot_be_restored_is_a_problem_of_only_its_app(
     reports = [await servers.client.send(GET_BACKUPS(name)) for name in ("shop-db", "other-db")]
     outcomes = [(item.dump_error, item.verification_error, item.verified_at > 0) for item in reports]
     assert outcomes == [(error, error * is_problem, not is_problem), ("", "", True)]
+    assert describe_dump_error(reports[0]).startswith("Restores and forks use a dedicated server") != is_problem
     await servers.change(server, verification_request="again")
     await finish_task(servers, DATABASES_FAILED_STATUS)  # Without its output, no database counts as verified.
     assert (await servers.client.send(GET_BACKUPS("other-db"))).verification_error

@@ -216,7 +216,7 @@ class GrantModel:
 
 def seeds() -> Iterator[object]:
     yield from range(2)
-    yield from (pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 40))
+    yield from (pytest.param(seed, marks=[pytest.mark.slow, pytest.mark.campaign]) for seed in range(2, 40))
 
 
 @pytest.mark.timeout(600)

@@ -45,6 +45,10 @@ async def outcome_of(client: ControllerClient, change: Change) -> ChangeOutcome:
     return events[-1].outcome
 
 
+async def output_of(client: ControllerClient, change: Change) -> list[str]:
+    return [line.text async for event in client.stream(WATCH_CHANGE(change.id)) for line in event.lines]
+
+
 async def deploy_artifacts(
     pusher: ControllerClient, app: str, artifact_ids: tuple[str, ...], staged_release_id: str = ""
 ) -> Release:

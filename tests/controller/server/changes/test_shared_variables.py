@@ -59,7 +59,7 @@ from tests.controller.fake_host import FakeHost
 from tests.controller.fork_cluster import fork
 from tests.controller.probes import ScriptedProbes
 from tests.controller.server.api.access import client_of, connect
-from tests.controller.server.changes.helpers import SECRET, apply_request, deploy_artifacts, outcome_of
+from tests.controller.server.changes.helpers import SECRET, apply_request, deploy_artifacts, outcome_of, output_of
 from tests.controller.server.changes.support import cut_off_after
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
@@ -109,7 +109,9 @@ async def test_change_rolls_out_to_the_apps_that_use_it(
     client: FullControllerClient, host: FakeHost, team: Team
 ) -> None:
     assert job_values(host) == {"idle": None, "one": SECRET, "two": SECRET}
-    assert (await edit(client, TOKEN="new")).error is None
+    change = await client.send(EDIT_TEAM_ENV("shop", body=SharedEnvEdit(values={"TOKEN": "new"})))
+    assert (await outcome_of(client, change)).error is None
+    assert "Updated one, two" in await output_of(client, change)
     assert job_values(host) == {"idle": None, "one": "new", "two": "new"}
     await edit(client, TOKEN="new", OTHER="unused")
     releases = [await client.current_release(name) for name in ("idle", "one")]

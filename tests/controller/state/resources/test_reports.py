@@ -150,6 +150,7 @@ def test_server_without_a_primary_names_the_next_command(members: list[ObservedM
     )
     known_commands = ("log", "resize db", "hostd remove", "promote -r db", "--at latest")
     assert [text for text in known_commands if text in problem.hint] == commands
+    assert ("may lack the newest commits" in problem.hint) == ("promote -r db" in commands)
 
 
 @pytest.mark.parametrize(("first", "role"), [(PRIMARY, "lagging"), (REMOVED, "starting")])
@@ -177,6 +178,11 @@ def test_corrupt_only_member_is_reported_with_the_restore_command() -> None:
 def test_guarantee_of_a_lone_primary_follows_its_reported_mode(requires_standby: bool, text: str) -> None:
     primary = member(1, "primary", requires_standby=requires_standby)
     assert text in reports.guarantee_of([primary, member(2, "down", node_state="down"), member(3, "starting")], 3)
+
+
+def test_guarantee_of_two_members_depends_on_both_nodes() -> None:
+    guarantee = reports.guarantee_of([member(1, "primary"), member(2, "standby")], 3)
+    assert "Commits are on both nodes while both are up, and on one otherwise" in guarantee
 
 
 def test_failed_backup_and_failed_test_restore_are_problems() -> None:

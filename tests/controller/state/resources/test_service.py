@@ -174,6 +174,8 @@ async def test_backup_requests_are_pending_until_reported_and_restores_stay_with
     with pytest.raises(Conflict, match="has not succeeded"):
         await service.attach(shop.app, copy.name, NewAttachment(may_displace=True))
 
+    with pytest.raises(Conflict, match="the cluster has no S3 bucket"):
+        await service.backup_keys()
     for is_draining, destination in ((True, "node one"), (False, f"S3 bucket {BUCKET.url}")):
         await shop.store.raw.put(
             tables.BUCKET.key(), encode({"access": encode(replace(BUCKET, is_draining=is_draining)).decode()})

@@ -12,7 +12,7 @@ import pytest
 from controller.model.builds import GitBranch, check_git_branch
 from controller.model.ci import DeliveryQueue
 from controller.state.webhooks import forges, queue
-from discovery.wire.errors import Invalid, Unavailable
+from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from tests.support.forge import FORGES, ForgeRequest, pull_event, push_event
 
 GIT = GitBranch(url="https://git.example.test/Team/shop.git")
@@ -124,3 +124,10 @@ def test_plain_http_is_allowed_without_a_token_or_to_a_private_address() -> None
     for fields in ({"url": "http://1.1.1.1/a"}, {"branch": ""}, {"branch": "b" * 241}, {"token": "a b"}):
         with pytest.raises(Invalid):
             check_git_branch(msgspec.structs.replace(private, **fields))
+
+
+@pytest.mark.parametrize("forge", FORGES)
+def test_wrong_secret_is_named_as_the_reason_for_a_refusal(forge: str) -> None:
+    push = push_event(forge)
+    with pytest.raises(Unauthorized, match="signature or token is wrong"):
+        forges.authenticate(push.headers("wrong"), push.body, "secret")

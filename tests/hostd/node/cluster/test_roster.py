@@ -43,7 +43,7 @@ def test_corrupt_file_is_restored(
     assert roster.read(config) == ROSTER_WITHOUT_B
     roster.repair(config)
     assert path.read_bytes() == original_bytes
-    assert "restored" in caplog.text
+    assert f"{path} was missing, corrupt or out of date; restored it from " in caplog.text
 
 
 def test_main_file_is_not_written_unless_the_backup_was(config: HostdConfig) -> None:

@@ -1,0 +1,66 @@
+"""Checks of what one operation does, which the visitor cannot see. The checks of every step are in checks.py."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+from tests.production.history import OperatorCommand
+from tests.production.operator import SETTLE_TIMEOUT_S, ClusterOperator
+from tests.support.waiting import wait_until
+from vagrant.lab.machine import Machine
+
+
+def _query(operator: ClusterOperator, line: str, team: str) -> Any:
+    """Repeat a query until it has a result, because the controller may have just moved."""
+    return wait_until(f"`{line}` has a result", lambda: operator.query(line, team))
+
+
+def check_exception_is_shown(operator: ClusterOperator, push: OperatorCommand, exception_name: str) -> None:
+    """The output of a rejected push quotes the app's own exception."""
+    if exception_name not in push.output:
+        operator.report("deploy", f"the rejected push does not show the {exception_name}: {push.output[-600:]}")
+
+
+def check_postgres_has_left(operator: ClusterOperator, node_name: str) -> None:
+    """`hostd drain` returns only after another node has become the primary."""
+    resources = _query(operator, "flynn resource", "shop")
+    database = next(item for item in resources if "DATABASE_URL" in item["attachments"].values())
+    primary_nodes = [member["host_id"] for member in database["members"] if member["role"] == "primary"]
+    if len(primary_nodes) != 1 or node_name in primary_nodes:
+        operator.report("drain", f"after the drain of node {node_name}, the primary is on {primary_nodes}")
+
+
+def _blog_job_ids(operator: ClusterOperator) -> set[str]:
+    return {job["id"] for job in _query(operator, "flynn ps", "blog") if job["state"] == "up"}
+
+
+@contextmanager
+def keeping_app_jobs(operator: ClusterOperator) -> Iterator[None]:
+    """The block must not replace a job of the blog, which has no database that could restart it."""
+    old_ids = _blog_job_ids(operator)
+    yield
+    new_ids = _blog_job_ids(operator)
+    if new_ids != old_ids:
+        operator.report("update", f"the blog's jobs were {sorted(old_ids)}, and are now {sorted(new_ids)}")
+
+
+def _router_error(operator: ClusterOperator, node: Machine) -> str:
+    client = replace(operator.visitor.shop, resolve=lambda _: [node.address], cookies={})
+    try:
+        client.get("/")
+    except (OSError, AssertionError) as error:
+        return f"node {node.name} does not serve the shop: {error}"
+    return ""
+
+
+def wait_until_every_node_serves(operator: ClusterOperator) -> None:
+    """The visitor uses only the node that has the floating address, so ask the router of each node."""
+
+    def obstacle() -> str:
+        errors = [_router_error(operator, node) for node in operator.lab.machines()]
+        return "; ".join(filter(None, errors))
+
+    operator.wait("recovery", obstacle, SETTLE_TIMEOUT_S)
