@@ -4,7 +4,7 @@
 
 ##@ The rest of the test suite
 
-long-tests: images vm-deps ## Run or resume the tests that are marked `campaign`, such as soaks and disasters (root, many hours; ARGS='-k NAME')
+long-tests: images vm-deps ## Run the tests that are marked `campaign`, such as soaks and disasters (root, many hours; ARGS='-k NAME')
 	@$(TIER) long-tests $(TIER_OPTIONS)
 
 ##@ Apps and other machines

@@ -15,14 +15,14 @@ from pathlib import Path
 import pytest
 
 from release_builder import gate
-from tests.support.checkout import import_digest
 from tests.support.releases import checkout_copy
+from tests.support.results import FileResult
 from tests.support.selection import INTEGRATION_FILES, README_WALK
 from tests.support.waiting import wait_until
 from tests.tiers import batches
 from tests.tiers.affected import is_affected
 from tests.tiers.batches import BatchProcess, FileBatch, can_start, in_start_order, run_batches, split_into_batches
-from tests.tiers.history import read_durations
+from tests.tiers.history import ResultStore, read_durations
 from tests.tiers.parts import GATE, PARTS, PARTS_BY_NAME, TIERS, SuitePart, part_of
 from vagrant.lab.sandbox import ROOT, sh
 
@@ -35,11 +35,11 @@ markers =
 """
 PASSING_TEST = "def test_it():\n    with open(__file__ + '.runs', 'a') as runs: runs.write('.')\n"
 FAILING_TEARDOWN = """
-import pytest
-@pytest.fixture
+import os, pytest
+@pytest.fixture(scope="session")
 def broken():
     yield
-    raise RuntimeError
+    assert "FAIL" not in os.environ
 def test_it(broken): pass
 """
 WAITING_TEST = """
@@ -134,7 +134,7 @@ def test_markers_and_file_decide_the_part(path: str, markers: str, name: str) ->
 def test_recorded_durations_fit_the_budget(part: SuitePart) -> None:
     """If this fails, merge tests that repeat each other, or move a long one to the campaigns."""
     durations_s = read_durations(ROOT, part.name)
-    assert durations_s, f"record them with: make {GATE} ARGS=--record"
+    assert durations_s, f"record them with: make {GATE} ARGS=--save-durations"
     assert sum(durations_s.values()) <= 60 * part.budget_min
 
 
@@ -173,45 +173,58 @@ def test_process_that_ignores_its_timeout_is_killed(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.needs_root
-def test_second_run_repeats_only_the_file_that_failed_and_completes_the_record(sample: SampleCheckout) -> None:
+def test_second_run_repeats_only_the_batch_that_failed_and_completes_the_record(sample: SampleCheckout) -> None:
     sample.write("test_bad.py", FAILING_TEARDOWN)
     sample.commit()
     assert "has no record" in sample.refusal()
-    assert "1 passed, 1 failed, 0 skipped" in sample.run(status=1)
+    assert "1 passed, 1 failed, 0 skipped" in sample.run(status=1, FAIL="1")
     assert sample.refusal().endswith("has not passed these parts: logic")
-    sample.write("test_bad.py", PASSING_TEST)
     assert "2 passed, 0 failed, 0 skipped" in sample.run()
-    assert "uncommitted changes, such as tests/test_bad.py" in sample.refusal()
-    sample.commit()
-    assert "has no record" in sample.refusal()
-    sample.run()
     assert gate.require_complete_record(sample.root)
     assert sample.run_count("test_good.py") == 1
     sample.run("--fresh")
     assert sample.run_count("test_good.py") == 2
+    sample.run("-x", status=1, FAIL="1")
+    assert "has no record" in sample.refusal(), "a later failure withdraws the record"
 
 
 @pytest.mark.needs_root
-def test_record_needs_every_part_but_no_campaign(sample: SampleCheckout) -> None:
+def test_record_needs_a_commit_and_every_part_but_no_campaign(sample: SampleCheckout) -> None:
     sample.write("test_slow.py", f"import pytest\npytestmark = pytest.mark.slow\n{PASSING_TEST}")
     sample.write("test_soak.py", f"import pytest\npytestmark = pytest.mark.campaign\n{PASSING_TEST}")
+    sample.run("--part=logic")
+    assert "uncommitted changes, such as tests/test_slow.py" in sample.refusal()
     sample.commit()
     sample.run("--part=logic")
     assert sample.refusal().endswith("has not passed these parts: components")
-    sample.run("--part=components", "--record")
-    assert list(json.loads((sample.root / "tests/durations/components.json").read_text())) == ["tests/test_slow.py"]
-    sample.commit()
-    sample.run()
+    sample.run("--part=components")
     assert gate.require_complete_record(sample.root)
+    sample.run("--save-durations")
+    assert list(read_durations(sample.root, "components")) == ["tests/test_slow.py"]
     assert [sample.run_count(f"test_{name}.py") for name in ("good", "slow", "soak")] == [1, 1, 0]
 
 
+def test_any_change_or_a_corrupt_file_discards_the_results(sample: SampleCheckout, tmp_path: Path) -> None:
+    file, guide = tmp_path / "passed.json", sample.root / "guide.md"
+    for change in (
+        guide.touch,
+        lambda: guide.write_text("new"),
+        lambda: guide.chmod(0o755),
+        lambda: file.write_text("{"),
+    ):
+        ResultStore(sample.root, file).add("logic", [FileResult("tests/test_good.py")])
+        assert ResultStore(sample.root, file).passed_result("logic", "tests/test_good.py")
+        change()
+        assert not ResultStore(sample.root, file).passed_result("logic", "tests/test_good.py")
+
+
 @pytest.mark.needs_root
-def test_passed_file_runs_again_after_a_change_to_a_shared_file(sample: SampleCheckout) -> None:
-    sample.run()
-    (sample.root / "product.py").write_text("")
-    sample.run()
-    assert sample.run_count("test_good.py") == 2
+def test_failure_of_a_shared_fixture_counts_for_every_file_of_the_batch(sample: SampleCheckout) -> None:
+    sample.write("test_bad.py", FAILING_TEARDOWN)
+    sample.write("durations/logic.json", json.dumps({"tests/test_bad.py": 2, "tests/test_good.py": 1}))
+    sample.commit()
+    sample.run(status=1, FAIL="1")  # pytest reports the session's teardown with the last test, which is the good one.
+    sample.run(status=1, FAIL="1")
 
 
 @pytest.mark.needs_root
@@ -243,18 +256,20 @@ def test_selection_of_single_tests_is_neither_resumed_nor_recorded(sample: Sampl
 
 
 @pytest.mark.needs_root
-def test_interrupted_run_cleans_up_and_resumes(sample: SampleCheckout) -> None:
+@pytest.mark.parametrize(("signum", "status"), [(signal.SIGTERM, 130), (signal.SIGKILL, -9)])
+def test_interrupted_run_cleans_up_and_resumes(sample: SampleCheckout, signum: int, status: int) -> None:
     sample.write("test_waiting.py", WAITING_TEST)
-    sample.write("durations/logic.json", json.dumps({"tests/test_good.py": 2, "tests/test_waiting.py": 1}))
     sample.commit()
     process = sample.start()
-    wait_until("the second file runs", (sample.root / "build/started").exists)
+    assert process.stdout is not None
+    assert any("passed" in line for line in process.stdout)  # This waits for the other file.
+    wait_until("the test waits", (sample.root / "build/started").exists)
     assert "already running" in sample.run(status=1)
-    process.send_signal(signal.SIGTERM)
+    process.send_signal(signum)
     process.communicate()
-    assert process.returncode == 130
-    assert (sample.root / "build/cleaned").exists()
-    assert sample.refusal().endswith("has not passed these parts: logic")
+    assert process.returncode == status
+    wait_until("the teardown has run", (sample.root / "build/cleaned").exists)
+    assert sample.refusal()
     (sample.root / "build/go").touch()
     sample.run()
     assert gate.require_complete_record(sample.root)
@@ -262,13 +277,13 @@ def test_interrupted_run_cleans_up_and_resumes(sample: SampleCheckout) -> None:
 
 
 @pytest.mark.needs_root
-def test_commit_during_a_run_gets_no_record(sample: SampleCheckout) -> None:
+def test_edit_during_a_run_gets_no_record_even_if_it_is_undone(sample: SampleCheckout) -> None:
     sample.write("test_waiting.py", WAITING_TEST)
     sample.commit()
     process = sample.start()
     wait_until("the test runs", (sample.root / "build/started").exists)
-    (sample.root / "product.py").write_text("")
-    sample.commit()
+    sample.write("test_waiting.py", PASSING_TEST)
+    sample.write("test_waiting.py", WAITING_TEST)
     (sample.root / "build/go").touch()
     output, _ = process.communicate()
     assert "the checkout changed during the run" in output
@@ -319,13 +334,10 @@ def test_change_affects_its_own_layer_and_those_above(tmp_path: Path, changed_na
     assert affected == affected_dirs.split()
 
 
-def test_result_depends_on_the_modules_that_its_file_imports_and_the_files_that_it_names(tmp_path: Path) -> None:
-    (tmp_path / "tests").mkdir()
-    (tmp_path / "test_guide.py").write_text('from tests import helper\nNAMES = "guide.md", "tests/test_in_vm.py"\n')
-    digest = import_digest(tmp_path, "test_guide.py")
-    (tmp_path / "other.md").write_text("make down")
-    assert import_digest(tmp_path, "test_guide.py") == digest
-    for name in ("guide.md", "tests/helper.py", "tests/test_in_vm.py"):
-        (tmp_path / name).write_text("# new")
-        assert import_digest(tmp_path, "test_guide.py") != digest
-        digest = import_digest(tmp_path, "test_guide.py")
+def test_change_affects_a_test_that_names_the_file(tmp_path: Path) -> None:
+    (tmp_path / "tests/lab").mkdir(parents=True)
+    (tmp_path / "tests/lab/test_guide.py").write_text('NAMES = "guide.md", "tests/lab/test_in_vm.py"\n')
+    names = ["guide.md", "tests/lab/test_in_vm.py", "other.md"]
+    for name in names:
+        (tmp_path / name).touch()
+    assert [is_affected(tmp_path, "tests/lab/test_guide.py", [name]) for name in names] == [True, True, False]

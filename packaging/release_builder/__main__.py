@@ -29,13 +29,19 @@ def _default_key() -> Path:
     return DEFAULT_KEY_FILE
 
 
-def _require_verified_commit() -> None:
+def _require_gate_record() -> gate.GateRecord:
     try:
-        commit = gate.require_complete_record(contents.ROOT)
+        return gate.require_complete_record(contents.ROOT)
     except gate.CommitNotVerified as error:
         hint = "Run `make test-all` on a commit first. If the file is only for a test, run `make release FOR_TEST=1`."
         raise click.ClickException(f"cannot release, because {error}.\n{hint}") from error
-    click.echo(f"Commit {commit[:12]} has passed `make test-all`.")
+
+
+def _describe_record(record: gate.GateRecord) -> str:
+    lines = [f"Commit {record.commit[:12]} has passed `make test-all`."]
+    for name, part in record.parts.items():
+        lines += [f"  Skipped in {name}: {reason} ({count})" for reason, count in part.skipped_test_counts.items()]
+    return "\n".join(lines)
 
 
 def _audit(work_dir: Path, policy: str) -> str:
@@ -48,11 +54,21 @@ def _audit(work_dir: Path, policy: str) -> str:
     return report.text
 
 
-def _build(work_dir: Path, key_file: Path, output_dir: Path, image_cache_dir: Path, audit_policy: str) -> None:
+def _build(
+    work_dir: Path,
+    key_file: Path,
+    output_dir: Path,
+    image_cache_dir: Path,
+    audit_policy: str,
+    record: gate.GateRecord | None,
+) -> None:
+    """Build and sign the release. `record` is None if the file is only for a test."""
     publisher_key = archive.public_key(key_file)  # A wrong key must fail before the long steps.
     audit_text = _audit(work_dir, audit_policy)
     tree, release_file = work_dir / "tree", output_dir / f"hostd-{VERSION}-{os.uname().machine}.run"
     contents.assemble(tree, image_cache_dir, click.echo)
+    if record and _require_gate_record().commit != record.commit:  # The steps above read the checkout for minutes.
+        raise click.ClickException("another commit was checked out during the build. Run `make release` again.")
     output_dir.mkdir(parents=True, exist_ok=True)
     archive.write_release(tree, key_file, release_file)
     shutil.copyfile(tree / contents.SBOM_PATH, release_file.with_suffix(".cdx.json"))
@@ -77,20 +93,15 @@ def _build(work_dir: Path, key_file: Path, output_dir: Path, image_cache_dir: Pa
 )
 def main(key: Path | None, output: Path, image_cache: Path | None, audit_policy: str, for_test: bool) -> None:
     """Build a signed release from this checkout."""
-    if for_test:
-        click.echo(
-            "This file is only for a test. Its commit may not have passed `make test-all`, so do not publish it."
-        )
-    else:
-        _require_verified_commit()
+    record = None if for_test else _require_gate_record()
+    click.echo(_describe_record(record) if record else "This file is only for a test. Do not publish it.")
     if os.geteuid() != 0:
         raise click.ClickException("building the images requires root. Try: sudo make release")
     os.umask(0o022)
     with tempfile.TemporaryDirectory(prefix="hostd-release-", dir="/var/tmp") as directory:
         try:
-            _build(
-                Path(directory), key or _default_key(), output, image_cache or Path(directory, "cache"), audit_policy
-            )
+            image_cache_dir = image_cache or Path(directory, "cache")
+            _build(Path(directory), key or _default_key(), output, image_cache_dir, audit_policy, record)
         except (RootfsError, ServiceError) as error:
             raise click.ClickException(f"{error}\n{error.hint}") from error
         except (OSError, subprocess.CalledProcessError) as error:

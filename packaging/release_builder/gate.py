@@ -64,8 +64,8 @@ def write_record(root: Path, record: GateRecord) -> Path:
     return file
 
 
-def require_complete_record(root: Path) -> str:
-    """Return the checkout's commit, if it has passed every part of the gate.
+def require_complete_record(root: Path) -> GateRecord:
+    """Return the record of the checkout's commit, if that has passed every part of the gate.
 
     Raises:
         CommitNotVerified: The checkout has changes, or its record is missing, unreadable or incomplete.
@@ -83,4 +83,4 @@ def require_complete_record(root: Path) -> str:
     incomplete_names = [name for name, part in record.parts.items() if part.missing_files]
     if incomplete_names:
         raise CommitNotVerified(f"commit {commit[:12]} has not passed these parts: {', '.join(incomplete_names)}")
-    return commit
+    return record

@@ -6,6 +6,7 @@ import ast
 import functools
 import hashlib
 import re
+import stat
 import tempfile
 from pathlib import Path
 
@@ -27,18 +28,14 @@ def checkout_files(*pathspecs: str, root: Path = ROOT) -> list[str]:
 
 
 def content_digest(*pathspecs: str, root: Path = ROOT) -> str:
-    """Return a short digest of the files that match git pathspecs, including uncommitted changes and new files."""
+    """Return a short digest of the files that match git pathspecs, including uncommitted changes and new files.
+
+    Like git, it covers whether a file is executable.
+    """
     digest = hashlib.sha256()
     for name in checkout_files(*pathspecs, root=root):
-        digest.update(f"{name}\0".encode() + hashlib.sha256((root / name).read_bytes()).digest())
-    return digest.hexdigest()[:12]
-
-
-def import_digest(root: Path, name: str) -> str:
-    """Return a short digest of `imported_sources`."""
-    digest = hashlib.sha256()
-    for source_name, source in sorted(imported_sources(root, name).items()):
-        digest.update(f"{source_name}\0".encode() + hashlib.sha256(source).digest())
+        is_executable = bool((root / name).stat().st_mode & stat.S_IXUSR)
+        digest.update(f"{name}\0{is_executable}".encode() + hashlib.sha256((root / name).read_bytes()).digest())
     return digest.hexdigest()[:12]
 
 
@@ -46,7 +43,7 @@ def imported_sources(root: Path, name: str) -> dict[str, bytes]:
     """Return the content of a file in `root` and of every module in tests/ that it imports, directly or not.
 
     The documents and the test files that these modules name are included too. Some tests run a document's commands,
-    and others start a virtual machine that runs test files.
+    and others start a virtual machine that runs test files. Only a whole path from the root in double quotes is found.
     """
     sources: dict[str, bytes] = {}
     pending_names = [name]

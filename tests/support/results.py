@@ -59,18 +59,24 @@ def _cpu_s() -> float:
 class ResultRecorder:
     def __init__(self, file: Path) -> None:
         self._file = file
+        self._results: dict[str, FileResult] = {}
         self._result: FileResult | None = None
+        self._last_items: set[pytest.Item] = set()
+
+    def pytest_collection_finish(self, session: pytest.Session) -> None:
+        """Find the last test of each file. Other files' tests can run between those of one file."""
+        self._last_items = set({item.path: item for item in session.items}.values())
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, bool, bool]:
-        result = self._result = self._result or FileResult(item.nodeid.partition("::")[0])
+    def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, bool, bool]:
+        path = item.nodeid.partition("::")[0]
+        result = self._result = self._results.setdefault(path, FileResult(path))
         started_cpu_s = _cpu_s()
         has_run = yield
         result.cpu_s += _cpu_s() - started_cpu_s
-        if nextitem is None or nextitem.path != item.path:
+        if item in self._last_items:
             with self._file.open("ab", buffering=0) as file:
                 file.write(msgspec.json.encode(result) + b"\n")
-            self._result = None
         return has_run
 
     @pytest.hookimpl(wrapper=True)

@@ -1,7 +1,7 @@
 """Run one tier of the test suite. Options that are not listed here go to pytest.
 
-The release gate `test-all` and the tier `long-tests` resume: they omit the files that have already passed on the same
-code. The output of each pytest process is kept in build/test-results.
+The release gate `test-all` and the tier `long-tests` resume: they omit the files that have already passed, unless
+anything in the checkout has changed since. The output of each pytest process is kept in build/test-results.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -26,7 +27,7 @@ from tests.support.results import FileResult
 from tests.tiers import report
 from tests.tiers.affected import UnknownRevision, changed_files, is_affected
 from tests.tiers.batches import BatchProcess, FileBatch, run_batches, split_into_batches
-from tests.tiers.history import ResultStore, read_durations, record_durations
+from tests.tiers.history import ResultStore, read_durations, save_durations
 from tests.tiers.parts import GATE, PARTS_BY_NAME, TIERS
 from vagrant.lab.sandbox import ROOT
 
@@ -35,9 +36,11 @@ COVERAGE_PARTS = ("logic", "isolation", "integration")
 """The parts that `--coverage` measures. That doubles their CPU time, so it is done only for a release."""
 COVERAGE_FLOOR_PERCENT = 88
 PYTEST_COMMAND = (sys.executable, "-m", "pytest", "-p", "tests.tiers.plugin", "-m", "")
+"""The empty marker expression replaces the default one in pyproject.toml. The plugin selects the tests instead."""
 EXIT_INTERRUPTED = 130
 
 PathsByPart = Mapping[str, Sequence[str]]
+ResultsByPart = dict[str, list[FileResult]]
 
 
 class RunRefused(Exception):
@@ -79,7 +82,6 @@ class TierRun:
         self.interrupted = threading.Event()
         # An option for pytest can select some of a file's tests. Such a result must not stand for the whole file.
         self._runs_whole_files = not pytest_options and not os.environ.get("PYTEST_ADDOPTS")
-        self._resumes = arguments.tier in RESUMING_TIERS and self._runs_whole_files and not arguments.coverage
 
     def run(self) -> bool:
         """Run the tests, print a report that ends in a summary line, and return whether all have passed.
@@ -100,13 +102,16 @@ class TierRun:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise RunRefused(f"make {arguments.tier} is already running in {self._root}") from None
-            store = self._open_store(all_paths) if self._resumes else None
-            results = self._run_files(selected_paths, store)
-            if store and arguments.tier == GATE:
+            store = ResultStore(self._root, self._log_dir / "passed.json") if arguments.tier in RESUMING_TIERS else None
+            results, pending_paths = self._resume(selected_paths, store)
+            self._run_files(pending_paths, results, store)
+            if store and store.has_checkout_changed():
+                self._problems.append("the checkout changed during the run")
+            elif store and arguments.tier == GATE and self._runs_whole_files:
                 self._write_gate_record(all_paths, store)
-        if arguments.record and self._runs_whole_files:
+        if arguments.save_durations and self._runs_whole_files:
             for name, part_results in results.items():
-                record_durations(self._root, name, all_paths[name], part_results)
+                save_durations(self._root, name, all_paths[name], part_results)
         self._print_report(results)
         return not self._problems
 
@@ -118,25 +123,37 @@ class TierRun:
         if not paths_by_part:
             print("No test is selected.")
 
-    def _open_store(self, all_paths: PathsByPart) -> ResultStore:
-        paths = {path for part_paths in all_paths.values() for path in part_paths}
-        return ResultStore(self._root, self._log_dir / "results.json", paths)
-
-    def _run_files(self, paths_by_part: PathsByPart, store: ResultStore | None) -> dict[str, list[FileResult]]:
-        """Run the files that have not passed yet, and return the results of all files."""
-        results: dict[str, list[FileResult]] = {name: [] for name in paths_by_part}
-        batches = []
+    def _resume(self, paths_by_part: PathsByPart, store: ResultStore | None) -> tuple[ResultsByPart, PathsByPart]:
+        """Return the results that earlier runs have left, and the files that must run now."""
+        results: ResultsByPart = {name: [] for name in paths_by_part}
+        if not store:
+            return results, paths_by_part
+        if not self._runs_whole_files:
+            print("This run has options for pytest, so it does not resume, and no test counts as passed afterwards.")
+            return results, paths_by_part
+        pending_paths: dict[str, list[str]] = {name: [] for name in paths_by_part}
         for name, paths in paths_by_part.items():
-            pending_paths = []
             for path in paths:
-                earlier_result = store.passed_result(name, path) if store and not self._arguments.fresh else None
+                earlier_result = None if self._arguments.fresh else store.passed_result(name, path)
                 if earlier_result:
                     results[name].append(earlier_result)
                 else:
-                    pending_paths.append(path)
-            if store:
-                store.forget(name, pending_paths)
-            batches += split_into_batches(PARTS_BY_NAME[name], pending_paths, read_durations(self._root, name))
+                    pending_paths[name].append(path)
+            self._revoke(store, name, pending_paths[name])  # If this run is killed, they must not count as passed.
+        return results, pending_paths
+
+    def _revoke(self, store: ResultStore, part_name: str, paths: Sequence[str]) -> None:
+        """Withdraw the results of these files, and the commit's record, which may list them as passed."""
+        store.forget(part_name, paths)
+        if self._arguments.tier == GATE:
+            with suppress(gate.CommitNotVerified):
+                gate.record_file(self._root, gate.checked_out_commit(self._root)).unlink(missing_ok=True)
+
+    def _run_files(self, paths_by_part: PathsByPart, results: ResultsByPart, store: ResultStore | None) -> None:
+        """Run the files, and add their results to `results`."""
+        batches = []
+        for name, paths in paths_by_part.items():
+            batches += split_into_batches(PARTS_BY_NAME[name], paths, read_durations(self._root, name))
         resumed_count = sum(map(len, results.values()))
         resumed = f" ({resumed_count} files have already passed on this code)" if resumed_count else ""
         print(f"----- make {self._arguments.tier}: {', '.join(paths_by_part)}{resumed}", flush=True)
@@ -145,17 +162,17 @@ class TierRun:
         for number, outcome in enumerate(run_batches(batches, self._start_batch, self.interrupted.is_set), 1):
             name = outcome.batch.part.name
             results[name] += outcome.results
-            if store:
+            if store and outcome.failure:
+                # The files of a batch share fixtures, so any of them can have caused the failure.
+                self._revoke(store, name, outcome.batch.paths)
+            elif store and self._runs_whole_files and not store.has_checkout_changed():
                 store.add(name, outcome.results)
             if not self.interrupted.is_set():
-                print(
-                    f"[{number:{len(str(len(batches)))}}/{len(batches)}] {report.describe_batch(outcome)}", flush=True
-                )
+                print(f"{number:4}/{len(batches)} {report.describe_batch(outcome)}", flush=True)
                 if outcome.failure:
                     self._problems.append(f"the part {name} failed")
         if self.interrupted.is_set():
             self._problems.append("it was interrupted")
-        return results
 
     def _start_batch(self, batch: FileBatch) -> BatchProcess:
         coverage_options = ("--cov", "--cov-report=") if self._arguments.coverage else ()
@@ -164,12 +181,6 @@ class TierRun:
 
     def _write_gate_record(self, all_paths: PathsByPart, store: ResultStore) -> None:
         """Record which files have passed on the checkout's commit, in this run or in an earlier one."""
-        if self._open_store(all_paths).digests != store.digests:
-            # The tests have run a mix of two versions, so their results describe neither.
-            for name, paths in all_paths.items():
-                store.forget(name, paths)
-            self._problems.append("the checkout changed during the run")
-            return
         try:
             commit = gate.checked_out_commit(self._root)
         except gate.CommitNotVerified as error:
@@ -228,7 +239,9 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--list", action="store_true", help="only print the parts that would run")
     parser.add_argument("--fresh", action="store_true", help="also run the files that have already passed")
     parser.add_argument("--coverage", action="store_true", help="measure line coverage, and fail below the floor")
-    parser.add_argument("--record", action="store_true", help="write the duration of each file to tests/durations")
+    parser.add_argument(
+        "--save-durations", action="store_true", help="write the duration of each file to tests/durations"
+    )
     parser.add_argument("--root", type=Path, default=ROOT, help=argparse.SUPPRESS)  # for the tests of this program
     return parser
 
@@ -244,6 +257,9 @@ def main() -> int:
         if arguments.tier != GATE or arguments.part or arguments.since:
             parser.error(f"--coverage selects its own parts. Run: make {GATE} ARGS=--coverage")
         arguments.part = COVERAGE_PARTS
+        arguments.fresh = True
+    if any(option.startswith("tests/") for option in pytest_options):
+        parser.error("a tier chooses its own files. Select tests with -k NAME, or run pytest itself on the file")
     if arguments.tier != "test" and not arguments.list and os.geteuid() != 0:
         parser.error(f"{arguments.tier} creates namespaces and cgroups. Run: sudo make {arguments.tier}")
     for directory in (root, root / "build/test-results", root / "build/test-results" / arguments.tier):

@@ -1,6 +1,7 @@
 """Find the test files that a change can affect.
 
-The answer saves time during development. A release does not rely on it, because the gate runs every file.
+The answer saves time during development. It can miss a file that a test reads without naming it, so a release
+does not rely on it.
 """
 
 from __future__ import annotations

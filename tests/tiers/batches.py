@@ -118,25 +118,25 @@ class IdleMeter:
 
 
 class BatchProcess:
-    """A running batch. It writes its output and its results to two files in `log_dir`."""
+    """A running batch. It writes its output to a file in `log_dir`."""
 
     def __init__(self, batch: FileBatch, command: Sequence[str], root: Path, log_dir: Path) -> None:
         self.batch = batch
         self._log_file = log_dir / f"{batch.name}.log"
-        self._results_file = log_dir / f"{batch.name}.jsonl"
-        self._results_file.unlink(missing_ok=True)
-        self._temp_dir = tempfile.mkdtemp(prefix="pytest-batch-")
+        self._temp_dir = Path(tempfile.mkdtemp(prefix="pytest-batch-"))
+        self._results_file = self._temp_dir / "results.jsonl"
         self._started_s = time.monotonic()
         self._progress_s = self._started_s
         self._log_size_bytes = 0
         self._interrupted_s: float | None = None
         self._interruption_reason = ""
-        options = [f"--results-file={self._results_file}", f"--basetemp={self._temp_dir}"]
+        options = [f"--results-file={self._results_file}", f"--basetemp={self._temp_dir}/tmp"]
+        interrupt_if_orphaned = ("setpriv", "--pdeathsig", "INT")  # The runner may be killed, or may crash.
         with self._log_file.open("w") as log:
             # The kernel shares CPU time equally between sessions (sched(7), "The autogroup feature"). In one session,
             # all batches together would get no more than one daemon that a test has started.
             self._process = subprocess.Popen(
-                [*command, *options, *batch.paths],
+                [*interrupt_if_orphaned, *command, *options, *batch.paths],
                 cwd=root,
                 env=os.environ | {"COVERAGE_FILE": str(log_dir / f"{batch.name}.coverage")},
                 stdin=subprocess.DEVNULL,
@@ -176,17 +176,15 @@ class BatchProcess:
         results = read_results(self._results_file)
         has_failed_test = not all(result.has_passed for result in results)
         failure = self._interruption_reason
+        if has_failed_test:  # Its files, such as the logs of its nodes, help to find the cause.
+            failure = f"a test failed, whose files remain in {self._temp_dir}"
         if not failure and self._process.returncode != 0:
-            failure = "a test failed" if has_failed_test else f"pytest exited with {self._process.returncode}"
+            failure = f"pytest exited with {self._process.returncode}"
         if not failure and len(results) < len(self.batch.paths):
             failure = "pytest ended before it had run every file"
-        if failure and not has_failed_test and len(results) == len(self.batch.paths):
-            # The process failed after its last test, for example because a warning reported a leak. Any of its files
-            # can be the cause, so none of them may count as passed when the run is resumed.
-            results = []
         if os.geteuid() == 0:
             remove_abandoned_labs()  # A process that crashes has no time for that.
-        if not has_failed_test:  # The files of a failed test, such as the logs of its nodes, help to find the cause.
+        if not has_failed_test:
             subprocess.run(["rm", "-rf", "--one-file-system", self._temp_dir], check=False)
         return BatchOutcome(self.batch, results, duration_s, failure, self._log_file)
 

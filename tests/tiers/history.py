@@ -4,61 +4,69 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
-from tests.support.checkout import content_digest, import_digest
+from tests.support.checkout import checkout_files, content_digest
 from tests.support.results import FileResult
 
-SHARED_INPUTS = (".", ":!*.md", ":!tests/durations", ":(exclude,glob)tests/**/test_*.py")
-"""The git pathspecs of what every result depends on. A test file or a document affects only the tests that name it."""
 
+class PassedFiles(msgspec.Struct):
+    """The results of the files that have passed on the checkout with this digest, by part and path."""
 
-class StoredResult(msgspec.Struct, frozen=True):
-    """The result of one file in one part. `inputs_digest` covers everything in the checkout that it depends on."""
-
-    part: str
-    inputs_digest: str
-    result: FileResult
+    checkout_digest: str
+    results: dict[str, dict[str, FileResult]] = {}
 
 
 class ResultStore:
-    """The latest result of each test file. A result counts only while the file's inputs are unchanged.
+    """The files that have passed on exactly the checkout's current content.
 
-    The inputs are read when the store is opened, so it must be opened before the tests start.
+    A change to any file discards all results. We cannot know what a test reads: some check every document, and others
+    start a virtual machine that runs further test files. Open the store before the tests start.
     """
 
-    def __init__(self, root: Path, file: Path, paths: Iterable[str]) -> None:
+    def __init__(self, root: Path, file: Path) -> None:
+        self._root = root
         self._file = file
-        shared_digest = content_digest(*SHARED_INPUTS, root=root)
-        self.digests = {path: f"{shared_digest}-{import_digest(root, path)}" for path in paths}
-        self._stored: dict[tuple[str, str], StoredResult] = {}
-        if file.exists():
-            for stored in msgspec.json.decode(file.read_bytes(), type=list[StoredResult]):
-                self._stored[stored.part, stored.result.path] = stored
+        self._file_states = self._read_file_states(checkout_files(root=root))
+        self._passed = PassedFiles(content_digest(root=root))
+        with suppress(FileNotFoundError, msgspec.DecodeError):  # Without readable results, every file runs.
+            stored = msgspec.json.decode(file.read_bytes(), type=PassedFiles)
+            if stored.checkout_digest == self._passed.checkout_digest:
+                self._passed = stored
+
+    def _read_file_states(self, names: Iterable[str]) -> dict[str, tuple[int, int]]:
+        states = {}
+        for name in names:
+            with suppress(FileNotFoundError):
+                status = (self._root / name).stat()
+                states[name] = (status.st_mtime_ns, status.st_mode)
+        return states
+
+    def has_checkout_changed(self) -> bool:
+        """Return whether a file was written, added or deleted since the store was opened.
+
+        This compares modification times, so it also notices an edit that was undone, as by `git stash pop`.
+        """
+        return self._read_file_states(checkout_files(root=self._root)) != self._file_states
 
     def passed_result(self, part: str, path: str) -> FileResult | None:
-        """Return a file's result if it has passed on the current code."""
-        stored = self._stored.get((part, path))
-        if stored and stored.inputs_digest == self.digests[path] and stored.result.has_passed:
-            return stored.result
-        return None
+        return self._passed.results.get(part, {}).get(path)
 
     def forget(self, part: str, paths: Iterable[str]) -> None:
-        """Drop the results of files that are about to run again, so that a crash cannot leave them as passed."""
         for path in paths:
-            self._stored.pop((part, path), None)
+            self._passed.results.get(part, {}).pop(path, None)
         self._save()
 
     def add(self, part: str, results: Iterable[FileResult]) -> None:
-        for result in results:
-            self._stored[part, result.path] = StoredResult(part, self.digests[result.path], result)
+        self._passed.results.setdefault(part, {}).update({result.path: result for result in results})
         self._save()
 
     def _save(self) -> None:
         new_file = self._file.with_suffix(".new")
-        new_file.write_bytes(msgspec.json.encode(list(self._stored.values())))
+        new_file.write_bytes(msgspec.json.encode(self._passed))
         new_file.replace(self._file)
 
 
@@ -67,12 +75,12 @@ def durations_file(root: Path, part: str) -> Path:
 
 
 def read_durations(root: Path, part: str) -> dict[str, float]:
-    """Return the seconds that each file of a part took when they were last recorded."""
+    """Return the seconds that each file of a part took when they were last saved."""
     file = durations_file(root, part)
     return json.loads(file.read_text()) if file.exists() else {}
 
 
-def record_durations(root: Path, part: str, part_paths: Iterable[str], results: Iterable[FileResult]) -> None:
+def save_durations(root: Path, part: str, part_paths: Iterable[str], results: Iterable[FileResult]) -> None:
     """Update the durations of the files that have passed, and drop those of files that the part no longer has."""
     known_s = read_durations(root, part)
     known_s |= {result.path: round(result.duration_s, 1) for result in results if result.has_passed}

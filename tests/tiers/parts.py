@@ -56,7 +56,7 @@ PARTS = (
     SuitePart("production-short", "cluster", ("production/*",), budget_min=15),
     SuitePart("boot", "cluster", ("vm/*",), budget_min=8),
     SuitePart("cluster", "cluster", budget_min=40),
-    # This follows the parts of CI, so a file that is marked `campaign` can contribute single tests to them.
+    # The three parts above come first, so a test that is marked `cluster` runs in CI even if its file is a campaign.
     SuitePart("campaign", "campaign", stall_timeout_s=4 * 3600 + 600),
     SuitePart("production", "slow", ("production/*",), budget_min=90),
     SuitePart("vm", "slow", ("vm/*",), budget_min=40),
@@ -74,7 +74,7 @@ PARTS_BY_NAME = {part.name: part for part in PARTS}
 GATE = "test-all"
 """The tier that a commit must pass before it is released."""
 NOT_IN_GATE = ("campaign", "production-short", "boot")
-"""The last two are short forms for CI. The gate's parts `production` and `vm` include all of their checks."""
+"""The last two are short forms for CI. The gate's parts `production` and `vm` have the same operations and tests."""
 TIERS = {
     "test": ("logic",),
     "test-cluster": ("isolation", "cluster", "boot", "production-short"),
