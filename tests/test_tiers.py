@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fnmatch
 import json
-import math
 import os
 import signal
 import subprocess
@@ -141,17 +140,17 @@ def test_recorded_durations_fit_the_budget(part: SuitePart) -> None:
 # The queue
 
 
-def test_long_and_unknown_files_start_first_and_short_ones_share_a_process() -> None:
+def test_long_files_start_first_and_short_ones_share_a_process() -> None:
     durations_s = {"long": 90.0, "medium": 40.0, "short": 30.0, "tiny": 1.0}
     shared = split_into_batches(SuitePart("shared", batch_s=60), [*durations_s, "new"], durations_s)
     other = split_into_batches(SuitePart("other"), ["longest"], {"longest": 500.0})
     alone = split_into_batches(SuitePart("alone", runs_alone=True), ["timing"], {"timing": 2.0})
     order = [batch.paths for batch in in_start_order([*shared, *other, *alone])]
-    assert order == [("timing",), ("new",), ("longest",), ("long",), ("medium", "short"), ("tiny",)]
+    assert order == [("timing",), ("longest",), ("long",), ("new", "medium"), ("short", "tiny")]
 
 
 def test_further_batches_start_only_while_the_machine_has_idle_time() -> None:
-    batch = FileBatch(SuitePart("shared"), ("file",), math.inf)
+    batch = FileBatch(SuitePart("shared"), ("file",), 1)
     assert can_start(batch, [batch] * (batches.RUNNING_MIN - 1), idle_share=0)
     assert not can_start(batch, [batch] * batches.RUNNING_MIN, idle_share=0)
     assert not can_start(batch, [batch] * batches.RUNNING_MAX, idle_share=1)

@@ -7,9 +7,9 @@ Like `make --load-average`, the queue starts another batch whenever the machine 
 
 from __future__ import annotations
 
-import math
 import os
 import signal
+import statistics
 import subprocess
 import tempfile
 import time
@@ -38,7 +38,7 @@ CLEANUP_TIMEOUT_S = 120.0
 
 @dataclass(frozen=True)
 class FileBatch:
-    """Files of one part. `expected_s` is infinite if a file has no recorded duration, because it may be long."""
+    """Files of one part, and the time that they are expected to take."""
 
     part: SuitePart
     paths: tuple[str, ...]
@@ -63,13 +63,18 @@ class BatchOutcome:
 
 
 def split_into_batches(part: SuitePart, paths: Sequence[str], durations_s: Mapping[str, float]) -> list[FileBatch]:
-    """Group a part's files, so that a long file has its own process and short ones share the cost of starting one."""
+    """Group a part's files, so that a long file has its own process and short ones share the cost of starting one.
+
+    A file without a recorded duration is expected to take as long as the part's average file.
+    """
+    average_s = statistics.fmean(durations_s.values()) if durations_s else part.batch_s
+    expected_s = {path: durations_s.get(path, average_s) for path in paths}
     batches = []
     batch_paths: list[str] = []
     batch_s = 0.0
-    for path in sorted(paths, key=lambda path: -durations_s.get(path, math.inf)):
+    for path in sorted(paths, key=lambda path: -expected_s[path]):
         batch_paths.append(path)
-        batch_s += durations_s.get(path, math.inf)
+        batch_s += expected_s[path]
         if batch_s >= part.batch_s:
             batches.append(FileBatch(part, tuple(batch_paths), batch_s))
             batch_paths = []
