@@ -17,6 +17,7 @@ from hostd.types.jobs import Job
 from hostd.types.limits import MIB
 from tests.discovery.etcd.cluster import TlsEtcdCluster
 from tests.lab.app_databases import DatabaseApp
+from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
@@ -60,6 +61,17 @@ def expect_healthy(lab: Lab) -> None:
             print(doctor_findings(machine), machine.run("tail", "-n", "30", "/var/lib/hostd/hostd.log"))
         raise
     print(f"healthy after {time.monotonic() - started_s:.1f} s")
+
+
+def join_serving_node(lab: Lab, node: Machine, *token_options: str) -> None:
+    """Join a new machine to the cluster of `node`, and wait until its router serves the app `hello`.
+
+    The join command returns before the controller has started the system jobs on the new node.
+    """
+    join_command = json.loads(node.run("hostd", "token", *token_options, "--json"))["command"]
+    new_node = lab.add()
+    new_node.run("sh", "-c", join_command)
+    wait_until(f"the router on {new_node.name} serves the app", lambda: is_serving(new_node), 120)
 
 
 def run_in_app(machine: Machine, script: str) -> str:

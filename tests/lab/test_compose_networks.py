@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tests.lab.support import join_serving_node
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
@@ -78,7 +79,7 @@ class LabProject:
 
 @pytest.fixture(scope="module")
 def project(lab: Lab, node: Machine) -> Iterator[LabProject]:
-    lab.add().run("sh", "-c", json.loads(node.run("hostd", "token", "--json"))["command"])
+    join_serving_node(lab, node)
     with open_registry(lab.gateway) as registry:
         node.run("flynn", "registry", "add", registry.address, "--insecure")
         result = LabProject(node)

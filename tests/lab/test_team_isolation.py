@@ -10,7 +10,7 @@ import pytest
 
 from hostd.types.cluster import NodeStatus
 from hostd.types.jobs import Job
-from tests.lab.support import PROBE, move, results
+from tests.lab.support import PROBE, join_serving_node, move, results
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.needs_root, pytest.
 
 @pytest.fixture(scope="module", autouse=True)
 def two_teams(lab: Lab, node: Machine) -> None:
-    lab.add().run("sh", "-c", json.loads(node.run("hostd", "token", "--mesh", "--json"))["command"])
+    join_serving_node(lab, node, "--mesh")
     node.run("flynn", "create", "rival")
     for team in ("red", "blue"):
         node.run("flynn", "team", "create", team)
