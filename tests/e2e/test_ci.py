@@ -73,9 +73,12 @@ def forge(sandbox: Sandbox, ci_environment: dict[str, str], tmp_path: Path) -> I
 
 
 def sleeping_job_id(sandbox: Sandbox) -> str:
-    """Return the app's running one-off job that has printed `sleeping`, or an empty string."""
+    """Return the app's running one-off job that has printed `sleeping`, or an empty string.
+
+    The word must end a line, because a build prints the whole release command, which contains it too.
+    """
     ids = [job["id"] for job in json.loads(sandbox.run(*FLYNN, "ps", "--json").out) if not job["type"]]
-    return next((id for id in ids if "sleeping" in sandbox.run(*FLYNN, "log", "--job", id).out), "")
+    return next((id for id in ids if "sleeping\n" in sandbox.run(*FLYNN, "log", "--job", id).out), "")
 
 
 def wake(sandbox: Sandbox, job_id: str) -> None:

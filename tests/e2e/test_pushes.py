@@ -106,7 +106,8 @@ def test_variable_set_during_release_command_is_preserved(sandbox: Sandbox) -> N
         (app.directory / "Procfile").write_text("release: echo migrating; until [ -e /data/go ]; do sleep 0.1; done\n")
         commit(sandbox, app.directory, "Migrate")
         with sandbox.start("git", "push", "flynn", "main", cwd=app.directory, stderr=subprocess.PIPE) as push:
-            assert any("migrating" in line for line in push.stderr or ())
+            # The build prints the whole command first. Only the command's own output shows that the app is locked.
+            assert any(line.rstrip().endswith("migrating") for line in push.stderr or ())
             command = ("flynn", "env", "set", "SECRET=rotated")
             with sandbox.start(*command, cwd=app.directory, stderr=subprocess.PIPE) as change:
                 assert any("Waiting for" in line for line in change.stderr or ())
