@@ -58,11 +58,11 @@ PARTS = (
     SuitePart("cluster", "cluster", budget_min=40),
     # The three parts above come first, so a test that is marked `cluster` runs in CI even if its file is a campaign.
     SuitePart("campaign", "campaign", stall_timeout_s=4 * 3600 + 600),
-    SuitePart("production", "slow", ("production/*",), budget_min=90),
-    SuitePart("vm", "slow", ("vm/*",), budget_min=40),
-    SuitePart("lab", "slow", ("lab/*",), budget_min=120),
+    SuitePart("production", "slow", ("production/*",), budget_min=80),
+    SuitePart("vm", "slow", ("vm/*",), budget_min=45),
+    SuitePart("lab", "slow", ("lab/*",), budget_min=70),
     # Each process of this part installs a node, which all of its files then copy.
-    SuitePart("single-node", "slow", ("e2e/*",), budget_min=60, batch_s=400),
+    SuitePart("single-node", "slow", ("e2e/*",), budget_min=100, batch_s=400),
     SuitePart("components", "slow", budget_min=80),
     SuitePart("timing", "timing", budget_min=4, batch_s=600, runs_alone=True, stall_timeout_s=900),
     SuitePart("isolation", "integration", ISOLATION_FILES, budget_min=10, stall_timeout_s=900),
