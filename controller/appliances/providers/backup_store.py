@@ -141,22 +141,27 @@ class BackupStoreProvider(ServerProvider):
                 # On a full volume, the other repositories must still be served. The agent retries and reports this.
                 with contextlib.suppress(EngineFailed):
                     await self.ensure_database(member, database)
-        listener, self._resumed_socket = self._resumed_socket or socket.create_server(("", member.ports[0])), None
-        return await asyncssh.listen(
-            sock=listener,
-            config=None,
-            server_factory=lambda: BackupStoreConnection(self, member, term),
-            sftp_factory=lambda channel: RepositorySftpServer(channel, member.data_dir),
-            server_host_keys=[asyncssh.import_private_key(member.config.secrets.ssh_private_key)],
-            encryption_algs=_CIPHERS,
-            compression_algs=None,
-            login_timeout=LOGIN_TIMEOUT_S,
-            keepalive_interval=KEEPALIVE_INTERVAL_S,
-            allow_pty=False,
-            agent_forwarding=False,
-            gss_host=None,
-            server_version="hostd",
-        )
+        listener = self._resumed_socket or socket.create_server(("", member.ports[0]))
+        self._resumed_socket = None
+        try:
+            return await asyncssh.listen(
+                sock=listener,
+                config=None,
+                server_factory=lambda: BackupStoreConnection(self, member, term),
+                sftp_factory=lambda channel: RepositorySftpServer(channel, member.data_dir),
+                server_host_keys=[asyncssh.import_private_key(member.config.secrets.ssh_private_key)],
+                encryption_algs=_CIPHERS,
+                compression_algs=None,
+                login_timeout=LOGIN_TIMEOUT_S,
+                keepalive_interval=KEEPALIVE_INTERVAL_S,
+                allow_pty=False,
+                agent_forwarding=False,
+                gss_host=None,
+                server_version="hostd",
+            )
+        except BaseException:
+            listener.close()  # asyncssh owns the socket only once it listens, and this task can be cancelled earlier.
+            raise
 
     async def ensure_database(self, member: LocalMember, database: Database) -> None:
         if not REPOSITORY_NAME.fullmatch(database.name):

@@ -7,6 +7,7 @@ import contextlib
 import os
 import resource
 import shutil
+import socket
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -38,6 +39,25 @@ async def test_store_starts_although_a_repository_cannot_be_created(tmp_path: Pa
         async with server.sftp() as sftp:
             await write(sftp, "file")
         task.cancel()
+
+
+async def test_port_is_released_if_the_store_stops_before_it_serves(
+    tmp_path: Path, raw_store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listeners: asyncio.Queue[socket.socket] = asyncio.Queue()
+
+    async def prepare_forever(*, sock: socket.socket, **_options: object) -> None:
+        listeners.put_nowait(sock)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(asyncssh, "listen", prepare_forever)
+    server = RunningBackupStore(tmp_path, raw_store)
+    async with asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(server.provider.serve(server.member))
+        listener = await listeners.get()
+        task.cancel()
+    with listener:
+        assert listener.fileno() == -1, "the socket is still open"
 
 
 async def test_client_is_confined_to_its_directory(server: RunningBackupStore) -> None:
