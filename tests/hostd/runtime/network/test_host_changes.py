@@ -268,13 +268,18 @@ async def test_running_jobs_work_and_stay_isolated_after_their_bridge_is_changed
     await node.swap_addresses()
     topology.ip(*change.split())
     traffic = Traffic(node)
+
+    def neighbour_states() -> set[str]:
+        entries = read_json("ip -json neighbour show dev tnet0")
+        return {state for entry in entries for state in entry["state"]}
+
     with traffic.running():
         await async_wait_until("every path works again", lambda: traffic.connections >= ALLOWED, 10)
+        # A path works as soon as the bridge is up, but hostd restores the static entries after that, one by one.
+        await async_wait_until("ARP cannot be forged", lambda: neighbour_states() == {"PERMANENT"}, 10)
     assert traffic.connections == ALLOWED
     ports = read_json("bridge -json -details link")
     assert {(port["isolated"], port["learning"]) for port in ports} == {(True, False)}
-    neighbours = read_json("ip -json neighbour show dev tnet0")
-    assert {state for entry in neighbours for state in entry["state"]} == {"PERMANENT"}, "ARP could be forged"
 
 
 async def test_only_foreign_changes_of_its_own_state_wake_the_step(
