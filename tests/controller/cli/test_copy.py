@@ -8,6 +8,7 @@ import tarfile
 from contextlib import suppress
 from pathlib import Path
 from tarfile import CHRTYPE, DIRTYPE, FIFOTYPE, LNKTYPE, REGTYPE, SYMTYPE
+from types import SimpleNamespace
 
 import pytest
 
@@ -83,7 +84,6 @@ def test_only_a_complete_upload_replaces_a_file(tmp_path: Path, size_bytes: int 
 
 
 def test_name_that_windows_reserves_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr("sys.platform", "win32")
-        with pytest.raises(CommandFailed, match="Windows does not allow the file name 'NUL'"):
-            local_path(tmp_path, "logs", "NUL")
+    monkeypatch.setattr("controller.cli.extract.sys", SimpleNamespace(platform="win32"))
+    with pytest.raises(CommandFailed, match="Windows does not allow the file name 'NUL'"):
+        local_path(tmp_path, "logs", "NUL")
