@@ -618,6 +618,8 @@ class RaftCore(Consensus):
         self.observe_term(message.term, peer.id)
         if not self.is_leader or message.term < self.term:
             return
+        if message.refuses_earlier_term:
+            return  # This member sent the message before it was elected again. The reply says nothing about the log.
         peer.last_contact_s = clock.monotonic_s()
         if self._round_index is not None and message.round == self._round:
             self._round_acks.add(peer)

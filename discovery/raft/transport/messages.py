@@ -65,6 +65,11 @@ class AppendEntriesReply(_TaggedMessage, frozen=True, tag=3):
     index: int
     round: int = 0
 
+    @property
+    def refuses_earlier_term(self) -> bool:
+        """Whether the follower refused the message for its term. It then replies with index 0, which no entry has."""
+        return not self.is_ok and self.index == 0
+
 
 class VoteRequest(_TaggedMessage, frozen=True, tag=4):
     """Request a vote. With `is_pre_vote`, only check whether the vote would be granted."""

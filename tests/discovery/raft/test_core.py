@@ -574,6 +574,23 @@ def test_entry_that_a_follower_lost_is_sent_again_after_a_probe(node: CoreNode) 
     assert node.take_sent(AppendEntries) == [AppendEntries(1, 1, 0, 2, []), AppendEntries(1, 1, 0, 2, [(1, b"\x01")])]
 
 
+def test_refusal_of_a_message_from_an_earlier_term_is_ignored(node: CoreNode, caplog: pytest.LogCaptureFixture) -> None:
+    """The leader was elected again, and only then does a follower receive a message that it sent in its last term."""
+    node.become_leader()
+    acknowledge_log(node, "b")
+    read_indexes: list[int | None] = []
+    node.core.request_read_index(read_indexes.append)
+    node.step()
+    read_round = node.take_sent(AppendEntries)[-1].round
+
+    node.receive("b", AppendEntriesReply(node.core.term, False, 0, read_round))
+    node.step()
+
+    assert "lost entry" not in caplog.text
+    assert node.take_sent(AppendEntries) == [], "the leader still knows what the follower has"
+    assert read_indexes == [], "the refusal does not answer the read's heartbeat"
+
+
 @pytest.mark.parametrize("is_urgent", [False, True])
 def test_commit_is_announced_once_and_before_the_next_heartbeat(node: CoreNode, is_urgent: bool) -> None:
     node.become_leader()
