@@ -63,10 +63,10 @@ PARTS = (
     SuitePart("lab", "slow", ("lab/*",), budget_min=70),
     # Each process of this part installs a node, which all of its files then copy.
     SuitePart("single-node", "slow", ("e2e/*",), budget_min=100, batch_s=400),
-    SuitePart("components", "slow", budget_min=80),
+    SuitePart("components", "slow", budget_min=100),
     SuitePart("timing", "timing", budget_min=4, batch_s=600, runs_alone=True, stall_timeout_s=900),
     SuitePart("isolation", "integration", ISOLATION_FILES, budget_min=10, stall_timeout_s=900),
-    SuitePart("integration", "integration", budget_min=40, stall_timeout_s=1800),
+    SuitePart("integration", "integration", budget_min=30, stall_timeout_s=1800),
     SuitePart("logic", budget_min=30, stall_timeout_s=900),
 )
 PARTS_BY_NAME = {part.name: part for part in PARTS}
