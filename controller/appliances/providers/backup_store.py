@@ -160,7 +160,10 @@ class BackupStoreProvider(ServerProvider):
                 server_version="hostd",
             )
         except BaseException:
-            listener.close()  # asyncssh owns the socket only once it listens, and this task can be cancelled earlier.
+            # asyncssh owns the socket only once it listens, and this task can be cancelled earlier.
+            # The socket may already be registered with the event loop, which does not notice that it is closed.
+            asyncio.get_running_loop().remove_reader(listener.fileno())
+            listener.close()
             raise
 
     async def ensure_database(self, member: LocalMember, database: Database) -> None:

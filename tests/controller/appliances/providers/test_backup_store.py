@@ -10,6 +10,7 @@ import shutil
 import socket
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import asyncssh
 import pytest
@@ -58,6 +59,27 @@ async def test_port_is_released_if_the_store_stops_before_it_serves(
         task.cancel()
     with listener:
         assert listener.fileno() == -1, "the socket is still open"
+
+
+async def test_event_loop_forgets_the_socket_if_the_store_stops_as_it_starts_to_accept(
+    tmp_path: Path, raw_store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The loop would never poll the next socket that gets the descriptor of a closed one that is still registered."""
+    loop = asyncio.get_running_loop()
+    create_server = loop.create_server
+    listener_fds = []
+
+    async def stop_and_create_server(*arguments: Any, sock: socket.socket, **options: Any) -> asyncio.Server:
+        listener_fds.append(sock.fileno())
+        task.cancel()  # This takes effect when `create_server` first waits, after it has registered the socket.
+        await create_server(*arguments, sock=sock, **options)
+        raise AssertionError("the store was not stopped while it created its server")
+
+    monkeypatch.setattr(loop, "create_server", stop_and_create_server)
+    server = RunningBackupStore(tmp_path, raw_store)
+    async with asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(server.provider.serve(server.member))
+    assert not loop.remove_reader(listener_fds[0]), "the closed socket is still registered"
 
 
 async def test_client_is_confined_to_its_directory(server: RunningBackupStore) -> None:
