@@ -619,7 +619,7 @@ class RaftCore(Consensus):
         if not self.is_leader or message.term < self.term:
             return
         if message.refuses_earlier_term:
-            return  # This member sent the message before it was elected again. The reply says nothing about the log.
+            return  # This member sent the refused request before it was elected again. That says nothing about the log.
         peer.last_contact_s = clock.monotonic_s()
         if self._round_index is not None and message.round == self._round:
             self._round_acks.add(peer)

@@ -58,7 +58,10 @@ class AppendEntries(_TaggedMessage, frozen=True, tag=2):
 
 
 class AppendEntriesReply(_TaggedMessage, frozen=True, tag=3):
-    """If `is_ok`, the log is durable and matches up to `index`. Otherwise `index` is the next index to send."""
+    """If `is_ok`, the log is durable and matches up to `index`. Otherwise `index` is the next index to send.
+
+    The one exception is described in `refuses_earlier_term`.
+    """
 
     term: int
     is_ok: bool

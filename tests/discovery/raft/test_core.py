@@ -564,7 +564,9 @@ def test_entries_that_overlap_the_snapshot_are_skipped(node: CoreNode) -> None:
     assert (node.log, node.applied_commands, node.core.is_caught_up) == ([(1, b"5"), (1, b"6")], [b"5"], True)
 
 
-def test_entry_that_a_follower_lost_is_sent_again_after_a_probe(node: CoreNode) -> None:
+def test_entry_that_a_follower_lost_is_sent_again_after_a_probe(
+    node: CoreNode, caplog: pytest.LogCaptureFixture
+) -> None:
     node.become_leader()
     acknowledge_log(node, "b")
     node.take_sent(AppendEntries)
@@ -572,6 +574,7 @@ def test_entry_that_a_follower_lost_is_sent_again_after_a_probe(node: CoreNode) 
     node.receive("b", AppendEntriesReply(1, True, 1))
     node.step()
     assert node.take_sent(AppendEntries) == [AppendEntries(1, 1, 0, 2, []), AppendEntries(1, 1, 0, 2, [(1, b"\x01")])]
+    assert "b has lost entry 2" in caplog.text
 
 
 def test_refusal_of_a_message_from_an_earlier_term_is_ignored(node: CoreNode, caplog: pytest.LogCaptureFixture) -> None:
