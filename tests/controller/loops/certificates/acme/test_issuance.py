@@ -343,20 +343,25 @@ async def test_reused_authorization_does_not_remove_the_record_during_another_va
 
 
 async def test_unusual_responses_of_other_cas_neither_stall_nor_repeat_an_order(cluster: AcmeCluster) -> None:
-    ca, slow_paths = cluster.start_ca(), set[str]()
+    ca = cluster.start_ca()
+    delayed_certificate_urls: set[str] = set()
 
-    def rewrite(path: str, body: dict[str, Any], headers: dict[str, str]) -> None:
+    def rewrite(_path: str, body: dict[str, Any], headers: dict[str, str]) -> None:
         if "suggestedWindow" in body:
             body["suggestedWindow"] = None
-        elif body.get("certificate") and path not in slow_paths:
-            slow_paths.add(path)
-            body["status"], headers["Retry-After"] = "processing", "86400"
+        elif body.get("certificate") and body["certificate"] not in delayed_certificate_urls:
+            # Pebble signs in the background. The certificate first appears in the response to the finalization, or in
+            # the response to a later poll. Whichever it is, only that one is delayed.
+            delayed_certificate_urls.add(body["certificate"])
+            body["status"] = "processing"
+            headers["Retry-After"] = "86400"
 
     ca.rewrite = rewrite
     await cluster.enable(ca)
     await cluster.add_route("shop.test")
     await cluster.certificate("shop.test")
-    assert (ca.logged_order_count(), len(slow_paths)) == (1, 1)
+    assert ca.logged_order_count() == 1
+    assert len(delayed_certificate_urls) == 1
 
 
 async def test_order_with_an_expired_authorization_is_abandoned(cluster: AcmeCluster) -> None:
