@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 from hostd.runtime.spawner import native
@@ -129,11 +130,25 @@ def stop_server(init_path: Path, directory: Path, script: str, number: int = sig
     ):
         assert process.stderr is not None
         assert b"ready\n" in process.stderr
+        # On a busy machine, the server can be ready before its shell has set a trap or built the rest of a pipeline.
+        wait_until("the script has started all its commands", lambda: is_idle(psutil.Process(process.pid)))
         for _ in range(count):
             process.send_signal(number)
             wait_until("the init has the signal", lambda: not has_pending_signal(process.pid))
         process.wait(30)
     return (directory / "output").read_text()
+
+
+def is_idle(process: psutil.Process) -> bool:
+    """Return whether a process and all its descendants are waiting for an event or have exited."""
+    try:
+        # The status is read before the children are listed, so that a child that is about to be forked is not missed.
+        if process.status() not in (psutil.STATUS_SLEEPING, psutil.STATUS_ZOMBIE):
+            return False
+        return all(is_idle(child) for child in process.children())
+    except psutil.NoSuchProcess:
+        # The parent of this process has woken up to reap it, and may go on to its next command.
+        return False
 
 
 def has_pending_signal(pid: int) -> bool:
