@@ -78,8 +78,8 @@ class Git:
             start_new_session=True,
         )
 
-    async def __call__(self, *arguments: str) -> GitResult:
-        async with asyncio.timeout(TIMEOUT_S):
+    async def __call__(self, *arguments: str, timeout_s: float = TIMEOUT_S) -> GitResult:
+        async with asyncio.timeout(timeout_s):
             process = await self.start(*arguments)
             stdout, _ = await process.communicate()
         assert process.returncode is not None

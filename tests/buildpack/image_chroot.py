@@ -29,6 +29,12 @@ if TYPE_CHECKING:
     from tests.buildpack.conftest import GitTestServer
 
 TIMEOUT_S = 400.0
+BUILD_TIMEOUT_S = 1500.0
+"""The deadline for a build in the real images.
+
+The release gate runs clusters beside these tests, and their daemons have a higher priority. A build then gets about a
+seventh of a core, and one that installs Java from Debian's packages can take more than 400 s.
+"""
 IMAGE_CACHE_DIR = Path(os.environ.get("HOSTD_IMAGE_CACHE", "/var/cache/hostd/images"))
 CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 
@@ -130,7 +136,7 @@ async def push(server: GitTestServer, files: Mapping[str, str], name: str = "exa
     server.controller.add_app(name)
     git = server.git(name)
     await git.commit(dict(files))
-    result = await git("push", server.url(name), "master")
+    result = await git("push", server.url(name), "master", timeout_s=BUILD_TIMEOUT_S)
     return result.status, result.text
 
 

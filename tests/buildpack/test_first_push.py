@@ -13,7 +13,7 @@ from tests.buildpack.builder.support import hinted_variables
 from tests.buildpack.conftest import GitTestServer
 from tests.buildpack.image_chroot import ImageChroot, push, request_paths, unpack_slug
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(1800)]
 
 SERVER = "require('http').createServer((_, response) => response.end('Hello')).listen(process.env.PORT)"
 FLASK = "import flask\ndef create_app():\n app = flask.Flask('a'); app.route('/')(lambda: 'Hello'); return app"

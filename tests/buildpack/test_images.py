@@ -14,8 +14,8 @@ from controller.model.releases import Release
 from tests.buildpack.conftest import GitTestServer
 from tests.buildpack.image_chroot import (
     BUILD_ENV,
+    BUILD_TIMEOUT_S,
     CA_BUNDLE,
-    TIMEOUT_S,
     ImageChroot,
     example_files,
     push,
@@ -24,7 +24,7 @@ from tests.buildpack.image_chroot import (
     unpack_slug,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(1800)]
 
 
 async def test_express_example_builds_and_serves(
@@ -227,7 +227,7 @@ async def test_python_lock_file_is_honored_and_outdated_one_is_reported(
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
-    stdout, _ = await asyncio.wait_for(process.communicate(text.encode()), TIMEOUT_S)
+    stdout, _ = await asyncio.wait_for(process.communicate(text.encode()), BUILD_TIMEOUT_S)
     first_output, _, second_output = stdout.decode().partition("SECOND BUILD")
     assert "itsdangerous==2.1.2" in first_output
     assert "iniconfig" not in stdout.decode()

@@ -11,7 +11,7 @@ from controller.model.releases import Release
 from tests.buildpack.conftest import GitTestServer
 from tests.buildpack.image_chroot import ImageChroot, push, request_paths, run_in_slug, unpack_slug
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(1800)]
 
 LOCK_FILE_DIR = Path(__file__).with_name("locks")
 SERVER_JS = """

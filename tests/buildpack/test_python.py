@@ -10,7 +10,7 @@ import pytest
 from tests.buildpack.conftest import GitTestServer
 from tests.buildpack.image_chroot import ImageChroot, push, request_paths, run_in_slug, unpack_slug
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(1800)]
 
 
 async def test_pin_without_wheel_gets_older_python_unless_app_forbids_it(

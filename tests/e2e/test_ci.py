@@ -20,7 +20,7 @@ from tests.support.forge import TOKEN, ForgeRequest, ServedRepository, pull_even
 from tests.support.waiting import wait_until
 from vagrant.lab.sandbox import Sandbox
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(900)]
 FLYNN = ("flynn", "-a", "ci")
 SLEEPING_PROCFILE = "release: echo sleeping; until [ -e /tmp/wake ]; do sleep 0.2; done"
 

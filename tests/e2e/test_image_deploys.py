@@ -30,7 +30,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.registry import LabRegistry, open_registry
 from vagrant.lab.sandbox import COMMAND_TIMEOUT_S, ProcessResult, Sandbox
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(900)]
 APP, PASSWORD = "from-registry", "open-sesame-27"
 CONFIG = {
     "Cmd": ["sh", "-c", "trap 'echo got USR1; exit' USR1; httpd -f -p 8080 -h /tmp & wait"],

@@ -74,7 +74,7 @@ def test_gate_has_every_operation_that_a_seed_can_draw() -> None:
 @pytest.mark.needs_root
 @pytest.mark.e2e
 @pytest.mark.slow
-@pytest.mark.timeout(5400)
+@pytest.mark.timeout(7200)
 @pytest.mark.parametrize(
     "steps", [pytest.param(CI_STEPS, id="ci", marks=pytest.mark.cluster), pytest.param(GATE_STEPS, id="gate")]
 )

@@ -45,7 +45,7 @@ class SuitePart:
     budget_min: int = 0
     batch_s: int = 60
     runs_alone: bool = False
-    stall_timeout_s: int = 6000
+    stall_timeout_s: int = 7800
 
     def matches(self, path: str, markers: Collection[str]) -> bool:
         has_marker = not self.marker or self.marker in markers
