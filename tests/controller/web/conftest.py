@@ -22,6 +22,7 @@ from tests.support.dashboard import add_dashboard_route
 from tests.support.dashboard_client import PageClient, running_dashboard
 from tests.support.npm import assets_dir
 from tests.support.virtual_time import real_time
+from vagrant.lab.debian import debian13_program
 
 DASHBOARD_KEY = "d" * 32
 
@@ -35,6 +36,7 @@ def private_network() -> Iterator[None]:
     if os.geteuid() != 0:
         yield
         return
+    debian13_program("docker-compose")  # Some tests run it, and cannot download it from inside the namespace.
     fds = namespaces.create()
     try:
         with namespaces.enter(fds.netns_fd):
