@@ -68,7 +68,7 @@ class _HttpProtocol(HttpToolsProtocol):
         transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
         self.app_state = {"transport": transport}  # Handlers receive this as `scope["state"]`.
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         # The parser callbacks reset the count at body data and at the end of a request. The remainder is an incomplete
         # head, which httptools would buffer without limit.
         self._head_bytes += len(data)

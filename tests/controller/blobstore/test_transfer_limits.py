@@ -125,9 +125,9 @@ async def test_reading_needs_the_key_a_node_certificate_or_a_ticket_for_that_blo
 async def test_1024_stalled_readers_stay_within_the_memory_limit(blobstore: BlobStoreProcess, attack: str) -> None:
     token = await blobstore.client.create_read_ticket([blobstore.base_url], "some-lfs", [DIGEST], ttl_s=600)
     request = {
-        "ticket": f"GET {BLOB_PATH}?ticket={token} HTTP/1.1\r\n\r\n",
-        "key": f"GET {BLOB_PATH} HTTP/1.1\r\nAuthorization: Bearer key\r\n\r\n",
-        "pipeline": "GET /openapi.json HTTP/1.1\r\n\r\n" * 500,
+        "ticket": f"GET {BLOB_PATH}?ticket={token} HTTP/1.1\r\nHost: x\r\n\r\n",
+        "key": f"GET {BLOB_PATH} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer key\r\n\r\n",
+        "pipeline": "GET /openapi.json HTTP/1.1\r\nHost: x\r\n\r\n" * 500,
     }[attack]
     context = blobstore.peer.files.client_context()
 
@@ -163,8 +163,9 @@ async def test_stalled_readers_and_writers_are_disconnected(
         reader, writer = (
             stack.enter_context(socket.create_connection(("127.0.0.1", stores.ports["one"]))) for _ in range(2)
         )
-        reader.sendall(f"GET {BLOB_PATH} HTTP/1.1\r\nAuthorization: Bearer key\r\n\r\n".encode())
-        writer.sendall(b"PUT /temp/some-name HTTP/1.1\r\nAuthorization: Bearer key\r\nContent-Length: 9\r\n\r\nx")
+        reader.sendall(f"GET {BLOB_PATH} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer key\r\n\r\n".encode())
+        writer.sendall(b"PUT /temp/some-name HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer key\r\n")
+        writer.sendall(b"Content-Length: 9\r\n\r\nx")
         await async_wait_until("the upload has started", lambda: any(incoming.iterdir()))
         await asyncio.sleep(daemon.UPLOAD_STALL_TIMEOUT_S)
         await async_wait_until("the stalled upload is deleted", lambda: not any(incoming.iterdir()))

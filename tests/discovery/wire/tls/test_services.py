@@ -81,7 +81,9 @@ async def test_https_health_check_reports_the_http_status(tmp_path: Path) -> Non
         assert "404" in await probe("127.0.0.1", port, HealthCheck(kind="https", path="/nothing"))
 
 
-@pytest.mark.parametrize("data", [b"\0" * 100, b"GET /ping HTTP/1.1\r\n\r\n" * 5000], ids=["garbage", "pipeline"])
+@pytest.mark.parametrize(
+    "data", [b"\0" * 100, b"GET /ping HTTP/1.1\r\nHost: x\r\n\r\n" * 5000], ids=["garbage", "pipeline"]
+)
 async def test_server_survives_a_refused_request_that_arrives_with_the_handshake(tmp_path: Path, data: bytes) -> None:
     peer = ServicePeer("controller", TlsFiles(ensure_tls_dir(tmp_path) / "ca.pem"))
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
