@@ -24,10 +24,9 @@ async def browser_page(origin: str, address: str, token: str = "", *, program: P
     faults: list[str] = []
 
     def on_console(message: ConsoleMessage) -> None:
-        is_refusal = message.text.startswith(("Failed to load resource", "Response Status Error Code", "htmx:"))
-        if message.type == "error" and (
-            not is_refusal or ("Failed" in message.text and "/static/" in message.location["url"])
-        ):
+        is_failed_request = message.text.startswith(("Failed to load resource", "htmx: htmx:error: Failed to fetch"))
+        is_missing_file = message.text.startswith("Failed to load resource") and "/static/" in message.location["url"]
+        if message.type == "error" and (is_missing_file or not is_failed_request):
             faults.append(f"{message.text} ({message.location['url']})")
 
     def on_request(request: Request) -> None:

@@ -61,24 +61,33 @@ window.dashboard = {};
 
   // Forms and dialogs
 
-  htmx.on("htmx:beforeRequest", ({ detail }) => detail.elt.querySelector(".form-error")?.replaceChildren());
-  htmx.on("htmx:responseError", ({ detail: { xhr, elt } }) =>
-    dashboard.showError(dashboard.errorOf(xhr.responseText, xhr.status), elt),
+  // htmx would queue the second click of a double click, and send it after the first.
+  htmx.on("htmx:config:request", (event) => {
+    const { sourceElement, request } = event.detail.ctx;
+    if (request.method === "POST" && sourceElement.matches(".htmx-request")) event.preventDefault();
+  });
+  htmx.on("htmx:before:request", ({ detail: { ctx } }) =>
+    ctx.sourceElement.querySelector(".form-error")?.replaceChildren(),
   );
-  htmx.on("htmx:sendError", ({ detail }) =>
-    dashboard.showError("The connection was lost. Check whether the change was made before you retry.", detail.elt),
-  );
+  htmx.on("htmx:after:request", (event) => {
+    const { sourceElement, response, text } = event.detail.ctx;
+    if (response.status < 400) return;
+    event.preventDefault(); // htmx would replace the form, and the user's input, with the error.
+    dashboard.showError(dashboard.errorOf(text, response.status), sourceElement);
+  });
+  htmx.on("htmx:error", ({ detail: { ctx } }) => {
+    if (!ctx) return; // No request was started.
+    dashboard.showError("The connection was lost. Check whether the change was made before you retry.", ctx.sourceElement);
+  });
   htmx.on("htmx:confirm", (event) => {
-    const { elt, verb, question, triggeringEvent, issueRequest } = event.detail;
-    // htmx would queue the second click of a double click.
-    if (verb === "post" && elt.matches(".htmx-request")) return event.preventDefault();
-    if (!question) return;
+    const { ctx, issueRequest, dropRequest } = event.detail;
+    const source = ctx.sourceElement;
     event.preventDefault();
     const dialog = document.body.appendChild(fromTemplate("confirm-template"));
-    const button = triggeringEvent?.submitter ?? elt.querySelector("button") ?? elt;
-    const expected = elt.dataset.confirmText ?? "";
+    const button = ctx.request.submitter ?? source.querySelector("button") ?? source;
+    const expected = source.dataset.confirmText ?? "";
     const yes = byId("confirm-yes");
-    byId("confirm-question").textContent = question;
+    byId("confirm-question").textContent = ctx.confirm;
     dialog.querySelector("code").textContent = expected;
     dialog.querySelector(".field").hidden = !expected;
     yes.textContent = button.textContent.trim() || "Confirm";
@@ -87,7 +96,8 @@ window.dashboard = {};
     dialog.addEventListener("input", ({ target }) => (yes.disabled = target.value.trim() !== expected));
     dialog.addEventListener("close", () => {
       dialog.remove();
-      if (dialog.returnValue === "yes") issueRequest(true);
+      if (dialog.returnValue === "yes") issueRequest();
+      else dropRequest(); // Otherwise htmx would hold back all later requests of this form.
     });
     dialog.showModal();
   });

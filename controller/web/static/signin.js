@@ -22,8 +22,11 @@
   }
 
   // Ask the authenticator before a form with a passkey field is sent.
-  htmx.on("htmx:confirm", async (event) => {
-    const { elt: form, issueRequest } = event.detail;
+  // htmx has read the form by now, so this handler cancels the request, and submits the form again with the answer.
+  let isSubmittingAnswer = false;
+  htmx.on("htmx:config:request", async (event) => {
+    if (isSubmittingAnswer) return;
+    const { sourceElement: form, request } = event.detail.ctx;
     const field = form.querySelector("[name=passkey]:enabled");
     const options = field?.dataset.options;
     // A new passkey is sent again after an error such as a weak password.
@@ -32,9 +35,12 @@
     try {
       if (!window.PublicKeyCredential?.parseRequestOptionsFromJSON) throw new Error("Passkeys need a newer browser.");
       field.value = JSON.stringify(await (options ? createPasskey(form, JSON.parse(options)) : getPasskey(form)));
-      issueRequest(true);
+      isSubmittingAnswer = true;
+      form.requestSubmit(request.submitter);
     } catch (error) {
       dashboard.showError(PASSKEY_ERRORS[error.name] ?? error.message, form);
+    } finally {
+      isSubmittingAnswer = false;
     }
   });
 

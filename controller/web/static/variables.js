@@ -63,8 +63,8 @@
     event.preventDefault(); // It would deploy a half-finished edit.
     event.target.nextElementSibling?.focus();
   });
-  form.addEventListener("htmx:beforeOnLoad", ({ detail }) => {
-    if (detail.xhr.status < 400) changeCount = 0;
+  form.addEventListener("htmx:after:request", ({ detail }) => {
+    if (detail.ctx.response.status < 400) changeCount = 0;
   });
   addEventListener("beforeunload", (event) => changeCount && event.preventDefault());
   document.addEventListener("dashboard:updated", () => {

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
-from playwright.async_api import Page, expect
+from playwright.async_api import Page, Route, expect
 from starlette.responses import HTMLResponse, Response
 
 from controller.model.apps import NewApp
@@ -81,6 +83,40 @@ async def test_update_keeps_input_and_errors_and_forms_still_work(page: Page, cl
     await page.keyboard.type("added\n")
     await expect(page.locator("#messages")).to_contain_text("Created added2.")
     assert [app.name for app in await client.apps()] == ["added", "added2", "dashboard"]
+
+
+async def test_form_can_be_confirmed_after_its_question_was_cancelled(page: Page) -> None:
+    await page.goto("/components")
+    await page.get_by_role("button", name="Clone dashboard").click()
+    await page.get_by_role("button", name="Cancel").click()
+    await expect(page.locator("#confirm")).to_have_count(0)
+
+    await page.get_by_role("button", name="Clone dashboard").click()
+    await page.keyboard.type("dashboard\n")
+    await expect(page.locator("#messages")).to_contain_text("Created dashboard2.")
+
+
+async def test_double_click_sends_one_request_and_a_lost_connection_is_reported(page: Page) -> None:
+    held_requests: asyncio.Queue[Route] = asyncio.Queue()
+    await page.goto("/components")
+    await page.route("/components", lambda route: hold_post(route, held_requests))
+    await page.get_by_label("Name").fill("first")
+    await page.get_by_role("button", name="Create", exact=True).dblclick()
+    await (await held_requests.get()).abort()
+    await expect(page.get_by_role("alert")).to_contain_text("The connection was lost.")
+
+    # A queued second click would be the next request, and would create the app `first`.
+    await page.get_by_label("Name").fill("second")
+    await page.get_by_role("button", name="Create", exact=True).click()
+    await (await held_requests.get()).continue_()
+    await expect(page.locator("#messages")).to_contain_text("Created second.")
+
+
+async def hold_post(route: Route, held_requests: asyncio.Queue[Route]) -> None:
+    if route.request.method == "POST":
+        held_requests.put_nowait(route)
+    else:
+        await route.continue_()
 
 
 async def test_malformed_forms_are_refused(web: PageClient) -> None:

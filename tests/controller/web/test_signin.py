@@ -136,6 +136,19 @@ async def test_first_administrator_uses_every_factor(
     await expect(page.get_by_text("Password changed")).to_be_visible()
 
 
+async def test_setup_link_opens_although_the_script_that_reads_it_arrives_late(
+    page: Page, web: PageClient, controller: ControllerDaemon
+) -> None:
+    async def delay(route: Route) -> None:
+        await asyncio.sleep(1)
+        await route.continue_()
+
+    await page.route(re.compile(r"/signin\.js"), delay)
+    link = await links.create(controller.backend.signin.accounts, None, web.origin)
+    await page.goto(link.url)
+    await expect(page.locator("main")).to_contain_text("first administrator")
+
+
 @pytest.mark.slow
 async def test_invited_user_signs_in_the_cli_through_a_provider(
     page: Page,
