@@ -34,8 +34,8 @@ async def test_express_example_builds_and_serves(
     assert status == 0, text
     for line in (
         "-----> Node.js app detected",
-        "-----> Using Node.js ",
-        ", for >=18",
+        "-----> Using Node.js 26.",
+        ", for 26.x",
         "-----> Installing dependencies",
         "-----> Process web: ",
     ):
