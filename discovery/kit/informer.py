@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os.path
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, TypeVar
 
@@ -152,7 +151,9 @@ class Informers:
             raise ValueError("watch_together must precede the first use of its tables")
         informers = [Informer(table, self._supervisor) for table in tables]
         self._by_table.update(zip(tables, informers, strict=True))
-        prefix = os.path.commonprefix([table.prefix for table in tables])  # noqa: RUF071 — keys, not paths
+        prefix = tables[0].prefix
+        while not all(table.prefix.startswith(prefix) for table in tables):
+            prefix = prefix[:-1]
         self._supervisor.start(watch_name(prefix), lambda: self._watch(prefix, informers))
 
     async def wait_synced(self, *tables: Table[Any]) -> None:

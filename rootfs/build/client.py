@@ -38,7 +38,7 @@ CLIENT_CODE_PATHS = (
 )
 """Glob patterns of the modules that ship to users' computers. None of them may import a module that does not."""
 PROJECT_FILE = RECIPES_DIR / "client/pyproject.toml"
-PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14")
+PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
 PLATFORMS = ("manylinux2014_x86_64", "manylinux2014_aarch64", "macosx_11_0_arm64", "win_amd64")
 _INSTALLER_PATH = "controller/cli/install.py"
 _LAYER_ROOT = "opt/hostd/client"

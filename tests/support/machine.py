@@ -164,6 +164,7 @@ IPV6_LOOPBACK = MachineFact("needs IPv6 on the loopback device", _has_ipv6_loopb
 BR_NETFILTER = MachineFact("needs br_netfilter", Path("/proc/sys/net/bridge/bridge-nf-call-iptables").exists)
 
 CARGO = MachineFact("needs cargo, which is too large for make deps", lambda: shutil.which("cargo") is not None)
+PYTHON_3_15 = MachineFact("needs python3.15 on the PATH", lambda: shutil.which("python3.15") is not None)
 MICROMAMBA = MachineFact("needs micromamba, to download from conda-forge", lambda: bool(shutil.which("micromamba")))
 HAPROXY_FLUSHES_GZIP = MachineFact(
     "needs a newer HAProxy than 2.6, which holds back the last bits of each compressed chunk; the router runs 3.0",

@@ -59,9 +59,9 @@ def _layers(data: bytes, encodings: tuple[str, ...]) -> Iterator[tuple[tuple[str
 
 def _base64_runs(data: bytes) -> Iterator[bytes]:
     for run in set(_BASE64_RUN.findall(data)):
-        text = re.sub(rb"\s|\\n", b"", run)
+        text = re.sub(rb"\s|\\n", b"", run).replace(b"-", b"+").replace(b"_", b"/")
         for shift in range(4):  # The preceding bytes may happen to be in the alphabet.
-            yield base64.urlsafe_b64decode(text[shift:] + b"A" * ((shift - len(text)) % 4))
+            yield base64.b64decode(text[shift:] + b"A" * ((shift - len(text)) % 4))
 
 
 def _hex_runs(data: bytes) -> Iterator[bytes]:

@@ -31,6 +31,7 @@ from rootfs.build import client as client_build
 from rootfs.build.python_layers import PYTHON_VERSION, pinned_requirements
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.conftest import KEY, running_controller_with
+from tests.support import machine
 from tests.support.memory_store import MemoryDiscovery
 from vagrant.lab.sandbox import ROOT, sh
 
@@ -204,6 +205,29 @@ async def test_line_installs_and_replaces_the_client(
         assert ("Using your package index" in result.stderr) == (source != "cluster"), result.stderr
         (module,) = site.home.glob(".local/**/lib/*/site-packages/discovery/wire/version.py")
         module.unlink()  # The second run must replace an installation that has the same version number.
+
+
+@pytest.mark.needs(machine.PYTHON_3_15)
+async def test_computer_with_python_3_15_needs_only_the_cluster(
+    site: InstallSite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client_build, "PLATFORMS", (f"manylinux2014_{os.uname().machine}",))
+    download_dir = tmp_path / "downloads"
+    download_dir.mkdir()
+    await asyncio.to_thread(client_build.wheelhouse_files, download_dir)
+    for library in download_dir.rglob("*.whl"):
+        shutil.copy(library, site.served_dir)
+
+    # The command on the PATH can be a version manager's script, which needs more than this computer has.
+    interpreter = sh("python3.15", "-c", "import sys; print(sys.executable)").strip()
+    (site.home / "bin/python3").unlink()
+    (site.home / "bin/python3").symlink_to(interpreter)
+    site.add_tool("uv")
+
+    result = await site.run(f"{site.line} && flynn version")
+    assert result.stdout.endswith(f"flynn {VERSION}\n"), result.stderr
+    assert "Using your package index" not in result.stderr
+    assert list(site.home.glob(".local/**/lib/python3.15/site-packages/msgspec"))
 
 
 async def test_nothing_is_installed_unless_both_pins_and_all_digests_match(site: InstallSite, wheel: Path) -> None:

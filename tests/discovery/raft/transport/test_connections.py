@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import re
 import socket
 import ssl
 from collections.abc import AsyncIterator
@@ -282,8 +283,9 @@ async def test_log_suggests_checking_the_clock_when_a_certificate_is_not_yet_val
         _, bundle = write_member_certificate(ca, tmp_path, "b")
         bundle.write_bytes(ca.issue_member("b", not_before=datetime.now(UTC) + timedelta(days=2)))
         async with running_transport(tmp_path, ca, "a", addresses):
+            # OpenSSL words the reason, and newer versions continue it after "not yet valid".
             await async_wait_until(
-                "the clock hint is logged", lambda: "not yet valid; check this node's clock" in caplog.text
+                "the clock hint is logged", lambda: re.search("not yet valid.*; check this node's clock", caplog.text)
             )
 
 
