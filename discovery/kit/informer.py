@@ -151,6 +151,7 @@ class Informers:
             raise ValueError("watch_together must precede the first use of its tables")
         informers = [Informer(table, self._supervisor) for table in tables]
         self._by_table.update(zip(tables, informers, strict=True))
+        # Find the longest common prefix. Python 3.15 deprecates `os.path.commonprefix`, which would do the same.
         prefix = tables[0].prefix
         while not all(table.prefix.startswith(prefix) for table in tables):
             prefix = prefix[:-1]

@@ -75,6 +75,12 @@ window.dashboard = {};
     event.preventDefault(); // htmx would replace the form, and the user's input, with the error.
     dashboard.showError(dashboard.errorOf(text, response.status), sourceElement);
   });
+  // htmx would run the scripts in a response. No fragment of ours has one, so it could only have been injected.
+  htmx.on("htmx:before:swap", ({ detail: { tasks } }) => {
+    for (const { fragment } of tasks) {
+      for (const script of fragment.querySelectorAll("script")) script.remove();
+    }
+  });
   htmx.on("htmx:error", ({ detail: { ctx } }) => {
     if (!ctx) return; // No request was started.
     dashboard.showError("The connection was lost. Check whether the change was made before you retry.", ctx.sourceElement);
@@ -158,13 +164,17 @@ window.dashboard = {};
 
   const finder = byId("finder");
   let loading = Promise.resolve();
+  // `loading` is also fulfilled if the request has failed.
+  let hasAppList = false;
+  finder?.addEventListener("htmx:after:swap", () => (hasAppList = true));
 
   function loadApps() {
     finder.querySelector("input").select();
-    loading = htmx.ajax("GET", "/find", { source: "#finder-results", target: "#finder-results" }).then(filterApps, () => {});
+    loading = htmx.ajax("GET", "/find", { source: "#finder-results", target: "#finder-results" }).then(filterApps);
   }
 
   function filterApps() {
+    if (!hasAppList) return;
     const text = finder.querySelector("input").value.trim().toLowerCase().replace(/^https?:\/\/|\/.*/g, "");
     const links = [...finder.querySelectorAll("a")];
     for (const link of links) {

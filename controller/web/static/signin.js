@@ -23,6 +23,7 @@
 
   // Ask the authenticator before a form with a passkey field is sent.
   // htmx has read the form by now, so this handler cancels the request, and submits the form again with the answer.
+  // `requestSubmit` calls the handler again before it returns, so the flag is set only during that call.
   let isSubmittingAnswer = false;
   htmx.on("htmx:config:request", async (event) => {
     if (isSubmittingAnswer) return;

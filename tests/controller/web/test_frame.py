@@ -112,6 +112,24 @@ async def test_double_click_sends_one_request_and_a_lost_connection_is_reported(
     await expect(page.locator("#messages")).to_contain_text("Created second.")
 
 
+async def test_script_in_a_response_does_not_reach_the_page(page: Page) -> None:
+    fragment = '<p id="answer">Done</p><script id="marker" src="/static/theme.js"></script>'
+    await page.goto("/components")
+    await page.route("/components", lambda route: route.fulfill(content_type="text/html", body=fragment))
+    await page.get_by_role("button", name="Create", exact=True).click()
+    await expect(page.locator("#answer")).to_be_visible()
+    assert await page.locator("#marker").count() == 0
+
+
+async def test_finder_does_not_say_that_no_app_matches_if_it_got_no_list(page: Page) -> None:
+    await page.goto("/components")
+    await page.route("/find", lambda route: route.abort())
+    await page.keyboard.press("/")
+    await expect(page.locator("#messages")).to_contain_text("The connection was lost.")
+    await page.keyboard.type("dash")
+    assert await page.locator("#finder-status").text_content() == ""
+
+
 async def hold_post(route: Route, held_requests: asyncio.Queue[Route]) -> None:
     if route.request.method == "POST":
         held_requests.put_nowait(route)
