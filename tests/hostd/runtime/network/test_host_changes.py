@@ -256,11 +256,24 @@ async def test_connection_that_starts_before_the_repair_is_translated_after_it(n
 
 async def test_foreign_elements_and_a_dormant_table_are_repaired(node: TeamNode) -> None:
     await node.start_job("red")
-    rules = node.saved_rules()
-    for command in ("add element ip testnet public { tcp . 9 }", "add table ip testnet { flags dormant; }"):
+    changes = {
+        "tcp . 9999": "add element ip testnet public { tcp . 9999 }",
+        "flags dormant": "add table ip testnet { flags dormant; }",
+    }
+    for text, command in changes.items():
         set_rules(command)
-        await async_wait_until("the rules are as before", lambda: len(node.saved_rules()) <= len(rules))
-    assert "dormant" not in node.saved_rules()
+        assert text in node.saved_rules()  # The event loop, and with it the repair, has not run yet.
+        await wait_until_repaired(node, text)
+
+
+async def wait_until_repaired(node: TeamNode, foreign_text: str) -> None:
+    """Wait until the foreign change is gone and the job's port is published, which a repair does in several steps."""
+
+    def is_repaired() -> bool:
+        rules = node.saved_rules()
+        return foreign_text not in rules and str(PORTS["red"]) in rules
+
+    await async_wait_until(f"the rules no longer contain {foreign_text!r}", is_repaired)
 
 
 @pytest.mark.parametrize("change", ["link delete tnet0", "link set tnet0 down", "address flush dev tnet0"])
