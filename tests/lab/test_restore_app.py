@@ -150,6 +150,8 @@ def test_volume_that_was_lost_with_its_node_is_restored(lab: Lab, node: Machine,
         lambda: node.try_run(*FLYNN_COMMAND, "volume", "move", "data", second_node.name).status == 0,
         60,
     )
+    # The original is deleted shortly after the move. If the new copy were lost before that, the original would be kept.
+    wait_until("the original is deleted", lambda: not volume_copies(node))
     cut_power([second_node])
     node.run("hostd", "remove", "--force", second_node.name)
     wait_until(
