@@ -47,7 +47,9 @@ POLICY = NetworkPolicy(
 )
 STOCK_RULES = {
     "nft": "table inet filter { chain input { type filter hook input priority filter; }; }\n",
-    "legacy": "*filter\nCOMMIT\n*nat\nCOMMIT\n*mangle\nCOMMIT\n",
+    # Legacy iptables replaces one table at a time. If `filter` came first, the translations would be unrestricted for a
+    # moment, which hostd cannot prevent (docs/networking.md).
+    "legacy": "*nat\nCOMMIT\n*mangle\nCOMMIT\n*filter\nCOMMIT\n",
 }
 BRIDGE_FILTER = "bridge/bridge-nf-call-iptables"
 both_backends = pytest.mark.parametrize("node", ["nft", "legacy"], indirect=True)
