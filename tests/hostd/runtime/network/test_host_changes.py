@@ -258,6 +258,7 @@ async def test_connection_that_starts_before_the_repair_is_translated_after_it(n
 
 async def test_foreign_elements_and_a_dormant_table_are_repaired(node: TeamNode) -> None:
     await node.start_job("red")
+    original_rules = node.saved_rules()
     changes = {
         "tcp . 9999": "add element ip testnet public { tcp . 9999 }",
         "flags dormant": "add table ip testnet { flags dormant; }",
@@ -266,6 +267,7 @@ async def test_foreign_elements_and_a_dormant_table_are_repaired(node: TeamNode)
         set_rules(command)
         assert text in node.saved_rules()  # The event loop, and with it the repair, has not run yet.
         await wait_until_repaired(node, text)
+        await async_wait_until("no extra rule remains", lambda: len(node.saved_rules()) <= len(original_rules))
 
 
 async def wait_until_repaired(node: TeamNode, foreign_text: str) -> None:
