@@ -5,6 +5,7 @@ from __future__ import annotations
 import fnmatch
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from release_builder import gate
+from tests.support import machine
 from tests.support.releases import checkout_copy
 from tests.support.results import FileResult
 from tests.support.selection import INTEGRATION_FILES, README_WALK
@@ -22,7 +24,7 @@ from tests.tiers import batches
 from tests.tiers.affected import is_affected
 from tests.tiers.batches import BatchProcess, FileBatch, can_start, in_start_order, run_batches, split_into_batches
 from tests.tiers.history import ResultStore, read_durations
-from tests.tiers.parts import GATE, PARTS, PARTS_BY_NAME, TIERS, SuitePart, part_of
+from tests.tiers.parts import GATE, PARTS, PARTS_BY_NAME, TEST_VARIABLES, TIERS, SuitePart, part_of
 from vagrant.lab.sandbox import ROOT, sh
 
 PYTEST_SETTINGS = """
@@ -40,6 +42,12 @@ def broken():
     yield
     assert "FAIL" not in os.environ
 def test_it(broken): pass
+"""
+SKIPPING_TEST = """
+import os, pytest
+def test_it():
+    if "SKIP_REASON" in os.environ:
+        pytest.skip(os.environ["SKIP_REASON"])
 """
 WAITING_TEST = """
 import os, pathlib, time, pytest
@@ -70,7 +78,7 @@ class SampleCheckout:
 
     def start(self, *options: str, **variables: str) -> subprocess.Popen[str]:
         command = [sys.executable, "-P", "-m", "tests.tiers", GATE, f"--root={self.root}", *options]
-        inherited = {name: value for name, value in os.environ.items() if name != "PYTEST_ADDOPTS"}
+        inherited = {name: value for name, value in os.environ.items() if name not in TEST_VARIABLES}
         env = inherited | variables | {"PYTHONPATH": str(ROOT)}
         return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=env)
 
@@ -252,6 +260,40 @@ def test_selection_of_single_tests_is_neither_resumed_nor_recorded(sample: Sampl
     sample.run(PYTEST_ADDOPTS="-k test_it")
     assert "has no record" in sample.refusal()
     sample.run(status=1)
+
+
+@pytest.mark.needs_root
+def test_run_with_a_variable_that_shortens_tests_is_not_recorded(sample: SampleCheckout) -> None:
+    assert "WAKES" in sample.run(WAKES="1")
+    assert "has no record" in sample.refusal()
+
+
+def test_runner_knows_every_variable_that_sets_a_size_or_a_seed() -> None:
+    read_of_number = re.compile(r'os\.environ\.get\("(\w+)", "\d+"\)')
+    names = {name for path in ROOT.glob("tests/**/test_*.py") for name in read_of_number.findall(path.read_text())}
+    assert "SEED" in names
+    assert names <= set(TEST_VARIABLES)
+
+
+@pytest.mark.needs_root
+def test_file_with_an_avoidable_skip_is_missing_from_the_record_and_runs_again(sample: SampleCheckout) -> None:
+    sample.write("test_skipping.py", SKIPPING_TEST)
+    sample.commit()
+    output = sample.run(SKIP_REASON=machine.GIT_HISTORY.reason)
+    assert f"tests/test_skipping.py does not count for a release, because it {machine.GIT_HISTORY.reason}" in output
+    assert sample.refusal().endswith("has not passed these parts: logic")
+    assert "2 passed, 0 failed, 0 skipped" in sample.run()
+    assert gate.require_complete_record(sample.root)
+    assert sample.run_count("test_good.py") == 1
+
+
+@pytest.mark.needs_root
+def test_skip_because_of_the_kernel_is_listed_in_a_complete_record(sample: SampleCheckout) -> None:
+    sample.write("test_skipping.py", SKIPPING_TEST)
+    sample.commit()
+    sample.run(SKIP_REASON=machine.BTRFS.reason)
+    record = gate.require_complete_record(sample.root)
+    assert record.parts["logic"].skipped_test_counts == {machine.BTRFS.reason: 1}
 
 
 @pytest.mark.needs_root

@@ -12,6 +12,7 @@ from __future__ import annotations
 import ctypes  # noqa: TID251 — Python has no API for arbitrary system calls
 import errno
 import os
+import platform
 import re
 import shutil
 import socket
@@ -148,6 +149,10 @@ def system_call(name: str, number: int) -> MachineFact:
 ROOT = MachineFact("needs root", lambda: os.geteuid() == 0)
 """Use the `needs_root` marker instead of this fact, so that `-m` can select the tests."""
 X86_64 = MachineFact("needs x86_64", lambda: os.uname().machine == "x86_64")
+DEBIAN = MachineFact(
+    "needs Debian, because the test VM runs this machine's release and virtual environment",
+    lambda: platform.freedesktop_os_release()["ID"] == "debian",
+)
 
 CGROUP_V1 = MachineFact("needs cgroup v1", lambda: cgroup_version() == 1)
 CGROUP_V2_MOUNT = MachineFact("needs a cgroup v2 mount", lambda: bool(_mount_points("cgroup2")))
@@ -181,6 +186,9 @@ PUBLIC_VENV = MachineFact(
 GIT_HISTORY = MachineFact(
     "needs an earlier release from git's history: use a full clone, or run git fetch --unshallow", _has_git_history
 )
+
+REQUIRED_FOR_RELEASE = (DEBIAN, GIT_HISTORY, MICROMAMBA, PUBLIC_VENV)
+"""The release gate's record stays incomplete while a test is skipped for one of these. It only lists other skips."""
 
 VM_FIRST_BOOT = MachineFact(
     "needs the test VM before its power cut: make test-vm", lambda: os.environ.get("VM_TESTS_BOOT") == "1"

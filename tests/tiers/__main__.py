@@ -23,12 +23,13 @@ from pathlib import Path
 import pytest
 
 from release_builder import gate
+from tests.support import machine
 from tests.support.results import FileResult
 from tests.tiers import report
 from tests.tiers.affected import UnknownRevision, changed_files, is_affected
 from tests.tiers.batches import BatchProcess, FileBatch, run_batches, split_into_batches
 from tests.tiers.history import ResultStore, read_durations, save_durations
-from tests.tiers.parts import GATE, PARTS_BY_NAME, TIERS
+from tests.tiers.parts import GATE, PARTS_BY_NAME, TEST_VARIABLES, TIERS
 from vagrant.lab.sandbox import ROOT
 
 RESUMING_TIERS = (GATE, "long-tests")
@@ -69,6 +70,23 @@ def select_files(root: Path, all_paths: PathsByPart, part_names: Sequence[str], 
     return {name: paths for name, paths in selected.items() if paths}
 
 
+def without_avoidable_skips(results: Sequence[FileResult]) -> list[FileResult]:
+    """Return the results that may count as passed, and print why each of the others does not.
+
+    A file does not count if it skipped a test for a reason that the maintainer can remove, such as a shallow clone.
+    Otherwise a release could omit that test, and the next run would not repeat it after the reason was removed.
+    """
+    avoidable_reasons = {fact.reason for fact in machine.REQUIRED_FOR_RELEASE}
+    accepted_results = []
+    for result in results:
+        reasons = sorted(avoidable_reasons.intersection(result.skip_reasons))
+        for reason in reasons:
+            print(f"{result.path} does not count for a release, because it {reason}.")
+        if not reasons:
+            accepted_results.append(result)
+    return accepted_results
+
+
 class TierRun:
     """One run of a tier in the checkout `root`."""
 
@@ -80,8 +98,10 @@ class TierRun:
         self._started_s = time.monotonic()
         self._problems: list[str] = []
         self.interrupted = threading.Event()
-        # An option for pytest can select some of a file's tests. Such a result must not stand for the whole file.
-        self._runs_whole_files = not pytest_options and not os.environ.get("PYTEST_ADDOPTS")
+        # An option for pytest can select some of a file's tests, and a variable can make a test shorter.
+        # Such a result must not stand for the whole file.
+        self._overrides = [*pytest_options, *(name for name in TEST_VARIABLES if os.environ.get(name))]
+        self._runs_whole_files = not self._overrides
 
     def run(self) -> bool:
         """Run the tests, print a report that ends in a summary line, and return whether all have passed.
@@ -129,7 +149,8 @@ class TierRun:
         if not store:
             return results, paths_by_part
         if not self._runs_whole_files:
-            print("This run has options for pytest, so it does not resume, and no test counts as passed afterwards.")
+            overrides = " ".join(self._overrides)
+            print(f"This run changes the tests with `{overrides}`, so it neither resumes nor counts as passed.")
             return results, paths_by_part
         pending_paths: dict[str, list[str]] = {name: [] for name in paths_by_part}
         for name, paths in paths_by_part.items():
@@ -166,7 +187,7 @@ class TierRun:
                 # The files of a batch share fixtures, so any of them can have caused the failure.
                 self._revoke(store, name, outcome.batch.paths)
             elif store and self._runs_whole_files and not store.has_checkout_changed():
-                store.add(name, outcome.results)
+                store.add(name, without_avoidable_skips(outcome.results))
             if not self.interrupted.is_set():
                 print(f"{number:4}/{len(batches)} {report.describe_batch(outcome)}", flush=True)
                 if outcome.failure:

@@ -81,6 +81,18 @@ TIERS = {
     GATE: tuple(part.name for part in PARTS if part.name not in NOT_IN_GATE),
     "long-tests": ("campaign",),
 }
+TEST_VARIABLES = (
+    "DURATION_S",
+    "FIREWALL_RELOADS",
+    "IMPORT_MIB",
+    "PARTITIONS",
+    "PYTEST_ADDOPTS",
+    "REQUESTS",
+    "SEED",
+    "WAKE_COUNT",
+    "WAKES",
+)
+"""Environment variables that select tests, or change their size or seed. A run with any of them is not recorded."""
 
 
 def part_of(path: str, markers: Collection[str]) -> SuitePart:

@@ -7,10 +7,11 @@ import sys
 
 import pytest
 
+from tests.support import machine
 from tests.vm.__main__ import TEST_PARTS
 from vagrant.lab.sandbox import ROOT
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.slow]
+pytestmark = [pytest.mark.needs_root, pytest.mark.needs(machine.DEBIAN), pytest.mark.slow]
 
 CAMPAIGN_MARKS = (pytest.mark.campaign, pytest.mark.timeout(4 * 3600))
 MARKS_BY_PART = {
