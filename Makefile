@@ -5,6 +5,10 @@ VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
 TIER := $(VENV)/bin/python -m tests.tiers
 TIER_OPTIONS = $(addprefix --part=,$(PART)) $(if $(SINCE),--since='$(SINCE)') $(ARGS)
+# FOR_TEST=1 omits the release gate. It counts only on make's command line, because an exported variable is easily forgotten.
+ifeq ($(origin FOR_TEST),command line)
+FOR_TEST_OPTION := $(if $(filter 1,$(FOR_TEST)),--for-test)
+endif
 LIST_TARGETS := awk -F ':.*\#\# ' '/^\#\#@ / { print "\n" substr($$0, 5) } /^[a-z-]+:.*\#\# / { printf "  make %-22s %s\n", $$1, $$2 }'
 
 .PHONY: help up down purge check test test-cluster lab test-production test-all scaffolds release campaigns deps vm-deps images
@@ -56,7 +60,7 @@ scaffolds: images ## Push projects of the newest scaffolders, and use them in a 
 release: ## Build a signed release file in dist/, after make test-all (KEY=ssh-private-key; FOR_TEST=1 needs no gate)
 	@$(PROVISION) packages compiler
 	@$(PROVISION) venv build/release-venv
-	@PYTHONPATH=packaging build/release-venv/bin/python -m release_builder $(if $(filter 1,$(FOR_TEST)),--for-test) $(if $(KEY),--key $(KEY)) $(if $(AUDIT),--audit $(AUDIT)) $(if $(IMAGE_CACHE),--image-cache $(IMAGE_CACHE))
+	@PYTHONPATH=packaging build/release-venv/bin/python -m release_builder $(FOR_TEST_OPTION) $(if $(KEY),--key $(KEY)) $(if $(AUDIT),--audit $(AUDIT)) $(if $(IMAGE_CACHE),--image-cache $(IMAGE_CACHE))
 
 deps:
 	@$(PROVISION) packages test

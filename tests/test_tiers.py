@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from release_builder import gate
+from release_builder import archive, gate
+from release_builder.__main__ import default_key
 from tests.support import machine
 from tests.support.releases import checkout_copy
 from tests.support.results import FileResult
@@ -339,6 +340,20 @@ def test_release_builder_refuses_a_checkout_without_a_record() -> None:
         assert not (checkout / "dist").exists()
     assert result.returncode == 1
     assert "make release FOR_TEST=1" in result.stderr
+
+
+def test_file_for_a_test_is_not_signed_with_the_release_key_by_default(tmp_path: Path) -> None:
+    release_key_file = default_key(tmp_path, for_test=False)
+    test_key_file = default_key(tmp_path, for_test=True)
+    assert release_key_file == tmp_path / "release-key"
+    assert archive.public_key(test_key_file) != archive.public_key(release_key_file)
+
+
+def test_only_the_command_line_of_make_can_omit_the_gate() -> None:
+    # When make runs these tests, it passes its own command line to the inner make in MAKEFLAGS.
+    make = ("env", "-u", "MAKEFLAGS", "FOR_TEST=1", "make", "--dry-run", "-C", str(ROOT), "release")
+    assert "--for-test" not in sh(*make)
+    assert "--for-test" in sh(*make, "FOR_TEST=1")
 
 
 # What a change can affect

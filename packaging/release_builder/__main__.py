@@ -18,15 +18,21 @@ from release_builder.feed import write_feed
 from rootfs.build.client import build_wheel
 from rootfs.errors import RootfsError
 
-DEFAULT_KEY_FILE = Path.home() / ".config/hostd/release-key"
+KEY_DIR = Path.home() / ".config/hostd"
 _DIRECTORY = click.Path(file_okay=False, resolve_path=True, path_type=Path)
 
 
-def _default_key() -> Path:
-    if not DEFAULT_KEY_FILE.exists():
-        archive.create_key(DEFAULT_KEY_FILE)
-        click.echo(f"Created the signing key {DEFAULT_KEY_FILE}. Back it up: nodes accept updates only from this key.")
-    return DEFAULT_KEY_FILE
+def default_key(key_dir: Path, for_test: bool) -> Path:
+    """Return the private key that signs if the caller names none, and create it on first use.
+
+    A file for a test has the same name as a release, but has not passed the gate. It gets a key of its own, so that
+    clusters which run a real release refuse it if it is published by mistake.
+    """
+    key_file = key_dir / ("test-key" if for_test else "release-key")
+    if not key_file.exists():
+        archive.create_key(key_file)
+        click.echo(f"Created the signing key {key_file}. Back it up: nodes accept updates only from this key.")
+    return key_file
 
 
 def _require_gate_record() -> gate.GateRecord:
@@ -81,6 +87,8 @@ def _build(
     (output_dir / "SHA256SUMS").write_text(archive.checksums(output_dir, files))
     click.echo(f"\n{audit_text.rstrip()}\n\nWrote {release_file} ({release_file.stat().st_size >> 20} MiB).")
     click.echo(f"To install it, run this as root on a server: sh {release_file.name}")
+    if not record:
+        click.echo("This file is only for a test. Do not publish it.")
 
 
 @click.command()
@@ -94,14 +102,16 @@ def _build(
 def main(key: Path | None, output: Path, image_cache: Path | None, audit_policy: str, for_test: bool) -> None:
     """Build a signed release from this checkout."""
     record = None if for_test else _require_gate_record()
-    click.echo(_describe_record(record) if record else "This file is only for a test. Do not publish it.")
+    if record:
+        click.echo(_describe_record(record))
     if os.geteuid() != 0:
         raise click.ClickException("building the images requires root. Try: sudo make release")
     os.umask(0o022)
     with tempfile.TemporaryDirectory(prefix="hostd-release-", dir="/var/tmp") as directory:
         try:
             image_cache_dir = image_cache or Path(directory, "cache")
-            _build(Path(directory), key or _default_key(), output, image_cache_dir, audit_policy, record)
+            key_file = key or default_key(KEY_DIR, for_test)
+            _build(Path(directory), key_file, output, image_cache_dir, audit_policy, record)
         except (RootfsError, ServiceError) as error:
             raise click.ClickException(f"{error}\n{error.hint}") from error
         except (OSError, subprocess.CalledProcessError) as error:
