@@ -4,7 +4,7 @@ PROVISION := packaging/provision.sh
 VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
 TIER := $(VENV)/bin/python -m tests.tiers
-TIER_OPTIONS = $(addprefix --part=,$(PART)) $(if $(SINCE),--since='$(SINCE)') $(ARGS)
+TIER_OPTIONS = $(addprefix --part=,$(PART)) $(if $(SINCE),--since="$$SINCE") $(ARGS)
 # FOR_TEST=1 omits the release gate. It counts only on make's command line, because an exported variable is easily forgotten.
 ifeq ($(origin FOR_TEST),command line)
 FOR_TEST_OPTION := $(if $(filter 1,$(FOR_TEST)),--for-test)

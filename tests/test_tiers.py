@@ -397,3 +397,8 @@ def test_change_affects_a_test_that_names_the_file(tmp_path: Path) -> None:
     for name in names:
         (tmp_path / name).touch()
     assert [is_affected(tmp_path, "tests/lab/test_guide.py", [name]) for name in names] == [True, True, False]
+
+
+@pytest.mark.parametrize("name", ["tests/hostd/test_default_job.py", "tests/hostd/escape/test_escape.py"])
+def test_change_to_a_test_that_also_runs_in_the_vm_affects_the_vm(name: str) -> None:
+    assert is_affected(ROOT, "tests/vm/test_debian_kernel.py", [name])

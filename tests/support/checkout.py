@@ -39,11 +39,12 @@ def content_digest(*pathspecs: str, root: Path = ROOT) -> str:
     return digest.hexdigest()[:12]
 
 
-def imported_sources(root: Path, name: str) -> dict[str, bytes]:
+def sources_used_by(root: Path, name: str) -> dict[str, bytes]:
     """Return the content of a file in `root` and of every module in tests/ that it imports, directly or not.
 
     The documents and the test files that these modules name are included too. Some tests run a document's commands,
-    and others start a virtual machine that runs test files. Only a whole path from the root in double quotes is found.
+    and others start a virtual machine that runs test files, or whole directories of them. Only a whole path from the
+    root in double quotes is found.
     """
     sources: dict[str, bytes] = {}
     pending_names = [name]
@@ -53,9 +54,13 @@ def imported_sources(root: Path, name: str) -> dict[str, bytes]:
             sources[name] = (root / name).read_bytes()
             modules = imported_modules(sources[name])
             pending_names += [f"{module.replace('.', '/')}.py" for module in modules if module.startswith("tests.")]
-    for name in re.findall(r'"(\w[\w/-]*\.md|tests/[\w/]+\.py)"', b"".join(sources.values()).decode()):
-        if (root / name).is_file():
-            sources[name] = (root / name).read_bytes()
+    text = b"".join(sources.values()).decode()
+    named_files = [root / name for name in re.findall(r'"(\w[\w/-]*\.md|tests/[\w/]+\.py)"', text)]
+    for directory_name in re.findall(r'"(tests/[\w/]+)"', text):
+        named_files += (root / directory_name).rglob("test_*.py")
+    for file in named_files:
+        if file.is_file():
+            sources[str(file.relative_to(root))] = file.read_bytes()
     return sources
 
 

@@ -11,7 +11,7 @@ from collections.abc import Collection
 from fnmatch import fnmatch
 from pathlib import Path
 
-from tests.support.checkout import imported_modules, imported_sources
+from tests.support.checkout import imported_modules, sources_used_by
 
 LAYER_BY_PACKAGE = {"netns": 0, "discovery": 1, "rootfs": 1, "hostd": 2, "router": 3, "controller": 4, "buildpack": 5}
 """A package imports only from lower layers (ARCHITECTURE.md)."""
@@ -43,7 +43,7 @@ def changed_files(root: Path, revision: str) -> list[str]:
 
 def is_affected(root: Path, test_file: str, changed_names: Collection[str]) -> bool:
     """Return whether a change to these files can change the result of `test_file`. All are relative to `root`."""
-    sources = imported_sources(root, test_file)
+    sources = sources_used_by(root, test_file)
     highest_layer = _highest_layer(test_file, [source for name, source in sources.items() if name.endswith(".py")])
     # The files directly in tests/ check the whole tree, such as its types and its documents.
     checks_whole_tree = Path(test_file).parent == Path("tests")

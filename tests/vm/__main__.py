@@ -43,13 +43,13 @@ IMAGE_NAMES = ("base", "system")
 EXIT_VM_ERROR = 70
 TIMEOUT_MULTIPLIER_ENV = {"HOSTD_TEST_TIMEOUT_MULTIPLIER": "3"}
 """Extend the tests' deadlines, because every instruction is emulated."""
-KERNEL_TESTS = (
-    "tests/hostd",
+NETWORK_AND_MOUNT_TESTS = (
     "tests/netns",
     "tests/rootfs/test_mounts.py",
     "tests/rootfs/layers/test_unpack.py",
     "tests/rootfs/layers/test_cache.py",
 )
+KERNEL_TESTS = ("tests/hostd", *NETWORK_AND_MOUNT_TESTS)
 """Tests that depend on the kernel. Only those that need root are run. The others behave the same on any kernel."""
 SKIPPED_BY_DEFAULT = {
     "tests/hostd/host/test_image_builder.py": "downloads packages, and the VM has no network",
@@ -69,20 +69,25 @@ TEST_PARTS = {
         f"{SYSTEMD_TESTS}::test_unit_starts_hostd_and_waits_for_readiness",
         f"{SYSTEMD_TESTS}::test_job_has_its_limits_and_its_volume_and_serves_its_port",
     ),
-    "isolation": tuple(
-        f"tests/hostd/{name}" for name in ("escape", "test_default_job.py", "runtime/security/test_idmap.py")
+    "isolation": (
+        "tests/hostd/escape",
+        "tests/hostd/test_default_job.py",
+        "tests/hostd/runtime/security/test_idmap.py",
     ),
     "kernel": (
-        *(f"tests/hostd/runtime/{name}" for name in ("spawner", "cgroup", "test_exec.py", "network")),
+        "tests/hostd/runtime/spawner",
+        "tests/hostd/runtime/cgroup",
+        "tests/hostd/runtime/test_exec.py",
+        "tests/hostd/runtime/network",
         "tests/hostd/runtime/security/test_seccomp.py",
-        *KERNEL_TESTS[1:],
+        *NETWORK_AND_MOUNT_TESTS,
     ),
-    "jobs": (),
+    "jobs": ("tests/hostd",),
     "systemd": (SYSTEMD_TESTS,),
     "install": (f"{SMALL_SERVER_TESTS}::test_release_installs",),
     "small-server": (SMALL_SERVER_TESTS,),
 }
-"""Subsets that can run separately, because the whole run takes three hours. `jobs` is what no other part covers.
+"""Subsets that can run separately, because the whole run takes three hours. `jobs` omits what other parts cover.
 
 `boot` is the beginning of `systemd`, without the power cut. `install` is the beginning of `small-server`.
 """
@@ -203,7 +208,7 @@ def build_root_disk(arch: str) -> Path:
         _create_disk(directory / "root.raw", tree, ROOT_DISK_SIZE)
         shutil.rmtree(tree)
         directory.rename(cache_dir)
-        directory.mkdir()  # for TemporaryDirectory
+        directory.mkdir()  # TemporaryDirectory expects to find the directory that was just renamed.
     return cache_dir
 
 
@@ -331,7 +336,7 @@ def pytest_args_for_part(part: str) -> list[str]:
     other_paths = [path for name, paths in TEST_PARTS.items() if name != part for path in paths]
     paths = TEST_PARTS[part] if part else (*KERNEL_TESTS, SYSTEMD_TESTS)
     ignored_paths = [*SKIPPED_BY_DEFAULT, *(other_paths if part == "jobs" else ())]
-    return [*(paths or KERNEL_TESTS[:1]), "-m", "needs_root", *(f"--ignore={path}" for path in ignored_paths)]
+    return [*paths, "-m", "needs_root", *(f"--ignore={path}" for path in ignored_paths)]
 
 
 def main() -> int:
@@ -355,7 +360,11 @@ def main() -> int:
     selected_args = pytest_args or pytest_args_for_part(arguments.part)
     selected_paths = {arg.partition("::")[0] for arg in selected_args}  # not those that follow `--ignore=`
     cuts_power = not arguments.shell and SYSTEMD_TESTS in selected_args  # only if all tests of that file run
-    release = release_file() if SMALL_SERVER_TESTS in (arguments.shell or selected_paths) else None
+    if arguments.shell:
+        needs_release = SMALL_SERVER_TESTS in arguments.shell  # The command names that file somewhere in its text.
+    else:
+        needs_release = SMALL_SERVER_TESTS in selected_paths
+    release = release_file() if needs_release else None
     memory_mib = arguments.memory_mib or (SMALL_SERVER_MEMORY_MIB if release else MEMORY_MIB)
     first_boot_command = arguments.shell or pytest_command + shlex.join(selected_args)
     command = f"if [ $VM_TESTS_BOOT = 1 ]; then {first_boot_command}; else {pytest_command} {SYSTEMD_TESTS}; fi"
