@@ -79,6 +79,20 @@ class SleepingApp:
 
         await async_wait_until(f"the reported load is {expected}", has_load)
 
+    async def fall_asleep(self) -> None:
+        """Put the app to sleep, and try again whenever the router wakes it, as the controller would.
+
+        The router wakes an app whose request counter has risen since the previous poll. That can happen after a report
+        of no concurrent requests, because HAProxy counts a held request only once the router has released it.
+        """
+
+        async def stays_asleep() -> bool:
+            if await self.is_awake():
+                await self.set_phase("asleep")
+            return await self.load() is None and not self.servers() and not await self.is_awake()
+
+        await async_wait_until("the app is asleep", stays_asleep)
+
     def servers(self) -> list[BackendServer]:
         return [server for backend in self.router.desired_table().backends for server in backend.servers]
 
@@ -240,12 +254,7 @@ async def test_connection_from_before_a_reload_reaches_the_app_after_it_slept(ap
             await app.reload()
             await app.services.deregister("web", first.id)
 
-        async def stays_asleep() -> bool:  # The router objects until it has seen the old process's connection close.
-            if await app.is_awake():
-                await app.set_phase("asleep")
-            return await app.load() is None and not app.servers() and not await app.is_awake()
-
-        await async_wait_until("the app is asleep", stays_asleep)
+        await app.fall_asleep()  # The router objects until it has seen the old process's connection close.
         writer.write(REQUEST)
         await async_wait_until("the app is woken", app.is_awake)
         await app.register(second)
@@ -260,8 +269,7 @@ async def test_request_right_after_falling_asleep_skips_the_stopping_instance(
         await app.register(first)
         assert await app.send() == [(200, "web http")]
     await app.wait_for_load(0)
-    await app.set_phase("asleep")
-    await app.wait_for_load(None)
+    await app.fall_asleep()
     response = app.send()
     await async_wait_until("the app is woken", app.is_awake)
     async with backend("second") as second:
@@ -279,8 +287,7 @@ async def test_instance_that_an_early_wake_spared_is_used_again(
         await app.register(instance)
         assert await app.send() == [(200, "web http")]
         await app.wait_for_load(0)
-        await app.set_phase("asleep")
-        await app.wait_for_load(None)
+        await app.fall_asleep()
         assert await app.send() == [(200, "web http")]
 
 
