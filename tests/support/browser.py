@@ -20,6 +20,8 @@ async def browser_page(origin: str, address: str, token: str = "", *, program: P
     """Yield a page that reaches `origin` at `address` (`IP:PORT`), signed in if there is a token.
 
     The block fails after a script error, a violation of the content security policy or a request to another origin.
+
+    Call `page.route` before `page.goto`. A page that is already open can still send a request past a new route.
     """
     faults: list[str] = []
 

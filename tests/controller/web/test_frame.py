@@ -98,8 +98,8 @@ async def test_form_can_be_confirmed_after_its_question_was_cancelled(page: Page
 
 async def test_double_click_sends_one_request_and_a_lost_connection_is_reported(page: Page) -> None:
     held_requests: asyncio.Queue[Route] = asyncio.Queue()
-    await page.goto("/components")
     await page.route("/components", lambda route: hold_post(route, held_requests))
+    await page.goto("/components")
     await page.get_by_label("Name").fill("first")
     await page.get_by_role("button", name="Create", exact=True).dblclick()
     await (await held_requests.get()).abort()
@@ -114,16 +114,23 @@ async def test_double_click_sends_one_request_and_a_lost_connection_is_reported(
 
 async def test_script_in_a_response_does_not_reach_the_page(page: Page) -> None:
     fragment = '<p id="answer">Done</p><script id="marker" src="/static/theme.js"></script>'
+
+    async def answer_post(route: Route) -> None:
+        if route.request.method == "POST":
+            await route.fulfill(content_type="text/html", body=fragment)
+        else:
+            await route.continue_()
+
+    await page.route("/components", answer_post)
     await page.goto("/components")
-    await page.route("/components", lambda route: route.fulfill(content_type="text/html", body=fragment))
     await page.get_by_role("button", name="Create", exact=True).click()
     await expect(page.locator("#answer")).to_be_visible()
     assert await page.locator("#marker").count() == 0
 
 
 async def test_finder_does_not_say_that_no_app_matches_if_it_got_no_list(page: Page) -> None:
-    await page.goto("/components")
     await page.route("/find", lambda route: route.abort())
+    await page.goto("/components")
     await page.keyboard.press("/")
     await expect(page.locator("#messages")).to_contain_text("The connection was lost.")
     await page.keyboard.type("dash")

@@ -277,8 +277,8 @@ async def test_ended_session_does_not_cancel_a_pending_navigation(
 
     has_refreshed = asyncio.Event()
     await page.expose_function("report", has_refreshed.set)
-    await page.goto("/account")
     await page.route("**/signout", answer_after_refresh)
+    await page.goto("/account")
     # The session ends and the page notices that, while the browser still waits for the answer to the form.
     await page.evaluate("""addEventListener("submit", async () => {
         await fetch("/signout?undelayed", {method: "POST", redirect: "manual"});
