@@ -349,6 +349,16 @@ def test_file_for_a_test_is_not_signed_with_the_release_key_by_default(tmp_path:
     assert archive.public_key(test_key_file) != archive.public_key(release_key_file)
 
 
+@pytest.mark.parametrize("for_test", [False, True])
+def test_only_the_release_key_needs_a_backup(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], for_test: bool
+) -> None:
+    key_file = default_key(tmp_path, for_test)
+    output = capsys.readouterr().out
+    assert str(key_file) in output
+    assert ("Back it up" in output) is not for_test
+
+
 def test_only_the_command_line_of_make_can_omit_the_gate() -> None:
     # When make runs these tests, it passes its own command line to the inner make in MAKEFLAGS.
     make = ("env", "-u", "MAKEFLAGS", "FOR_TEST=1", "make", "--dry-run", "-C", str(ROOT), "release")

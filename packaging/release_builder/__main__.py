@@ -31,7 +31,9 @@ def default_key(key_dir: Path, for_test: bool) -> Path:
     key_file = key_dir / ("test-key" if for_test else "release-key")
     if not key_file.exists():
         archive.create_key(key_file)
-        click.echo(f"Created the signing key {key_file}. Back it up: nodes accept updates only from this key.")
+        click.echo(f"Created the signing key {key_file}.")
+        if not for_test:
+            click.echo("Back it up: nodes accept updates only from this key.")
     return key_file
 
 
