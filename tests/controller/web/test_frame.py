@@ -114,16 +114,12 @@ async def test_double_click_sends_one_request_and_a_lost_connection_is_reported(
 
 async def test_script_in_a_response_does_not_reach_the_page(page: Page) -> None:
     fragment = '<p id="answer">Done</p><script id="marker" src="/static/theme.js"></script>'
-
-    async def answer_post(route: Route) -> None:
-        if route.request.method == "POST":
-            await route.fulfill(content_type="text/html", body=fragment)
-        else:
-            await route.continue_()
-
-    await page.route("/components", answer_post)
+    held_requests: asyncio.Queue[Route] = asyncio.Queue()
+    await page.route("/components", lambda route: hold_post(route, held_requests))
     await page.goto("/components")
     await page.get_by_role("button", name="Create", exact=True).click()
+    request = await held_requests.get()
+    await request.fulfill(content_type="text/html", body=fragment)
     await expect(page.locator("#answer")).to_be_visible()
     assert await page.locator("#marker").count() == 0
 
