@@ -19,6 +19,8 @@ OLDEST_SUPPORTED = 2
 """Release 1.0.0. This code never runs beside older code, so the data of this version needs no `require`."""
 RELEASE_1_1 = 3
 """Release 1.1. Its new kinds of changes, records and job settings wait for this version."""
+RELEASE_1_2 = 4
+"""Release 1.2. Its new kinds of records and job settings wait for this version."""
 
 
 def number_of(record: ClusterVersion | None) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from discovery.wire.errors import Invalid
 
-API_VERSION = 3
+API_VERSION = 4
 """Increases with each release that adds an endpoint, a field or a value."""
 FIRST_API_VERSION = 1
 """The API of release 0.3.0, whose clients and servers state no version."""

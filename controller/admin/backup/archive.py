@@ -31,8 +31,8 @@ from discovery import clock
 from discovery.wire.errors import Invalid
 from discovery.wire.version import VERSION
 
-FORMAT_VERSION = 5
-"""Format 5 holds the data of cluster version 3, which an older version would ignore or misread."""
+FORMAT_VERSION = 6
+"""Format 6 holds the data of cluster version 4, which an older version would ignore or misread."""
 _OLDEST_FORMAT_VERSION = 2
 """Format 1 was written by development versions before the first release."""
 CHUNK_BYTES = 16 * 1024 * 1024
