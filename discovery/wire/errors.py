@@ -1,21 +1,52 @@
 """The base class of all errors that cross a package or network boundary, and the standard error families.
 
-An error has a code, a message, a hint, a retry flag and details. Its class sets the HTTP status and a command's exit
-status, which `detail["exit_code"]` can override. The server encodes an error as JSON and the client raises the same
-class, so callers never match on text. Packages define subclasses such as `JobNotFound` in their `errors.py`. A subclass
-that the receiver has not imported is decoded as its family.
+An error has a code, a message, a hint, a retry flag and details. The message and the hint are for people. Programs use
+the fields `reason`, `log` and `remedies`, which hold the same facts as data. An error's class sets the HTTP status and
+a command's exit status, which `detail["exit_code"]` can override. The server encodes an error as JSON and the client
+raises the same class, so callers never match on text. Packages define subclasses such as `JobNotFound` in their
+`errors.py`. A subclass that the receiver has not imported is decoded as its family.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, ClassVar
 
 import msgspec
 
 
+class RemedyRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to the controller's API. `body` is its JSON document, if it has one."""
+
+    method: str
+    path: str
+    body: dict[str, Any] | None = None
+
+
+class Remedy(msgspec.Struct, frozen=True, kw_only=True):
+    """One way to end a failure, which each client presents in its own way.
+
+    Attributes:
+        purpose: What the remedy achieves, in a form that can follow "To", such as "keep these files".
+        command: A complete shell command.
+        request: The API request that has the same effect, if there is one. A page can offer it as a button.
+    """
+
+    purpose: str
+    command: str = ""
+    request: RemedyRequest | None = None
+
+    def sentence(self) -> str:
+        """Return the line that offers the command in a hint."""
+        return f"To {self.purpose}, run: {self.command}"
+
+
 class ErrorBody(msgspec.Struct, frozen=True, kw_only=True):
-    """The JSON representation of an error."""
+    """The JSON representation of an error. The last three fields are omitted while they are empty.
+
+    See `ServiceError` for the meaning of the fields.
+    """
 
     code: str
     message: str
@@ -23,10 +54,21 @@ class ErrorBody(msgspec.Struct, frozen=True, kw_only=True):
     retry: bool = False
     detail: dict[str, Any] = {}
     family: str = "internal"
+    reason: str | msgspec.UnsetType = msgspec.UNSET
+    log: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    remedies: tuple[Remedy, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class ServiceError(Exception):
-    """An error to report to the caller. Programming errors use Python's built-in exceptions instead."""
+    """An error to report to the caller. Programming errors use Python's built-in exceptions instead.
+
+    Attributes:
+        message: The whole description for people. It may quote a job's output.
+        hint: The next steps for people, including the commands of the `remedies`.
+        reason: What went wrong, without any quoted output. For most errors, it equals the message.
+        log: The lines of a job's output that the message quotes. An app wrote them, so they are untrusted.
+        remedies: The ways to end the failure, with the recommended one last.
+    """
 
     code: ClassVar[str] = "internal"
     family: ClassVar[str] = "internal"
@@ -39,13 +81,30 @@ class ServiceError(Exception):
         super().__init_subclass__(**kwargs)
         ServiceError._by_code[cls.code] = cls
 
-    def __init__(self, message: str, *, hint: str = "", retry: bool | None = None, **detail: Any) -> None:
+    def __init__(
+        self,
+        message: str,
+        *,
+        hint: str = "",
+        retry: bool | None = None,
+        reason: str = "",
+        log: Iterable[str] = (),
+        remedies: Iterable[Remedy] = (),
+        **detail: Any,
+    ) -> None:
         super().__init__(message)
         self.message = message
         self.hint = hint
+        self._reason = reason
+        self.log = tuple(log)
+        self.remedies = tuple(remedies)
         self.detail = detail
         if retry is not None:
             self.retry = retry
+
+    @property
+    def reason(self) -> str:
+        return self._reason or self.message
 
     def to_body(self) -> ErrorBody:
         """Return the JSON representation of this error."""
@@ -56,6 +115,9 @@ class ServiceError(Exception):
             retry=self.retry,
             detail=self.detail,
             family=self.family,
+            reason=self._reason or msgspec.UNSET,
+            log=self.log or msgspec.UNSET,
+            remedies=self.remedies or msgspec.UNSET,
         )
 
     @staticmethod
@@ -64,6 +126,9 @@ class ServiceError(Exception):
         classes_by_code = ServiceError._by_code
         cls = classes_by_code.get(body.code) or classes_by_code.get(body.family) or Internal
         error = cls(body.message, hint=body.hint, retry=body.retry)
+        error._reason = body.reason or ""
+        error.log = body.log or ()
+        error.remedies = body.remedies or ()
         error.detail = body.detail
         error.exit_code = body.detail.get("exit_code", cls.exit_code)
         return error

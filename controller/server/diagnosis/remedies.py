@@ -177,7 +177,7 @@ class FailureEvidence:
 
 
 @dataclass(frozen=True)
-class _Remedy:
+class _SuggestedFix:
     """The `flynn` commands run first, then `env` is set, whose values are shell words, and then the migration runs.
 
     `edit` is a shell command that commits a change. It is followed by a push. `service_keys` belong in a compose file.
@@ -203,7 +203,7 @@ def diagnose(evidence: FailureEvidence) -> ReleaseDiagnosis:
     rules = _SERVING_RULES if is_serving else (_refused_host,) if 400 <= evidence.status < 500 else _RULES
     remedy = _with_dockerfile(next(filter(None, (rule(evidence) for rule in rules)), None), evidence)
     if remedy is None and rules != (_refused_host,):
-        remedy = _Remedy("")
+        remedy = _SuggestedFix("")
     if remedy is None:
         return ReleaseDiagnosis()
     if evidence.is_compose_app and (remedy.commands or remedy.env or remedy.service_keys or remedy.settings_file):
@@ -213,7 +213,7 @@ def diagnose(evidence: FailureEvidence) -> ReleaseDiagnosis:
     return _describe(_with_observations(remedy, evidence), evidence)
 
 
-def _with_observations(remedy: _Remedy, evidence: FailureEvidence) -> _Remedy:
+def _with_observations(remedy: _SuggestedFix, evidence: FailureEvidence) -> _SuggestedFix:
     """Add what was seen of the job. Its data moves to a volume first, because other commands replace the job."""
     lines, pages, commands = [remedy.cause], evidence.pages, remedy.commands
     if evidence.exception and not 400 <= evidence.status < 500:
@@ -241,19 +241,19 @@ def _planned_database(evidence: FailureEvidence) -> list[str]:
     return [file] if is_used and not is_below(file, evidence.persistent_paths) else []
 
 
-def _with_dockerfile(remedy: _Remedy | None, evidence: FailureEvidence) -> _Remedy | None:
+def _with_dockerfile(remedy: _SuggestedFix | None, evidence: FailureEvidence) -> _SuggestedFix | None:
     """Offer the ignored Dockerfile of a new app that did not start, unless another command is known."""
     is_ignored = evidence.survey.has_unused_dockerfile and "BUILDPACK_URL" not in evidence.variables
     if not is_ignored or not evidence.is_first or evidence.is_running or evidence.is_compose_app:
         return remedy
-    remedy = remedy or _Remedy("")
+    remedy = remedy or _SuggestedFix("")
     if remedy.commands or remedy.env or remedy.edit or remedy.migrates:
         return remedy
     cause = f"{remedy.cause}\nThe app's Dockerfile was not used, and may work instead.".lstrip()
     return replace(remedy, cause=cause, env={"BUILDPACK_URL": "dockerfile"})
 
 
-def _describe_for_compose(remedy: _Remedy, evidence: FailureEvidence) -> ReleaseDiagnosis:
+def _describe_for_compose(remedy: _SuggestedFix, evidence: FailureEvidence) -> ReleaseDiagnosis:
     """Name a change of the file, because the next `compose up` would undo a command. No secret belongs in that file."""
     service, fix = evidence.compose_service, _compose_migration(evidence)
     if remedy.settings_file:
@@ -277,7 +277,7 @@ def _compose_migration(evidence: FailureEvidence) -> ComposeFix:
     return ComposeFix(after=command) if _uses_file_database(evidence) else ComposeFix(before=command)
 
 
-def _with_next_steps(remedy: _Remedy, evidence: FailureEvidence) -> _Remedy:
+def _with_next_steps(remedy: _SuggestedFix, evidence: FailureEvidence) -> _SuggestedFix:
     """Add what a new app would fail on next, so that one command is enough."""
     if any(host.variable not in remedy.env for host in evidence.portless_hosts):
         links = _standard_ports(evidence)
@@ -295,7 +295,7 @@ def _with_next_steps(remedy: _Remedy, evidence: FailureEvidence) -> _Remedy:
     return replace(tables, cause=f"{remedy.cause}\n{tables.cause}", commands=commands, env={**tables.env, **env})
 
 
-def _describe(remedy: _Remedy, evidence: FailureEvidence) -> ReleaseDiagnosis:
+def _describe(remedy: _SuggestedFix, evidence: FailureEvidence) -> ReleaseDiagnosis:
     lines, commands, env = [remedy.cause], list(remedy.commands), dict(remedy.env)
     is_pushed_again = bool(remedy.edit) or not evidence.is_running
     migration = evidence.survey.migration if remedy.migrates else ""
@@ -315,7 +315,7 @@ def _describe(remedy: _Remedy, evidence: FailureEvidence) -> ReleaseDiagnosis:
     return ReleaseDiagnosis(hint="\n".join(lines), command=" && ".join(steps))
 
 
-def _is_database_persistent(remedy: _Remedy, evidence: FailureEvidence) -> bool:
+def _is_database_persistent(remedy: _SuggestedFix, evidence: FailureEvidence) -> bool:
     """Return whether a release command would reach the database, once the remedy has been applied."""
     has_volume = bool(evidence.persistent_paths or evidence.local_data or _planned_database(evidence))
     return remedy.adds_database or has_volume or not _uses_file_database(evidence)
@@ -353,13 +353,13 @@ def _sqlalchemy_url(variable: str, survey: CodeSurvey) -> str:
     return f"{survey.postgres_scheme or 'postgresql'}://{user}:{password}@{host}:{port}/{database}"
 
 
-def _database(cause: str, provider: str, evidence: FailureEvidence, missing: tuple[str, ...] = ()) -> _Remedy:
+def _database(cause: str, provider: str, evidence: FailureEvidence, missing: tuple[str, ...] = ()) -> _SuggestedFix:
     """Add a database unless the app has one, and refer to it in the unset variables that the code reads."""
     url_variable = "REDIS_URL" if provider == "redis" else "DATABASE_URL"
     names = [name for name in (*missing, *evidence.survey.variables) if _DATABASE_VARIABLE.fullmatch(name)]
     names = [name for name in names if _provider_of(name, "" if provider == "redis" else provider) == provider]
     if own_names := {url_variable, *names} & (evidence.variables - evidence.resource_variables):
-        return _Remedy(f"{cause} Check {', '.join(sorted(own_names))}.")
+        return _SuggestedFix(f"{cause} Check {', '.join(sorted(own_names))}.")
     needs_scheme = provider == "postgres" and evidence.survey.postgres_scheme
     commands: tuple[str, ...] = () if url_variable in evidence.variables else (f"resource add {provider}",)
     if commands and needs_scheme and url_variable in names:  # A resource's own variable cannot be set.
@@ -381,7 +381,7 @@ def _database(cause: str, provider: str, evidence: FailureEvidence, missing: tup
     if not names:
         cause += f" It must take the address from {url_variable}."
     is_new = provider != "redis" and bool(commands or env)
-    return _Remedy(cause, commands, env, migrates=is_new, adds_database=is_new)
+    return _SuggestedFix(cause, commands, env, migrates=is_new, adds_database=is_new)
 
 
 def fails_at_standard_port(output: str, provider: str) -> bool:
@@ -391,36 +391,36 @@ def fails_at_standard_port(output: str, provider: str) -> bool:
     return any(re.search(rf"\b{STANDARD_PORTS[provider]}\b", line) for line in remote_failures)
 
 
-def _standard_ports(evidence: FailureEvidence) -> _Remedy:
+def _standard_ports(evidence: FailureEvidence) -> _SuggestedFix:
     env = {host.variable: host.provider for host in evidence.portless_hosts}
     cause = f"The app gets its database's host in {', '.join(env)}, but not the port, which is not the standard one."
     commands = tuple(dict.fromkeys(host.link_command for host in evidence.portless_hosts))
     if len(commands) > len(set(env.values())):  # Two databases would get the same name.
-        return _Remedy(f"{cause} See `flynn link add --help`.")
-    return _Remedy(f"{cause} A link provides the standard port.", commands, env)
+        return _SuggestedFix(f"{cause} See `flynn link add --help`.")
+    return _SuggestedFix(f"{cause} A link provides the standard port.", commands, env)
 
 
 # The rules
 
 
-def _memory(evidence: FailureEvidence) -> _Remedy | None:
+def _memory(evidence: FailureEvidence) -> _SuggestedFix | None:
     if not (limit_mib := evidence.exhausted_memory_bytes // MIB):
         return None
     command = f"limit set {evidence.process_type} memory={2 * limit_mib}M"
-    return _Remedy(f"The app needs more than its {limit_mib} MiB of memory.", (command,))
+    return _SuggestedFix(f"The app needs more than its {limit_mib} MiB of memory.", (command,))
 
 
-def _url_scheme(evidence: FailureEvidence) -> _Remedy | None:
+def _url_scheme(evidence: FailureEvidence) -> _SuggestedFix | None:
     if not re.search(r"sqlalchemy\.dialects:postgres\b", evidence.output):
         return None
     cause = "SQLAlchemy needs a URL that starts with postgresql:// instead of postgres://."
     if "DATABASE_URL" not in evidence.resource_variables:
-        return _Remedy(cause)
+        return _SuggestedFix(cause)
     env = {"DATABASE_URL": shlex.quote(_sqlalchemy_url("POSTGRES_URL", evidence.survey))}
-    return _Remedy(cause, ("resource attach DATABASE_URL --as POSTGRES",), env)
+    return _SuggestedFix(cause, ("resource attach DATABASE_URL --as POSTGRES",), env)
 
 
-def _variables(evidence: FailureEvidence) -> _Remedy | None:
+def _variables(evidence: FailureEvidence) -> _SuggestedFix | None:
     found = dict.fromkeys("".join(groups) for groups in _MISSING_VARIABLE.findall(evidence.output))
     if "SQLALCHEMY_BINDS" in found or "settings.DATABASES is improperly configured" in evidence.output:
         return _database("The app has no database configured.", "postgres", evidence)
@@ -430,7 +430,7 @@ def _variables(evidence: FailureEvidence) -> _Remedy | None:
     names = tuple(name for name in found if name not in evidence.variables)[:10]
     if not names:
         return None
-    remedy = _Remedy(f"The app needs a value for {', '.join(names)}.")
+    remedy = _SuggestedFix(f"The app needs a value for {', '.join(names)}.")
     sql_provider = "mysql" if "mysql" in evidence.output.lower() else "postgres"
     if provider := next(filter(None, (_provider_of(name, sql_provider) for name in names)), ""):
         remedy = _database(remedy.cause, provider, evidence, names)
@@ -440,7 +440,7 @@ def _variables(evidence: FailureEvidence) -> _Remedy | None:
     return replace(remedy, cause=remedy.cause + advice, env={**remedy.env, **env})
 
 
-def _connection(evidence: FailureEvidence) -> _Remedy | None:
+def _connection(evidence: FailureEvidence) -> _SuggestedFix | None:
     failures = "\n".join(filter(_FAILED_CONNECTION.search, evidence.output.splitlines()))
     for host in evidence.portless_hosts:
         if INTERNAL_ROUTER_HOST in failures or re.search(_CLIENTS_BY_PROVIDER[host.provider], failures):
@@ -451,15 +451,15 @@ def _connection(evidence: FailureEvidence) -> _Remedy | None:
     return None
 
 
-def _tables(evidence: FailureEvidence) -> _Remedy | None:
+def _tables(evidence: FailureEvidence) -> _SuggestedFix | None:
     return _migration("The database lacks a table.", evidence) if _MISSING_TABLE.search(evidence.output) else None
 
 
-def _missing_port(evidence: FailureEvidence) -> _Remedy | None:
+def _missing_port(evidence: FailureEvidence) -> _SuggestedFix | None:
     return _standard_ports(evidence) if evidence.portless_hosts else None
 
 
-def _unmigrated(evidence: FailureEvidence) -> _Remedy | None:
+def _unmigrated(evidence: FailureEvidence) -> _SuggestedFix | None:
     """Rely on no error in the log, because libraries word it differently, and a home page may need no table."""
     survey = evidence.survey
     if not evidence.is_running or evidence.is_compose_app:
@@ -470,7 +470,7 @@ def _unmigrated(evidence: FailureEvidence) -> _Remedy | None:
     return _migration("Nothing has created the app's tables, unless it does that itself.", evidence)
 
 
-def _silent_error(evidence: FailureEvidence) -> _Remedy | None:
+def _silent_error(evidence: FailureEvidence) -> _SuggestedFix | None:
     """Django logs no exception unless DEBUG is set."""
     if evidence.status != 500 or not evidence.survey.migration or re.search(r"Traceback|\wError\b", evidence.output):
         return None
@@ -481,31 +481,31 @@ def _silent_error(evidence: FailureEvidence) -> _Remedy | None:
     return _migration("The log names no cause. The usual one is a database without tables.", evidence)
 
 
-def _migration(cause: str, evidence: FailureEvidence) -> _Remedy:
+def _migration(cause: str, evidence: FailureEvidence) -> _SuggestedFix:
     if not evidence.survey.migration:
         arguments = evidence.survey.schema_arguments(evidence.process_type)
         can_load = evidence.is_running if evidence.survey.schema_script else bool(evidence.resource_variables)
         if arguments and can_load and evidence.is_first and not evidence.is_compose_app:  # It may drop tables.
-            return _Remedy(f"{cause} The command creates the app's schema. Run it only once.", (arguments,))
+            return _SuggestedFix(f"{cause} The command creates the app's schema. Run it only once.", (arguments,))
         if evidence.has_release_command:
-            return _Remedy(f"{cause} Check that the app's release command creates it.")
-        if _uses_file_database(evidence) and not _is_database_persistent(_Remedy(cause), evidence):
-            return _Remedy(f"{cause} Create it when the app starts, and keep its file: flynn volume keep PATH")
+            return _SuggestedFix(f"{cause} Check that the app's release command creates it.")
+        if _uses_file_database(evidence) and not _is_database_persistent(_SuggestedFix(cause), evidence):
+            return _SuggestedFix(f"{cause} Create it when the app starts, and keep its file: flynn volume keep PATH")
         place = "a service named migrate" if evidence.is_compose_app else "the Procfile: `release: COMMAND`"
-        return _Remedy(f"{cause} Run the app's migrations in {place}")
+        return _SuggestedFix(f"{cause} Run the app's migrations in {place}")
     if not _uses_file_database(evidence):
-        return _Remedy(cause, migrates=True)
+        return _SuggestedFix(cause, migrates=True)
     if evidence.is_first and "DATABASE_URL" in {*evidence.survey.variables} - evidence.variables:
         return _database(f"{cause} The app reads DATABASE_URL, which is not set.", "postgres", evidence)
     if "DATABASE_URL" in evidence.variables:
         cause += " The error is SQLite's, although DATABASE_URL is set. Check which configuration the app selects."
-    remedy = _Remedy(cause, migrates=True)
+    remedy = _SuggestedFix(cause, migrates=True)
     if _is_database_persistent(remedy, evidence):
         return remedy
     return replace(remedy, cause=f"{cause}\nA SQLite file is lost at each restart, until: flynn volume keep PATH")
 
 
-def _refused_host(evidence: FailureEvidence) -> _Remedy | None:
+def _refused_host(evidence: FailureEvidence) -> _SuggestedFix | None:
     survey = evidence.survey
     refusals = "".join(filter(_REFUSED_HOST.search, evidence.output.splitlines()))  # Health checks use another name.
     is_vite = evidence.status == 403 and re.search(r"(?m)^[>$] vite\b|\bVITE v\d", evidence.output)
@@ -515,19 +515,19 @@ def _refused_host(evidence: FailureEvidence) -> _Remedy | None:
     cause = f"The app probably refuses the host name {evidence.host_names[0]}."
     if is_vite:
         cause += " Vite's own server is not meant for production."
-        return _Remedy(cause, env={_VITE_HOST_VARIABLE: shlex.quote(evidence.host_names[0])})
+        return _SuggestedFix(cause, env={_VITE_HOST_VARIABLE: shlex.quote(evidence.host_names[0])})
     if survey.hosts_variable and (evidence.is_first or survey.hosts_variable not in evidence.variables):
         cause += f" It takes its names from {survey.hosts_variable}."
         if survey.hosts_variable in evidence.variables:
             cause += "\nThe fix replaces that variable's current value. Add any names that you still need."
-        return _Remedy(cause, env=_hosts_env(evidence))
+        return _SuggestedFix(cause, env=_hosts_env(evidence))
     place = f"ALLOWED_HOSTS in {survey.hosts_file}" if survey.hosts_file else "the app's allowed hosts"
     cause += f" Add it to {survey.hosts_variable or place}."
     file = _settings_file(evidence)
     if not (file and evidence.pushed_branch) or evidence.is_compose_app:
-        return _Remedy(cause, settings_file=file)
+        return _SuggestedFix(cause, settings_file=file)
     append = f"printf '\\n%s\\n' {shlex.quote(_HOSTS_LINE)} >> {file}"
-    return _Remedy(cause, edit=f"{append} && git commit -m 'Allow the host names' {file}")
+    return _SuggestedFix(cause, edit=f"{append} && git commit -m 'Allow the host names' {file}")
 
 
 def _settings_file(evidence: FailureEvidence) -> str:
@@ -540,7 +540,7 @@ def _settings_file(evidence: FailureEvidence) -> str:
     return survey.hosts_file if _SETTINGS_FILE.fullmatch(survey.hosts_file) else ""
 
 
-def _address(evidence: FailureEvidence) -> _Remedy | None:
+def _address(evidence: FailureEvidence) -> _SuggestedFix | None:
     """Read the line that hostd adds to the log of a job whose port refuses connections."""
     reports = re.findall(r"refused; the job listens on ([\d.:a-f\[\], ]+)", evidence.output)
     if evidence.is_running or not (reports or evidence.is_loopback_only):
@@ -550,19 +550,19 @@ def _address(evidence: FailureEvidence) -> _Remedy | None:
     if not public:
         cause = "The app listens only on localhost. It must listen on 0.0.0.0, at the port in $PORT."
         reads_host = "HOST" in evidence.survey.variables or _SERVER_THAT_READS_HOST.search(evidence.output)
-        return _Remedy(cause, env={"HOST": "0.0.0.0"} if reads_host else {})  # noqa: S104
+        return _SuggestedFix(cause, env={"HOST": "0.0.0.0"} if reads_host else {})  # noqa: S104
     port, *other_ports = {address.rpartition(":")[2] for address in public}
     if evidence.is_compose_app and (expected := re.findall(r"hostd: port (\d{1,5}): not up", evidence.output)):
         cause = (
             f"The service does not listen on port {expected[-1]}. Correct its `ports`, or set the port that it uses."
         )
-        return _Remedy(cause, env={} if "PORT" in evidence.variables else {"PORT": expected[-1]})
+        return _SuggestedFix(cause, env={} if "PORT" in evidence.variables else {"PORT": expected[-1]})
     if other_ports or not port.isdecimal():
-        return _Remedy("The app listens on several ports, but not on $PORT. Set PORT to the one for HTTP.")
-    return _Remedy(f"The app listens on port {port}, and requests go to another one.", env={"PORT": port})
+        return _SuggestedFix("The app listens on several ports, but not on $PORT. Set PORT to the one for HTTP.")
+    return _SuggestedFix(f"The app listens on port {port}, and requests go to another one.", env={"PORT": port})
 
 
-def _packages(evidence: FailureEvidence) -> _Remedy | None:
+def _packages(evidence: FailureEvidence) -> _SuggestedFix | None:
     is_pruned = evidence.survey.omits_dev_dependencies and "NPM_CONFIG_PRODUCTION" not in evidence.variables
     if not is_pruned or not _MISSING_NODE_PACKAGE.search(evidence.output):
         return None
@@ -571,52 +571,52 @@ def _packages(evidence: FailureEvidence) -> _Remedy | None:
     return _build_setting(f"{cause}\n{advice}", {"NPM_CONFIG_PRODUCTION": "false"}, evidence)
 
 
-def _build_setting(cause: str, env: Mapping[str, str], evidence: FailureEvidence) -> _Remedy:
+def _build_setting(cause: str, env: Mapping[str, str], evidence: FailureEvidence) -> _SuggestedFix:
     """Set variables that only a build reads. The commit of a running release is stored, so a push needs a new one."""
     if not evidence.is_running:
-        return _Remedy(cause, env=env)
+        return _SuggestedFix(cause, env=env)
     if not evidence.pushed_branch:
-        return _Remedy(f"{cause}\nDeploy again after the command.", env=env)
-    return _Remedy(cause, env=env, edit="git commit --allow-empty --only -m Rebuild")
+        return _SuggestedFix(f"{cause}\nDeploy again after the command.", env=env)
+    return _SuggestedFix(cause, env=env, edit="git commit --allow-empty --only -m Rebuild")
 
 
-def _library(evidence: FailureEvidence) -> _Remedy | None:
+def _library(evidence: FailureEvidence) -> _SuggestedFix | None:
     """Loaders try several spellings, and may log a missing library that is optional. So prefer a known, late one."""
     names = ["".join(groups) for groups in _MISSING_LIBRARY.findall(evidence.output)]
     for name in reversed(names):
         if packages := _DEBIAN_PACKAGES_BY_LIBRARY.get(name.lower().removeprefix("lib").removesuffix("-0")):
             cause = f"The app needs the shared library {name}, which is not installed."
             if evidence.debian_packages is None:
-                return _Remedy(f"{cause} Install it in the image. On Debian 13: apt-get install {packages}")
+                return _SuggestedFix(f"{cause} Install it in the image. On Debian 13: apt-get install {packages}")
             if added := [package for package in packages.split() if package not in evidence.debian_packages]:
                 value = shlex.quote(" ".join([*evidence.debian_packages, *added]))
                 return _build_setting(cause, {"APTFILE_PACKAGES": value}, evidence)
     if not names:
         return None
     place = "the image" if evidence.debian_packages is None else "an Aptfile"
-    return _Remedy(f"The app cannot load the shared library {names[-1]}. Add the package that has it to {place}.")
+    return _SuggestedFix(f"The app cannot load the shared library {names[-1]}. Add the package that has it to {place}.")
 
 
-def _check_program(evidence: FailureEvidence) -> _Remedy | None:
+def _check_program(evidence: FailureEvidence) -> _SuggestedFix | None:
     if evidence.is_running or not _MISSING_CHECK_PROGRAM.search(evidence.output):
         return None
     cause = "The health check runs a program that the image lacks. Install that program, or remove the check."
-    return _Remedy(cause, service_keys={"healthcheck": {"test": ["NONE"]}})
+    return _SuggestedFix(cause, service_keys={"healthcheck": {"test": ["NONE"]}})
 
 
-def _finished(evidence: FailureEvidence) -> _Remedy | None:
+def _finished(evidence: FailureEvidence) -> _SuggestedFix | None:
     if not evidence.has_finished:
         return None
     if evidence.is_compose_app and evidence.process_type != "web":
         cause = "The service's command ended without an error. If it is meant to run only once, label it so."
-        return _Remedy(cause, service_keys={"labels": {"flynn.run-once": "true"}})
+        return _SuggestedFix(cause, service_keys={"labels": {"flynn.run-once": "true"}})
     goal = "starting a server" if evidence.process_type == "web" else "an error"
-    return _Remedy(f"The command ended without {goal}. It must keep running in the foreground.")
+    return _SuggestedFix(f"The command ended without {goal}. It must keep running in the foreground.")
 
 
-def _known_error(evidence: FailureEvidence) -> _Remedy | None:
+def _known_error(evidence: FailureEvidence) -> _SuggestedFix | None:
     causes = (cause for pattern, cause in _CAUSES_BY_PATTERN.items() if re.search(pattern, evidence.output))
-    return next(map(_Remedy, causes), None)
+    return next(map(_SuggestedFix, causes), None)
 
 
 _SERVING_RULES = (_missing_port, _url_scheme, _connection, _tables, _unmigrated)
