@@ -78,13 +78,13 @@ from controller.server.api.app import create_application
 from controller.server.api.local import LocalApi
 from controller.server.api.routing import ApiBackend
 from controller.server.auth.authenticator import Authenticator, parse_keys
-from controller.server.changes import patch
-from controller.server.changes.appconfig import apply
-from controller.server.changes.code import run_code
-from controller.server.changes.executor import ChangeExecutor
-from controller.server.changes.resources import run_command
-from controller.server.changes.run import ChangeFunction, ChangeRun
-from controller.server.changes.source import run_source
+from controller.server.changes.engine.executor import ChangeExecutor
+from controller.server.changes.engine.run import ChangeFunction, ChangeRun
+from controller.server.changes.kinds import patch
+from controller.server.changes.kinds.appconfig import apply
+from controller.server.changes.kinds.code import run_code
+from controller.server.changes.kinds.resources import run_command
+from controller.server.changes.kinds.source import run_source
 from controller.state.builds import BuildClient
 from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
@@ -277,22 +277,24 @@ class ControllerDaemon:
             await term.lost.wait()
 
     async def _run_compose_up(self, run: ChangeRun) -> None:
-        from controller.server.changes.compose.up import run_up  # A cluster without compose projects does not load it.
+        from controller.server.changes.kinds.compose.up import (
+            run_up,  # A cluster without compose projects does not load it.
+        )
 
         await run_up(self.backend.compose, self.backend.forks, run, self.backend.digest_key)
 
     async def _run_compose_down(self, run: ChangeRun) -> None:
-        from controller.server.changes.compose.down import run_down
+        from controller.server.changes.kinds.compose.down import run_down
 
         await run_down(run)
 
     async def _run_fork(self, run: ChangeRun) -> None:
-        from controller.server.changes.fork import run_fork
+        from controller.server.changes.steps.fork import run_fork
 
         await run_fork(self.backend.forks, run)
 
     async def _run_rehearsal(self, run: ChangeRun) -> None:
-        from controller.server.changes.rehearsal import run_rehearsal
+        from controller.server.changes.steps.rehearsal import run_rehearsal
 
         await run_rehearsal(run)
 
@@ -301,17 +303,17 @@ class ControllerDaemon:
         await self.backend.directory.forget_purged_apps()
 
     async def _run_promotion(self, run: ChangeRun) -> None:
-        from controller.server.changes.promotion import run_promotion
+        from controller.server.changes.kinds.promotion import run_promotion
 
         await run_promotion(run)
 
     async def _run_shared_env_edit(self, run: ChangeRun) -> None:
-        from controller.server.changes.shared_variables import run_edit
+        from controller.server.changes.kinds.shared_variables import run_edit
 
         await run_edit(self.backend.provisioner, run)
 
     async def _run_data_rollback(self, run: ChangeRun) -> None:
-        from controller.server.changes.data_rollback import run_rollback
+        from controller.server.changes.kinds.data_rollback import run_rollback
 
         await run_rollback(self.backend.data_rollbacks, run)
 

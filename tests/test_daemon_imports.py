@@ -22,8 +22,8 @@ UNUSED_BY_DAEMON = {
     "discovery.daemon": {"cryptography.x509"},
     "controller.daemon": {
         "cryptography",
-        "controller.server.changes.compose.planner",
-        "controller.server.changes.catalog",
+        "controller.server.changes.kinds.compose.planner",
+        "controller.server.changes.kinds.catalog",
     },
     "controller.blobstore.daemon": {"cryptography", "controller.client"},
     "router.daemon": {"cryptography", "uvicorn"},

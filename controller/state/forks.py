@@ -1,6 +1,6 @@
 """Check, create, change and delete forks of every kind.
 
-`controller.server.changes.fork` and `controller.state.review_apps` put the steps in order.
+`controller.server.changes.steps.fork` and `controller.state.review_apps` put the steps in order.
 
 A fork's record and its first app are created in one transaction, and that app is deleted last. The record therefore
 names everything that may exist, and `controller.loops.forks` can finish any interrupted deletion. Each step can be

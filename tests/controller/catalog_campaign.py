@@ -34,10 +34,10 @@ from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.base import JsonCall
 from controller.model.endpoints.cluster import GET_CLUSTER
 from controller.model.errors import AppNotFound
-from controller.server.changes.caller import CallerApi
-from controller.server.changes.catalog.installation import build_resolution
-from controller.server.changes.compose.planner import ProjectPlanner
-from controller.server.changes.compose.sandbox import ComposeSandbox
+from controller.server.changes.engine.caller import CallerApi
+from controller.server.changes.kinds.catalog.installation import build_resolution
+from controller.server.changes.kinds.compose.planner import ProjectPlanner
+from controller.server.changes.kinds.compose.sandbox import ComposeSandbox
 from discovery.wire.errors import Invalid, ServiceError
 from tests.controller.catalog_checks import omissions
 from tests.support.compose import install_compose

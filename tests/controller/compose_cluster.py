@@ -34,8 +34,8 @@ from controller.model.builds import (
 from controller.model.endpoints.artifacts import CREATE_ARTIFACT
 from controller.model.rehearsals import OBSERVER_FINISHED, OBSERVER_READY
 from controller.model.releases import Artifact, NewArtifact, Release
-from controller.server.changes.catalog.service import CATALOG_JOB_COMMAND
-from controller.server.changes.compose.sandbox import JOB_COMMAND
+from controller.server.changes.kinds.catalog.service import CATALOG_JOB_COMMAND
+from controller.server.changes.kinds.compose.sandbox import JOB_COMMAND
 from controller.state.builds import BUILD_SERVICE
 from controller.state.store import ControllerStore
 from discovery.client import Services

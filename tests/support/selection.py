@@ -11,10 +11,10 @@ MACHINE_MARKERS = {"needs_root", "real_time", "timing"}
 SERVER_FIXTURES = {"etcd", "haproxy", "host_key"}
 """`host_key` belongs to git-receive, whose tests run git, ssh and builds."""
 SCENARIO_FILES = (
-    "controller/server/changes/test_data_rollback.py",
-    "controller/server/changes/test_fork.py",
-    "controller/server/changes/test_rehearsal.py",
-    "controller/server/changes/test_shared_variables.py",
+    "controller/server/changes/kinds/test_data_rollback.py",
+    "controller/server/changes/kinds/test_fork.py",
+    "controller/server/changes/steps/test_rehearsal.py",
+    "controller/server/changes/kinds/test_shared_variables.py",
     "controller/server/api/test_grant_model.py",
     "controller/loops/volume_backups/test_manager.py",
 )

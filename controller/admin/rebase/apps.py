@@ -17,7 +17,7 @@ from controller.model.config_patch import ConfigPatch, Rollback
 from controller.model.endpoints.changes import PATCH_CONFIG
 from controller.model.release_history import REBASE_ID_PREFIX, rollback_target
 from controller.model.releases import Artifact, Release
-from controller.server.changes.records import read_change, with_whole_outcome
+from controller.server.changes.engine.records import read_change, with_whole_outcome
 from controller.state.alerts.problems import single_line
 from controller.state.app_lock import hold_app_lock, running_deployment
 from controller.state.store import ControllerStore, new_id

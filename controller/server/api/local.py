@@ -51,7 +51,7 @@ _ENDPOINTS_BY_PATH = {(endpoint.method, endpoint.path): endpoint for endpoint in
 
 
 class LocalApi:
-    """The implementation of `controller.server.changes.caller.CallerApi`.
+    """The implementation of `controller.server.changes.engine.caller.CallerApi`.
 
     `has_seat` is set within a request. Its calls wait only for credit, because waiting for a seat could deadlock.
     """

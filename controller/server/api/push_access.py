@@ -21,7 +21,7 @@ from controller.model.releases import (
 )
 from controller.server.api.routing import ApiRequest
 from controller.server.api.targets import is_own_change
-from controller.server.changes.records import read_change
+from controller.server.changes.engine.records import read_change
 from controller.server.pulls import is_pull_job
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Forbidden

@@ -43,8 +43,8 @@ from controller.server.auth.authenticator import token_principal
 from controller.server.auth.directory import DirectorySnapshot, UserDirectory, team_not_found
 from controller.server.auth.signin.service import SigninService
 from controller.server.certificates import CertificateService
-from controller.server.changes.caller import CallerApi
-from controller.server.changes.compose.sandbox import ComposeSandbox
+from controller.server.changes.engine.caller import CallerApi
+from controller.server.changes.kinds.compose.sandbox import ComposeSandbox
 from controller.server.metrics.service import MetricsService
 from controller.server.status import AppStatusCache
 from controller.server.tunnels import TunnelService
@@ -73,7 +73,7 @@ from hostd.types.limits import MIB
 from router.routes import Routes
 
 if TYPE_CHECKING:
-    from controller.server.changes.catalog.service import TemplateCatalogs
+    from controller.server.changes.kinds.catalog.service import TemplateCatalogs
     from controller.server.data_rollbacks import DataRollbacks
     from controller.state.forks import ForkService
 
@@ -138,7 +138,7 @@ class ApiBackend:
     @cached_property
     def catalogs(self) -> TemplateCatalogs:
         """It is loaded on first use, to save memory."""
-        from controller.server.changes.catalog.service import TemplateCatalogs
+        from controller.server.changes.kinds.catalog.service import TemplateCatalogs
 
         return TemplateCatalogs(self.compose)
 

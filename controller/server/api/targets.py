@@ -14,7 +14,7 @@ from controller.model.permissions import AccessTarget, Permission
 from controller.model.resources import Resource
 from controller.server.api.routing import ApiEndpoint, ApiRequest
 from controller.server.auth.directory import team_not_found
-from controller.server.changes.records import change_not_found, read_change
+from controller.server.changes.engine.records import change_not_found, read_change
 from controller.state.deployments import deployment_not_found
 from controller.state.resources.records import find_resource, resource_not_found
 from controller.state.store import ControllerStore, app_not_found

@@ -38,8 +38,8 @@ from controller.model.resources import NewResourceJob, ResourceInfo
 from controller.model.routes import Maintenance, NewRoute, RouteChange, RouteUrl
 from controller.model.ssh_keys import NewSshKey, SshKey
 from controller.model.volumes import AppVolume
-from controller.server.changes import edits
-from controller.server.changes.pipeline import deployment_result
+from controller.server.changes.kinds import edits
+from controller.server.changes.steps.pipeline import deployment_result
 from controller.state.admission import specs
 from discovery import clock
 from discovery.wire.attach import frames

@@ -10,7 +10,7 @@ import pytest
 
 from controller.daemon import ControllerDaemon
 from controller.model.resources import ResourceInfo
-from controller.server.changes.compose import verification
+from controller.server.changes.kinds.compose import verification
 from tests.controller import compose_cluster
 from tests.controller.cli.conftest import CommandResult, FlynnRunner
 from tests.controller.client import FullControllerClient

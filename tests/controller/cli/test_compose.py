@@ -26,8 +26,8 @@ from controller.model.endpoints.deletion import DELETE_APP, RESTORE_APP
 from controller.model.endpoints.routes import LIST_ROUTES, REMOVE_ROUTE
 from controller.model.errors import ChangeFailed
 from controller.model.quotas import Quota
-from controller.server.changes import records
-from controller.server.changes.compose import sandbox
+from controller.server.changes.engine import records
+from controller.server.changes.kinds.compose import sandbox
 from discovery.wire.errors import Conflict, Invalid
 from tests.controller.cli.scripted import rows
 from tests.controller.cli.support import AsyncFlynnRunner

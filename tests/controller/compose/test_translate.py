@@ -20,7 +20,7 @@ from controller.model.apps import ProcessNetworks
 from controller.model.compose import LocalFile, LocalPath
 from controller.model.releases import PROCESS_FILES_MAX, RELEASE_FILES_MAX_BYTES
 from controller.model.routes import NewRoute
-from controller.server.changes.compose.report import format_new_app
+from controller.server.changes.kinds.compose.report import format_new_app
 from discovery.wire.errors import Invalid, NotFound
 from hostd.admission import DEFAULT_CAPABILITIES
 from hostd.types.images import ImageDefaults

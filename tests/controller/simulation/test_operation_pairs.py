@@ -36,7 +36,7 @@ from controller.model.resources import ImageStatus, NewResource
 from controller.model.routes import AppProbe, RouteUrl
 from controller.model.shared_variables import SharedEnvEdit
 from controller.server.api.app import ENDPOINTS
-from controller.server.changes import rehearsal
+from controller.server.changes.steps import rehearsal
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery.wire.errors import ServiceError

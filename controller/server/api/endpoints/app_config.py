@@ -12,10 +12,10 @@ from controller.model.errors import AppSuspended
 from controller.model.redaction import has_hidden_values, hidden_values_error
 from controller.server.api.endpoints.changes import submit
 from controller.server.api.routing import ApiRequest, EndpointGroup
-from controller.server.changes.appconfig import apply
-from controller.server.changes.appconfig.diff import without_secrets
-from controller.server.changes.appconfig.reading import read_snapshot
-from controller.server.changes.appconfig.snapshot import exported_config
+from controller.server.changes.kinds.appconfig import apply
+from controller.server.changes.kinds.appconfig.diff import without_secrets
+from controller.server.changes.kinds.appconfig.reading import read_snapshot
+from controller.server.changes.kinds.appconfig.snapshot import exported_config
 from discovery.wire.errors import Forbidden
 
 endpoints = EndpointGroup()

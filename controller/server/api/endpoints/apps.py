@@ -34,7 +34,7 @@ from controller.model.endpoints.apps import (
 from controller.model.permissions import ROOT_GRANT, Permission, check_permission, has_role
 from controller.server.api.endpoints.edge.routes import urls_of
 from controller.server.api.routing import ApiRequest, EndpointGroup
-from controller.server.changes.appconfig import setup
+from controller.server.changes.kinds.appconfig import setup
 from controller.server.pending import pending_settings
 from controller.server.status import app_statuses
 from controller.state import validation

@@ -67,7 +67,7 @@ async def get_template(request: ApiRequest[None]) -> TemplateDetails:
 async def resolve_template(request: ApiRequest[TemplateRequest]) -> TemplateResolution:
     """Turn a template into a compose project, with the project's generated values. It changes nothing."""
     from controller.compose.catalog.types import RenderOrder
-    from controller.server.changes.catalog.installation import build_resolution, next_installation
+    from controller.server.changes.kinds.catalog.installation import build_resolution, next_installation
 
     catalogs, caller = request.backend.catalogs, request.principal.name
     name = request.audit.details["name"] = parse_app_name(request.body.project)

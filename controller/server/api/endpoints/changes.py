@@ -16,9 +16,10 @@ from controller.model.errors import AppNotFound
 from controller.model.permissions import Permission, check_permission
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
 from controller.server.api.targets import can_see_change, is_own_change
-from controller.server.changes import patch, records
-from controller.server.changes.caller import CallerApi
-from controller.server.changes.records import NewChange
+from controller.server.changes.engine import records
+from controller.server.changes.engine.caller import CallerApi
+from controller.server.changes.engine.records import NewChange
+from controller.server.changes.kinds import patch
 
 LISTED_CHANGES_MAX = 200
 

@@ -22,8 +22,8 @@ from controller.model.errors import AppSuspended, LimitExceeded
 from controller.model.permissions import Permission
 from controller.server.api.endpoints.changes import submit
 from controller.server.api.routing import ApiRequest, EndpointGroup
-from controller.server.changes.caller import CallerApi
-from controller.server.changes.records import NewChange
+from controller.server.changes.engine.caller import CallerApi
+from controller.server.changes.engine.records import NewChange
 from controller.server.uploads import find_upload
 from discovery.wire.errors import Forbidden, Invalid
 
@@ -40,8 +40,8 @@ async def resolve_project(request: ApiRequest[ComposeInputs]) -> ComposeResoluti
 @endpoints.add(PLAN_PROJECT)
 async def plan_project(request: ApiRequest[ComposeRequest]) -> ComposePlan:
     """Validate a project and list its differences from the deployed apps, without changing anything."""
-    from controller.server.changes.compose.planner import ProjectPlanner
-    from controller.server.changes.compose.up import check_project
+    from controller.server.changes.kinds.compose.planner import ProjectPlanner
+    from controller.server.changes.kinds.compose.up import check_project
 
     request.audit.details["name"] = request.body.project.name
     await _check_may_run_compose(request)
@@ -62,7 +62,7 @@ async def plan_project(request: ApiRequest[ComposeRequest]) -> ComposePlan:
 @endpoints.add(DEPLOY_PROJECT)
 async def deploy_project(request: ApiRequest[ComposeRequest]) -> Change:
     """Start a change that deploys a whole project."""
-    from controller.server.changes.compose.up import prepare_up
+    from controller.server.changes.kinds.compose.up import prepare_up
 
     async def prepare(api: CallerApi) -> NewChange:
         for context in (context for context in request.body.contexts if context.upload_id):
@@ -79,7 +79,7 @@ async def deploy_project(request: ApiRequest[ComposeRequest]) -> Change:
 @endpoints.add(STOP_PROJECT)
 async def stop_project(request: ApiRequest[ComposeDownRequest]) -> Change:
     """Start a change that stops or deletes the apps of a project."""
-    from controller.server.changes.compose.down import prepare_down
+    from controller.server.changes.kinds.compose.down import prepare_down
 
     return await submit(request, DOWN_KIND, request.body.request_id, partial(prepare_down, request.body))
 

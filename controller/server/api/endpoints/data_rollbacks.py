@@ -22,7 +22,7 @@ async def plan_data_rollback(request: ApiRequest[NewDataRollback]) -> DataRollba
 @endpoints.add(ROLL_BACK_DATA)
 async def roll_back_data(request: ApiRequest[NewDataRollback]) -> Change:
     """Start a change that returns an app's code and PostgreSQL data to a restore point."""
-    from controller.server.changes.data_rollback import prepare_rollback
+    from controller.server.changes.kinds.data_rollback import prepare_rollback
 
     request.check_stored_bytes(is_recovery=True)
     prepare = partial(prepare_rollback, request.backend.data_rollbacks, request.app, request.body)

@@ -27,8 +27,8 @@ from controller.model.resources import format_time
 from controller.server.api.endpoints.changes import submit
 from controller.server.api.fork_access import check_on_originals
 from controller.server.api.routing import ApiRequest, EndpointGroup
-from controller.server.changes.caller import CallerApi
-from controller.server.changes.records import NewChange
+from controller.server.changes.engine.caller import CallerApi
+from controller.server.changes.engine.records import NewChange
 from discovery import clock
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 
@@ -38,7 +38,7 @@ endpoints = EndpointGroup()
 @endpoints.add(CREATE_FORK, takes_app_lock=True)
 async def create_fork(request: ApiRequest[NewFork]) -> Change:
     """Start a change that copies an app, or its compose project, with its data."""
-    from controller.server.changes.fork import check_fork
+    from controller.server.changes.steps.fork import check_fork
 
     app, new = request.app, request.body
 
@@ -62,7 +62,7 @@ async def create_fork(request: ApiRequest[NewFork]) -> Change:
 @endpoints.add(PLAN_FORK)
 async def plan_fork(request: ApiRequest[NewFork]) -> list[RestorePlan]:
     """Check a fork. For one from the backups, show the time of each part of each app."""
-    from controller.server.changes.fork import check_fork
+    from controller.server.changes.steps.fork import check_fork
 
     request.audit.kind = "read"
     return await check_fork(request.as_caller(), await _checked_originals(request), request.body)

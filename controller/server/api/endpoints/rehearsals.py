@@ -19,8 +19,8 @@ from controller.model.rehearsals import REHEARSAL_KIND, NewRehearsal, RehearsalR
 from controller.server.api.endpoints.changes import submit
 from controller.server.api.endpoints.releases import current_release
 from controller.server.api.routing import ApiRequest, EndpointGroup
-from controller.server.changes.caller import CallerApi
-from controller.server.changes.records import NewChange
+from controller.server.changes.engine.caller import CallerApi
+from controller.server.changes.engine.records import NewChange
 from controller.state.store import require_app
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Invalid, NotFound

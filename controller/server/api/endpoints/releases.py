@@ -135,7 +135,7 @@ async def set_current_release(request: ApiRequest[ReleaseRef]) -> Release:
 @endpoints.add(PROMOTE_RELEASE)
 async def promote_release(request: ApiRequest[NewPromotion]) -> Change:
     """Start a change that deploys the code of another app's release."""
-    from controller.server.changes.promotion import prepare_promotion  # Most clusters never load it.
+    from controller.server.changes.kinds.promotion import prepare_promotion  # Most clusters never load it.
 
     prepare = partial(prepare_promotion, request.app, request.body)
     change = await submit(request, PROMOTION_KIND, request.body.request_id, prepare)

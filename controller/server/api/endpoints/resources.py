@@ -60,7 +60,7 @@ from controller.server.api.endpoints.changes import submit
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.api.targets import resource_owners
 from controller.server.api.tenancy import is_root_transfer
-from controller.server.changes.resources import prepare_command
+from controller.server.changes.kinds.resources import prepare_command
 from controller.state import app_lock
 from discovery.wire.errors import Forbidden, Invalid
 

@@ -27,7 +27,7 @@ async def get_shared_env(request: ApiRequest[None]) -> dict[str, str]:
 @endpoints.add(EDIT_TEAM_ENV)
 async def edit_shared_env(request: ApiRequest[SharedEnvEdit]) -> Change:
     """Start a change that edits shared variables, and deploys the apps that refer to them."""
-    from controller.server.changes.shared_variables import describe, prepare_edit  # Most clusters never load it.
+    from controller.server.changes.kinds.shared_variables import describe, prepare_edit  # Most clusters never load it.
 
     team_id, edit = request.target.id if request.target else "", request.body
     change = await submit(request, SHARED_ENV_KIND, edit.request_id, partial(prepare_edit, team_id, edit))

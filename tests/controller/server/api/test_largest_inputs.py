@@ -15,7 +15,7 @@ from controller.model.endpoints.compose import PLAN_PROJECT
 from controller.model.releases import Release
 from controller.model.resources import ImageStatus
 from controller.model.signin import OidcProvider
-from controller.server.changes.compose.sandbox import REPLY_ELEMENTS_MAX
+from controller.server.changes.kinds.compose.sandbox import REPLY_ELEMENTS_MAX
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Invalid
 from hostd.tables import NODES

@@ -23,8 +23,8 @@ from controller.model.changes import Change
 from controller.model.endpoints.builds import CREATE_BUILD, DEPLOY_CODE, DEPLOY_SOURCE, STORE_UPLOAD, UPLOAD_BUILD
 from controller.server.api.endpoints.changes import submit
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
-from controller.server.changes.code import prepare_code
-from controller.server.changes.source import prepare_source
+from controller.server.changes.kinds.code import prepare_code
+from controller.server.changes.kinds.source import prepare_source
 from controller.server.uploads import add_upload, find_upload
 from discovery.wire.errors import Invalid, ServiceError
 from discovery.wire.fields import convert_query

@@ -1,0 +1,150 @@
+"""The change that applies a `ConfigPatch` with at most one deployment, whichever leaders work on it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from msgspec.structs import replace
+
+from controller.model import redaction
+from controller.model.app_config import NO_RELEASE
+from controller.model.apps import App, AppChange
+from controller.model.config_patch import ConfigPatch, LinkEdit, Rollback
+from controller.model.deployments import NewDeployment
+from controller.model.endpoints.apps import GET_APP, UPDATE_APP
+from controller.model.endpoints.deployments import CREATE_DEPLOYMENT
+from controller.model.endpoints.releases import GET_RELEASE
+from controller.model.endpoints.resources import GET_RESOURCE
+from controller.model.endpoints.volumes import RESIZE_VOLUME
+from controller.model.permissions import Permission
+from controller.model.releases import HIDDEN_VALUE, NewRelease, Release, ReleaseRef
+from controller.server.changes.engine.caller import CallerApi
+from controller.server.changes.engine.records import NewChange, digest
+from controller.server.changes.engine.run import ChangeRun, ChangeStep
+from controller.server.changes.kinds import edits
+from controller.server.changes.steps import operations, volumes
+from controller.server.changes.steps.pipeline import DeployPipeline, deploy_release
+from controller.state.admission.references import is_resolved, references_of
+from controller.state.validation import check_base_release
+from discovery.wire.errors import Invalid
+
+KIND = "config"
+
+
+async def prepare_patch(app: App, patch: ConfigPatch, api: CallerApi) -> NewChange:
+    """Check a patch against the app as it is now. Raises what the endpoints that it needs would raise."""
+    summary = edits.describe(patch)
+    deploy = CREATE_DEPLOYMENT(app.id, body=NewDeployment(release_id=""))
+    if patch.link:
+        await api.check(UPDATE_APP(app.id, body=AppChange(links=edits.edited_links(app, patch.link))), app)
+        if patch.link.variable and patch.link.variable not in await api.store.resource_env(app.id):
+            raise Invalid(f"no resource of {app.name} sets {patch.link.variable}", hint="`flynn resource` lists them")
+    elif patch.rollback:
+        await api.check(deploy, app)
+        target = await _rollback_target(api, app.id, patch.rollback)
+        check_base_release(ReleaseRef(release_id=target.id, base_id=patch.rollback.base_id), app)
+        is_newer = not app.release_id or target.number > (await api.store.release(app.id, app.release_id)).number
+        summary = f"{'deploy' if is_newer else 'roll back to'} v{target.number}"
+    else:
+        if patch.redeploy and patch.redeploy.resource:
+            await api.send(GET_RESOURCE(patch.redeploy.resource))
+        _, new = await _edit(api, app, patch)
+        if patch.volume_size:
+            await api.check(RESIZE_VOLUME(app.id, patch.volume_size.name, body=patch.volume_size.resize), app)
+        if new and new.artifact_ids:
+            await api.check(deploy, app)
+        if new:
+            await api.check_release(app, new, {})
+    return NewChange(summary=summary, input=patch, app=app, is_one_step=True)
+
+
+async def run_patch(run: ChangeRun) -> None:
+    await run.perform(run.change.app, [ChangeStep(run.change.summary, partial(_apply, run, run.input(ConfigPatch)))])
+
+
+async def _apply(run: ChangeRun, patch: ConfigPatch) -> None:
+    if patch.redeploy and patch.redeploy.resource:
+        await operations.wait_until_ready(run, run.change.app_id, patch.redeploy.resource)
+    if patch.volume_size:
+        await volumes.resize_volume(run, run.change.app_id, patch.volume_size.name, patch.volume_size.resize)
+    if patch.link:
+        await _save_link(run, patch.link)
+    elif patch.rollback:
+        await _roll_back(run, patch.rollback)
+    else:
+        await deploy_edits(run, run.change.app_id, patch)
+    for line in edits.closing_lines(App(id=run.change.app_id, name=run.change.app), patch):
+        run.print(line)
+
+
+async def _edit(api: CallerApi, app: App, patch: ConfigPatch) -> tuple[Release, NewRelease | None]:
+    """Return the current release and its replacement."""
+    current = await api.store.release(app.id, app.release_id) if app.release_id else NO_RELEASE
+    resource_env = await api.store.resource_env(app.id) if patch.env else {}
+    if not await api.can(Permission.SECRET_READ, app):  # "Nothing to change" must not confirm a guessed value.
+        current, resource_env = redaction.redacted(current), dict.fromkeys(resource_env, HIDDEN_VALUE)
+    return current, edits.edited_release(app, current, resource_env, patch)
+
+
+async def deploy_edits(run: ChangeRun, app_id: str, patch: ConfigPatch) -> None:
+    """Deploy the release that a patch makes of an app's current one, once per change."""
+
+    async def edit(app: App) -> tuple[Release, NewRelease | None]:
+        current, new = await _edit(run.api, app, patch)
+        if new and patch.redeploy:
+            run.print(f"Restarting {app.name}")
+            values = await run.api.store.resource_env(app.id) | (current.referenced_values or {})
+            for name, text in sorted(references_of(new)):
+                if not is_resolved(text, values):
+                    run.print(f"Warning: {name} contains {text}, which no resource provides now", is_notice=True)
+        elif not new and not patch.redeploy and not patch.volume_size:
+            run.print("nothing to change")
+        return current, new
+
+    await _deploy_once(run, app_id, edit)
+
+
+async def renew_release(run: ChangeRun, app_id: str) -> None:
+    """Deploy a copy of an app's current release, which gets the current values of its references."""
+
+    async def copy(app: App) -> tuple[Release, NewRelease]:
+        old = await run.api.store.release(app.id, app.release_id)
+        return old, NewRelease(artifact_ids=old.artifact_ids, env=old.env, processes=old.processes, meta=old.meta)
+
+    await _deploy_once(run, app_id, copy)
+
+
+async def _deploy_once(
+    run: ChangeRun, app_id: str, edit: Callable[[App], Awaitable[tuple[Release, NewRelease | None]]]
+) -> None:
+    """The new release's ID names this change and the release that it replaces, so a later attempt recognizes it."""
+    if pipeline := await DeployPipeline.resume(run, app_id):
+        await pipeline.carry_out()
+        return
+    app, id_prefix = await run.api.send(GET_APP(app_id)), run.derived_id("release")[:20]
+    if app.release_id.startswith(id_prefix):
+        return
+    current, new = await edit(app)
+    if new:
+        await deploy_release(run, app_id, current, replace(new, id=id_prefix + digest(current.id, 12)))
+
+
+async def _save_link(run: ChangeRun, edit: LinkEdit) -> None:
+    app = await run.api.send(GET_APP(run.change.app_id))
+    exists = any((link.hostname, link.port) == (edit.hostname, edit.port) for link in app.links or ())
+    if exists or not edit.removes:
+        await run.api.send(UPDATE_APP(app.id, body=AppChange(links=edits.edited_links(app, edit))))
+
+
+async def _rollback_target(api: CallerApi, app_id: str, rollback: Rollback) -> Release:
+    return await api.send(GET_RELEASE(app_id, rollback.release_id, query=operations.WITHOUT_SECRETS))
+
+
+async def _roll_back(run: ChangeRun, rollback: Rollback) -> None:
+    app_id = run.change.app_id
+    if (pipeline := await DeployPipeline.resume(run, app_id)) is None:
+        app, target = await run.api.send(GET_APP(app_id)), await _rollback_target(run.api, app_id, rollback)
+        check_base_release(ReleaseRef(release_id=target.id, base_id=rollback.base_id), app)
+        pipeline = await DeployPipeline.begin(run, app_id, target.id, app.release_id)
+    await pipeline.carry_out()
