@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from controller.model.releases import PROCESS_TYPES_MAX, ReleaseRef
+from discovery.wire.errors import Remedy, ServiceError, quote_log
 from discovery.wire.limits import NameStr, max_entries
 
 DEPLOY_TIMEOUT_MAX_S = 3600.0
@@ -43,10 +44,13 @@ class RenamePlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Deployment(msgspec.Struct, frozen=True, kw_only=True):
-    """A transition from one release to another. If it fails, the old release is restored and `error` has the reason.
+    """A transition from one release to another. If it fails, the old release is restored.
 
     `processes` are the target counts of the new release. `old_processes` are the counts that a rollback restores.
     `timeout_s` applies to each step, not to the whole deployment.
+
+    `error` describes a failure for people. `reason`, `log` and `remedies` have the same facts as data, as in
+    `ServiceError`. The reason is a single line. A record of release 1.1.0 has only `error`.
     """
 
     id: str
@@ -61,8 +65,32 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     """Set for a restart. Both releases are then the same, and `processes` counts the replacements."""
     rename: RenamePlan | msgspec.UnsetType = msgspec.UNSET
     error: str = ""
+    reason: str | msgspec.UnsetType = msgspec.UNSET
+    log: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    remedies: tuple[Remedy, ...] | msgspec.UnsetType = msgspec.UNSET
     created_at: float = 0
     finished_at: float = 0
+
+    @property
+    def failure_reason(self) -> str:
+        """What failed, or the whole `error` if release 1.1.0 wrote this record."""
+        return self.reason or self.error
+
+    def failure(self) -> ServiceError:
+        """Return the error of a failed deployment, as a cause for `ServiceError.wrapping`."""
+        message = self.error or "no reason given"
+        return ServiceError(message, reason=self.failure_reason, log=self.log or (), remedies=self.remedies or ())
+
+    def with_failure(self, error: ServiceError) -> Deployment:
+        """Return this deployment as one that has failed with `error`."""
+        return msgspec.structs.replace(
+            self,
+            status="failed",
+            error=error.message,
+            reason=" ".join(error.reason.split()),
+            log=error.log or msgspec.UNSET,
+            remedies=error.remedies or msgspec.UNSET,
+        )
 
 
 class NewDeployment(ReleaseRef, frozen=True, kw_only=True):
@@ -86,6 +114,8 @@ class DeploymentEvent(msgspec.Struct, frozen=True, kw_only=True):
     wait_reason: str = ""
     """The reason why the next job of `job_type` cannot start yet."""
     error: str = ""
+    reason: str | msgspec.UnsetType = msgspec.UNSET
+    """Set in the event that announces a rollback. See `Deployment`."""
 
 
 class ComposeFix(msgspec.Struct, frozen=True, kw_only=True):
@@ -119,8 +149,13 @@ class ReleaseDiagnosis(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def quoted_log(self) -> str:
         """The lines, as a suffix for an error message."""
-        return "".join(["; its last lines:", *(f"\n  {line}" for line in self.lines)]) if self.lines else ""
+        return quote_log(self.lines)
+
+    @property
+    def remedies(self) -> tuple[Remedy, ...]:
+        """The command, as the remedies of an error."""
+        return (Remedy(purpose="fix it", command=self.command),) if self.command else ()
 
     def advice(self, *general_lines: str) -> str:
         """Return an error's hint. The command comes last, where the user looks first."""
-        return "\n".join(filter(None, [*general_lines, self.hint, self.command and f"To fix it, run: {self.command}"]))
+        return "\n".join(filter(None, [*general_lines, self.hint, *map(Remedy.sentence, self.remedies)]))

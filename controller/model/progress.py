@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from controller.model import legacy_text
 from controller.model.errors import ChangeFailed
 from controller.model.resources import UNLOADABLE_DUMP_TAG
 from discovery.wire.errors import DeadlineExceeded
@@ -26,7 +27,7 @@ def deployment_lines(event: DeploymentEvent) -> list[str]:
         reason = f": {event.error}" if event.error else ""
         lines.append(f"{event.job_type} {event.job_id} {event.job_state}{reason}")
     elif event.error and event.status == "running":
-        lines.append(f"rolling back: {event.error.splitlines()[0].removesuffix('; its last lines:')}")
+        lines.append(f"rolling back: {event.reason or legacy_text.reason_in(event.error)}")
     if event.wait_reason:
         lines.append(f"{event.job_type} is waiting: {event.wait_reason}")
     return lines

@@ -23,6 +23,7 @@ from discovery import clock
 from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
 from discovery.kit.table import Transaction, transact
 from discovery.types import Compare, Put
+from discovery.wire.errors import ServiceError
 from router.tables import SLEEP_STATES
 
 
@@ -112,10 +113,11 @@ class DeploymentStore:
         """Record events, unless the app has been deleted."""
         await self._store.raw.txn([compare_exists(tables.DEPLOYMENTS.key(deployment.id))], list(events))
 
-    async def finish(self, deployment: Deployment, *, release_id: str = "", error: str = "") -> None:
+    async def finish(self, deployment: Deployment, *, release_id: str = "", error: ServiceError | None = None) -> None:
         """Record the result, unlock the app and remove empty formations. Make `release_id` current if it is set."""
-        status: DeploymentStatus = "failed" if error else "complete"
-        finished = msgspec.structs.replace(deployment, status=status, error=error, finished_at=clock.now_s())
+        finished = msgspec.structs.replace(deployment, status="complete", finished_at=clock.now_s())
+        if error:
+            finished = finished.with_failure(error)
         serving_since_at = await self._first_served_at(deployment) if release_id else 0
 
         async def record(transaction: Transaction) -> None:
@@ -128,14 +130,15 @@ class DeploymentStore:
             await transaction.put(tables.DEPLOYMENTS, finished.id, finished)
             transaction.delete(tables.DEPLOYMENT_LOCKS, app.id)
             if deployment.new_release_id != deployment.old_release_id:
-                transaction.add(outcome_put(app.id, deployment.new_release_id, error))
+                transaction.add(outcome_put(app.id, deployment.new_release_id, finished.failure_reason))
             for name in reserved_names(deployment) - {app.name}:
                 transaction.delete(tables.APP_NAMES, name)
             for formation in await self._store.formations(app.id):
                 if not formation.processes and formation.release_id != (release_id or deployment.old_release_id):
                     transaction.delete(tables.FORMATIONS, f"{app.id}/{formation.release_id}")
             transaction.add(
-                self.event(finished, status=status, error=error), event_put("deployment", app.id, finished.id, finished)
+                self.event(finished, status=finished.status, error=finished.error),
+                event_put("deployment", app.id, finished.id, finished),
             )
 
         await transact(self._store.raw, record)
@@ -145,15 +148,15 @@ class DeploymentStore:
         events = (await tables.DEPLOYMENT_EVENTS.list(self._store.raw, f"{deployment.id}/")).readable.values()
         return min((item.timestamp for item in events if item.job_state == "up" and is_web(item.job_type)), default=0)
 
-    async def reject(self, deployment: Deployment, error: str) -> None:
+    async def reject(self, deployment: Deployment, error: ServiceError) -> None:
         """Record that the release of a complete deployment did not serve, so that no rollback returns to it."""
-        failed = msgspec.structs.replace(deployment, status="failed", error=error)
+        failed = deployment.with_failure(error)
 
         async def record(transaction: Transaction) -> None:
             await require_app(transaction, failed.app_id)
             await transaction.put(tables.DEPLOYMENTS, failed.id, failed)
             transaction.delete(tables.RELEASE_OUTCOMES, f"{failed.app_id}/{failed.new_release_id}/served")
-            transaction.add(outcome_put(failed.app_id, failed.new_release_id, error))
+            transaction.add(outcome_put(failed.app_id, failed.new_release_id, failed.failure_reason))
 
         await transact(self._store.raw, record)
 

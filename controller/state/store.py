@@ -101,11 +101,10 @@ def _event_data(data: Any) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if len(msgspec.json.encode(value)) <= EVENT_FIELD_MAX_BYTES}
 
 
-def outcome_put(app_id: str, release_id: str, error: str = "") -> Put:
-    """Build the write that records a release's outcome: failed if `error` is set, otherwise served."""
-    name = f"{app_id}/{release_id}/{'failed' if error else 'served'}"
-    reason = error.partition("\n")[0].removesuffix("; its last lines:")[:300]
-    return Put(tables.RELEASE_OUTCOMES.key(name), tables.RELEASE_OUTCOMES.encode(reason))
+def outcome_put(app_id: str, release_id: str, reason: str = "") -> Put:
+    """Build the write that records a release's outcome: failed for the one-line `reason`, or served without one."""
+    name = f"{app_id}/{release_id}/{'failed' if reason else 'served'}"
+    return Put(tables.RELEASE_OUTCOMES.key(name), tables.RELEASE_OUTCOMES.encode(reason[:300]))
 
 
 def _readable_event(key: str, value: bytes, revision: int) -> Event | None:

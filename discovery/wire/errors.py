@@ -9,9 +9,9 @@ raises the same class, so callers never match on text. Packages define subclasse
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 import msgspec
 
@@ -40,6 +40,11 @@ class Remedy(msgspec.Struct, frozen=True, kw_only=True):
     def sentence(self) -> str:
         """Return the line that offers the command in a hint."""
         return f"To {self.purpose}, run: {self.command}"
+
+
+def quote_log(lines: Sequence[str]) -> str:
+    """Return the last lines of a job's output as a suffix for an error's message."""
+    return "".join(["; its last lines:", *(f"\n  {line}" for line in lines)]) if lines else ""
 
 
 class ErrorBody(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,6 +110,21 @@ class ServiceError(Exception):
     @property
     def reason(self) -> str:
         return self._reason or self.message
+
+    @classmethod
+    def wrapping(cls, cause: ServiceError, prefix: str = "", *, hint: str | None = None) -> Self:
+        """Return an error of this class that reports `cause`, with its reason, its log and its remedies.
+
+        `prefix` precedes the message and the reason. `hint` replaces the hint of `cause`. The retry flag and the
+        details belong to the class of `cause`, so they are not copied.
+        """
+        return cls(
+            prefix + cause.message,
+            hint=cause.hint if hint is None else hint,
+            reason=cause._reason and prefix + cause._reason,
+            log=cause.log,
+            remedies=cause.remedies,
+        )
 
     def to_body(self) -> ErrorBody:
         """Return the JSON representation of this error."""

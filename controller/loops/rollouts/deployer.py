@@ -16,7 +16,7 @@ from controller.state.fleet.hosts import HostTracker
 from controller.state.store import ControllerStore
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import Supervisor
-from discovery.wire.errors import ServiceError
+from discovery.wire.errors import Internal, ServiceError
 
 log = logging.getLogger(__name__)
 _BACKOFF = Backoff(min_s=0.5, max_s=4.0)
@@ -66,4 +66,4 @@ class Deployer:
             raise  # The next attempt resumes the rollout.
         except Exception:  # Retrying a bug would keep the app locked forever.
             log.exception("unexpected error in deployment %s", deployment.id)
-            await self._deployments.finish(deployment, error="internal error; see the controller's log")
+            await self._deployments.finish(deployment, error=Internal("internal error; see the controller's log"))

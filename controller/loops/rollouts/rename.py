@@ -63,9 +63,9 @@ class RenameRollout(Rollout):
             except RolloutFailed as failure:
                 await self._rename_volumes(self._rename.old_name)  # A new job may have created one.
                 if release:
-                    await self._roll_back(str(failure), release, None)
+                    await self._roll_back(failure, release, None)
                 else:
-                    await self._deployments.finish(deployment, error=str(failure))
+                    await self._deployments.finish(deployment, error=failure)
                 return
         await self._update_routes()
         await self._rename_volumes(self._rename.new_name)
@@ -95,7 +95,7 @@ class RenameRollout(Rollout):
         try:
             await move_default_routes(self._store, transaction, app.id, self._rename)
         except (RouteExists, InvalidRoute) as error:
-            raise RolloutFailed(error.message) from error
+            raise RolloutFailed.wrapping(error) from error
         after = replace(
             ownership.with_renamed_links(app, self._rename),
             name=self._rename.new_name,
@@ -164,5 +164,5 @@ class RenameRollout(Rollout):
             for type in deployment.old_processes:
                 await self._wait_down(deployment.old_release_id, type, 0, must_end=False)
         except RolloutFailed as failure:  # The old name stays reserved while a job is registered under it.
-            raise Unavailable(str(failure)) from failure
+            raise Unavailable.wrapping(failure) from failure
         await self._wait_ended(deployment.old_release_id, deployment.old_processes, DRAIN_TIMEOUT_S)

@@ -38,7 +38,7 @@ class RestartRollout(Rollout):
             for type, count in sorted(deployment.processes.items()):
                 await self._restart_type(release, type, count)
         except RolloutFailed as failure:
-            await self._deployments.finish(deployment, error=str(failure))
+            await self._deployments.finish(deployment, error=failure)
             return
         await self._hosts.notifier.wait_until(
             lambda: all(job.status in TERMINAL_JOB_STATUSES for job in self._old_jobs()), DRAIN_TIMEOUT_S

@@ -38,7 +38,7 @@ from controller.state.fleet.observed import fixed_ports
 from controller.state.store import ControllerStore, startable_artifacts
 from discovery import clock
 from discovery.types import Put
-from discovery.wire.errors import Invalid, NotFound
+from discovery.wire.errors import Invalid, NotFound, Remedy, ServiceError, quote_log
 from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
 
 log = logging.getLogger(__name__)
@@ -66,10 +66,13 @@ USUAL_PORT_GRACE_S, OTHER_PORT_GRACE_S = 4.0, 30.0
 """How long a first web job may listen only on a port other than `PORT`. An unusual one may be for metrics."""
 LOOPBACK_GRACE_S = 15.0
 """How long it may serve only on loopback. A proxy in the same job may start after its backend."""
+_STOP_OLD_JOB_FIRST = "stop the old job first on each deploy"
 
 
-class RolloutFailed(Exception):
-    """A step of a deployment failed. The message is shown to the user."""
+class RolloutFailed(ServiceError):
+    """A step of a deployment failed. The deployment's record has no hint, so the message includes any advice."""
+
+    code = "rollout_failed"
 
 
 class SchedulerControl(Protocol):
@@ -115,7 +118,7 @@ class Rollout:
         self._deployment = deployment
         new = await self._release(deployment.new_release_id)
         if new is None:
-            await self._deployments.finish(deployment, error="the new release no longer exists")
+            await self._deployments.finish(deployment, error=RolloutFailed("the new release no longer exists"))
             return
         old = await self._release(deployment.old_release_id)
         if old:  # While an artifact is unreadable, the scheduler does not act, so the rollout must not time out.
@@ -128,7 +131,7 @@ class Rollout:
         try:
             await self._replace_all(new, old)
         except RolloutFailed as failure:
-            await self._roll_back(str(failure), new, old)
+            await self._roll_back(failure, new, old)
             return
         await self._wait_ended(deployment.old_release_id, deployment.old_processes, DRAIN_TIMEOUT_S)
         await self._deployments.finish(deployment, release_id=deployment.new_release_id)
@@ -324,9 +327,9 @@ class Rollout:
                 # The next job may need the port, the volume or the memory of a job that is still stopping.
                 deadline_s = max(deadline_s, min(clock.monotonic_s(), self._stop_deadline_s()) + timeout_s)
             if (failed_job := self._first_failure(release_id, type)) is not None:
-                raise RolloutFailed(await self._describe_failure(failed_job))
+                raise await self._job_failure(failed_job)
             if clock.monotonic_s() >= deadline_s:
-                raise RolloutFailed(await self._describe_timeout(release_id, type))
+                raise await self._timeout_failure(release_id, type)
             if type == "web" and self._is_first_web:
                 self._check_port(release_id)
                 if timeout_s <= DEFAULT_DEPLOY_TIMEOUT_S:
@@ -360,10 +363,12 @@ class Rollout:
                 continue
             since_s = self._first_seen_loopback_s.setdefault(job.spec.id, clock.monotonic_s())
             if clock.monotonic_s() - since_s >= LOOPBACK_GRACE_S:
-                raise RolloutFailed(
+                reason = (
                     f"web job {job.spec.id} has listened only on localhost for {LOOPBACK_GRACE_S:g} s "
-                    f"(if it opens $PORT later: flynn deployment timeout 300); {await self._log_tail(job)}"
+                    "(if it opens $PORT later: flynn deployment timeout 300)"
                 )
+                remedy = await self._remedy("wait longer for $PORT to open", "deployment timeout 300")
+                raise await self._failure_with_log(job, reason, remedies=[remedy])
 
     def _note_running_jobs(self, release_id: str, type: str) -> None:
         for job in self._jobs(release_id, type):
@@ -438,11 +443,12 @@ class Rollout:
 
     # Rolling back
 
-    async def _roll_back(self, reason: str, new: Release, old: Release | None) -> None:
+    async def _roll_back(self, failure: RolloutFailed, new: Release, old: Release | None) -> None:
         """Restore the old release, remove the new one, and record the reason."""
         deployment = self._deployment
-        log.warning("deployment %s failed: %s", deployment.id, reason.splitlines()[0])
-        event = self._deployments.event(deployment, "running", error=reason)
+        reason = deployment.with_failure(failure).failure_reason
+        log.warning("deployment %s failed: %s", deployment.id, reason)
+        event = self._deployments.event(deployment, "running", error=failure.message, reason=reason)
         await self._deployments.add_events(deployment, [event])
         exclusive_types = [t for t in new.processes if cannot_overlap(t, (new, old))]
         for type in exclusive_types:
@@ -454,7 +460,7 @@ class Rollout:
             )
             await self._hosts.notifier.wait_until(self._is_old_release_up, ROLLBACK_TIMEOUT_S)
         await self._update_formation(deployment.new_release_id, lambda _: {})
-        await self._deployments.finish(deployment, error=reason)
+        await self._deployments.finish(deployment, error=failure)
 
     def _is_old_release_up(self) -> bool:
         deployment = self._deployment
@@ -489,15 +495,16 @@ class Rollout:
             self._progress_event_count += len(events)
             await self._deployments.add_events(self._deployment, events)
 
-    async def _describe_failure(self, job: Job) -> str:
+    async def _job_failure(self, job: Job) -> RolloutFailed:
         """Describe how a new job ended, including the tail of its log."""
         type = job.spec.labels.get("type", "")
         if job.error is not None and job.end_reason == "evicted":
-            description = f"{type} job {job.spec.id} was {job.error.message}"
-            if self._deployment.old_processes.get(type):
-                hint = f"stop the old job first on each deploy: flynn scale {type}=singleton"
-                description += f"\nIf the node has no room for two, {hint}"
-            return description
+            reason = f"{type} job {job.spec.id} was {job.error.message}"
+            if not self._deployment.old_processes.get(type):
+                return RolloutFailed(reason)
+            advice = f"If the node has no room for two, {_STOP_OLD_JOB_FIRST}: flynn scale {type}=singleton"
+            remedy = await self._remedy(_STOP_OLD_JOB_FIRST, f"scale {type}=singleton")
+            return RolloutFailed(f"{reason}\n{advice}", reason=reason, remedies=[remedy])
         if job.error is not None:
             outcome = f"could not start: {job.error.message} (node {job.host_id})"
         elif job.end_reason in FAILURE_CAUSES:
@@ -506,10 +513,10 @@ class Rollout:
             outcome = "ended with an unknown status"
         else:
             outcome = f"ended with status {job.exit_status} after {max(0, job.ended_at - job.started_at):.1f} s"
-        return f"{type} job {job.spec.id} {outcome}; {await self._log_tail(job)}{self._overlap_hint(job)}"
+        return await self._start_failure(job, f"{type} job {job.spec.id} {outcome}")
 
-    def _overlap_hint(self, job: Job) -> str:
-        """Return a line of advice if a failed job shared a volume with an old job, which may hold a lock on it."""
+    async def _start_failure(self, job: Job, reason: str) -> RolloutFailed:
+        """Quote a failed job's log, and add advice if it shared a volume with an old job, which may hold a lock."""
         type, volumes = job.spec.labels.get("type", ""), {mount.name for mount in job.spec.volumes}
         old_group = JobGroup(self._deployment.app_id, self._deployment.old_release_id, type)
         old_jobs = [
@@ -519,24 +526,35 @@ class Rollout:
         ]
         is_shared = any(mount.name in volumes for old_job in old_jobs for mount in old_job.spec.volumes)
         if not is_shared or job.end_reason == "oom":
-            return ""
-        return (
+            return await self._failure_with_log(job, reason)
+        advice = (
             "\nThe old job was still using the same volume. "
-            f"If the app locks its files, stop the old job first on each deploy: flynn scale {type}=singleton"
+            f"If the app locks its files, {_STOP_OLD_JOB_FIRST}: flynn scale {type}=singleton"
         )
+        remedy = await self._remedy(_STOP_OLD_JOB_FIRST, f"scale {type}=singleton")
+        return await self._failure_with_log(job, reason, advice, remedies=[remedy])
 
-    async def _log_tail(self, job: Job) -> str:
+    async def _remedy(self, purpose: str, arguments: str) -> Remedy:
+        """Return a remedy that runs `flynn` with these arguments for the app."""
+        app = await self._store.app(self._deployment.app_id)
+        return Remedy(purpose=purpose, command=f"flynn -a {app.name} {arguments}")
+
+    async def _failure_with_log(
+        self, job: Job, reason: str, advice: str = "", *, remedies: Iterable[Remedy] = ()
+    ) -> RolloutFailed:
         excerpt = without_library_frames(await read_tail(self._hosts, job, LOG_TAIL_LINES))
         lines = await mask_lines(self._store, job, excerpt[-SHOWN_LOG_LINES:])
-        return "its last lines:" + "".join(f"\n  {line}" for line in lines) if lines else "it wrote no output"
+        if not lines:
+            reason += "; it wrote no output"
+        return RolloutFailed(reason + quote_log(lines) + advice, reason=reason, log=lines, remedies=remedies)
 
-    async def _describe_timeout(self, release_id: str, type: str) -> str:
+    async def _timeout_failure(self, release_id: str, type: str) -> RolloutFailed:
         timeout_s = self._start_timeouts_s.get(type, self._deployment.timeout_s)
         group = JobGroup(self._deployment.app_id, release_id, type)
         if reason := self._scheduler.waiting_reasons.get(group.app_id, {}).get(group):
-            return f"no {type} job could start within {timeout_s:g} s: {reason}"
+            return RolloutFailed(f"no {type} job could start within {timeout_s:g} s: {reason}")
         if job := self._launching_job(release_id, type):
-            return (
+            return RolloutFailed(
                 f"node {job.host_id} did not finish preparing {type} job {job.spec.id}, so the app never ran; "
                 "check the node's disk and network with `hostd doctor`"
             )
@@ -546,9 +564,9 @@ class Rollout:
             expectation = "pass its health check"
         problem = f"did not {expectation} within {timeout_s:g} s"
         if not starting_jobs:
-            return f"a new {type} job {problem}"
+            return RolloutFailed(f"a new {type} job {problem}")
         job = starting_jobs[0]
-        return f"{type} job {job.spec.id} {problem}; {await self._log_tail(job)}{self._overlap_hint(job)}"
+        return await self._start_failure(job, f"{type} job {job.spec.id} {problem}")
 
 
 def cannot_overlap(type: str, releases: Iterable[Release | None]) -> bool:

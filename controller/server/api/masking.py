@@ -25,7 +25,7 @@ from discovery.wire.http.client import exchange_observer
 from discovery.wire.http.server import Application
 from hostd.types.jobs import JobSpec
 
-_OUTPUT_FIELDS = frozenset({"text", "lines", "error", "message", "hint", "wait_reason"})
+_OUTPUT_FIELDS = frozenset({"text", "lines", "log", "error", "message", "reason", "hint", "remedies", "wait_reason"})
 """The fields that can quote a job. Others stay intact, as a variable's value may equal a name, a state or an ID."""
 _PUBLIC_VARIABLES = frozenset(
     {"FLYNN_APP_ID", "FLYNN_APP_NAME", "FLYNN_COMMIT", "FLYNN_RELEASE_ID", "FLYNN_PROCESS_TYPE", "HOME", "PATH", "TERM"}
@@ -102,9 +102,10 @@ class _ResponseMasker:
                 await _account_for_work(len(value) * 8)
 
     async def mask(self, value: Any, field: str = "") -> Any:
-        """Return a decoded JSON value with masked `_OUTPUT_FIELDS`."""
+        """Return a decoded JSON value with masked `_OUTPUT_FIELDS`. In a remedy, every text is masked."""
         if isinstance(value, dict):
-            return {key: await self.mask(item, key) for key, item in value.items()}
+            is_remedy = field == "remedies"
+            return {key: await self.mask(item, field if is_remedy else key) for key, item in value.items()}
         if isinstance(value, list | tuple):
             return [await self.mask(item, field) for item in value]
         if not (value and isinstance(value, str) and field in _OUTPUT_FIELDS):

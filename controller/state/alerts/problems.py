@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
+from controller.model import legacy_text
 from controller.model.alerts import Problem
 from controller.model.apps import App, is_system
 from controller.model.ci import Delivery
@@ -130,7 +131,7 @@ def failed_deploys(
 
 def failure_reason(deployment: Deployment) -> str:
     """Return why a deployment failed, without the job's output."""
-    return deployment.error.partition("\n")[0].removesuffix("; its last lines:").removesuffix(".")
+    return (deployment.reason or legacy_text.reason_in(deployment.error)).removesuffix(".")
 
 
 def _due_at(delivery: Delivery) -> float:

@@ -319,7 +319,7 @@ async def test_idle_time_restarts_after_a_deployment_and_after_scaling(store: Co
     crashes = {"web": CrashHistory(), "admin-web": CrashHistory(9, clock.monotonic_s())}
     async with managing_sleep(store, host, lambda group: crashes[group.type]):
         await asyncio.sleep(3)
-        await deployments.finish(DEPLOYMENT, error="crashed")
+        await deployments.finish(DEPLOYMENT, error=Conflict("crashed"))
         assert await phase_after(4) == "awake"
         await store.set_formation(APP.id, "r1", lambda counts: {**counts, "web": 2})
         await report_jobs(host, web_job("crashing", {"type": "admin-web"}, created_at=clock.now_s()))

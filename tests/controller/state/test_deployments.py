@@ -11,6 +11,7 @@ from controller.model.errors import DeploymentInProgress
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore
 from discovery.types import Put
+from discovery.wire.errors import Conflict
 from tests.controller.state.support import APP, DEPLOYMENT, OTHER_APP, racing
 from tests.support.memory_store import MemoryDiscovery
 
@@ -53,7 +54,7 @@ async def test_finish_records_the_outcome_and_drops_unused_formations(
     await store.set_formation(app.id, "scaled", lambda _: {"web": 1})
     deployments, deployment = DeploymentStore(store), replace(DEPLOYMENT, new_release_id=new_id)
     await deployments.begin(app, deployment, [])
-    await deployments.finish(deployment, release_id="" if error else new_id, error=error)
+    await deployments.finish(deployment, release_id="" if error else new_id, error=Conflict(error) if error else None)
     assert [item.release_id for item in await store.formations(app.id)] == [current_id, "scaled"]
     prefix = tables.RELEASE_OUTCOMES.key(f"{app.id}/")
     assert [item.key.removeprefix(prefix) for item in (await store.raw.range(prefix)).items] == outcomes

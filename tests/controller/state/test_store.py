@@ -156,7 +156,7 @@ async def test_release_is_removed_only_while_nothing_can_use_it(store: Controlle
 
 async def test_release_that_ever_served_counts_as_served(store: ControllerStore) -> None:
     await store.create_app(APP)
-    for id, errors in {"both": ["", "x"], "failed": ["crashed; its last lines:\n secret"], "very-new": []}.items():
+    for id, errors in {"both": ["", "x"], "failed": ["crashed"], "very-new": []}.items():
         assert await store.create_release(replace(RELEASE, id=id)) == await store.release(APP.id, id)
         await store.add_events([outcome_put(APP.id, id, error) for error in errors])
     outcomes = [(release.outcome, release.error) for release in await store.history(APP.id)]

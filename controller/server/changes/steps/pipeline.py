@@ -33,7 +33,7 @@ from controller.server.changes.engine.run import ChangeRun
 from controller.server.changes.steps import local_data, operations
 from controller.state.deployments import DeploymentStore
 from controller.state.rehearsals import code_ids, needs_rehearsal
-from discovery.wire.errors import ServiceError
+from discovery.wire.errors import ServiceError, quote_log
 from router.tables import SLEEP_STATES
 
 BASE_PROBE_TIMEOUT_S = 5.0
@@ -58,6 +58,7 @@ class _DeployRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     earlier_ids: tuple[str, ...] = ()
     paused_job_ids: tuple[str, ...] = ()
     failure: str = ""
+    log: tuple[str, ...] = ()
     advice: str = ""
 
 
@@ -245,7 +246,7 @@ class DeployPipeline:
             if has_moved_data or not (probe.problem and self._record.was_serving and self._differs_from_base()):
                 return probe
             diagnosis = await operations.diagnose(run.api, app.id, status=probe.status)
-            await self._save(failure=probe.problem + diagnosis.quoted_log, advice=diagnosis.hint)
+            await self._save(failure=probe.problem, log=diagnosis.lines, advice=diagnosis.hint)
         raise await self._return_to_base(deployment)
 
     def _differs_from_base(self) -> bool:
@@ -256,7 +257,8 @@ class DeployPipeline:
     async def _return_to_base(self, deployment: Deployment) -> ChangeFailed:
         """Deploy the base release again, and return the error to report."""
         assert self.base is not None
-        run, app, base, failure = self.run, self.app, self.base, self._record.failure
+        run, app, base, record = self.run, self.app, self.base, self._record
+        failure = ChangeFailed(record.failure + quote_log(record.log), reason=record.failure, log=record.log)
         failed = await run.api.store.release(app.id, deployment.new_release_id)
         run.print(f"-----> v{failed.number} fails where v{base.number} passed. Returning to v{base.number}...")
         current = (await run.api.store.formation(app.id, failed.id)).processes
@@ -265,22 +267,22 @@ class DeployPipeline:
             for type, count in deployment.old_processes.items()
         }
         new = NewDeployment(release_id=base.id, base_id=failed.id, processes=counts, restores_settings=True)
-        message, notes = f"v{failed.number} is not serving: {failure}", [await self.migration_notice()]
+        prefix, notes = f"v{failed.number} is not serving: ", [await self.migration_notice()]
         try:
-            return_error = (await self._deploy_once(new)).error
+            return_error = (await self._deploy_once(new)).failure_reason
         except ServiceError as error:
             if error.retry:
                 raise
-            return_error = error.message
+            return_error = error.reason
         if return_error:
-            reason = return_error.splitlines()[0].removesuffix("; its last lines:")
-            state = f"it stays current, because the return to v{base.number} failed: {reason}"
-            return ChangeFailed(message, hint="\n".join(filter(None, [state, *notes, self._record.advice])))
+            state = f"it stays current, because the return to v{base.number} failed: {return_error}"
+            return ChangeFailed.wrapping(failure, prefix, hint="\n".join(filter(None, [state, *notes, record.advice])))
         probe = await operations.probe_app(run, app.name)
         await DeploymentStore(run.api.store).reject(deployment, failure)
         state = f"the code and settings of v{base.number} are current again"
         state += f", but now fail too: {probe.problem}" if probe.problem else ", and serve"
-        return DeploymentRolledBack(message, hint="\n".join(filter(None, [state, *notes, self._record.advice])))
+        hint = "\n".join(filter(None, [state, *notes, record.advice]))
+        return DeploymentRolledBack.wrapping(failure, prefix, hint=hint)
 
     async def migration_notice(self) -> str:
         """Say what has happened to the data of a release that has not stayed current, if its migration has run."""
@@ -318,8 +320,9 @@ def deployment_result(deployment: Deployment, app_name: str, number: int, *, is_
     if deployment.status != "complete":
         has_old_jobs = any(deployment.old_processes.values())
         state = "the previous release and its settings remain active" if has_old_jobs else "the app is not running"
-        raise DeploymentRolledBack(
-            f"deploying v{number} failed: {deployment.error or 'no reason given'}",
+        raise DeploymentRolledBack.wrapping(
+            deployment.failure(),
+            f"deploying v{number} failed: ",
             hint=f"{state}; see `flynn -a {app_name} log -n 50`",
         )
     if not deployment.processes:

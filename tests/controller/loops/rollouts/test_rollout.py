@@ -28,7 +28,7 @@ from controller.state.deployments import DeploymentStore
 from controller.state.rollout import begin, begin_restart, is_noop, plan
 from controller.state.store import ControllerStore
 from discovery.types import Put
-from discovery.wire.errors import Invalid
+from discovery.wire.errors import Invalid, quote_log
 from hostd.types.conditions import Condition
 from hostd.types.health import HealthCheck
 from hostd.types.jobs import Job, JobSpec
@@ -225,7 +225,10 @@ async def test_crashing_release_is_rolled_back_and_its_log_is_reported(
     )
     assert deployment.status == "failed"
     assert "ended with status 7" in deployment.error
-    assert "cannot find module express" in deployment.error
+    assert deployment.log
+    assert "cannot find module express" in deployment.log[-1]
+    assert deployment.error == deployment.failure_reason + quote_log(deployment.log)
+    assert (await client.releases("example"))[0].error == deployment.reason
     assert sorted(job.spec.id for job in host.up_jobs()) == old_job_ids
     assert min_jobs_up(host, history_start, old_job_ids) == 2
     assert (await client.current_release("example")).id == app.release_id
