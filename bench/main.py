@@ -83,6 +83,7 @@ BENCHMARKS = {
     ),
     "push_change": Benchmark(3, ("push_django", "push_django_all", "push_nodejs", "push_nodejs_all")),
     "busy_fix": Benchmark(5, ("busy_fix", "busy_fix_p99")),
+    "written_files": Benchmark(5, ("written_files_env_set", "written_files_p99", "written_files_push")),
     "push_kit": Benchmark(5, ("push_three_web", "push_kit_release", "push_kit_cost")),
     "dockerfile": Benchmark(2, ("dockerfile_build", "dockerfile_disk", "dockerfile_disk_all", "dockerfile_change")),
     "compose": Benchmark(2, ("compose_shared_build",)),

@@ -45,7 +45,7 @@ from controller.loops.certificates.manager import CertificateManager
 from controller.loops.cron import Cron
 from controller.loops.databases.evacuation import ServerEvacuator
 from controller.loops.databases.manager import ResourceManager
-from controller.loops.databases.rollback_copies import RollbackCopyCleaner
+from controller.loops.databases.rollback_copies import RollbackCleaner
 from controller.loops.forks import ForkCleaner
 from controller.loops.grants import GrantEnforcer
 from controller.loops.limits import ClusterLimitCheck
@@ -281,7 +281,7 @@ class ControllerDaemon:
             run_up,  # A cluster without compose projects does not load it.
         )
 
-        await run_up(self.backend.compose, self.backend.forks, run, self.backend.digest_key)
+        await run_up(self.backend.compose, run, self.backend.digest_key)
 
     async def _run_compose_down(self, run: ChangeRun) -> None:
         from controller.server.changes.kinds.compose.down import run_down
@@ -289,12 +289,12 @@ class ControllerDaemon:
         await run_down(run)
 
     async def _run_fork(self, run: ChangeRun) -> None:
-        from controller.server.changes.steps.fork import run_fork
+        from controller.server.changes.kinds.fork import run_fork
 
         await run_fork(self.backend.forks, run)
 
     async def _run_rehearsal(self, run: ChangeRun) -> None:
-        from controller.server.changes.steps.rehearsal import run_rehearsal
+        from controller.server.changes.kinds.rehearsal import run_rehearsal
 
         await run_rehearsal(run)
 
@@ -368,7 +368,7 @@ class ControllerDaemon:
     def _start_resources(self, supervisor: Supervisor, informers: Informers) -> None:
         Cron(self.store, self.desired, self.hosts, self.jobs, self.tasks).start(supervisor, informers)
         ResourceManager(self.store, informers, self.desired, self.hosts, self.jobs, self.tasks).start(supervisor)
-        RollbackCopyCleaner(self.store.raw).start(supervisor, informers)
+        RollbackCleaner(self.store).start(supervisor, informers)
         maintain_blob_key(supervisor, informers, self.store.raw)
         NetworkPolicyPublisher(self.store, informers, self.desired, self.hosts).start(supervisor)
         ServerEvacuator(self.store, self.desired, self.hosts).start(supervisor, informers)

@@ -11,9 +11,9 @@ from controller.model.alerts import Alert, AlertChannel, NodeList, Problem
 from controller.model.apps import App, BundleChain, DeletedApp, ParkedRecord, PortReservation, RestoreJournal
 from controller.model.audit import SegmentSummary, unpack_entries
 from controller.model.auth import AccessToken, Team, User
-from controller.model.builds import StoredUpload
+from controller.model.builds import BuildOutcome, StoredUpload
 from controller.model.catalog import InstalledTemplate
-from controller.model.changes import AppHold, ChangeEvent, ChangeJournal, StoredChange
+from controller.model.changes import AppHold, ChangeEvent, ChangeJournal, StoredChange, StoredUndo
 from controller.model.ci import DeliveryQueue, Webhook
 from controller.model.cluster import BlobKey, ClusterCa, StoredRegistry, bucket_of
 from controller.model.cron import Schedule
@@ -43,7 +43,7 @@ from controller.model.resources import (
     SeedReport,
     VolumeBackupPolicy,
 )
-from controller.model.restore_points import PositionRequest, RestorePoint
+from controller.model.restore_points import KeptMigration, PositionRequest, RestorePoint, StoppedApp
 from controller.model.signin import (
     CheckedPassword,
     OfferedFactor,
@@ -105,7 +105,14 @@ REHEARSALS = CATALOG.add(Table("/controller/rehearsals/", RehearsalReport, owner
 """By `APP_ID/RELEASE_ID`."""
 REHEARSAL_RULES = CATALOG.add(Table("/controller/rehearsal_rules/", RehearsalRule, owner=Owner.APP, backup=INCLUDE))
 RESTORE_POINTS = CATALOG.add(Table("/controller/restore_points/", RestorePoint, owner=Owner.APP, backup=OMIT))
-"""By `APP_ID/RELEASE_ID`. A point is removed with its release. It needs the WAL, which only a recovery kit has."""
+"""By `APP_ID/RELEASE_ID`, followed by `.RANK` for a further point of that release. A point is removed with its
+release. It needs the WAL, which only a recovery kit has."""
+KEPT_MIGRATIONS = CATALOG.add(
+    Table("/controller/kept_migrations/", KeptMigration, owner=Owner.APP, backup=OMIT, is_derived=True)
+)
+"""By the ID of the app that has the problem `migration-kept`."""
+STOPPED_APPS = CATALOG.add(Table("/controller/stopped_apps/", StoppedApp, owner=Owner.APP, backup=INCLUDE))
+"""The apps that a rollback with data has stopped. The leader starts one again if that change has ended."""
 HISTORIES = CATALOG.add(Table("/controller/histories/", StoredHistory, owner=Owner.APP, backup=OMIT, is_derived=True))
 """Which release, databases and volumes served at each time."""
 DEPLOYMENT_LOCKS = CATALOG.add(
@@ -145,6 +152,10 @@ CHANGE_INPUTS = CATALOG.add(
 )
 """The request, with its secrets. It is deleted when the change ends."""
 CHANGE_JOURNALS = CATALOG.add(Table("/controller/changes/journals/", ChangeJournal, owner=Owner.CLUSTER, backup=OMIT))
+CHANGE_UNDOS = CATALOG.add(Table("/controller/changes/undos/", StoredUndo, owner=Owner.CLUSTER, backup=OMIT))
+"""By `CHANGE_ID/NUMBER`, in the order of their steps. They are deleted when the change ends."""
+CHANGE_BUILDS = CATALOG.add(Table("/controller/changes/builds/", BuildOutcome, owner=Owner.CLUSTER, backup=OMIT))
+"""The results of a running change's builds, by `CHANGE_ID/` and a digest of the source."""
 CHANGE_EVENTS = CATALOG.add(Table("/controller/changes/events/", ChangeEvent, owner=Owner.CLUSTER, backup=OMIT))
 """By `CHANGE_ID/NUMBER`."""
 APP_HOLDS = CATALOG.add(Table("/controller/changes/holds/", AppHold, owner=Owner.CLUSTER, backup=OMIT))

@@ -38,6 +38,7 @@ from hostd.node import rotation, self_update, updates
 from hostd.types.cluster import ClusterReport, HostStatus, JoinToken, JoinTokenRequest, NewCa, NodeReport, NodeStatus
 from hostd.types.conditions import Condition
 from hostd.types.disk_usage import DiskUsageEntry, RemovedObject
+from hostd.types.files import FileScan, FileSelection, FileSummary, RetainedFiles
 from hostd.types.images import HostImage, ImageSet, ImageUser, LayerList, PruneResult
 from hostd.types.jobs import TERMINAL_JOB_STATUSES, ExecSpec, ExecStarted, Job, JobEvent, JobSpec, SignalRequest
 from hostd.types.logs import ALL_TIME, LOG_BUFFER_MIN_BYTES, LogDrainProgress, LogLine, LogPeriod, LogSearch, LogTail
@@ -340,6 +341,7 @@ class HostApi:
         """Return all endpoints. They are matched in this order."""
         return [
             *self._job_endpoints(),
+            *self._file_endpoints(),
             *self._log_endpoints(),
             *self._host_endpoints(),
             *self._image_endpoints(),
@@ -391,6 +393,43 @@ class HostApi:
                 "GET", "/events",
                 lambda request: server.send_events(request, jobs.records.watch(_query_labels(request))),
                 "Stream a snapshot of the jobs, then their changes", JobEvent, kind="sse", query=_LABEL_QUERY,
+            ),
+        ]  # fmt: skip
+
+    def _file_endpoints(self) -> list[Endpoint]:
+        host = self._host
+        return [
+            Endpoint(
+                "POST", "/jobs/{id}/files/scan", lambda request: host.files.scan(request.path["id"], request.body),
+                "Summarize the files that a running job has written", FileSummary, request=FileScan,
+            ),
+            Endpoint(
+                "POST", "/jobs/{id}/files/content",
+                lambda request: host.files.send_written(request, request.path["id"], request.body),
+                "Export files that a running job has written as a tar archive", bytes,
+                request=FileSelection, kind="bytes",
+            ),
+            Endpoint(
+                "POST", "/jobs/{id}/pause", lambda request: host.files.pause(request.path["id"]),
+                "Stop all processes of a job",
+            ),
+            Endpoint(
+                "POST", "/jobs/{id}/resume", lambda request: host.files.resume(request.path["id"]),
+                "Continue all processes of a job",
+            ),
+            Endpoint(
+                "POST", "/jobs/{id}/retained-files/content",
+                lambda request: host.files.send_retained(request, request.path["id"], request.body),
+                "Export retained files of an ended job as a tar archive", bytes, request=FileSelection, kind="bytes",
+            ),
+            Endpoint(
+                "GET", "/apps/{id}/retained-files", lambda request: host.files.retained.records_of(request.path["id"]),
+                "List the retained files of an app's ended jobs", list[RetainedFiles],
+            ),
+            Endpoint(
+                "DELETE", "/apps/{id}/retained-files",
+                lambda request: host.files.retained.remove_app(request.path["id"]),
+                "Delete the retained files of an app's ended jobs",
             ),
         ]  # fmt: skip
 

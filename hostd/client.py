@@ -35,6 +35,7 @@ from hostd.types.cluster import (
     Roster,
 )
 from hostd.types.conditions import Condition
+from hostd.types.files import FileScan, FileSelection, FileSummary, RetainedFiles
 from hostd.types.images import HostImage, ImageContent, ImageSet, LayerList, LayerRef
 from hostd.types.jobs import ExecSpec, Job, JobEvent, JobSpec, SignalRequest
 from hostd.types.logs import ALL_TIME, LogDrainProgress, LogLine, LogPeriod, LogSearch
@@ -80,6 +81,10 @@ def _log_query(follow: bool, lines: int | None, period: LogPeriod) -> str:
 
 def _job_path(job_id: str) -> str:
     return "/jobs/" + quote(job_id, safe="")
+
+
+def _retained_path(app_id: str) -> str:
+    return f"/apps/{quote(app_id, safe='')}/retained-files"
 
 
 def _volume_path(name: str) -> str:
@@ -172,6 +177,38 @@ class HostClient:
         async with self._http.websocket(_job_path(job_id) + "/exec") as websocket:
             await websocket.send_text(msgspec.json.encode(spec).decode())
             yield websocket
+
+    # the files of jobs. A host of release 1.1 lacks these endpoints, and raises a plain `NotFound`.
+
+    async def scan_files(self, job_id: str, scan: FileScan) -> FileSummary:
+        """Summarize the files that a job has written. Raises `JobNotFound` or `JobNotRunning`."""
+        return await self._http.request("POST", _job_path(job_id) + "/files/scan", body=scan, into=FileSummary)
+
+    def export_files(self, job_id: str, selection: FileSelection) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
+        """Stream files that a job has written as a tar archive. Raises `JobNotFound` or `JobNotRunning`."""
+        return self._http.stream("POST", _job_path(job_id) + "/files/content", body=selection)
+
+    async def pause(self, job_id: str) -> None:
+        """Stop all processes of a job until `resume`. Raises `JobNotFound` or `JobNotRunning`."""
+        await self._http.request("POST", _job_path(job_id) + "/pause", query=self._fencing_query())
+
+    async def resume(self, job_id: str) -> None:
+        """Continue the processes of a job, which need not be paused or running. Raises `JobNotFound`."""
+        await self._http.request("POST", _job_path(job_id) + "/resume", query=self._fencing_query())
+
+    async def retained_files(self, app_id: str) -> list[RetainedFiles]:
+        """Return what the host has retained of an app's ended jobs, newest first."""
+        return await self._http.request("GET", _retained_path(app_id), into=list[RetainedFiles])
+
+    def export_retained_files(
+        self, job_id: str, selection: FileSelection
+    ) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
+        """Stream retained files of an ended job as a tar archive. Raises `FilesNotFound` if a path is absent."""
+        return self._http.stream("POST", _job_path(job_id) + "/retained-files/content", body=selection)
+
+    async def remove_retained_files(self, app_id: str) -> None:
+        """Delete what the host has retained of an app's ended jobs."""
+        await self._http.request("DELETE", _retained_path(app_id))
 
     # logs and events
 

@@ -5,6 +5,9 @@ outlasts reboots; `hostd patch cancel` ends that. The lock's key is the one that
 
 A node that switches its version can outlive `hostd update`, or catch up without it. `UPDATING_NODE` therefore also
 counts as a running update.
+
+The lock's value is a sentence, because releases up to 1.1.0 read it during an update. This release reads
+`CLUSTER_LOCK_HOLDER` instead, which is written together with the lock.
 """
 
 from __future__ import annotations
@@ -14,17 +17,21 @@ import contextlib
 import re
 import secrets
 from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Literal
 
+from msgspec.structs import asdict
+
 from discovery import clock
 from discovery.client import Store, compare_value
+from discovery.errors import RecordUnreadable
+from discovery.kit.interruption import interrupted_by
 from discovery.kit.table import Transaction, transact
 from discovery.types import Put
 from discovery.wire.errors import ServiceError
 from hostd.errors import ClusterBusy, ClusterLockLost
-from hostd.tables import CLUSTER_LOCK, UPDATING_NODE
+from hostd.tables import CLUSTER_LOCK, CLUSTER_LOCK_HOLDER, UPDATING_NODE
+from hostd.types.cluster import ClusterLockRecord
 
 ClusterOperation = Literal["update", "patch", "rotate", "rebase", "restore", "bootstrap", "domain", "blobstore"]
 """Each is the name of a `hostd` command."""
@@ -37,24 +44,18 @@ _POLL_INTERVAL_S = 2.0
 _VALUE = re.compile(r"hostd (?P<operation>\S+)(?: \S+)?(?: on (?P<node>\S+) since (?P<since>.+))?")
 
 
-@dataclass(frozen=True)
-class LockHolder:
-    """The operation that has the lock. `value` is the stored text."""
-
-    value: str
-    operation: str
-    node: str = ""
-    since: str = ""
+class LockHolder(ClusterLockRecord, frozen=True):
+    """The operation that has the lock."""
 
     @classmethod
     def new(cls, operation: ClusterOperation, node: str) -> LockHolder:
         """Return a holder that starts now, and whose value is unique."""
         since = f"{datetime.fromtimestamp(clock.now_s(), UTC):%Y-%m-%d %H:%M:%S} UTC"
-        return cls.parse(f"hostd {operation} {secrets.token_hex(4)} on {node} since {since}")
+        return cls(f"hostd {operation} {secrets.token_hex(4)} on {node} since {since}", operation, node, since)
 
     @classmethod
     def parse(cls, value: str) -> LockHolder:
-        """Also accept what release 1.0.0 stores: a node's name for an update, `hostd patch` or `hostd rebase ID`."""
+        """Decode a lock without a record: the name of an updating node, or the sentence of release 1.1.0 or older."""
         match = _VALUE.fullmatch(value)
         return cls(value, **match.groupdict("")) if match else cls(value, "update", node=value)
 
@@ -70,11 +71,20 @@ class LockHolder:
         return ClusterBusy(f"the cluster is locked by {self}", hint=hint)
 
 
+async def _holder_of(transaction: Transaction, value: str) -> LockHolder:
+    """Return the holder of a lock with this value. An older release leaves the record of an earlier holder in place."""
+    with contextlib.suppress(RecordUnreadable):
+        record = await transaction.get(CLUSTER_LOCK_HOLDER)
+        if record and record.value == value:
+            return LockHolder(**asdict(record))
+    return LockHolder.parse(value)
+
+
 async def current_holder(transaction: Transaction) -> LockHolder | None:
     """Return the running operation, if there is one."""
     for table in (CLUSTER_LOCK, UPDATING_NODE):
         if value := await transaction.get(table):
-            return LockHolder.parse(value)
+            return await _holder_of(transaction, value)
     return None
 
 
@@ -90,14 +100,17 @@ async def take(transaction: Transaction, taker: LockHolder, *, lease: int = 0) -
     if holder := await _blocking_holder(transaction, taker):
         raise holder.busy_error()
     await transaction.put(CLUSTER_LOCK, "", taker.value, lease=lease)
+    await transaction.put(CLUSTER_LOCK_HOLDER, "", taker, lease=lease)
 
 
 async def release(transaction: Transaction, operation: ClusterOperation) -> None:
     """End a lock that has no lease, if `operation` has it. Release 1.0.0 keeps such a lock in `UPDATING_NODE`."""
     for table in (CLUSTER_LOCK, UPDATING_NODE):
         value = await transaction.get(table)
-        if value and LockHolder.parse(value).operation == operation:
+        if value and (await _holder_of(transaction, value)).operation == operation:
             transaction.delete(table)
+            if table is CLUSTER_LOCK:
+                transaction.delete(CLUSTER_LOCK_HOLDER)
 
 
 class ClusterLock:
@@ -119,9 +132,11 @@ class ClusterLock:
 
     async def acquire(self, within: ClusterOperation | None, report: Callable[[str], None]) -> None:
         """Take the lock, or join that of `within`. Raises `ClusterBusy`."""
-        if within and (value := await CLUSTER_LOCK.get(self._store)) and LockHolder.parse(value).operation == within:
-            self._holder = LockHolder.parse(value)
-            return
+        if within and (value := await CLUSTER_LOCK.get(self._store)):
+            outer = await _holder_of(Transaction(self._store), value)
+            if outer.operation == within:
+                self._holder = outer
+                return
         deadline_s, announced = clock.monotonic_s() + WAIT_S, None
         while True:
             holder = await _blocking_holder(Transaction(self._store), self._holder)
@@ -138,7 +153,6 @@ class ClusterLock:
     @contextlib.asynccontextmanager
     async def kept(self, *, is_required: bool) -> AsyncIterator[None]:
         """Renew the lease during the block. A lost lock cancels the block if it is required, or else is taken again."""
-        block = asyncio.timeout(None)
 
         async def keep() -> None:
             while True:
@@ -147,19 +161,11 @@ class ClusterLock:
                     if await self._renew():
                         continue
                     if is_required:
-                        return block.reschedule(0)
+                        return
                     await self._take()
 
-        keeper = asyncio.ensure_future(keep())  # A TaskGroup would wrap the block's error in an ExceptionGroup.
-        try:
-            async with block:
-                yield
-        except TimeoutError:
-            if block.expired():
-                raise _lost_error() from None
-            raise
-        finally:
-            keeper.cancel()
+        async with interrupted_by(keep, _lost_error()):
+            yield
 
     async def _renew(self) -> bool:
         stored = await self._store.get(CLUSTER_LOCK.key())

@@ -268,6 +268,15 @@ SETTINGS: tuple[Setting, ...] = (
         _parse_bytes,
         "size of the logs of older ended jobs for each app; all apps together get four times as much",
     ),
+    Setting(
+        "retained_files_bytes",
+        2 * 1024 * 1024 * 1024,
+        _parse_bytes,
+        "size of the retained data files of ended jobs for each team",
+    ),
+    Setting(
+        "retained_files_max_age_s", 604800.0, _parse_seconds, "time in seconds to retain an ended job's data files"
+    ),
     Setting("gc_layer_keep_s", 86400.0, _parse_seconds, "time in seconds to retain an unused, unpacked layer"),
     Setting(
         "gc_disk_high_percent", 85, _parse_percent, "disk usage above which unused layers, logs and images are deleted"
@@ -327,6 +336,8 @@ class HostdConfig(msgspec.Struct, frozen=True, kw_only=True):
     ended_job_retention_s: float
     ended_job_max_age_s: float
     ended_job_log_bytes: int
+    retained_files_bytes: int
+    retained_files_max_age_s: float
     gc_layer_keep_s: float
     gc_disk_high_percent: int
     gc_disk_low_percent: int

@@ -40,6 +40,7 @@ from hostd.api import HostApi
 from hostd.conditions import Conditions
 from hostd.config import HostdConfig, stored_mesh_address, with_host_ip
 from hostd.fencing import Fence
+from hostd.files.retained import RetainedFileStore
 from hostd.host import failed_volumes
 from hostd.host.canary import Canary
 from hostd.host.eviction import Evictor
@@ -241,6 +242,9 @@ async def open_context(config: HostdConfig) -> AsyncIterator[HostContext]:
         cgroups = _open_cgroups(config, spawner)
         storage = _create_storage_step(config, clients, cgroups)
         stack.push_async_callback(storage.close)
+        retained_files = RetainedFileStore(config, storage)
+        await asyncio.to_thread(retained_files.open)
+        stack.push_async_callback(retained_files.close)
         checks = NodeChecks(config, cgroups, conditions)
         yield HostContext(
             config=config,
@@ -253,6 +257,7 @@ async def open_context(config: HostdConfig) -> AsyncIterator[HostContext]:
             spawner=spawner,
             network=network,
             storage=storage,
+            retained_files=retained_files,
             cgroups=cgroups,
             launcher=_create_launcher(config, cgroups, network, storage, spawner, grants),
             launch_slots=asyncio.Semaphore(config.concurrent_job_starts_max),

@@ -15,6 +15,12 @@ class JobNotFound(NotFound):
     code = "job_not_found"
 
 
+class FilesNotFound(NotFound):
+    """The host has not retained these files of an ended job."""
+
+    code = "files_not_found"
+
+
 class ImageNotFound(NotFound):
     """The host does not have the image or layer."""
 

@@ -6,6 +6,7 @@ import discovery.tables
 from discovery.kit.table import INCLUDE, OMIT, Owner, Table, TableCatalog, check_name
 from hostd.types.cluster import (
     AddressHolder,
+    ClusterLockRecord,
     ClusterRecord,
     ClusterVersion,
     FloatingAddress,
@@ -109,6 +110,10 @@ CLUSTER_LOCK = CATALOG.add(
     Table("/update/command", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True)
 )
 """The operation that is changing the cluster, with its node and start time. See `hostd.cluster_lock`."""
+CLUSTER_LOCK_HOLDER = CATALOG.add(
+    Table("/update/holder", ClusterLockRecord, owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
+"""The facts in `CLUSTER_LOCK` as fields. It applies only while its `value` is that of the lock."""
 UPDATE_VERSION = CATALOG.add(
     Table("/update/version", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True)
 )

@@ -17,6 +17,8 @@ import h11
 REDIRECTS_MAX = 5
 _READ_BYTES = 65536
 _PAGE_BYTES_MAX, _PAGE_TIMEOUT_S = 1024 * 1024, 2.0
+_PARSER_STEPS_MAX = 500
+"""For the head and for the body of a response. A job could otherwise use hostd's CPU by sending one byte at a time."""
 _HOST_SETTINGS_BY_PAGE_TEXT = {
     b"DisallowedHost": "Django's ALLOWED_HOSTS",
     b"<h1>Bad Request (400)</h1>": "Django's ALLOWED_HOSTS",
@@ -118,10 +120,14 @@ async def _request(host: str, port: int, url: str, timeout_s: float) -> tuple[h1
         target = quote(parts.path + (parts.query and f"?{parts.query}"), safe=string.punctuation)
         writer.write(connection.send(h11.Request(method="GET", target=target, headers=list(headers.items()))))
         async with asyncio.timeout_at(deadline_s):
-            while not isinstance(event := connection.next_event(), h11.Response):
+            for _ in range(_PARSER_STEPS_MAX):
+                if isinstance(event := connection.next_event(), h11.Response):
+                    break
                 await asyncio.sleep(0)  # A job that floods interim responses must not block the event loop.
                 if event is h11.NEED_DATA:
                     connection.receive_data(await reader.read(_READ_BYTES))
+            else:
+                raise ConnectionError("no valid HTTP response")
         return event, await _read_page(connection, reader)
 
 
@@ -130,7 +136,9 @@ async def _read_page(connection: h11.Connection, reader: asyncio.StreamReader) -
     page = bytearray()
     with suppress(OSError, h11.ProtocolError):
         async with asyncio.timeout(_PAGE_TIMEOUT_S):
-            while len(page) < _PAGE_BYTES_MAX:
+            for _ in range(_PARSER_STEPS_MAX):
+                if len(page) >= _PAGE_BYTES_MAX:
+                    break
                 await asyncio.sleep(0)
                 event = connection.next_event()
                 if event is h11.NEED_DATA:

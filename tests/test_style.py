@@ -38,3 +38,54 @@ def test_no_module_imports_a_test_file() -> None:
         for module in imported_modules((ROOT / name).read_bytes())
     ]
     assert not [(name, module) for name, module in modules if re.fullmatch(r"tests(\.\w+)*\.test_\w+", module)]
+
+
+TEXT_FIELDS = {"message", "hint", "error", "reason", "problem", "summary", "dump_error", "wait_reason"}
+PARSING_METHODS = {
+    *("startswith", "endswith", "removeprefix", "removesuffix", "replace", "find", "index"),
+    *("split", "rsplit", "splitlines", "partition", "rpartition"),
+}
+REGEX_METHODS = {"search", "match", "fullmatch", "findall", "finditer", "sub"}
+MAY_PARSE_ERRORS = {
+    # These read the messages of other programs, which have no codes.
+    "controller/appliances/providers/mariadb.py",
+    "controller/appliances/providers/mariadb_replay.py",
+    "controller/appliances/providers/restic.py",
+    "controller/appliances/providers/valkey.py",
+    "controller/appliances/volume_backup.py",
+    "controller/cli/config_file.py",
+    "discovery/proxy/upstream.py",
+    # This one only avoids repeating a message.
+    "controller/state/alerts/problems.py",
+}
+
+
+def inspected_values(node: ast.AST) -> list[ast.expr]:
+    """Return the expressions whose text a node searches or splits."""
+    match node:
+        case ast.Call(func=ast.Attribute(attr=method), args=arguments) if method in REGEX_METHODS:
+            return arguments
+        case ast.Call(func=ast.Attribute(attr="split"), args=[]):
+            return []  # This only normalizes white space.
+        case ast.Call(func=ast.Attribute(value=value, attr=method)) if method in PARSING_METHODS:
+            return [value]
+        case ast.Compare(ops=[ast.In() | ast.NotIn()], comparators=containers):
+            return containers
+    return []
+
+
+def parses_error_text(source: str) -> bool:
+    values = (value for node in ast.walk(ast.parse(source)) for value in inspected_values(node))
+    parts = (part for value in values if isinstance(value, ast.Attribute | ast.BoolOp) for part in ast.walk(value))
+    return any(isinstance(part, ast.Attribute) and part.attr in TEXT_FIELDS for part in parts)
+
+
+def test_no_module_parses_the_text_of_an_error() -> None:
+    """Give the error or the record a field instead. `controller/model/legacy_text.py` decodes older records."""
+    paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
+    assert {str(path.relative_to(ROOT)) for path in paths if parses_error_text(path.read_text())} == MAY_PARSE_ERRORS
+
+
+def test_no_template_parses_the_text_of_an_error() -> None:
+    pattern = re.compile(rf"\.({'|'.join(TEXT_FIELDS)})[.|]({'|'.join(PARSING_METHODS)})\(")
+    assert not [name for name in checkout_files("controller/web/*.html") if pattern.search((ROOT / name).read_text())]

@@ -46,8 +46,7 @@ def choose_builder(ctx: context.BuildContext, work_dir: Path, declared: Sequence
     try:
         packs = [_load(url, ctx, work_dir / f"buildpack-{index}") for index, url in enumerate(urls)]
     except BuildError as error:
-        message = f"{origin}: {error.message.removeprefix('BUILDPACK_URL: ')}"
-        raise BuildError(message, f"{error.hint}\n{_override_hint(ctx.app)}") from error
+        raise BuildError(f"{origin}: {error.message}", f"{error.hint}\n{_override_hint(ctx.app)}") from error
     explanation = f"Selected by the buildpacks in {origin}"
     if len(packs) == 1:
         return detect.Detection(packs[0], _display_name(packs[0], ctx.app, ctx.environment), explanation)

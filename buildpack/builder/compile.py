@@ -57,7 +57,7 @@ from buildpack.builder import (
     transfer,
 )
 from buildpack.builder.dependencies import DependencyLayers
-from buildpack.builder.errors import BuildError, DependenciesChanged, ImagesRequired
+from buildpack.builder.errors import BuildError, BuildRemedy, DependenciesChanged, ImagesRequired
 from buildpack.builder.inputs import InstallInputs
 from buildpack.builder.memory import BuildMemory
 from buildpack.builder.packs import ruby, static
@@ -205,9 +205,7 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
             run_buildpack(detection.pack, task, environment, dependencies)
     except BuildError as error:
         if detection.pack.name != "dockerfile":
-            error.hint = buildpack_failure_hint(error.hint, task.app_dir, task.app_environment)
-            if ": flynn " not in error.hint:
-                error.hint = "\n".join([error.hint, *alternatives]).strip()
+            complete_advice(error, task.app_dir, task.app_environment, alternatives)
         raise
     processes = process_types(detection, procfile_types, task, environment)
     if not (_has_work(task, processes) or task.is_compose_service):
@@ -253,12 +251,18 @@ def previous_secret_key(task: BuildTask, key_layer: str, ctx: context.BuildConte
     return ruby.key_in_old_slug(file, ctx)
 
 
-def buildpack_failure_hint(hint: str, app: Path, variables: Mapping[str, str]) -> str:
-    """Name a stale lock file, or else offer the app's Dockerfile if the hint has no command."""
-    hint = diagnosis.stale_lock_hint(output.failure_lines, variables) or hint
-    if ": flynn " in hint or not context.default_dockerfile(app).is_file():
-        return hint
-    return f"{hint}\nTo build the Dockerfile instead: {context.set_command('BUILDPACK_URL', 'dockerfile')}".strip()
+def complete_advice(error: BuildError, app: Path, variables: Mapping[str, str], alternatives: list[str]) -> None:
+    """Name a stale lock file. If a buildpack's error has no remedy, offer the Dockerfile or else the `alternatives`."""
+    if lock := diagnosis.stale_lock_file(output.failure_lines):
+        remedy = BuildRemedy("To build without its pinned versions", context.ignore_command(variables, lock))
+        error.advise(f"{lock} is out of date. Commit a current one.", remedy)
+    if error.remedy:
+        return
+    if context.default_dockerfile(app).is_file():
+        command = context.set_command("BUILDPACK_URL", "dockerfile")
+        error.advise(error.hint, BuildRemedy("To build the Dockerfile instead", command))
+    else:
+        error.advise("\n".join([error.hint, *alternatives]).strip(), None)
 
 
 def _has_work(task: BuildTask, processes: Mapping[str, str]) -> bool:
@@ -358,7 +362,7 @@ def run_buildpack(
         prefix="",
     )
     if status != 0:
-        raise BuildError("The buildpack failed to compile the app", "See its output above.")
+        raise BuildError("The buildpack failed to compile the app", "See its output.")
 
 
 def write_env_dir(directory: Path, environment: Mapping[str, str]) -> None:

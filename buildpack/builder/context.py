@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from buildpack.builder import output
-from buildpack.builder.errors import BuildError
+from buildpack.builder.errors import BuildError, BuildRemedy
 
 IMAGE_RESULT_FILE = Path(".hostd/image.json")
 """Where the Dockerfile buildpack writes the `layers` and `image` fields of the `BuildResult`."""
@@ -95,10 +95,11 @@ class BuildContext:
         cwd: Path | None = None,
         silent: bool = False,
         hint_if: str = "",
+        remedy: BuildRemedy | None = None,
     ) -> None:
         """Run a program, by default in the app directory. Raises `BuildError` with `message` and `hint` on failure.
 
-        The hint is given only if a line of the program's output matches the regular expression `hint_if`.
+        The hint and the remedy are given only if a line of the output matches the regular expression `hint_if`.
         """
         is_recognized = not hint_if
 
@@ -110,7 +111,8 @@ class BuildContext:
             command, cwd=cwd or self.app, environment=self.environment, silent=silent, on_line=recognize
         )
         if status != 0:
-            raise BuildError(f"{message} (exit status {status})", hint if is_recognized else "")
+            message = f"{message} (exit status {status})"
+            raise BuildError(message, hint, remedy) if is_recognized else BuildError(message)
 
     def capture(self, *command: str, cwd: Path | None = None, **options: Any) -> subprocess.CompletedProcess[str]:
         """Run a program and capture its output. By default it runs in the cache, to avoid the app's config files."""

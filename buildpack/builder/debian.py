@@ -86,7 +86,7 @@ def install(packages: Sequence[str], ctx: context.BuildContext, *, is_for_runtim
         ctx.with_env(DEBIAN_FRONTEND="noninteractive").run(
             ["/bin/sh", "-c", _APT_INSTALL_SCRIPT, "apt", str(ctx.cache / "apt"), str(staging), *packages],
             f"Failed to install Debian packages: {names}",
-            "Debian has no such package. Check the names in apt's output above.",
+            "Debian has no such package. Check the names in apt's output.",
             hint_if="Unable to locate package|has no installation candidate",
             cwd=ctx.cache,
             silent=True,

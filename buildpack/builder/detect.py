@@ -171,7 +171,10 @@ def select_buildpack(app: Path, work_dir: Path, url: str, environment: Mapping[s
         return Detection(Buildpack(name), _detect(Buildpack(name), app, environment) or name)
     if not url:
         return _detect_built_in(app)
-    pack = load_custom_buildpack(app, work_dir, url, environment)
+    try:
+        pack = load_custom_buildpack(app, work_dir, url, environment)
+    except BuildError as error:
+        raise BuildError(f"BUILDPACK_URL: {error.message}", error.hint) from error
     display_name = _detect(pack, app, environment)
     if display_name is None:
         raise BuildError(f"App not compatible with buildpack: {_redact(url)}", "See its bin/detect.")
@@ -250,7 +253,7 @@ def load_custom_buildpack(app: Path, work_dir: Path, url: str, environment: Mapp
     for script in ("detect", "compile"):
         if not pack.has_script(script):
             raise BuildError(
-                f"BUILDPACK_URL: {_redact(url)} is not a buildpack: bin/{script} is missing or not executable",
+                f"{_redact(url)} is not a buildpack: bin/{script} is missing or not executable",
                 "A buildpack must implement Heroku's buildpack API.",
             )
     return pack
@@ -260,7 +263,7 @@ def _app_directory(app: Path, path: str) -> Path:
     directory = (app / path.lstrip("/")).resolve()
     if not directory.is_relative_to(app.resolve()) or not directory.is_dir():
         raise BuildError(
-            f"BUILDPACK_URL: {path!r} is neither a git URL nor a directory in this repository",
+            f"{path!r} is neither a git URL nor a directory in this repository",
             f"Built in: {', '.join(BUILT_IN_BUILDPACKS)}. Others: https://HOST/buildpack.git#v1, ./buildpack",
         )
     return directory
@@ -276,11 +279,11 @@ def _clone(work_dir: Path, url: str, environment: Mapping[str, str]) -> Path:
     git = context.BuildContext(work_dir, work_dir, {}, environment).with_env(**context.GIT_NO_PROMPT)
     git.run(
         ["git", "clone", "--quiet", *depth, "--recurse-submodules", *branch, "--", address, str(directory)],
-        f"BUILDPACK_URL: failed to clone {_redact(url)}",
+        f"failed to clone {_redact(url)}",
         "Check that the cluster can reach the URL, or commit the buildpack to a directory in the repository.",
     )
     if is_commit:
-        message = f"BUILDPACK_URL: {_redact(address)} has no commit {reference}"
+        message = f"{_redact(address)} has no commit {reference}"
         git.run(["git", "checkout", "--quiet", "--recurse-submodules", reference], message, cwd=directory)
     return directory
 

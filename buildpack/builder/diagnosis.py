@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import textwrap
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 
 from buildpack.builder import context
@@ -42,6 +42,8 @@ _HINTS_BY_PATTERN = {
     r"invalid (?:target|source) release|release version \d+ not supported|Unsupported class file major version"
     r"|UnsupportedClassVersionError": "The app needs another Java version. "
     "For the Java buildpack, set java.runtime.version in system.properties.",
+}
+_VARIABLE_HINTS_BY_PATTERN = {
     r"unable to detect version for /": "The build reads the app's version from .git, which builds do not receive.\n"
     "To supply it: flynn env set SETUPTOOLS_SCM_PRETEND_VERSION=VERSION",
     r"ERR_OSSL_EVP_UNSUPPORTED": "The app's build tools predate OpenSSL 3. "
@@ -77,14 +79,10 @@ def error_line(lines: Iterable[str]) -> str:
     return line and f"> {line}"  # A dependency may have written it, so it must not look like our advice.
 
 
-def stale_lock_hint(lines: Iterable[str], variables: Mapping[str, str]) -> str:
-    """Return the remedy if Poetry or uv has refused its lock file, or an empty string."""
+def stale_lock_file(lines: Iterable[str]) -> str:
+    """Return the name of the lock file that Poetry or uv has refused, or an empty string."""
     text = "".join(lines)
-    for name, pattern in _STALE_LOCK_PATTERNS.items():
-        if re.search(pattern, text):
-            command = context.ignore_command(variables, name)
-            return f"{name} is out of date. Commit a current one.\nTo build without its pinned versions: {command}"
-    return ""
+    return next((name for name, pattern in _STALE_LOCK_PATTERNS.items() if re.search(pattern, text)), "")
 
 
 def has_oom_kill() -> bool:
@@ -105,7 +103,10 @@ def recognize(lines: Iterable[str], memory: BuildMemory) -> str:
             return f"A package needs Python {series} or older. Update that package, or {remedy}"
     for pattern, hint in _HINTS_BY_PATTERN.items():
         if re.search(pattern, text):
-            return hint + (argument_note if "env set" in hint else "")
+            return hint
+    for pattern, hint in _VARIABLE_HINTS_BY_PATTERN.items():
+        if re.search(pattern, text):
+            return hint + argument_note
     if match := _MISSING_RESOURCE_VARIABLE.search(text):
         name = match[1] or match[2]
         provider = "valkey" if name == "REDIS_URL" else "postgres"

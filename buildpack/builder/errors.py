@@ -2,14 +2,31 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
+
+class BuildRemedy(NamedTuple):
+    """A `flynn` command that may fix a build. `lead` introduces it, as in "To skip this step"."""
+
+    lead: str
+    command: str
+
 
 class BuildError(Exception):
-    """The app cannot be built. `message` describes the failure to the user, and `hint` suggests a fix."""
+    """The app cannot be built. `message` describes the failure to the user, and `hint` suggests a fix.
 
-    def __init__(self, message: str, hint: str = "") -> None:
+    A `remedy` becomes the last line of the hint.
+    """
+
+    def __init__(self, message: str, hint: str = "", remedy: BuildRemedy | None = None) -> None:
         super().__init__(message)
         self.message = message
-        self.hint = hint
+        self.advise(hint, remedy)
+
+    def advise(self, hint: str, remedy: BuildRemedy | None) -> None:
+        """Replace the hint and the remedy."""
+        self.hint = f"{hint}\n{remedy.lead}: {remedy.command}".strip() if remedy else hint
+        self.remedy = remedy
 
 
 class ImagesRequired(Exception):

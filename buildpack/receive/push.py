@@ -24,7 +24,7 @@ from buildpack.receive.bundles import BundleStore, GitLock, StoredChain
 from buildpack.receive.fair_queue import BuildQueue
 from buildpack.receive.pipeline.build import Builder
 from buildpack.receive.pipeline.progress import deploy_progress
-from buildpack.receive.pipeline.types import REHEARSE_OPTION, BuildOutput, BuildSource, ProgressCallback
+from buildpack.receive.pipeline.types import DISCARD_OPTION, REHEARSE_OPTION, BuildOutput, BuildSource, ProgressCallback
 from buildpack.receive.repositories import QUARANTINE_VARIABLES, Repositories
 from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.ssh_server import Pusher
@@ -52,7 +52,7 @@ REF_PARTS_MAX = 10
 PUSH_REFS_MAX = 1000
 REBUILD_OPTION = "rebuild"
 """The push option that forces a build of unchanged source, for example to update unlocked dependencies."""
-_OPTIONS_TEXT = f"-o {REBUILD_OPTION} and -o {REHEARSE_OPTION}"
+_OPTIONS_TEXT = f"-o {REBUILD_OPTION}, -o {REHEARSE_OPTION} and -o {DISCARD_OPTION}"
 _ZERO_ID = "0" * 40
 _BRANCH_REF_PREFIX = "refs/heads/"
 _REF_UPDATE_PATTERN = re.compile(r"[0-9a-f]{40} [0-9a-f]{40} (?P<ref>.+)", re.DOTALL)
@@ -322,7 +322,7 @@ class HookServer:
         """Validate, deploy and record a push. Raises `ServiceError` if git must refuse it."""
         assert push.stored_chain is not None
         # `push.pushOption` may set some for other servers.
-        if unknown := set(request.options) - {REBUILD_OPTION, REHEARSE_OPTION}:
+        if unknown := set(request.options) - {REBUILD_OPTION, REHEARSE_OPTION, DISCARD_OPTION}:
             await report(f" !     Ignoring the push option {min(unknown)!r}. The options are {_OPTIONS_TEXT}.")
         quarantine, has_review_apps = request.quarantine, REVIEW_TEMPLATE_META_KEY in push.app.meta
         target = select_target(request.updates, has_review_apps=has_review_apps)
@@ -431,6 +431,7 @@ class HookServer:
                 repository_id=push.app.id,
                 is_rebuild=REBUILD_OPTION in request.options,
                 is_rehearsed=REHEARSE_OPTION in request.options,
+                discards_files=DISCARD_OPTION in request.options,
                 lfs_objects=frozenset(await self._bundles.lfs_objects(push.app.id)),
             )
             if patterns := await self._repositories.export_ignored(push.repository, target.commit, quarantine):

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from controller.cli import output
 from controller.cli.change import new_request_id, report_denial, run_change
 from controller.cli.deploy import source_digest, upload_directory
-from controller.cli.options import grant_option, json_option, with_app, yes_option
+from controller.cli.options import discard_option, grant_option, json_option, with_app, yes_option
 from controller.cli.session import Session
 from controller.model.app_config import ApplyRequest, to_document
 from controller.model.endpoints.app_config import APPLY_CONFIG, EXPORT_CONFIG, PLAN_CONFIG
@@ -53,6 +53,7 @@ def export(session: Session, has_secrets: bool, is_json: bool) -> None:
 @click.option("--prune", "prunes", is_flag=True, help="Also remove the settings that the file does not list.")
 @grant_option
 @yes_option
+@discard_option
 @with_app
 def apply(
     session: Session, *, file: str, is_dry_run: bool, prunes: bool, grants: tuple[str, ...], is_confirmed: bool

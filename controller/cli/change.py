@@ -15,7 +15,14 @@ from controller.cli.session import RECONNECT_TIMEOUT_S, RETRY_TIMEOUT_S, Session
 from controller.model.changes import Change, ChangeOutcome
 from controller.model.config_patch import ConfigPatch
 from controller.model.endpoints.base import JsonCall
-from controller.model.endpoints.changes import CANCEL_CHANGE, GET_CHANGE, LIST_CHANGES, PATCH_CONFIG, WATCH_CHANGE
+from controller.model.endpoints.changes import (
+    CANCEL_CHANGE,
+    DISCARD_FILES_PARAMETER,
+    GET_CHANGE,
+    LIST_CHANGES,
+    PATCH_CONFIG,
+    WATCH_CHANGE,
+)
 from controller.model.errors import ChangeCancelled, ChangeNotFound, DeploymentRolledBack, TooManyRequests
 from discovery import clock
 from discovery.kit.cli import CliGroup, CommandFailed
@@ -48,6 +55,8 @@ def report_denial(denial: ErrorBody | None, *, is_dry_run: bool) -> None:
 
 def run_change(session: Session, call: JsonCall[Change], *, failure_notice: str = "") -> None:
     """Submit a change, print its progress, and raise its error. The call is retried, so it needs a `request_id`."""
+    if session.discards_files and DISCARD_FILES_PARAMETER in call.endpoint.query:
+        call.query[DISCARD_FILES_PARAMETER] = "true"
     outcome = follow_change(session, _submit(session, call).id)
     if failure_notice and (outcome.interrupted or outcome.unchanged):
         output.print_notice(failure_notice)

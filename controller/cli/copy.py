@@ -1,4 +1,4 @@
-"""`flynn cp`: copy files to and from a running job, as a tar stream through `exec`.
+"""`flynn cp`: copy files to and from a running job, as a tar stream through `exec`, or from an ended one.
 
 Both directions unpack into a temporary directory first, so that an interrupted transfer replaces no file.
 """
@@ -11,10 +11,11 @@ import re
 import sys
 import tarfile
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
@@ -27,11 +28,13 @@ from controller.cli.exec import select_job
 from controller.cli.extract import extract, local_path, merge
 from controller.cli.options import user_option, with_app
 from controller.cli.session import Session
-from controller.model.endpoints.jobs import EXEC_IN_JOB
+from controller.model.endpoints.jobs import DOWNLOAD_RETAINED_FILES, EXEC_IN_JOB, LIST_RETAINED_FILES
+from controller.model.errors import AppJobNotFound
 from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.kit.stdio import is_broken_pipe
 from discovery.wire.errors import Invalid, NotFound
-from hostd.errors import LaunchFailed
+from hostd.errors import FilesNotFound, LaunchFailed
+from hostd.types.file_names import JOURNAL_SUFFIXES
 from hostd.types.jobs import ExecSpec
 
 _REMOTE_PATTERN = re.compile(r"(?P<target>[A-Za-z0-9_-]*):(?P<path>.*)", re.DOTALL)
@@ -72,6 +75,9 @@ def copy(session: Session, source: str, destination: str, user: str) -> None:
     As with `cp -R`, SOURCE is copied into DESTINATION if that is a directory, and DIRECTORY/. copies only the contents.
     Files outside a volume are lost when the job ends. A download skips special files, and links that lead outside the
     copied directory. The image must contain /bin/sh and tar.
+
+    JOB may also be an ended job that `flynn volume retained` lists. PATH must then be absolute, and a database comes
+    with its journal. That needs no tools in the image.
     """
     remote_source, remote_destination = _match_remote(source), _match_remote(destination)
     remote = remote_source or remote_destination
@@ -83,9 +89,15 @@ def copy(session: Session, source: str, destination: str, user: str) -> None:
     if remote_destination and not (Path(source).is_file() or Path(source).is_dir()):
         raise NotFound(f"{source} is not a file or directory", hint="check the path")
     path = posixpath.join(".", remote["path"])  # No program may take it for an option.
-    shell = _JobShell(session, select_job(session, remote["target"]).id, user)
+    try:
+        shell = _JobShell(session, select_job(session, remote["target"]).id, user)
+    except AppJobNotFound:
+        if not (remote_source and _is_retained(session, remote["target"])):
+            raise
+        _download_retained(session, remote["target"], remote["path"], destination)
+        return
     if remote_source:
-        _download(shell, path, destination)
+        _download(shell.job_id, partial(shell.pack, path), path, destination)
         print(f"Copied {shell.job_id}:{path} to {destination}")
     else:
         _upload(shell, source, path)
@@ -142,6 +154,38 @@ class _JobShell:
             hint = _TOOLS_HINT if status == _COMMAND_NOT_FOUND_STATUS else f"inspect it with `flynn exec {self.job_id}`"
             raise CommandFailed(f"copying failed in {self.job_id}: {reason}", hint)
 
+    def pack(self, path: str, stream: BinaryIO) -> None:
+        self.run(PACK_SCRIPT, path, stdout=stream)
+
+
+def _is_retained(session: Session, job_id: str) -> bool:
+    try:
+        return any(record.job_id == job_id for record in session.send(LIST_RETAINED_FILES(session.app)))
+    except NotFound:  # A cluster of release 1.1 retains no files.
+        return False
+
+
+def _download_retained(session: Session, job_id: str, source: str, destination: str) -> None:
+    """Download a retained file or directory. A database may have its latest writes only in its journal."""
+    from discovery.kit import terminal
+
+    def fetch(path: str, stream: BinaryIO) -> None:
+        def write_output(_: int, data: bytes) -> None:
+            stream.write(data)
+
+        call = DOWNLOAD_RETAINED_FILES(session.app, job_id, query={"path": posixpath.normpath(path)})
+        with output.Spinner("the copy"):
+            terminal.attach(session.client.http, call.target, has_tty=False, stdin=None, write_output=write_output)
+
+    if not source.startswith("/"):
+        raise Invalid(f"the path {source!r} in an ended job is not absolute", hint="see `flynn volume retained`")
+    target = _download(job_id, partial(fetch, source), source, destination)
+    print(f"Copied {job_id}:{source} to {destination}")
+    for suffix in JOURNAL_SUFFIXES if target.is_file() else ():
+        with suppress(FilesNotFound):
+            _download(job_id, partial(fetch, source + suffix), source + suffix, f"{target}{suffix}")
+            print(f"Copied {job_id}:{source}{suffix} to {target}{suffix}")
+
 
 def _base_name(path: str) -> str:
     """Return the name that a path gets inside a destination directory. It is empty if only its contents are copied."""
@@ -149,7 +193,8 @@ def _base_name(path: str) -> str:
     return "" if name in (".", "..") else name
 
 
-def _download(shell: _JobShell, source: str, destination: str) -> None:
+def _download(job_id: str, fetch: Callable[[BinaryIO], None], source: str, destination: str) -> Path:
+    """Unpack the archive of `source` that `fetch` writes, and return the local path."""
     name, target = _base_name(source), Path(destination).resolve()
     if target.is_dir():
         target = local_path(target, name)
@@ -161,20 +206,21 @@ def _download(shell: _JobShell, source: str, destination: str) -> None:
         extraction = pool.submit(_extract_pipe, reader, content, name)
         try:
             with _suppress_broken_pipe(), os.fdopen(writer, "wb") as stream:
-                shell.run(PACK_SCRIPT, source, stdout=stream)
+                fetch(stream)
             skipped_names = extraction.result()
         except CommandFailed:
             with suppress(tarfile.TarError):  # The job's failure explains a truncated archive, but no other error.
                 extraction.result()
             raise
         except tarfile.TarError as error:
-            raise CommandFailed(f"{shell.job_id} sent an invalid archive: {error}", "nothing was copied") from error
+            raise CommandFailed(f"{job_id} sent an invalid archive: {error}", "nothing was copied") from error
         if content.is_file() and destination.endswith(("/", os.sep)) and not Path(destination).is_dir():
             raise NotFound(f"there is no directory {destination}", hint="create it first")
         merge(content, target)
     link = "a link" if sys.platform == "win32" else "a link that leads outside the directory"
     for skipped_name in skipped_names:
         output.print_notice(f"Skipped {skipped_name!r}: a special file, or {link}")
+    return target
 
 
 def _extract_pipe(descriptor: int, root: Path, name: str) -> list[str]:

@@ -16,7 +16,7 @@ import click
 import msgspec
 
 from controller.cli import archive, output
-from controller.cli.options import rehearse_option, with_app
+from controller.cli.options import discard_option, rehearse_option, with_app
 from controller.cli.session import Session
 from controller.model.builds import COMMIT_PATTERN, BuildEvent, NewBuild, UploadInfo
 from controller.model.endpoints.apps import GET_APP
@@ -36,6 +36,7 @@ _INTERRUPTED_HINT = "the deploy is cancelled, unless its migration or rollout ha
 @click.option("--image", metavar="REF", help="Deploy this image from a registry instead of building.")
 @click.option("--commit", default="", metavar="SHA", help="Record this commit in the release and in SOURCE_VERSION.")
 @rehearse_option
+@discard_option
 @with_app
 def deploy(session: Session, *, source: str | None, image: str | None, commit: str, is_rehearsed: bool) -> None:
     """Deploy a directory, a tarball or an image, without git push.
@@ -79,6 +80,8 @@ def deploy_image(session: Session, reference: str, *, is_rehearsed: bool = False
 
 def deploy_build(session: Session, build: NewBuild) -> None:
     """Deploy an image or a git branch, printing the output. Raises `ServiceError` unless the app was deployed."""
+    if session.discards_files:
+        build = msgspec.structs.replace(build, discards_files=True)
     _follow(session, CREATE_BUILD(session.app, body=build))
 
 
@@ -114,6 +117,7 @@ def _upload(session: Session, pack: Callable[[IO[bytes]], UploadInfo], commit: s
     session.send(GET_APP(session.app))  # Report a wrong key or app before the upload.
     with tempfile.TemporaryFile() as file:
         info = msgspec.structs.replace(pack(file), commit=commit, is_rehearsed=is_rehearsed or msgspec.UNSET)
+        info = msgspec.structs.replace(info, discards_files=session.discards_files or msgspec.UNSET)
         print(f"-----> Uploading {format_bytes(file.tell())}...", flush=True)
         _follow(session, UPLOAD_BUILD(session.app, query=info.as_query()), file)
 

@@ -20,13 +20,13 @@ from controller.model.endpoints.releases import LIST_RELEASES
 from controller.model.progress import deployment_lines
 from discovery import clock
 from discovery.kit.cli import CliGroup
-from discovery.wire.errors import Invalid, Unavailable
+from discovery.wire.errors import Invalid, ServiceError, Unavailable
 
 group = CliGroup("deployment", help="Inspect deployments and set their timeout.", default_command="list")
 
 
-def watch_deployment(session: Session, deployment: Deployment) -> str | None:
-    """Follow a deployment to its end, across controller restarts. Return its error, or `None` on success."""
+def watch_deployment(session: Session, deployment: Deployment) -> ServiceError | None:
+    """Follow a deployment to its end, across controller restarts. Return its failure, or `None` on success."""
     printed_events: set[DeploymentEvent] = set()
     deadline_s = math.inf  # Set at the first failure, because a healthy deployment can be quiet for minutes.
     with output.Spinner("the deployment") as spinner:
@@ -39,13 +39,11 @@ def watch_deployment(session: Session, deployment: Deployment) -> str | None:
                         continue
                     printed_events.add(event)
                     _print_event(spinner, event)
-                    if event.status in ("complete", "failed"):
-                        return None if event.status == "complete" else event.error or "no reason given"
+                    if event.status == "complete":
+                        return None
                 latest_deployment = session.client.send(GET_DEPLOYMENT(deployment.id))
                 if latest_deployment.status in ("complete", "failed"):
-                    return (
-                        None if latest_deployment.status == "complete" else latest_deployment.error or "no reason given"
-                    )
+                    return None if latest_deployment.status == "complete" else latest_deployment.failure()
             except Unavailable:
                 deadline_s = min(deadline_s, clock.monotonic_s() + RECONNECT_TIMEOUT_S)
                 if clock.monotonic_s() > deadline_s:

@@ -12,7 +12,7 @@ import click
 
 from controller.cli import completion, output
 from controller.cli.change import patch_config
-from controller.cli.options import json_option, with_app
+from controller.cli.options import discard_option, json_option, with_app
 from controller.cli.pending import print_pending
 from controller.cli.session import Session
 from controller.model.config_patch import ConfigPatch, EnvEdit
@@ -132,6 +132,7 @@ def get(session: Session, key: str, process_type: str, is_json: bool) -> None:
     "assignments", metavar="KEY=VALUE...", nargs=-1, required=True, shell_complete=completion.env_assignments
 )
 @_type_option
+@discard_option
 @with_app
 def set_variables(session: Session, assignments: tuple[str, ...], process_type: str) -> None:
     """Set variables.
@@ -144,6 +145,7 @@ def set_variables(session: Session, assignments: tuple[str, ...], process_type: 
 @group.command("unset", example="flynn env unset COLOR")
 @click.argument("keys", metavar="KEY...", nargs=-1, required=True, shell_complete=completion.env_keys)
 @_type_option
+@discard_option
 @with_app
 def unset(session: Session, keys: tuple[str, ...], process_type: str) -> None:
     """Remove variables.
@@ -158,6 +160,7 @@ def unset(session: Session, keys: tuple[str, ...], process_type: str) -> None:
 @click.argument("file", default="-", type=click.Path(), help="A dotenv or JSON file. Default: stdin.")
 @click.option("--replace", "replaces_all", is_flag=True, help="Also remove the variables that the file lacks.")
 @_type_option
+@discard_option
 @with_app
 def import_variables(session: Session, file: str, replaces_all: bool, process_type: str) -> None:
     """Set variables from a dotenv or JSON file.

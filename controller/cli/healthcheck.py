@@ -11,7 +11,7 @@ from msgspec import UNSET
 from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.change import patch_config
-from controller.cli.options import job_args, json_option, with_app
+from controller.cli.options import discard_option, job_args, json_option, with_app
 from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.model.config_patch import ConfigPatch, HealthCheckEdit
 from controller.model.endpoints.artifacts import GET_IMAGE_DEFAULTS
@@ -89,6 +89,7 @@ def _columns(check: HealthCheck) -> tuple[str, ...]:
     type=WholeNumber(0, 86400),
     help="Time after which an unhealthy job is replaced. 0 resets it, to 120 for a web process.",
 )
+@discard_option
 @with_app
 def set_check(
     session: Session,

@@ -11,7 +11,7 @@ import msgspec
 from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.change import patch_config
-from controller.cli.options import json_option, with_app, with_cluster
+from controller.cli.options import discard_option, json_option, with_app, with_cluster
 from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.model.apps import AppChange
 from controller.model.builds import BUILD_MEMORY_META_KEY
@@ -90,6 +90,7 @@ def list_limits(session: Session, is_json: bool) -> None:
 @group.command("set", example="flynn limit set web memory=512M stop-timeout=30")
 @click.argument("process_type", metavar="TYPE", shell_complete=completion.process_types)
 @click.argument("limits", metavar="LIMIT=VALUE...", nargs=-1, required=True)
+@discard_option
 @with_app
 def set_limits(session: Session, process_type: str, limits: tuple[str, ...]) -> None:
     """Change the limits of a process type.

@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from controller.cli import completion
-from controller.cli.session import APP_OPTION, CLUSTER_OPTION, Session
+from controller.cli.session import APP_OPTION, CLUSTER_OPTION, DISCARD_OPTION, Session
 from discovery.text import DURATION_UNITS_S
 from discovery.wire.errors import Invalid
 
@@ -36,6 +36,17 @@ def _store_selection(ctx: click.Context, parameter: click.Parameter, value: str 
         ctx.meta[APP_OPTION if parameter.name == "app" else CLUSTER_OPTION] = value
 
 
+def _store_discard(ctx: click.Context, _: click.Parameter, is_set: bool) -> None:
+    ctx.meta[DISCARD_OPTION] = is_set
+
+
+discard_option = click.option(
+    "--discard-files",
+    is_flag=True,
+    expose_value=False,
+    callback=_store_discard,
+    help="Deploy although the old jobs have a database or uploads outside a volume.",
+)
 grant_option = click.option(
     "--grant", "grants", metavar="NAME", multiple=True, help="Grant a shared variable or a port that it needs."
 )

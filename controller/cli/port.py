@@ -9,7 +9,7 @@ import click
 from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.change import patch_config
-from controller.cli.options import json_option, with_app
+from controller.cli.options import discard_option, json_option, with_app
 from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.model.config_patch import ConfigPatch, PortEdit
 from controller.model.names import is_port
@@ -46,6 +46,7 @@ def list_ports(session: Session, is_json: bool) -> None:
 @_type_argument
 @_port_argument
 @click.option("-s", "--service", metavar="SERVICE", help="Service to register the port in. Default: APP--TYPE-PORT.")
+@discard_option
 @with_app
 def add_port(session: Session, process_type: str, text: str, service: str | None) -> None:
     """Declare a port that a process type listens on.
@@ -61,6 +62,7 @@ def add_port(session: Session, process_type: str, text: str, service: str | None
 @group.command("remove", example="flynn port remove dns 5353/udp")
 @_type_argument
 @_port_argument
+@discard_option
 @with_app
 def remove_port(session: Session, process_type: str, text: str) -> None:
     """Remove a declared port. This creates and deploys a release."""

@@ -6,7 +6,7 @@ import click
 
 from controller.cli import git, output
 from controller.cli.change import new_request_id, run_change
-from controller.cli.options import rehearse_option, with_cluster, yes_option
+from controller.cli.options import discard_option, rehearse_option, with_cluster, yes_option
 from controller.cli.session import Session
 from controller.model.app_config import NO_RELEASE
 from controller.model.endpoints.apps import GET_APP
@@ -25,6 +25,7 @@ _LISTED_COMMITS_MAX = 30
 @click.argument("target", help="The app that receives it.")
 @rehearse_option
 @yes_option
+@discard_option
 @with_cluster
 def promote(session: Session, source: str, target: str, is_rehearsed: bool, is_confirmed: bool) -> None:
     """Deploy one app's code to another, without a build.

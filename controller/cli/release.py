@@ -12,16 +12,16 @@ from msgspec.structs import replace
 from controller.cli import output
 from controller.cli.app import current_release, get_release
 from controller.cli.change import new_request_id, patch_config, run_change
-from controller.cli.options import dry_run_option, json_option, with_app, yes_option
+from controller.cli.options import discard_option, dry_run_option, json_option, with_app, yes_option
 from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.model import release_history
 from controller.model.config_patch import ConfigPatch, Rollback
 from controller.model.endpoints.apps import GET_APP
-from controller.model.endpoints.releases import LIST_RELEASES, PLAN_DATA_ROLLBACK, ROLL_BACK_DATA
+from controller.model.endpoints.releases import KEEP_MIGRATED_DATA, LIST_RELEASES, PLAN_DATA_ROLLBACK, ROLL_BACK_DATA
 from controller.model.history import DRY_RUN_NOTICE
 from controller.model.redaction import has_hidden_values
 from controller.model.releases import IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY, Release
-from controller.model.restore_points import NewDataRollback
+from controller.model.restore_points import AppRewind, NewDataRollback
 from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound
 
@@ -108,6 +108,7 @@ def show(session: Session, reference: str | None, is_json: bool) -> None:
 @click.option("--undo", "is_undo", is_flag=True, help="Return to what the last rollback with data has replaced.")
 @dry_run_option
 @yes_option
+@discard_option
 @with_app
 def rollback(
     session: Session,
@@ -128,6 +129,9 @@ def rollback(
     that deploy failed. It shows which writes would be lost, and always needs confirmation. The data is restored beside
     the current data. All jobs are then replaced at once, so the app is briefly unavailable. The replaced data is kept
     for seven days, in which --undo switches back to it.
+
+    This covers all apps that were deployed together, such as a compose project. Other apps that use the same databases
+    keep their code, and restart on the restored data. It needs the admin role on each of these apps.
     """
     if is_undo and (reference or before):
         raise Invalid("--undo cannot be combined with a release", hint="it undoes the last rollback with data")
@@ -141,11 +145,30 @@ def rollback(
         roll_back(session, reference, is_confirmed=is_confirmed)
 
 
+@group.command("keep-data", example="flynn release keep-data")
+@with_app
+def keep_data(session: Session) -> None:
+    """Accept the data that the migration of a failed deploy has changed.
+
+    This only ends the problem that reports it. A rollback with data remains possible.
+    """
+    session.send(KEEP_MIGRATED_DATA(session.app))
+    print("The app keeps its migrated data, and no problem reports it")
+
+
 def _roll_back_with_data(session: Session, new: NewDataRollback, *, is_dry_run: bool, is_confirmed: bool) -> None:
     plan = session.send(PLAN_DATA_ROLLBACK(session.app, body=new))
-    event = "rollback" if plan.is_undo else "release command of"
-    print(f"Rolling back to v{plan.number}, with the data from before the {event} v{plan.before_number}")
-    _print_differences(get_release(session, plan.base_id), get_release(session, plan.release_id))
+    if plan.other_apps:
+        subject = f"{len(plan.app_ids)} apps"
+        event = "last rollback" if plan.is_undo else "migration"
+        print(f"Rolling back {subject}, with the data from before the {event}")
+        for rewind in plan.apps or ():
+            _print_app_rewind(session.for_app(rewind.app_id), rewind)
+    else:
+        subject = f"to v{plan.number}"
+        event = "rollback" if plan.is_undo else "release command of"
+        print(f"Rolling back {subject}, with the data from before the {event} v{plan.before_number}")
+        _print_differences(get_release(session, plan.base_id), get_release(session, plan.release_id))
     print("These writes will be lost:")
     for item in plan.databases:
         since = f"{output.format_utc(item.since_at)} ({output.format_age(item.since_at)})"
@@ -155,16 +178,35 @@ def _roll_back_with_data(session: Session, new: NewDataRollback, *, is_dry_run: 
         print(f"  {text}")
     for number in plan.earlier_numbers:
         print(f"The release command of v{number} ran earlier. To undo it too, add --before v{number}")
-    print("The app will be unavailable while its jobs are replaced.", flush=True)
+    if plan.other_apps:
+        print("All these apps will be stopped for the switch, and unavailable until they have started.", flush=True)
+    else:
+        print("The app will be unavailable while its jobs are replaced.", flush=True)
     if is_dry_run:
         print(DRY_RUN_NOTICE)
         return
-    if not is_confirmed and not output.confirm(f"Roll back to v{plan.number} and lose these writes?"):
+    if not is_confirmed and not output.confirm(f"Roll back {subject} and lose these writes?"):
         raise CommandFailed("cancelled; the app was not rolled back")
     confirmed = replace(
-        new, request_id=new_request_id(), release_id=plan.release_id, before=plan.before_id, base_id=plan.base_id
+        new,
+        request_id=new_request_id(),
+        release_id=plan.release_id,
+        before=plan.before_id,
+        base_id=plan.base_id,
+        app_ids=tuple(item.app_id for item in plan.other_apps) or UNSET,
     )
     run_change(session, ROLL_BACK_DATA(session.app, body=confirmed))
+
+
+def _print_app_rewind(session: Session, rewind: AppRewind) -> None:
+    if not rewind.release_id:
+        print(f"{rewind.name} runs no code, and is switched to the restored data")
+    elif rewind.keeps_code:
+        warning = ". Its own later migration is undone too, so its code may fail" if rewind.loses_migration else ""
+        print(f"{rewind.name} keeps v{rewind.number}, and restarts on the restored data{warning}")
+    else:
+        print(f"{rewind.name} returns from v{rewind.base_number} to v{rewind.number}")
+        _print_differences(get_release(session, rewind.base_id), get_release(session, rewind.release_id))
 
 
 def _print_differences(current: Release, target: Release) -> None:

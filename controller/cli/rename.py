@@ -14,6 +14,7 @@ from controller.cli.session import Session
 from controller.model.deployments import AppRename, RenamePlan
 from controller.model.endpoints.apps import GET_APP, RENAME_APP
 from controller.model.endpoints.deployments import GET_DEPLOYMENT
+from controller.model.errors import ChangeFailed
 from controller.model.names import parse_app_name
 from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Unavailable
@@ -43,7 +44,7 @@ def rename(session: Session, name: str, is_confirmed: bool) -> None:
         output.print_notice(f"The rename continues. Once `flynn apps` lists {name}, run: {remote_command}")
         raise
     if error is not None:
-        raise CommandFailed(f"renaming {app.name} failed: {error}", "see `flynn ps` and `flynn log -n 50`")
+        raise ChangeFailed.wrapping(error, f"renaming {app.name} failed: ", hint="see `flynn ps` and `flynn log -n 50`")
     print(f"Renamed {app.name} to {name}")
     for remote, url in git.remotes().items():
         if git.parse_url(url) == (session.cluster.git_address, app.name):

@@ -10,8 +10,9 @@ from controller.cli.options import with_app
 from controller.cli.session import Session
 from controller.model.deployments import NewRestart
 from controller.model.endpoints.deployments import RESTART_JOBS
+from controller.model.errors import ChangeFailed
 from discovery import clock
-from discovery.kit.cli import CliCommand, CommandFailed
+from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Invalid
 
 
@@ -39,8 +40,9 @@ def restart_jobs(session: Session, target: str) -> None:
     started_s = clock.monotonic_s()
     deployment = session.send(RESTART_JOBS(session.app, body=NewRestart(target=target)))
     if (error := watch_deployment(session, deployment)) is not None:
-        raise CommandFailed(
-            f"restarting {target or session.app} failed: {error}",
-            "no further job was stopped; see `flynn ps` and `flynn log -n 50`",
+        raise ChangeFailed.wrapping(
+            error,
+            f"restarting {target or session.app} failed: ",
+            hint="no further job was stopped; see `flynn ps` and `flynn log -n 50`",
         )
     print(f"Restarted {target or session.app} in {clock.monotonic_s() - started_s:.1f} s")

@@ -13,7 +13,7 @@ from controller.cli import completion, output
 from controller.cli.app import current_release, get_release
 from controller.cli.change import patch_config
 from controller.cli.job import waiting_reasons
-from controller.cli.options import json_option, with_app
+from controller.cli.options import discard_option, json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
 from controller.model.config_patch import ConfigPatch, PlacementEdit
 from controller.model.endpoints.formations import LIST_FORMATIONS, SCALE_APP
@@ -78,6 +78,7 @@ def placement_edit(request: ScaleRequest) -> PlacementEdit:
 )
 @click.option("--timeout", "timeout_s", metavar="SECONDS", default=120.0, help="How long to wait. Default: 120.")
 @json_option
+@discard_option
 @with_app
 def scale(
     session: Session, arguments: tuple[str, ...], no_wait: bool, reference: str | None, timeout_s: float, is_json: bool

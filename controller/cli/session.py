@@ -24,7 +24,6 @@ from controller.cli import ssh
 from controller.cli.config import ClientConfig, ClusterProfile, from_environment, load, save
 from controller.cli.output import Spinner, print_notice
 from controller.client.blocking import SyncControllerClient
-from controller.model.errors import LOCK_HOLDER_DETAIL, DeploymentInProgress
 from discovery import clock
 from discovery.kit.cli import WriteFailed, parse_url
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unauthorized, Unavailable
@@ -47,11 +46,12 @@ RETRY_TIMEOUT_S = 5.0
 """How long to retry an idempotent request while the controller is unavailable."""
 RECONNECT_TIMEOUT_S = 30.0
 """How long a command that follows progress tolerates an unavailable controller."""
-LOCK_TIMEOUT_S, LOCK_RETRY_DELAY_S = 3600.0, 2.0
 WITHOUT_SECRETS = {"redact": ""}
 """The query for releases whose values are not needed. The audit log then records no read of secrets."""
 APP_OPTION, CLUSTER_OPTION = "flynn.app", "flynn.cluster"
 """The keys of `click.Context.meta` that hold the values of `--app` and `--cluster`."""
+DISCARD_OPTION = "flynn.discards_files"
+"""The key of `click.Context.meta` that is true with `--discard-files`."""
 _LOOPBACK_PATTERN = re.compile(r"127(\.\d{1,3}){3}|::1|localhost")
 _APP_NAME_OR_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 
@@ -66,14 +66,19 @@ def _name_from_env(variable: str) -> str:
 class Session:
     """The configuration, selected app and controller client of one command."""
 
-    def __init__(self, app: str = "", cluster: str = "") -> None:
+    def __init__(self, app: str = "", cluster: str = "", *, discards_files: bool = False) -> None:
+        self.discards_files = discards_files
         self._app = app or _name_from_env("FLYNN_APP")
         self._cluster = cluster or _name_from_env("FLYNN_CLUSTER")
 
     @classmethod
     def from_context(cls, ctx: click.Context) -> Session:
         """Create a session for the app and the cluster that the command line selects."""
-        return cls(ctx.meta.get(APP_OPTION, ""), ctx.meta.get(CLUSTER_OPTION, ""))
+        return cls(
+            ctx.meta.get(APP_OPTION, ""),
+            ctx.meta.get(CLUSTER_OPTION, ""),
+            discards_files=ctx.meta.get(DISCARD_OPTION, False),
+        )
 
     @cached_property
     def config(self) -> ClientConfig:
@@ -138,7 +143,7 @@ class Session:
 
     def for_app(self, app: str) -> Session:
         """Return a session for another app of the same cluster."""
-        session = Session(app)
+        session = Session(app, discards_files=self.discards_files)
         session.cluster, session.client = self.cluster, self.client
         return session
 
@@ -171,25 +176,18 @@ class Session:
 
         GET and PUT are retried for up to `RETRY_TIMEOUT_S` while the controller is unavailable.
         """
-        deadline_s, reported_holder = clock.monotonic_s() + LOCK_TIMEOUT_S, ""
-        while True:
-            try:
-                return self._send_with_retries(call, timeout_s)
-            except DeploymentInProgress as error:
-                if not (holder := error.detail.get(LOCK_HOLDER_DETAIL)) or clock.monotonic_s() > deadline_s:
-                    raise
-            if holder != reported_holder:
-                reported_holder = holder
-                print_notice(f"Waiting for {holder}")
-            time.sleep(LOCK_RETRY_DELAY_S)
-
-    def _send_with_retries(self, call: JsonCall[T], timeout_s: float | None) -> T:
         client = self.client
         deadline_s = clock.monotonic_s() + RETRY_TIMEOUT_S
-        with Spinner("the controller"):
+        spinner = Spinner("the controller")
+
+        def report_wait(line: str) -> None:
+            spinner.stop()
+            print_notice(line)
+
+        with spinner:
             while True:
                 try:
-                    return client.send(call, timeout_s=timeout_s)
+                    return client.send(call, timeout_s=timeout_s, report_wait=report_wait)
                 except DeadlineExceeded:
                     raise
                 except Unavailable:

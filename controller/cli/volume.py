@@ -5,15 +5,18 @@ from __future__ import annotations
 import time
 
 import click
+from msgspec import UNSET
 
 from controller.cli import output, volume_backups
 from controller.cli.app import current_release
 from controller.cli.change import patch_config
 from controller.cli.limit import format_size, parse_size_bytes
-from controller.cli.options import json_option, with_app, yes_option
+from controller.cli.options import discard_option, json_option, with_app, yes_option
 from controller.cli.pending import print_pending
 from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
-from controller.model.config_patch import ConfigPatch, VolumeEdit, VolumeSizeEdit
+from controller.model.catalog import printable
+from controller.model.config_patch import KEPT_VOLUME, KEPT_VOLUME_PATH, ConfigPatch, VolumeEdit, VolumeSizeEdit
+from controller.model.endpoints.jobs import LIST_RETAINED_FILES
 from controller.model.endpoints.volumes import LIST_VOLUMES, MOVE_VOLUME, RESET_VOLUME
 from controller.model.releases import Release
 from controller.model.volumes import AppVolume, MoveVolume, VolumeResize
@@ -24,7 +27,6 @@ from discovery.wire.errors import Invalid, Unavailable
 from hostd.types.volumes import VolumeMount
 
 _INODES_SHOWN_PERCENT = 50
-_KEPT_VOLUME, _KEPT_VOLUME_PATH = "files", "/mnt/files"
 
 group = CliGroup("volume", help="Manage an app's persistent volumes.", default_command="list")
 
@@ -85,6 +87,7 @@ def _columns(volume: AppVolume, stored_bytes: int) -> tuple[str, str, str, str]:
 @click.argument("volume", metavar="NAME:PATH", help="Name of the volume, and its mount point in the app's jobs.")
 @click.option("-s", "--size", metavar="SIZE", help="Capacity, such as 20G. Default: 10G.")
 @click.option("-t", "--type", "process_type", metavar="TYPE", help="Mount it only in this process type. Default: all.")
+@discard_option
 @with_app
 def add(session: Session, volume: str, size: str | None, process_type: str | None) -> None:
     """Mount a persistent volume in the app's jobs.
@@ -102,19 +105,54 @@ def add(session: Session, volume: str, size: str | None, process_type: str | Non
 
 @group.command("keep", example="flynn volume keep /app/db.sqlite3 /app/uploads/")
 @click.argument("paths", metavar="PATH...", nargs=-1, required=True, help="A file, or a directory with a final slash.")
+@click.option("--from", "job_id", metavar="JOB", help="Take the content from this job of `flynn volume retained`.")
+@discard_option
 @with_app
-def keep(session: Session, paths: tuple[str, ...]) -> None:
+def keep(session: Session, paths: tuple[str, ...], job_id: str | None) -> None:
     """Move files that the app writes among its code to a volume, with their current content.
 
     The volume is named `files`, and each path becomes a link into it. The job that has the data is paused from the
-    start of the copy until its successor serves. If that fails, it continues with its own files.
+    start of the copy until its successor serves. If that fails, it continues with its own files. Scripts and code
+    cannot be kept. The image must contain /bin/sh and tar.
     """
-    edit = VolumeEdit(name=_KEPT_VOLUME, path=_KEPT_VOLUME_PATH, kept_paths=paths)
+    if job_id == "":  # An unset variable in a script must not select the running job.
+        raise Invalid("the value of --from is empty", hint="pass a job's ID, or omit the option")
+    edit = VolumeEdit(name=KEPT_VOLUME, path=KEPT_VOLUME_PATH, kept_paths=paths, source_job_id=job_id or UNSET)
     patch_config(session, ConfigPatch(volume=edit))
+
+
+@group.command("retained", example="flynn volume retained")
+@json_option
+@with_app
+def retained(session: Session, is_json: bool) -> None:
+    """List the ended jobs whose data files can still be fetched.
+
+    When one of the app's processes ends, its node keeps the databases, uploads and other data files that it has written
+    outside its volumes. They are kept for some days, unless space runs out. Nodes that are down are not listed.
+    """
+    records = session.send(LIST_RETAINED_FILES(session.app))
+    if is_json:
+        output.print_json(records)
+        return
+    rows = []
+    for record in records:
+        summary = record.summary
+        paths = [*summary.data.paths, *summary.others.paths]
+        unnamed_count = summary.data.count + summary.others.count - len(paths)
+        files = printable(", ".join(paths)) + (f" and {unnamed_count} more" if unnamed_count else "")
+        rows.append((record.job_id, output.format_age(record.ended_at), format_bytes(record.size_bytes), files))
+    output.print_table(("JOB", "ENDED", "SIZE", "FILES"), rows)
+    for gap in sorted({record.summary.gap for record in records} - {""}):
+        job_ids = [record.job_id for record in records if record.summary.gap == gap]
+        print(f"Some files of {', '.join(job_ids)} are missing, because {gap}.")
+    if records:
+        print("To download one: flynn cp JOB:PATH .")
+        print("To give it back to the app: flynn volume keep --from JOB PATH")
 
 
 @group.command("remove", example="flynn volume remove data")
 @click.argument("name")
+@discard_option
 @with_app
 def remove(session: Session, name: str) -> None:
     """Unmount a volume from the app's jobs.
@@ -129,6 +167,7 @@ def remove(session: Session, name: str) -> None:
 @click.argument("name")
 @click.argument("size", help="New capacity, such as 20G. A volume cannot shrink.")
 @click.option("--stop", "may_stop_jobs", is_flag=True, help="Stop the volume's jobs meanwhile, if its node needs that.")
+@discard_option
 @with_app
 def resize(session: Session, name: str, size: str, may_stop_jobs: bool) -> None:
     """Enlarge a volume.

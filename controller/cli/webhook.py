@@ -98,7 +98,7 @@ def show(session: Session, is_json: bool) -> None:
             delivery.ref_name,
             delivery.commit[:8],
             delivery.state,
-            delivery.message.partition("\n")[0],
+            delivery.headline,
         )
         for delivery in reversed(webhook.deliveries)
     ]

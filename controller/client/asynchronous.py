@@ -9,16 +9,18 @@ from __future__ import annotations
 import asyncio
 import copy
 import random
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import aclosing, asynccontextmanager
 from typing import TYPE_CHECKING, Self, TypeVar
 from urllib.parse import urlsplit
 
 import msgspec
 
+from controller.client.lock_wait import LOCK_TIMEOUT_S, LockWait
 from controller.model.api_version import API_VERSION, API_VERSION_HEADER
 from controller.model.endpoints.base import JsonCall, StreamCall, WebSocketCall
 from controller.model.endpoints.meta import PING
+from controller.model.errors import DeploymentInProgress
 from discovery import clock
 from discovery.client import resolve, service_of
 from discovery.wire.errors import Internal, Unavailable
@@ -99,6 +101,8 @@ class ControllerClient:
         peer: The service whose certificate the controller must present.
         connect_timeout_s: How long to repeat the search for a responsive instance.
         ping_valid_s: How long an instance that has answered is used without another lookup and ping.
+        lock_timeout_s: How long to repeat a request while its app is busy.
+        report_wait: Receives a line that names what such a request waits for.
     """
 
     def __init__(
@@ -109,11 +113,15 @@ class ControllerClient:
         peer: ServicePeer | None = None,
         connect_timeout_s: float = CONNECT_TIMEOUT_S,
         ping_valid_s: float = 0.0,
+        lock_timeout_s: float = LOCK_TIMEOUT_S,
+        report_wait: Callable[[str], object] | None = None,
     ) -> None:
         self.address = address
         self._headers = {API_VERSION_HEADER: str(API_VERSION)}
         self._instances = _ControllerInstances(address, key, peer, ping_valid_s)
         self._connect_timeout_s = connect_timeout_s
+        self._lock_timeout_s = lock_timeout_s
+        self._report_wait = report_wait
 
     async def __aenter__(self) -> Self:
         return self
@@ -128,7 +136,15 @@ class ControllerClient:
         return client
 
     async def send(self, call: JsonCall[T], *, timeout_s: float | None = None) -> T:
-        """Send a request and return its response."""
+        """Send a request and return its response. Wait while its app is busy. `timeout_s` is for each attempt."""
+        wait = LockWait(self._lock_timeout_s, self._report_wait)
+        while True:
+            try:
+                return await self._send_once(call, timeout_s)
+            except DeploymentInProgress as refusal:
+                await asyncio.sleep(wait.delay_s(refusal))
+
+    async def _send_once(self, call: JsonCall[T], timeout_s: float | None) -> T:
         async with self._connection() as http:
             raw = await http.request(call.method, call.path, body=call.body, query=call.query, timeout_s=timeout_s)
         try:

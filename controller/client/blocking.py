@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+import time
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from typing import IO, TYPE_CHECKING, Generic, TypeVar
 
 import msgspec
 
+from controller.client.lock_wait import LOCK_TIMEOUT_S, LockWait
+from controller.model import legacy_text
 from controller.model.api_version import (
     API_VERSION,
     API_VERSION_HEADER,
@@ -16,6 +19,7 @@ from controller.model.api_version import (
     ClientOutdated,
     parse_api_version,
 )
+from controller.model.errors import DeploymentInProgress
 from discovery.wire.errors import Internal, Invalid, NotFound
 from discovery.wire.http.sync_client import READ_TIMEOUT_S, SyncHttpClient
 
@@ -24,8 +28,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 TransportT = TypeVar("TransportT", bound=SyncHttpClient)
-_UNKNOWN_REQUEST_HINT = "see /openapi.json"
-"""Begins the hint for an unknown path, method or field. These have no error code of their own."""
 
 
 class SyncControllerClient(Generic[TransportT]):
@@ -45,8 +47,21 @@ class SyncControllerClient(Generic[TransportT]):
         """The API version of the controller that sent the last response."""
         return parse_api_version(self.http.response_headers.get(API_VERSION_HEADER))
 
-    def send(self, call: JsonCall[T], *, timeout_s: float | None = None) -> T:
-        """Send a request and return its response."""
+    def send(
+        self, call: JsonCall[T], *, timeout_s: float | None = None, report_wait: Callable[[str], object] | None = None
+    ) -> T:
+        """Send a request and return its response. `timeout_s` is for each attempt.
+
+        The request is repeated while its app is busy, and `report_wait` receives a line that names the reason.
+        """
+        wait = LockWait(LOCK_TIMEOUT_S, report_wait)
+        while True:
+            try:
+                return self._send_once(call, timeout_s)
+            except DeploymentInProgress as refusal:
+                time.sleep(wait.delay_s(refusal))
+
+    def _send_once(self, call: JsonCall[T], timeout_s: float | None) -> T:
         with self._explain_version_mismatch(call):
             raw = self.http.request(call.method, call.path, body=call.body, query=call.query, timeout_s=timeout_s)
             return call.decode(raw)
@@ -72,7 +87,8 @@ class SyncControllerClient(Generic[TransportT]):
         try:
             yield
         except (Invalid, NotFound) as error:
-            if not error.hint.startswith(_UNKNOWN_REQUEST_HINT) or self.server_api_version == API_VERSION:
+            is_unknown = error.detail.get("is_unknown_request") or legacy_text.is_unknown_request(error.hint)
+            if not is_unknown or self.server_api_version == API_VERSION:
                 raise
             if self.server_api_version > API_VERSION:
                 reason, hint = "this client is older than the cluster", UPDATE_CLIENT_HINT

@@ -18,20 +18,18 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.model.apps import is_allowed_to
-from controller.model.cron import Schedule, ScheduleRun
+from controller.model.cron import SCHEDULES_MAX, Schedule, ScheduleRun
 from controller.model.errors import BudgetExceeded, LimitExceeded
 from controller.model.forks import ForkAllowance
 from controller.state.cron import (
     CLOCK_JUMP_S,
-    SCHEDULES_MAX,
     ScheduleStore,
     active_run,
     corrected_due_at,
     new_job,
-    next_due_at,
-    occurrences,
     record_name,
 )
+from controller.state.cron_times import next_due_at, occurrences
 from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from itertools import chain
 
 from controller import tables
+from controller.model.cron import SCHEDULES_MAX
 from controller.model.forks import ForkKind
 from controller.model.formations import PROCESS_COUNT_MAX
 from controller.state.admission import usage
-from controller.state.cron import SCHEDULES_MAX
 from controller.state.domains import ALIAS_NODES_MAX, PLACEHOLDER_DOMAINS
 from controller.state.fleet.observed import Fleet
 from controller.state.fleet.ports import PortReservations

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from discovery.wire.errors import Remedy
 from discovery.wire.limits import LineStr, NameStr
 
 ProblemSeverity = Literal["critical", "warning"]
@@ -17,7 +18,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
 
     `id` stays the same while the problem lasts and when it recurs, even if its message changes. `node` and `app` are
     names, or empty. `log_at` is the time at which the app's log explains the problem, or 0. `job_id` may be empty.
-    `causes` is as in `Condition`. The API sets `silenced_until_at` while a silence covers the problem.
+    `causes` and `remedies` are as in `Condition`. The API sets `silenced_until_at` while a silence covers the problem.
     """
 
     id: str
@@ -33,6 +34,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     log_at: float = 0
     causes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     silenced_until_at: float | msgspec.UnsetType = msgspec.UNSET
+    remedies: tuple[Remedy, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Alert(msgspec.Struct, frozen=True, kw_only=True):

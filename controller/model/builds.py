@@ -10,6 +10,7 @@ from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
+from controller.model.cron import SCHEDULES_MAX
 from controller.model.programs import python_arguments
 from discovery.wire.errors import Invalid, NotFound
 from discovery.wire.limits import LineStr, Metadata, NameStr, TextStr, max_entries, max_items
@@ -41,7 +42,6 @@ SOURCE_KIND = "source"
 CODE_KIND = "code"
 """The kind of the change of a `NewCodeDeploy`."""
 UPLOAD_MAX_BYTES = 1024**3
-DECLARED_SCHEDULES_MAX = 50
 COMMIT_PATTERN = r"^([0-9a-f]{7,64})?\Z"
 SOURCE_META_KEY, SOURCE_DIGEST_META_KEY = "source", "source.digest"
 """Metadata keys of a release that was not pushed: `upload`, `image` or `git`, and an upload's `UploadInfo.digest`."""
@@ -79,6 +79,8 @@ class UploadInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A release that is not current yet, whose configuration is deployed together with the code."""
     is_rehearsed: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether the release is deployed only after it has passed a rehearsal, even if the app does not require that."""
+    discards_files: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the release is deployed although the old jobs have data outside their volumes."""
 
     def as_query(self) -> dict[str, str]:
         return {name: str(value) for name, value in msgspec.to_builtins(self).items()}
@@ -123,6 +125,8 @@ class NewBuild(msgspec.Struct, frozen=True, kw_only=True):
     """See `UploadInfo`."""
     is_rehearsed: bool | msgspec.UnsetType = msgspec.UNSET
     """See `UploadInfo`."""
+    discards_files: bool | msgspec.UnsetType = msgspec.UNSET
+    """See `UploadInfo`."""
 
 
 class SourceRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -161,7 +165,7 @@ class BuiltCode(msgspec.Struct, frozen=True, kw_only=True):
     secret_key: LineStr = ""
     postdeploy: TextStr = ""
     dokku_postdeploy: LineStr = ""
-    schedules: Annotated[tuple[DeclaredSchedule, ...], max_items(DECLARED_SCHEDULES_MAX)] | None = None
+    schedules: Annotated[tuple[DeclaredSchedule, ...], max_items(SCHEDULES_MAX)] | None = None
     migrates_at_start: bool = False
     push_command: LineStr = ""
     staged_release_id: NameStr = ""

@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 
 from controller.model.builds import BuildOutcome
-from discovery.wire.errors import ErrorBody
+from discovery.wire.errors import ErrorBody, Remedy
 
 ChangeState = Literal["running", "succeeded", "failed", "cancelled"]
 
@@ -52,6 +52,8 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     outcome: ChangeOutcome | None = None
     created_at: float = 0
     finished_at: float = 0
+    discards_files: bool | msgspec.UnsetType = msgspec.UNSET
+    """Set if its deploys go ahead although the old jobs have data outside their volumes."""
 
 
 class ChangeLine(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -104,6 +106,33 @@ class ChangeJournal(msgspec.Struct, frozen=True, kw_only=True):
     pending: dict[str, tuple[str, ...]] = {}
     values: dict[str, str] = {}
     build: BuildOutcome | msgspec.UnsetType = msgspec.UNSET
+
+
+class UndoResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the undo of a step has to report.
+
+    Attributes:
+        notes: Sentences for the hint of the change's error.
+        has_effects: Whether the step's effects remain by design, as those of a migration do.
+        has_failed: Whether they remain although they should have been reversed.
+    """
+
+    notes: tuple[str, ...] = ()
+    remedies: tuple[Remedy, ...] = ()
+    has_effects: bool = False
+    has_failed: bool = False
+
+
+class StoredUndo(msgspec.Struct, frozen=True, kw_only=True):
+    """The undo of a step that a running change has begun. It has a `result` once it has run.
+
+    `type` names its class, and `fields` is its JSON. `step` is the step as the change's report lists it.
+    """
+
+    type: str
+    fields: str
+    step: str = ""
+    result: UndoResult | None = None
 
 
 class AppHold(msgspec.Struct, frozen=True, kw_only=True):

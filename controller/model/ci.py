@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from controller.model import legacy_text
 from controller.model.builds import GitBranch
 from discovery.wire.limits import NameStr
 
@@ -70,6 +71,13 @@ class Delivery(msgspec.Struct, frozen=True, kw_only=True):
     commit: str = ""
     attempt_count: int = 0
     forge: ForgeProgress | msgspec.UnsetType = msgspec.UNSET
+    reason: str | msgspec.UnsetType = msgspec.UNSET
+    """Why a failed delivery has failed, without the output and the advice that `message` adds."""
+
+    @property
+    def headline(self) -> str:
+        """The result in one line, for a list."""
+        return self.reason or legacy_text.reason_in(self.message)
 
     @property
     def ref_name(self) -> str:

@@ -19,10 +19,8 @@ from discovery.wire.errors import ErrorBody, Invalid
 from discovery.wire.limits import LineStr, NameList, NameStr, TextStr, max_chars, max_entries, max_items
 
 UP_KIND, DOWN_KIND = "compose-up", "compose-down"
-COMPOSE_EDIT_PREFIX = "Merge this into the compose file: "
-"""Starts a hint's last line, which continues with a YAML document. Only the client knows the file and the options."""
 COMPOSE_EDIT_DETAIL = "compose_edit"
-"""The error detail that has the same document. Only this is trusted, because a hint can quote a build's output."""
+"""The error detail with a YAML document that fixes a service. Only the client knows the file and the options."""
 COMPOSE_FIX_DETAIL = "compose_fix"
 """The error detail that has a `ComposeFix`."""
 PROJECT_MAX_BYTES = 768 * 1024
@@ -166,6 +164,7 @@ class ComposePlan(Struct, frozen=True, kw_only=True):
 
     `leftovers` are notes on apps that have left the project. `uploads` are the directories that have to be built.
     `denial` is the error that the caller would get for applying a valid plan now, such as a missing permission.
+    `steps` is the list that the deploy runs. A new image can add to it, if it declares other ports or volumes.
     """
 
     lines: tuple[str, ...] = ()
@@ -175,6 +174,12 @@ class ComposePlan(Struct, frozen=True, kw_only=True):
     uploads: tuple[str, ...] = ()
     keys: tuple[str, ...] = ()
     denial: ErrorBody | None = None
+    steps: tuple[str, ...] = ()
+
+    def step_lines(self) -> list[str]:
+        """Return the steps as a numbered list with a heading, or nothing if there are none."""
+        numbered = [f"  {number}. {step}" for number, step in enumerate(self.steps, 1)]
+        return ["Steps:", *numbered] if numbered else []
 
 
 class ComposeDownRequest(Struct, frozen=True, kw_only=True):

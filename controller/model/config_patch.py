@@ -13,6 +13,11 @@ if TYPE_CHECKING:
     from controller.model.releases import ProcessType
 
 
+KEPT_VOLUME = "files"
+KEPT_VOLUME_PATH = "/mnt/files"
+"""The name and the mount point of the volume to which `flynn volume keep` moves files."""
+
+
 class EnvEdit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Set and remove variables of the app, or of one process type. Those that a resource sets are refused.
 
@@ -79,6 +84,8 @@ class VolumeEdit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     removes: bool = False
     kept_paths: Annotated[tuple[NameStr, ...], max_items(16)] | msgspec.UnsetType = msgspec.UNSET
     """Added to those of the volume, which may already be mounted at `path`."""
+    source_job_id: NameStr | msgspec.UnsetType = msgspec.UNSET
+    """An ended job whose retained files are the content of `kept_paths`. By default, the running job has it."""
 
 
 class VolumeSizeEdit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -10,6 +10,9 @@ from discovery.wire.limits import LineStr, NameStr
 from hostd.types.limits import ArgumentList
 
 SCHEDULE_RUN_TIMEOUT_S = 86400.0
+SCHEDULES_MAX = 50
+DECLARED_PREFIX = "app-json-"
+"""Starts the name of each schedule that a release declares."""
 
 
 class NewSchedule(msgspec.Struct, frozen=True, kw_only=True):

@@ -64,6 +64,8 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     restart: RestartPlan | msgspec.UnsetType = msgspec.UNSET
     """Set for a restart. Both releases are then the same, and `processes` counts the replacements."""
     rename: RenamePlan | msgspec.UnsetType = msgspec.UNSET
+    is_cancelled: bool | msgspec.UnsetType = msgspec.UNSET
+    """Set to ask a running rollout to fail, instead of waiting for the new jobs that have not come up yet."""
     error: str = ""
     reason: str | msgspec.UnsetType = msgspec.UNSET
     log: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET

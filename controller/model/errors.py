@@ -9,6 +9,7 @@ from discovery.wire.errors import (
     Internal,
     Invalid,
     NotFound,
+    Remedy,
     Unauthorized,
     Unavailable,
 )
@@ -36,6 +37,12 @@ class ChangeCancelled(ChangeFailed):
     code = "change_cancelled"
 
 
+class ChangeAbandoned(ChangeFailed):
+    """Two controllers died while they ran the change, so no third one resumes it."""
+
+    code = "change_abandoned"
+
+
 class DeploymentRolledBack(ChangeFailed):
     code = "deployment_rolled_back"
 
@@ -50,6 +57,13 @@ class AppNotServing(Conflict):
     """The new release is current, but a process is down or the app answers with a server error."""
 
     code = "app_not_serving"
+
+
+class UndoFailed(AppNotServing):
+    """A change has failed, and could not be undone completely. Its new release may still be current."""
+
+    code = "undo_failed"
+    exit_code = 1
 
 
 class AppExists(AlreadyExists):
@@ -106,12 +120,33 @@ class DeploymentInProgress(Conflict):
     code = "deployment_in_progress"
 
     @classmethod
-    def running(cls, deployment_id: str) -> DeploymentInProgress:
-        """Return the refusal of a write during a deployment. It names a holder, so `flynn` waits."""
-        hint = "check it with `flynn deployment`, and try again when it has finished"
-        error = cls("a deployment of this app is in progress", hint=hint, deployment_id=deployment_id)
-        error.detail[LOCK_HOLDER_DETAIL] = "the deployment in progress"
+    def locked_by(cls, holder: str, remedy: Remedy | None) -> DeploymentInProgress:
+        """Return the refusal of a request for a busy app. It names a holder, so clients wait and repeat the request."""
+        remedies = [remedy] if remedy else []
+        hint = "\n".join(["try again when that has finished", *(item.sentence() for item in remedies)])
+        error = cls(f"the app is locked by {holder}", hint=hint, remedies=remedies)
+        error.detail[LOCK_HOLDER_DETAIL] = holder
         return error
+
+    @classmethod
+    def running(cls, deployment_id: str, remedy: Remedy | None = None) -> DeploymentInProgress:
+        """Like `locked_by`, for a write during a deployment."""
+        hint = "check it with `flynn deployment`, and try again when it has finished"
+        error = cls("a deployment of this app is in progress", hint=hint, remedies=[remedy] if remedy else [])
+        error.detail |= {"deployment_id": deployment_id, LOCK_HOLDER_DETAIL: "the deployment in progress"}
+        return error
+
+    @property
+    def waiting_notice(self) -> str:
+        """The line to show while an operation waits for the holder that this error names."""
+        sentences = [f"Waiting for {self.detail[LOCK_HOLDER_DETAIL]}", *(item.sentence() for item in self.remedies)]
+        return ". ".join(sentences)
+
+
+class AppLockLost(Unavailable):
+    """An operation was stopped halfway, because its hold on the app's lock has expired."""
+
+    code = "app_lock_lost"
 
 
 class ReleaseOutdated(Conflict):

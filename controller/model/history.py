@@ -29,7 +29,11 @@ class EntryKind(StrEnum):
     MIGRATION_END = auto()
     """That command succeeded."""
     ROLLBACK = auto()
-    """The next entries switch databases and then the release, together. `value` names the restore point."""
+    """The next entries switch databases and then the release, together.
+
+    `value` names the restore point, and is empty if the app has kept its code. If other apps have switched too, their
+    entries have the same `subject`.
+    """
     RENAME = auto()
     """The app was renamed to `value`."""
     OUTAGE = auto()

@@ -63,7 +63,7 @@ class AppJob(msgspec.Struct, frozen=True, kw_only=True):
     deploy_purpose: str | msgspec.UnsetType = msgspec.UNSET
     """One of `DEPLOY_PURPOSES`."""
     notices: tuple[str, ...] = ()
-    """Lines for the user, such as on a release command's restore point. Only the response to its start has them."""
+    """Empty since release 1.2. It stays for the clients of 1.x."""
 
     @property
     def shown_state(self) -> str:

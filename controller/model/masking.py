@@ -9,9 +9,10 @@ from __future__ import annotations
 import base64
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
+from typing import TypeVar
 from urllib.parse import quote, quote_plus, unquote
 
 import msgspec
@@ -19,8 +20,9 @@ import msgspec
 from controller.model.auth import TOKEN_PREFIX
 from controller.model.builds import COMPOSE_ARGS_VARIABLE
 from controller.model.releases import HIDDEN_VALUE, SHARED_PREFIX, Release
-from discovery.wire.errors import Conflict
+from discovery.wire.errors import Conflict, ErrorBody
 
+T = TypeVar("T")
 MASKED_PREFIX = "/masked"
 """The path prefix that asks for masked output. Unlike a header, an older controller cannot ignore it."""
 MASKED_TEXT_CHARS_MAX = 8000
@@ -119,6 +121,33 @@ def _encodings(secret: str) -> set[str]:
     url_forms = (quote(secret), quote(secret, safe=""), quote_plus(secret))
     base64_form = base64.b64encode(secret.encode()).decode().rstrip("=")
     return {secret, base64_form, *url_forms, *(form[1:-1] for form in quoted_forms)}
+
+
+def shorten_error(error: ErrorBody, chars_max: int) -> ErrorBody:
+    """Limit each of an error's message, reason, log and remedies to `chars_max` characters.
+
+    The log keeps its last lines. A remedy that does not fit is omitted, because a part of a command could do harm.
+    """
+    log = _last_that_fit([shorten_output(line, chars_max) for line in error.log or ()], len, chars_max)
+    remedies_max = min(chars_max, MASKED_TEXT_CHARS_MAX)  # A mask would cut a longer command.
+    remedies = _last_that_fit(error.remedies or (), lambda remedy: len(msgspec.json.encode(remedy)), remedies_max)
+    return msgspec.structs.replace(
+        error,
+        message=shorten_output(error.message, chars_max),
+        reason=error.reason and shorten_output(error.reason, chars_max),
+        log=log or msgspec.UNSET,
+        remedies=remedies or msgspec.UNSET,
+    )
+
+
+def _last_that_fit(items: Sequence[T], size_of: Callable[[T], int], size_max: int) -> tuple[T, ...]:
+    kept: list[T] = []
+    for item in reversed(items):
+        size_max -= size_of(item)
+        if size_max < 0:
+            break
+        kept.append(item)
+    return tuple(reversed(kept))
 
 
 def shorten_output(line: str, chars_max: int) -> str:

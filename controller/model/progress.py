@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from controller.model import legacy_text
 from controller.model.errors import ChangeFailed
-from controller.model.resources import UNLOADABLE_DUMP_TAG
-from discovery.wire.errors import DeadlineExceeded
+from controller.model.resources import DumpFailure
+from discovery.wire.errors import DeadlineExceeded, Remedy
 
 if TYPE_CHECKING:
     from controller.model.deployments import DeploymentEvent
@@ -33,6 +33,14 @@ def deployment_lines(event: DeploymentEvent) -> list[str]:
     return lines
 
 
+def split_warning(remedies: Sequence[Remedy]) -> list[str]:
+    """Return the lines that warn about the apps that stay behind after another one has switched its database."""
+    if not remedies:
+        return []
+    warning = "Warning: apps that shared one database now write to different ones."
+    return [warning, *(remedy.sentence() for remedy in remedies)]
+
+
 def resource_not_ready(resource: ResourceInfo) -> ChangeFailed:
     hint = f"see `flynn resource info {resource.name}` and `flynn -a {resource.appliance} log`"
     if resource.state == "failed":
@@ -44,10 +52,11 @@ def resource_not_ready(resource: ResourceInfo) -> ChangeFailed:
 
 def describe_dump_error(report: BackupReport) -> str:
     """Describe what a dump that failed its test restore means for a database that can be restored nevertheless."""
-    if report.dump_error.startswith(UNLOADABLE_DUMP_TAG):
+    failure = DumpFailure.decode(report.dump_error)
+    if failure.is_unloadable:
         return (
             "Restores and forks use a dedicated server. Masked forks, `pg dump` and `hostd backup` need a dump, "
-            f"which cannot be loaded: {report.dump_error.removeprefix(UNLOADABLE_DUMP_TAG)}"
+            f"which cannot be loaded: {failure.reason}"
         )
     return report.dump_error and f"A copy from a dump would fail: {report.dump_error}"
 

@@ -55,6 +55,7 @@ def promoted_release(source_name: str, source: Release, target: App, current: Re
         env=current.env,
         processes=processes_for_code(target.name, current.processes, args_by_type, is_slug=is_slug),
         meta=meta | {SOURCE_META_KEY: PROMOTION_KIND, PROMOTED_FROM_META_KEY: f"{source_name} v{source.number}"},
+        schedules=source.schedules,
     )
 
 

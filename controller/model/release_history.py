@@ -27,6 +27,7 @@ from discovery.text import join_first
 from discovery.wire.errors import Invalid
 from hostd.types.network import Port
 
+_NAMED_CHANGES_MAX = 3
 PROMOTED_FROM_META_KEY = "promoted_from"
 """Metadata key of a release whose code came from another app: that app's name and version."""
 REBASE_ID_PREFIX = "rebase-"
@@ -125,22 +126,36 @@ def changed_variables(before: Release, after: Release) -> list[str]:
     ]
 
 
-def creation_reason(release: Release, base: Release | None, cause: str = "") -> str:
-    """Describe why a release was created, based on how it differs from the release that was current.
+def with_creation_reason(release: Release, base: Release | None, cause: str = "") -> Release:
+    """Return a release that says why it was created, based on how it differs from the release that was current.
 
     `cause` describes a release with the same code and settings. Databases and links, for example, are not part of it.
     """
+    base = base or replace(release, artifact_ids=(), env={}, processes={})
+    if reason := _reason_of_code(release, base):
+        return replace(release, reason=reason)
+    if changes := _changed_settings(release, base):
+        reason = join_first(changes, _NAMED_CHANGES_MAX)
+        return replace(release, reason=reason, named_changes=tuple(changes[:_NAMED_CHANGES_MAX]))
+    return replace(release, reason=cause or ("no change" if release.meta == base.meta else "metadata"))
+
+
+def _reason_of_code(release: Release, base: Release) -> str:
+    """Return the reason of a release that brings or awaits other code, or else an empty string."""
     if STAGED_ON_META_KEY in release.meta:
         return "settings for a build"
     if PLACEHOLDER_PROCESS in release.processes and not release.artifact_ids:
         return "image for a process type"
-    base = base or replace(release, artifact_ids=(), env={}, processes={})
     if release.artifact_ids != base.artifact_ids:
         if PROMOTED_FROM_META_KEY in release.meta:
             return f"promote {release.meta[PROMOTED_FROM_META_KEY][:80]}"
         if SOURCE_META_KEY in release.meta:
             return f"deploy ({release.meta[SOURCE_META_KEY][:20]})"
         return "push" if "git.commit" in release.meta else "new code"
+    return ""
+
+
+def _changed_settings(release: Release, base: Release) -> list[str]:
     parts = changed_variables(base, release)
     old_values, new_values = base.referenced_values or {}, release.referenced_values or {}
     parts += [f"change {key}" for key, value in sorted(new_values.items()) if old_values.get(key, value) != value]
@@ -154,4 +169,4 @@ def creation_reason(release: Release, base: Release | None, cause: str = "") -> 
             parts.append(f"volumes of {type}")
         if replace(process, volumes=old.volumes, env=old.env) != old:
             parts.append(f"settings of {type}")
-    return join_first(parts, 3) or cause or ("no change" if release.meta == base.meta else "metadata")
+    return parts

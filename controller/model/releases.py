@@ -12,6 +12,7 @@ from urllib.parse import SplitResult, urlsplit
 
 import msgspec
 
+from controller.model.cron import SCHEDULES_MAX, NewSchedule
 from discovery.wire.errors import Invalid
 from discovery.wire.limits import LineStr, Metadata, NameList, NameStr, max_entries, max_items
 from hostd.types.health import HealthCheck
@@ -172,6 +173,8 @@ class NewRelease(msgspec.Struct, frozen=True, kw_only=True):
     env: Variables = {}
     processes: Annotated[dict[str, ProcessType], max_entries(PROCESS_TYPES_MAX)] = {}
     meta: Metadata = {}
+    schedules: Annotated[tuple[NewSchedule, ...], max_items(SCHEDULES_MAX)] | msgspec.UnsetType = msgspec.UNSET
+    """Those of the code's app.json. They run while the release is current. The default is the current release's."""
 
     @property
     def all_artifact_ids(self) -> tuple[str, ...]:
@@ -214,6 +217,15 @@ class Release(NewRelease, frozen=True, kw_only=True):
     created_at: float = 0
     referenced_values: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     """What each `TEAM_REFERENCE` stood for when the release was created, by the text between its braces."""
+    earlier_schedules: tuple[NewSchedule, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The schedules of app.json that the app had before its first release with `schedules`."""
+    named_changes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The changes of variables and process types that `reason` names, such as "set PORT"."""
+    is_data_rollback: bool | msgspec.UnsetType = msgspec.UNSET
+
+    def with_reason(self, reason: str) -> Release:
+        """Return a copy with another reason, and without the fields that describe this release's own."""
+        return msgspec.structs.replace(self, reason=reason, named_changes=msgspec.UNSET, is_data_rollback=msgspec.UNSET)
 
     def command_line(self, type: str) -> str:
         """Return a process type's command as its author wrote it, or an empty string for the image's default."""

@@ -16,6 +16,7 @@ import msgspec
 from controller.model.cluster import BucketAccess
 from controller.model.extensions import ExtensionNames
 from discovery.errors import RecordUnreadable
+from discovery.wire.errors import Remedy
 from discovery.wire.limits import LineStr, NameStr
 from hostd.types.limits import ArgumentList
 
@@ -702,6 +703,7 @@ class NewResourceJob(msgspec.Struct, frozen=True, kw_only=True):
 
     `observe` starts detached. When it is stopped, it logs what was done to the tables (`controller.model.rehearsals`).
     `load` holds the app's lock like a migration, unless `is_app_locked` says that the caller already holds it.
+    Only a cluster admin with access to secrets may say that.
     `source_database` selects one database of a dump by pg_dumpall.
     """
 
@@ -763,6 +765,8 @@ class ResourceInfo(msgspec.Struct, frozen=True, kw_only=True):
     """Why its running server accepts no writes. It is still `ready`, because a dump or a console may work."""
     copy_notice: str | msgspec.UnsetType = msgspec.UNSET
     """Why it was filled in another way than requested."""
+    remedies: tuple[Remedy, ...] | msgspec.UnsetType = msgspec.UNSET
+    """In the response to an attachment that may displace a resource, how to switch the apps that still use that one."""
     expires_in_s: float = 0
     created_at: float = 0
 
@@ -771,6 +775,25 @@ class ReaderAccess(msgspec.Struct, frozen=True, kw_only=True):
     """The URL of a database's read-only login, with its password."""
 
     url: str
+
+
+class DumpFailure(msgspec.Struct, frozen=True):
+    """Why the test restore of one database failed.
+
+    The job that tests it, the stored result and the API of 1.x all give this as one string that starts with a tag.
+    """
+
+    reason: str
+    is_unreadable: bool = False
+    is_unloadable: bool = False
+
+    @classmethod
+    def decode(cls, tagged: str) -> DumpFailure:
+        if tagged.startswith(UNREADABLE_DATA_TAG):
+            return cls(tagged.removeprefix(UNREADABLE_DATA_TAG), is_unreadable=True)
+        if tagged.startswith(UNLOADABLE_DUMP_TAG):
+            return cls(tagged.removeprefix(UNLOADABLE_DUMP_TAG), is_unloadable=True)
+        return cls(tagged)
 
 
 class BackupReport(msgspec.Struct, frozen=True, kw_only=True):

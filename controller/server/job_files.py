@@ -1,104 +1,60 @@
-"""Find the data that a job has written outside its volumes, and copy it to a volume.
+"""Ask the nodes which files an app's jobs have written outside their volumes, and copy such files to a volume.
 
-The commands run inside the app's own jobs, so nothing with more rights reads or writes paths that the app controls.
-They need a POSIX shell with `find`, `head`, `stat` and `tar`. Their output is untrusted.
+hostd reads the files and returns a summary of a fixed size, so the controller does no work for each file. The paths in
+a summary are untrusted, because the app chose them.
 """
 
 from __future__ import annotations
 
 import asyncio
+import posixpath
 import re
 import shlex
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING
 
+from controller.model.apps import App
 from controller.model.errors import ChangeFailed
 from controller.model.releases import Release
-from controller.state.fleet.hosts import HostTracker
+from controller.state.fleet.hosts import HostTracker, TrackedHost
 from discovery.wire.attach import frames
-from discovery.wire.errors import ServiceError, Unavailable
-from discovery.wire.http.server import iter_frames
-from hostd.types.jobs import ExecSpec, Job
+from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
+from discovery.wire.http.server import MessageSocket, iter_frames
+from discovery.wire.limits import NAME_CHARS_MAX
+from hostd.types.file_names import is_code_path
+from hostd.types.files import FILE_PATH_CHARS_MAX, FILE_PATHS_MAX, FileScan, FileSummary, RetainedFiles
+from hostd.types.jobs import Job
 
 if TYPE_CHECKING:
     from discovery.wire.attach.websocket import ClientWebSocket
 
 DISPOSABLE_VARIABLE = "DISPOSABLE_PATHS"
 """An app variable: the paths whose data may be lost with a job, as the words of a shell command."""
-COMMAND_TIMEOUT_S = 10.0
-PATHS_MAX = 8
-_WIDENED_FILES_MAX = 50
-_OUTPUT_MAX_BYTES = 256 * 1024
-_PLAIN_PATH = re.compile(r"(?:/(?!\.\.?(?:/|$))[\w .@+-]{1,100}){1,12}")
-_UPLOAD_DIR = re.compile(r"/(?:uploads?|media|attachments?|avatars?|user_?files|storage/app)/")
-_DATA_DIR = re.compile(r"/(?:[\w.]*[._-])?(?:data|dbs?|content)/")
-_GENERATED_DIR = re.compile(r"/(?:static_?(?:files|root)|collected_?static|dist|build)/|/static/(?!uploads?/)")
-_BYPRODUCT = re.compile(
-    r"/(?:\.(?:config|npm|pm2|streamlit|local/state)|_?logs?|(?:\w+_)?sessions?|storage/framework|var/spool)/"
-    r"|[._]log(?:\.[\w.-]+)?$|\.(?:pid|lock|pyc)$|-(?:shm|journal)$|/\.\w+_history$|/celerybeat-schedule"
-)
-STARTUP_S = 120
-"""What a job writes in this time, its successor probably writes too. Later files come from the app's use."""
-# hostd writes /etc/hostname just before the job starts. Each line has a kind, the seconds since then, and a path.
-_FIND_SCRIPT = r"""
-started=$(stat -c %Y /etc/hostname)
-{ find /tmp -maxdepth 1 -type f \( -name '*.db' -o -name '*.sqlite*' \) -exec stat -c '%Y %n' {} +
-find / -xdev \( -name node_modules -o -name site-packages -o -name vendor -o -name __pycache__ -o -name '*cache' \
-    -o -name .hostd -o -name .next -o -name tmp -o -path /etc -o -path /run -o -path '/usr/lib*' -o -path /usr/include \
-    -o -path /usr/share -o -path /usr/local/lib -o -path /usr/local/include -o -path /var/lib/dpkg -o -path /var/log \
-    \) -prune -o -type f -newer /etc/hostname -exec stat -c '%Y %n' {} +; } 2>/dev/null | head -n 1000 |
-while read -r modified file; do
-    case $modified in *[!0-9]*) continue ;; esac
-    file=${file%-wal} kind=file
-    case ${file##*/} in
-    *.sqlite | *.sqlite3 | *.db | *.duckdb | db.json) kind=database ;;
-    *.*) ;;
-    *) [ "$(head -c 15 "$file" | tr -d '\0')" != "SQLite format 3" ] || kind=database ;;
-    esac
-    echo "$kind $((modified - started)) $file"
-done
-"""
-_WIDEN_SCRIPT = """
-for path; do
-    while parent=${path%/*} && [ -n "$parent" ] &&
-        [ -z "$(find "$parent" -xdev -type f ! -newer /etc/hostname ! -name '.*' 2>/dev/null | head -n 1)" ]; do
-        path=$parent
-    done
-    [ -d "$path" ] && echo "$path/" || echo "$path"
-done
-"""
-"""Replace each file by the largest directory around it that has no file of the release."""
-_CHANGED_SCRIPT = """
-for path; do
-    file=$(find "$path" "$path-wal" -xdev -type f -size +0 -newer /etc/hostname 2>/dev/null | head -n 1)
-    [ -z "$file" ] || echo "$path"
-done
-"""
-_SEND_SCRIPT = """
-kill -STOP -1
-cd / || exit
-for path; do
-    shift
-    for name in "$path" "$path-wal" "$path-journal"; do [ ! -e "$name" ] || set -- "$@" ".$name"; done
-done
-exec tar -cf - "$@"
-"""
-"""Stopped processes leave files as a crash would, which a database survives. Signal -1 spares init and this shell."""
+_PAYLOAD_MAX_BYTES = frames.FRAME_MAX_BYTES - 2
+_PLAIN_PATH = re.compile(r"/[\w .@+/-]*")
 _RECEIVE_SCRIPT = """
 set -e
 cd "$1" && shift
-rm -rf .incoming && mkdir .incoming && tar -xf - -C .incoming
+rm -rf .incoming && mkdir .incoming
+for path; do
+    [ ! -d "$path" ] || [ -L "$path" ] || { mkdir -p ".incoming${path%/*}" && cp -a "$path" ".incoming$path"; }
+done
+tar -xf - -C .incoming
 replaced=.replaced-$(date +%s)
 for path; do
-    for name in "$path" "$path-wal" "$path-journal" "$path-shm"; do
+    for name in "$path" "$path-wal" "$path-journal" "$path.wal" "$path-shm"; do
         [ ! -e ".$name" ] || { mkdir -p "$replaced${name%/*}" && mv ".$name" "$replaced$name"; }
         [ ! -e ".incoming$name" ] || { mkdir -p ".${name%/*}" && mv ".incoming$name" ".$name"; }
     done
 done
 rm -rf .incoming
 sync -f . 2>/dev/null || sync
+"""
+"""This runs in a new job with the app's own rights, so nothing with more rights writes to a path that the app controls.
+
+The archive has only what the old job has written. A directory therefore starts with its content in the image.
 """
 
 
@@ -112,73 +68,110 @@ def is_below(path: str, parents: Iterable[str]) -> bool:
     return any(PurePosixPath(path).is_relative_to(parent) for parent in parents)
 
 
-def classify_files(lines: Iterable[str]) -> tuple[set[str], set[str]]:
-    """Return the paths whose names show that they hold data, and the other files that the app wrote after its start."""
-    named_paths, late_files = set[str](), set[str]()
-    for line in lines:
-        if not (match := re.fullmatch(r"(\w+) (\d{1,12}) (/.*)", line)) or _BYPRODUCT.search(file := match[3]):
-            continue
-        directory = _DATA_DIR.search(file) or _UPLOAD_DIR.search(file)
-        if directory and not _GENERATED_DIR.search(file[: directory.end()]):
-            named_paths.add(file[: directory.end()])
-        elif match[1] == "database":
-            named_paths.add(file)
-        elif int(match[2]) > STARTUP_S and not _GENERATED_DIR.search(file):
-            late_files.add(file)
-    return named_paths, late_files
+def is_plain(path: str) -> bool:
+    """Return whether a path can be printed as it is, and can be offered as a part of a command."""
+    return len(path) <= NAME_CHARS_MAX and _PLAIN_PATH.fullmatch(path) is not None
 
 
-async def find_data(hosts: HostTracker, job: Job, release: Release, linked_paths: Sequence[str] = ()) -> list[str]:
-    """Return the files and directories with data that a job has written, and that `release` would not keep.
+def check_keepable(path: str) -> None:
+    """Raise `Invalid` if a path is code. A deploy must always be able to replace that."""
+    if is_code_path(path):
+        raise Invalid(
+            f"cannot keep {path!r}, because it is code, and a deploy must be able to replace all code",
+            hint="add it to the app's repository. If you did not expect this file, it may be a sign of a break-in",
+        )
 
-    That includes those of the job's `linked_paths` whose link it has replaced with a file. A directory ends with a
-    slash. The result is empty for an image without a shell. Raises `Unavailable`.
+
+def keepable_paths(summary: FileSummary) -> list[str]:
+    """Return those paths of a summary's data that may be offered to `flynn volume keep`.
+
+    An intruder can give a script the header of a database, so the name of each file is checked too.
+    """
+    paths = {path for path in summary.data.paths if is_plain(path) and not is_code_path(path)}
+    paths -= set(summary.code_directories)
+    directories = [path for path in paths if path.endswith("/")]
+    return sorted(path for path in paths if not any(path.startswith(other) for other in directories if other != path))
+
+
+async def scan(hosts: HostTracker, job: Job, request: FileScan) -> FileSummary:
+    """Ask a job's node for a summary of its files. Raises `ServiceError`."""
+    try:
+        return await hosts.host_of(job.spec.id).client.scan_files(job.spec.id, request)
+    except NotFound as error:
+        if error.code != NotFound.code:  # The job is gone, and not the endpoint.
+            raise
+        raise ChangeFailed(
+            f"node {job.host_id} cannot list files until it is updated", hint="run `hostd update`"
+        ) from error
+
+
+async def summarize(
+    hosts: HostTracker, job: Job, release: Release, *, linked_paths: Sequence[str] = (), is_advice: bool = False
+) -> FileSummary:
+    """Summarize the files of a job that `release` neither keeps nor declares disposable.
+
+    `linked_paths` are examined although they are kept, because the job may have replaced their links with files.
+    If the node cannot answer, the summary has a `gap` instead of an error.
     """
     process = release.processes.get(job.spec.labels.get("type", ""))
-    settled = [path for mount in (process.volumes if process else ()) for path in mount.kept_paths or ()]
-    settled = [path for path in settled if path not in linked_paths]
+    ignored = [path for mount in (process.volumes if process else ()) for path in mount.kept_paths or ()]
+    ignored = [path for path in ignored if path not in linked_paths]
     with suppress(ValueError):  # With an open quote, nothing is disposable.
-        settled += shlex.split(release.env.get(DISPOSABLE_VARIABLE, ""))
+        ignored += shlex.split(release.env.get(DISPOSABLE_VARIABLE, ""))
+    ignored = [
+        posixpath.normpath(path) for path in ignored if path.startswith("/") and len(path) <= FILE_PATH_CHARS_MAX
+    ]
     try:
-        paths, late_files = classify_files(await _output_of(hosts, job, _FIND_SCRIPT))
-        if files := sorted(file for file in late_files if not is_below(file, settled))[:_WIDENED_FILES_MAX]:
-            paths.update(await _output_of(hosts, job, _WIDEN_SCRIPT, *files))
-    except Unavailable:
-        raise
-    except ServiceError:
-        return []
-    paths = {path for path in paths if _PLAIN_PATH.fullmatch(path.removesuffix("/"))}  # They appear in commands.
-    return sorted(path for path in paths if not is_below(path, [*settled, *paths - {path}]))[:PATHS_MAX]
+        return await scan(hosts, job, FileScan(ignored_paths=tuple(ignored[:FILE_PATHS_MAX]), is_advice=is_advice))
+    except ServiceError as error:
+        return FileSummary(gap=error.reason)
 
 
-async def changed_paths(hosts: HostTracker, job: Job, paths: Sequence[str]) -> list[str]:
-    """Return those of the paths that the job has written to. Raises `ServiceError`."""
-    lines = await _output_of(hosts, job, _CHANGED_SCRIPT, *(path.removesuffix("/") for path in paths))
-    return [path for path in paths if path.removesuffix("/") in lines]
+async def retained_files(hosts: HostTracker, app: App) -> list[RetainedFiles]:
+    """Return what the reachable nodes have retained of an app's ended jobs, newest first. Raises `Unavailable`.
 
-
-async def send(hosts: HostTracker, job: Job, paths: Sequence[str], receiver: Job) -> None:
-    """Pause a job's processes, and copy paths to a waiting job with `receive_args`. They stay paused until `resume`.
-
-    Raises `ChangeFailed` or `Unavailable`.
+    What the app wrote while it belonged to another team is left out, because that team has not given it away.
     """
-    spec = _exec_spec(_SEND_SCRIPT, *(path.removesuffix("/") for path in paths))
-    try:
-        async with (
-            hosts.by_id[receiver.host_id].client.attach(receiver.spec.id) as target,
-            hosts.host_of(job.spec.id).client.exec(job.spec.id, spec) as source,
-        ):
 
-            async def forward(payload: bytes) -> None:
-                await target.send_bytes(frames.encode(frames.DataFrame(frames.STDIN, payload)))
+    async def ask(host: TrackedHost) -> list[RetainedFiles]:
+        try:
+            return await host.client.retained_files(app.id)
+        except NotFound:  # A node of release 1.1 retains nothing.
+            return []
+
+    answers = await asyncio.gather(*(ask(host) for host in hosts.by_id.values() if host.is_current))
+    records = [record for answer in answers for record in answer if record.team_id in ("", app.team_id)]
+    return sorted(records, key=lambda record: -record.ended_at)
+
+
+def host_by_id(hosts: HostTracker, host_id: str) -> TrackedHost:
+    """Return a node. Raises `Unavailable` if it is down."""
+    if host_id not in hosts.by_id:
+        raise Unavailable(f"node {host_id} is down", hint="try again when `hostd nodes` shows that it is up")
+    return hosts.by_id[host_id]
+
+
+async def forward(chunks: AsyncIterator[bytes], socket: MessageSocket, stream: int) -> None:
+    """Send an archive as one stream of an attach connection, whose messages have a maximum size."""
+    async for chunk in chunks:
+        for start in range(0, len(chunk), _PAYLOAD_MAX_BYTES):
+            await socket.send_bytes(frames.encode(frames.DataFrame(stream, chunk[start : start + _PAYLOAD_MAX_BYTES])))
+
+
+async def send(hosts: HostTracker, source: AbstractAsyncContextManager[AsyncIterator[bytes]], receiver: Job) -> None:
+    """Copy an archive from a node to a waiting job with `receive_args`. Raises `ServiceError`."""
+    client = host_by_id(hosts, receiver.host_id).client
+    try:
+        async with source as chunks, client.attach(receiver.spec.id) as target:
 
             async def copy() -> None:
-                await _read_to_end(source, forward)
-                await forward(b"")  # Only a complete archive ends, so a part of one replaces nothing.
+                await forward(chunks, target, frames.STDIN)
+                # Only a complete archive gets this end of input, so a part of one replaces nothing.
+                await target.send_bytes(frames.encode(frames.DataFrame(frames.STDIN, b"")))
 
             try:
                 async with asyncio.TaskGroup() as tasks:
-                    tasks.create_task(_read_to_end(target, _ignore))
+                    tasks.create_task(_wait_for_success(target))
                     tasks.create_task(copy())
             except ExceptionGroup as group:
                 raise group.exceptions[0] from None
@@ -186,48 +179,11 @@ async def send(hosts: HostTracker, job: Job, paths: Sequence[str], receiver: Job
         raise Unavailable(f"the connection to a job was lost during the copy: {error}") from error
 
 
-async def resume(hosts: HostTracker, job_id: str) -> None:
-    """Continue the processes that `send` has paused, if the job still runs."""
-    with suppress(ServiceError):
-        if job := hosts.job(job_id):
-            await _output_of(hosts, job, "kill -CONT -1")
-
-
-def _exec_spec(script: str, *arguments: str) -> ExecSpec:
-    return ExecSpec(args=("/bin/sh", "-c", script, "sh", *arguments), working_dir="/")
-
-
-async def _output_of(hosts: HostTracker, job: Job, script: str, *arguments: str) -> list[str]:
-    output = bytearray()
-
-    async def collect(payload: bytes) -> None:
-        output.extend(payload)
-        if len(output) > _OUTPUT_MAX_BYTES:
-            raise ChangeFailed(f"a command in job {job.spec.id} printed too much")
-
-    try:
-        client = hosts.host_of(job.spec.id).client
-        async with (
-            asyncio.timeout(COMMAND_TIMEOUT_S),
-            client.exec(job.spec.id, _exec_spec(script, *arguments)) as socket,
-        ):
-            await _read_to_end(socket, collect)
-    except OSError as error:  # This includes the timeout.
-        raise Unavailable(f"job {job.spec.id} did not answer within {COMMAND_TIMEOUT_S:g} s") from error
-    return output.decode(errors="replace").splitlines()
-
-
-async def _ignore(_: bytes) -> None:
-    pass
-
-
-async def _read_to_end(socket: ClientWebSocket, on_output: Callable[[bytes], Awaitable[None]]) -> None:
-    """Pass on a command's standard output. Raises `ChangeFailed` with the end of its error output if it fails."""
+async def _wait_for_success(socket: ClientWebSocket) -> None:
+    """Wait for a job to exit. Raises `ChangeFailed` with the end of its error output if it fails."""
     errors = b""
     async for frame in iter_frames(socket):
         match frame:
-            case frames.DataFrame(frames.STDOUT, payload) if payload:
-                await on_output(payload)
             case frames.DataFrame(frames.STDERR, payload):
                 errors = (errors + payload)[-300:]
             case frames.ExitFrame(0):

@@ -1,28 +1,24 @@
-"""Validate and store the scheduled commands of apps, and compute when each is due.
-
-The syntax and the handling of daylight saving time follow Debian's crontab(5).
-"""
+"""Validate and store the scheduled commands of apps."""
 
 from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterator
-from datetime import datetime
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
-from cronsim import CronSim, CronSimError
+from cronsim import CronSimError
 from msgspec.structs import replace
 
 from controller import tables
 from controller.model.apps import App
 from controller.model.builds import BUILD_COMMAND, PULL_COMMAND
-from controller.model.cron import NewSchedule, Schedule, ScheduleRun
+from controller.model.cron import SCHEDULES_MAX, NewSchedule, Schedule, ScheduleRun
 from controller.model.errors import ScheduleExists, ScheduleNotFound
 from controller.model.jobs import NewJob
 from controller.state import validation
 from controller.state.admission import specs
+from controller.state.cron_times import CRON_NICKNAMES, expanded_expression, next_due_at
 from controller.state.jobs.service import AppJobs
 from controller.state.store import ControllerStore, event_put, require_app
 from discovery import clock
@@ -34,37 +30,12 @@ CLOCK_JUMP_S = 30.0
 """The smallest change of the wall clock that counts as a jump."""
 NO_REPEAT_WINDOW_S = 3 * 3600.0
 """As in cron(8), a schedule with a fixed time of day does not repeat a run after a clock change smaller than this."""
-SCHEDULES_MAX = 50
 COMMAND_MAX_BYTES = 4096
 RUNS_MAX = 10
 _SCHEDULE_NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
-_CRON_NICKNAMES = {
-    "@hourly": "0 * * * *",
-    "@daily": "0 0 * * *",
-    "@midnight": "0 0 * * *",
-    "@weekly": "0 0 * * 0",
-    "@monthly": "0 0 1 * *",
-    "@yearly": "0 0 1 1 *",
-    "@annually": "0 0 1 1 *",
-}
 _CRON_EXPRESSION_HINT = "quote the five crontab(5) fields, as in '30 3 * * mon-fri', or use @hourly or @daily"
 
 log = logging.getLogger(__name__)
-
-
-def _expanded_expression(schedule: NewSchedule) -> str:
-    """Return the cron expression, with a nickname such as `@daily` expanded to its five fields."""
-    return _CRON_NICKNAMES.get(schedule.cron_expression, schedule.cron_expression)
-
-
-def occurrences(schedule: NewSchedule, from_s: float, *, is_backward: bool = False) -> Iterator[float]:
-    moment = datetime.fromtimestamp(from_s, ZoneInfo(schedule.time_zone))
-    return (occurrence.timestamp() for occurrence in CronSim(_expanded_expression(schedule), moment, is_backward))
-
-
-def next_due_at(schedule: NewSchedule, after_s: float) -> float:
-    """Return the first scheduled time after `after_s`. All times are Unix timestamps."""
-    return next(due_s for due_s in occurrences(schedule, after_s) if due_s > after_s)  # see findings/cronsim-*
 
 
 def corrected_due_at(schedule: Schedule, now_s: float) -> float:
@@ -72,7 +43,7 @@ def corrected_due_at(schedule: Schedule, now_s: float) -> float:
 
     Such a clock moves `due_at` too far into the future. The result is never later than `due_at`.
     """
-    has_fixed_time = "*" not in "".join(_expanded_expression(schedule).split()[:2])
+    has_fixed_time = "*" not in "".join(expanded_expression(schedule).split()[:2])
     no_repeat_until_s = now_s + (NO_REPEAT_WINDOW_S if has_fixed_time else CLOCK_JUMP_S)
     due_s = next_due_at(schedule, now_s)
     while due_s < no_repeat_until_s and _has_run(schedule, due_s):
@@ -102,7 +73,7 @@ def build_schedule(new: NewSchedule, app: App, now_s: float) -> Schedule:
         raise Invalid(
             f"unknown time zone {new.time_zone[:60]!r}", hint="use an IANA name such as UTC or Europe/Berlin"
         ) from error
-    if new.cron_expression not in _CRON_NICKNAMES and len(new.cron_expression.split()) != 5:
+    if new.cron_expression not in CRON_NICKNAMES and len(new.cron_expression.split()) != 5:
         raise Invalid(
             f"invalid cron expression {new.cron_expression[:60]!r}: expected five fields", hint=_CRON_EXPRESSION_HINT
         )

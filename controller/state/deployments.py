@@ -102,6 +102,14 @@ class DeploymentStore:
         key, value = tables.DEPLOYMENT_LOCKS.key(deployment.app_id), tables.DEPLOYMENT_LOCKS.encode(deployment.id)
         await self._store.raw.txn([compare_value(key, value)], [Put(key, value)])
 
+    async def cancel(self, deployment_id: str) -> None:
+        """Ask a rollout to restore the old release. One whose new jobs are all up completes instead."""
+
+        def cancelled(stored: Deployment | None) -> Deployment | None:
+            return msgspec.structs.replace(stored, is_cancelled=True) if stored and not stored.finished_at else stored
+
+        await tables.DEPLOYMENTS.update(self._store.raw, deployment_id, cancelled)
+
     def event(self, deployment: Deployment, status: DeploymentStatus, **details: str) -> Put:
         """Build the write that records a deployment event. `details` are additional fields of the event."""
         now_s = clock.now_s()

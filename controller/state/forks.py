@@ -185,14 +185,26 @@ class ForkService:
     # Planning
 
     async def plan(
-        self, originals: Sequence[App], new: NewFork, kind: ForkKind, new_id: Callable[[str], str]
+        self,
+        originals: Sequence[App],
+        new: NewFork,
+        kind: ForkKind,
+        new_id: Callable[[str], str],
+        first_releases: Mapping[str, Release] | None = None,
     ) -> list[AppCopy]:
-        """Return what a fork consists of. `new_id` returns the ID for an original's copy. Changes nothing."""
+        """Return what a fork consists of. Changes nothing.
+
+        `new_id` returns the ID for an original's copy. `first_releases` has, by app ID, the release to copy for each
+        original that is not deployed yet.
+        """
         inventory, ids, copies = await self.resources.inventory.read(), [new_id(app.id) for app in originals], []
         origin = ForkOrigin(parent_id=originals[0].id, kind=kind)
         apps = fork_settings.copied_apps(originals, ids, new.name, origin, clock.now_s())
         restores = [await self._restore_plan(original, new) for original in originals]
-        sources = [await self._source_release(*pair) for pair in zip(originals, restores, strict=True)]
+        sources = [
+            (first_releases or {}).get(original.id) or await self._source_release(original, restore)
+            for original, restore in zip(originals, restores, strict=True)
+        ]
         names = {name for source in sources for name, _ in fork_settings.settings_of(source)}
         for original, app, source, restore in zip(originals, apps, sources, restores, strict=True):
             if inventory.unreadable_resources:

@@ -12,6 +12,7 @@ from controller import tables
 from controller.model.apps import App, is_system
 from controller.model.history import EntryKind, HistoryEntry, StoredHistory
 from controller.model.resources import RETENTION_S
+from controller.state import declared_schedules
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction
@@ -82,6 +83,10 @@ def app_entries(before: App, after: App) -> list[HistoryEntry]:
 
 
 async def put_app(transaction: Transaction, before: App, after: App, *, since_at: float = 0) -> None:
-    """Replace an app's record, and record a new release or name in its history, by default as of now."""
+    """Replace an app's record, and record a new release or name in its history, by default as of now.
+
+    The schedules that the releases declare change in the same transaction.
+    """
     await transaction.put(tables.APPS, after.id, after)
+    await declared_schedules.follow_release(transaction, before, after)
     await record(transaction, after.id, *(replace(item, at=since_at or item.at) for item in app_entries(before, after)))

@@ -131,10 +131,9 @@ async def _create_release(store: ControllerStore, app: App, rename: RenamePlan) 
     release = await shared_variables.with_own_values(store, await store.release(app.id, app.release_id), routes)
     return await store.create_release(
         replace(
-            release,
+            release.with_reason(f"rename to {name}"),
             id=new_id(),
             processes=ownership.renamed_processes(release.processes, name),
-            reason=f"rename to {name}",
             rollback_to=0,
             created_at=clock.now_s(),
         )

@@ -60,10 +60,9 @@ def rollback_release(
     processes = target.processes if restores_settings else release_history.rollback_processes(target, current)
     old_values, newer_values = target.referenced_values or {}, current.referenced_values or {}
     return msgspec.structs.replace(
-        target,
+        target.with_reason(f"rollback to v{target.number}"),
         id=id,
         processes=ownership.renamed_processes(processes, app.name),
-        reason=f"rollback to v{target.number}",
         referenced_values={key: newer_values.get(key, value) for key, value in old_values.items()} or msgspec.UNSET,
         rollback_to=target.rollback_to or target.number,
         created_at=clock.now_s(),

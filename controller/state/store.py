@@ -488,6 +488,7 @@ class ControllerStore:
             transaction.delete(tables.FORMATIONS, name)
             transaction.delete(tables.REHEARSALS, name)
             transaction.delete(tables.RESTORE_POINTS, name)
+            transaction.add(Delete(tables.RESTORE_POINTS.key(f"{name}."), is_prefix=True))
             outcomes = Delete(tables.RELEASE_OUTCOMES.key(f"{name}/"), is_prefix=True)
             transaction.add(outcomes, event_put("release_deleted", app.id, release_id))
             return True

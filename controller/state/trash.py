@@ -23,7 +23,7 @@ from controller.model.errors import AppExists, AppNotFound
 from controller.model.formations import Formation
 from controller.model.names import parse_app_name
 from controller.state import history_records, ownership
-from controller.state.cron import next_due_at
+from controller.state.cron_times import next_due_at
 from controller.state.rename import renamed_route
 from controller.state.store import (
     ControllerStore,

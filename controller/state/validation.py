@@ -286,7 +286,7 @@ def check_release(new: NewRelease, owner: App) -> None:
     if len(msgspec.json.encode([process.files or () for process in new.processes.values()])) > RELEASE_FILES_MAX_BYTES:
         message = f"the files of the process types exceed {RELEASE_FILES_MAX_BYTES // 1024} KiB"
         raise Invalid(message, hint="put them into the image")
-    if len(msgspec.json.encode([new.env, new.processes, new.meta])) > RELEASE_MAX_BYTES:
+    if len(msgspec.json.encode([new.env, new.processes, new.meta, new.schedules or ()])) > RELEASE_MAX_BYTES:
         message = f"the release exceeds {RELEASE_MAX_BYTES // 1024} KiB"
         raise Invalid(message, hint="use fewer or smaller variables, commands and files")
 

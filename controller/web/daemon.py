@@ -27,6 +27,8 @@ from discovery.wire.tls.services import ServicePeer, TlsFiles
 
 log = logging.getLogger(__name__)
 PING_VALID_S = 1.0
+LOCK_TIMEOUT_S = 10.0
+"""A browser cannot show what its request waits for. After this time, the page names the holder of the app's lock."""
 
 
 @asynccontextmanager
@@ -37,7 +39,11 @@ async def listen(environment: Mapping[str, str], bind_address: str) -> AsyncIter
     peer = ServicePeer.from_environment("controller", environment)
     # All sessions share these connections, so the client has no credentials of its own.
     controller = ControllerClient(
-        environment["CONTROLLER_URL"], peer=peer, connect_timeout_s=0, ping_valid_s=PING_VALID_S
+        environment["CONTROLLER_URL"],
+        peer=peer,
+        connect_timeout_s=0,
+        ping_valid_s=PING_VALID_S,
+        lock_timeout_s=LOCK_TIMEOUT_S,
     )
     key, assets_dir = environment["DASHBOARD_KEY"].split(",")[0], Path(environment["ASSETS_DIR"])
     async with controller:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from controller.model import legacy_text
 from controller.model.deployments import Deployment
 from controller.model.endpoints.deployments import LIST_DEPLOYMENTS
 from controller.model.endpoints.releases import LIST_RELEASES
@@ -61,5 +62,5 @@ class AppHistory:
             for type in sorted(old.keys() | new.keys())
             if old.get(type) != new.get(type)
         ]
-        named = release.reason.partition(" and ")[0].split(", ")
+        named = release.named_changes or legacy_text.changes_in(release.reason)
         return [change for change in changes if change not in named]

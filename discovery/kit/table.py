@@ -224,6 +224,11 @@ class Transaction:
         self.revision = 0
         """The store's revision after the writes have been committed."""
 
+    @property
+    def store(self) -> Store:
+        """The store, for reads on which the commit does not depend."""
+        return self._store
+
     async def _read(self, key: str) -> KeyValue | None:
         if key not in self._reads:
             self._reads[key] = await self._store.get(key)

@@ -41,6 +41,10 @@ class Remedy(msgspec.Struct, frozen=True, kw_only=True):
         """Return the line that offers the command in a hint."""
         return f"To {self.purpose}, run: {self.command}"
 
+    def inline_sentence(self) -> str:
+        """Return the sentence that offers the command within a paragraph, such as a problem's hint."""
+        return f"To {self.purpose}, run `{self.command}`."
+
 
 def quote_log(lines: Sequence[str]) -> str:
     """Return the last lines of a job's output as a suffix for an error's message."""

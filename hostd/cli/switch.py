@@ -59,10 +59,10 @@ def _log(text: str) -> None:
         print(text.rstrip(), flush=True)
 
 
-def _log_tail(text: str) -> str:
-    """Return the last lines of a log, indented for an error message."""
-    lines = [line[:300] for line in text.strip().splitlines()[-8:]]
-    return "".join(f"\n    {line}" for line in lines)
+def _failure_with_log(reason: str, output: str) -> Internal:
+    """Return an error that quotes the last lines of a program's output."""
+    lines = [line[:300] for line in output.strip().splitlines()[-8:]]
+    return Internal(reason + "".join(f"\n    {line}" for line in lines), reason=reason, log=lines)
 
 
 async def _run_command(failure_message: str, *command: str | Path, timeout_s: float) -> str:
@@ -80,7 +80,7 @@ async def _run_command(failure_message: str, *command: str | Path, timeout_s: fl
         text = output.read().decode(errors="replace")
     _log(text)
     if reason:
-        raise Internal(f"{failure_message} ({reason}){_log_tail(text)}")
+        raise _failure_with_log(f"{failure_message} ({reason})", text)
     return text
 
 
@@ -127,7 +127,7 @@ def _file_size_bytes(path: Path) -> int:
 
 
 def _log_since(path: Path, log_offset_bytes: int) -> str:
-    return _log_tail(path.read_bytes()[log_offset_bytes:].decode(errors="replace")) if path.exists() else ""
+    return path.read_bytes()[log_offset_bytes:].decode(errors="replace") if path.exists() else ""
 
 
 class VersionSwitch:
@@ -155,8 +155,13 @@ class VersionSwitch:
                 outcome, error = await self._try_version()
         except Exception as exception:  # noqa: BLE001 — every failure must reach the operator
             _log(traceback.format_exc())
+            self._note_reason(exception)
             outcome, error = "failed", str(exception)
         updates.save_attempt(self._config, msgspec.structs.replace(self._attempt, outcome=outcome, error=error))
+
+    def _note_reason(self, error: Exception) -> None:
+        reason = error.reason if isinstance(error, ServiceError) else str(error)
+        self._attempt = msgspec.structs.replace(self._attempt, reason=reason)
 
     async def _install(self) -> None:
         if not self_update.is_installed(self._target_version):
@@ -277,6 +282,7 @@ class VersionSwitch:
             await self._activate(self._target_version)
         except Exception as error:  # noqa: BLE001 — after any failure, the node must return to the old version
             _log(traceback.format_exc())
+            self._note_reason(error)
             try:
                 await self._roll_back()
             except (ServiceError, OSError) as rollback_error:
@@ -297,9 +303,8 @@ class VersionSwitch:
         for (name, pid), current_pid in zip(initial_pids.items(), self._pids().values(), strict=True):
             if current_pid != pid:
                 path = discovery_process.log_path(self._config) if name == "the store" else self._config.daemon_log
-                raise Internal(
-                    f"{name} exited shortly after it started{_log_since(path, max(0, _file_size_bytes(path) - 4000))}"
-                )
+                output = _log_since(path, max(0, _file_size_bytes(path) - 4000))
+                raise _failure_with_log(f"{name} exited shortly after it started", output)
         await self._status()
 
     def _pids(self) -> dict[str, int]:
@@ -354,10 +359,12 @@ class VersionSwitch:
         except Internal as error:
             if self._has_systemd:
                 journal = ("journalctl", "--unit=hostd", "--lines=30", "--output=cat", "_TRANSPORT=stdout")
-                tail = _log_tail(await _run_command("cannot read the journal", *journal, timeout_s=10))
+                output = await _run_command("cannot read the journal", *journal, timeout_s=10)
             else:
-                tail = _log_since(self._config.daemon_log, log_offset_bytes)
-            raise Internal(error.message.partition("\n")[0] + tail if tail else error.message) from error
+                output = _log_since(self._config.daemon_log, log_offset_bytes)
+            if not output.strip():
+                raise
+            raise _failure_with_log(error.reason, output) from error
 
     async def _start_hostd(self, version_id: str) -> None:
         if self._has_systemd:
@@ -429,7 +436,7 @@ class VersionSwitch:
         while clock.monotonic_s() < deadline_s:
             pid = discovery_process.find_pid(self._config)
             if first_pid and pid != first_pid:
-                raise Internal(f"the store exited after it started{_log_since(path, log_offset_bytes)}")
+                raise _failure_with_log("the store exited after it started", _log_since(path, log_offset_bytes))
             if self_update.version_of_process(pid) == version_id:
                 first_pid = pid
                 try:
@@ -437,7 +444,8 @@ class VersionSwitch:
                 except ServiceError as error:
                     reason = error.message
             await asyncio.sleep(_POLL_INTERVAL_S / 4)
-        raise Internal(f"the store is not healthy after {timeout_s:g} s: {reason}{_log_since(path, log_offset_bytes)}")
+        output = _log_since(path, log_offset_bytes)
+        raise _failure_with_log(f"the store is not healthy after {timeout_s:g} s: {reason}", output)
 
     async def _check_store(self) -> None:
         async with HttpClient(f"unix://{self._config.discovery_socket}", timeout_s=updates.PROBE_TIMEOUT_S) as store:

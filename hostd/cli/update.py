@@ -227,7 +227,8 @@ class ClusterUpdate:
                 return attempt
             if attempt.outcome != "running":
                 hint = f"the full log is {updates.log_path(self._config)} on {node_id}"
-                raise Internal(f"{failure_prefix}: {attempt.error}", hint=hint)
+                reason = f"{failure_prefix}: {attempt.reason or attempt.error}"
+                raise Internal(f"{failure_prefix}: {attempt.error}", hint=hint, reason=reason)
 
     async def _finish_rollout(self, target_version: str, *, is_rerun: bool = False) -> None:
         """Deploy the platform's apps, once every reachable node runs the target version."""
@@ -278,7 +279,7 @@ class ClusterUpdate:
         if self._is_committed:
             # The write that completes the rollout may have been applied, so the cluster version may be rising.
             return Internal(error.message, hint="run `hostd doctor`, and then `hostd update` again")
-        _print_progress(f"{error.message.splitlines()[0]}\nRolling the cluster back to version {old_version}.")
+        _print_progress(f"{error.reason}\nRolling the cluster back to version {old_version}.")
         problems = []
         if self._is_platform_changed:
             # The new apps may need the new nodes, so the apps return first.

@@ -3,12 +3,14 @@
 A regular collection removes, once they are old enough:
 
 - the records and logs of ended jobs (`hostd.jobs.retention`),
+- the retained files of ended jobs (`hostd.files.retained`),
 - unpacked layers that no job or stored image needs,
 - blobs that no image references.
 
-Above the high watermark, layers are removed regardless of age, and the logs of ended jobs get less space. Then unused
-images are removed, least recently used first, until usage is below the low watermark. Platform images, volumes and
-snapshots are never removed. The watermarks follow kubelet's image garbage collection (85 %).
+Above the high watermark, retained files give way first, until usage is below the low watermark. If that is not enough,
+layers are removed regardless of age, and the logs of ended jobs get less space. Then unused images are removed, least
+recently used first, until usage is below the low watermark. Platform images, volumes and snapshots are never removed.
+The watermarks follow kubelet's image garbage collection (85 %).
 
 A dry run uses the same selection. The layers of launches in progress are checked last, on the event loop, immediately
 before removal. Each removal begins with a rename or an index update, so a crash leaves no partial object in use.
@@ -27,6 +29,7 @@ from discovery import clock
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import Supervisor
 from hostd.config import HostdConfig
+from hostd.files.retained import RetainedFileStore, by_value
 from hostd.jobs.jobs import JobManager, needs_restart
 from hostd.jobs.retention import RetentionPolicy, expired_job_ids
 from hostd.node import self_update
@@ -51,7 +54,10 @@ _BLOCK_BYTES = 512
 class DiskCollector:
     """Reports and reclaims the disk space of one node."""
 
-    def __init__(self, config: HostdConfig, storage: StorageStep, jobs: JobManager) -> None:
+    def __init__(
+        self, config: HostdConfig, storage: StorageStep, jobs: JobManager, retained_files: RetainedFileStore
+    ) -> None:
+        self._retained_files = retained_files
         self._config = config
         self._storage = storage
         self._jobs = jobs
@@ -73,6 +79,7 @@ class DiskCollector:
             ("layers", self._storage.layers.path, len(self._storage.layers.digests())),
             ("snapshots", state_dir / "snapshots", len(volumes.snapshots())),
             ("logs", self._config.logs_dir, len(self._jobs.logs.job_ids())),
+            ("retained files", self._retained_files.path, len(self._retained_files.records())),
             ("downloads", state_dir / "downloads", 0),
             ("image cache", self._config.cache_dir, 0),
         ):
@@ -124,12 +131,31 @@ class DiskCollector:
         `has_disk_pressure` applies the rules for a disk above the high watermark.
         """
         async with self._lock:
-            removed_objects = await self._gc_ended_jobs(is_dry_run=is_dry_run, has_disk_pressure=has_disk_pressure)
+            config = self._config
+            needed_bytes = excess_bytes(config.state_dir, config.gc_disk_low_percent) if has_disk_pressure else 0
+            removed_objects = await self._gc_retained_files(needed_bytes, is_dry_run=is_dry_run)
+            if 0 < needed_bytes <= sum(item.size_bytes for item in removed_objects):
+                has_disk_pressure = False
+            removed_objects += await self._gc_ended_jobs(is_dry_run=is_dry_run, has_disk_pressure=has_disk_pressure)
             removed_objects += await self._gc_layers(is_dry_run=is_dry_run, has_disk_pressure=has_disk_pressure)
             removed_objects += await self._gc_blobs(is_dry_run=is_dry_run)
             if has_disk_pressure:
                 removed_objects += await self._gc_images(is_dry_run=is_dry_run)
         return removed_objects
+
+    async def _gc_retained_files(self, needed_bytes: int, *, is_dry_run: bool) -> list[RemovedObject]:
+        """Remove the retained files that have expired, and then the least valuable until `needed_bytes` are free."""
+        records = by_value(self._retained_files.records())
+        oldest_at = clock.now_s() - self._config.retained_files_max_age_s
+        removed = [record for record in records if record.ended_at < oldest_at]
+        remaining = [record for record in records if record.ended_at >= oldest_at]
+        freed_bytes = sum(record.size_bytes for record in removed)
+        while remaining and freed_bytes < needed_bytes:
+            removed.append(remaining.pop())
+            freed_bytes += removed[-1].size_bytes
+        if not is_dry_run:
+            await asyncio.to_thread(self._retained_files.remove, removed)
+        return [RemovedObject(kind="retained files", name=item.job_id, size_bytes=item.size_bytes) for item in removed]
 
     async def _gc_ended_jobs(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[RemovedObject]:
         config = self._config

@@ -11,6 +11,7 @@ from discovery.wire.version import VERSION
 from hostd.host import report, usage
 from hostd.host.drains.manager import LogDrainManager
 from hostd.host.encryption import NodeEncryption
+from hostd.host.files import JobFileService
 from hostd.host.gc import DiskCollector
 from hostd.host.history.recorder import UsageRecorder
 from hostd.host.images import ImageService
@@ -33,7 +34,8 @@ class HostService:
     def __init__(self, context: HostContext, jobs: JobManager, health: TaskHealth) -> None:
         self.images = ImageService(context.config, context.storage, context.records)
         self.volumes = VolumeService(context.storage)
-        self.gc = DiskCollector(context.config, context.storage, jobs)
+        self.gc = DiskCollector(context.config, context.storage, jobs, context.retained_files)
+        self.files = JobFileService(context)
         self.encryption = NodeEncryption(context.config, context.store)
         self.log_drains = LogDrainManager(context)
         self.recorder = UsageRecorder(context)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from hostd import admission
 from hostd.conditions import Conditions
 from hostd.config import HostdConfig
+from hostd.files.retained import RetainedFileStore
 from hostd.jobs.batch import BatchQueue
 from hostd.jobs.records import JobRecords
 from hostd.jobs.routers import ClusterRouters
@@ -48,6 +49,7 @@ class HostContext:
     spawner: Spawner
     network: NetworkStep
     storage: StorageStep
+    retained_files: RetainedFileStore
     cgroups: CgroupStep
     launcher: Launcher
     launch_slots: asyncio.Semaphore

@@ -52,10 +52,8 @@ _OUTPUT_TAIL_BYTES = 500
 _RETRY_DELAY_S = 0.05
 _REASON_REFUSED = "the connection was refused"
 _REASON_NO_RESPONSE = "the connection was closed without a response"
-_REASON_SERVER_ERROR = "the job responds with status "
-_REASON_STATUS_500 = _REASON_SERVER_ERROR + "500"
-_REASON_MISSING_PROGRAM = "exit status 127"
-_MISSING_PROGRAM = re.compile(rf"{_REASON_MISSING_PROGRAM}|exit status \d+: \S*sh: .*: (?:command )?not found$")
+_MISSING_PROGRAM_STATUS = 127
+_MISSING_PROGRAM = re.compile(r"\S*sh: .*: (?:command )?not found$")
 """A check such as `curl URL || exit 1` hides status 127, which leaves only the shell's message."""
 _REGRESSION_GRACE_S = 5.0
 """The grace period in which a new job may fail a request that another instance of its service answers."""
@@ -68,13 +66,17 @@ HUNG_AFTER_S = 60.0
 _MISSING_PATH = "/.well-known/hostd-health-check"
 
 
-class _Verdict(NamedTuple):
+class ProbeVerdict(NamedTuple):
     """The result of a probe. `problem` is empty if the job works. A tolerated problem does not withdraw traffic."""
 
     problem: str = ""
     is_tolerated: bool = False
     is_regression: bool = False
     """Whether another instance does better, and waiting is unlikely to help."""
+    server_error_status: int = 0
+    """The status from 500 to 599 with which the job has answered a check of the kind `http-any`."""
+    lacks_program: bool = False
+    """Whether the check's command was not found."""
 
     @property
     def is_failure(self) -> bool:
@@ -83,6 +85,10 @@ class _Verdict(NamedTuple):
 
 async def probe(host: str, port: int, check: HealthCheck) -> str:
     """Probe a port once. Return the reason for the failure, or an empty string if the port is healthy."""
+    return (await _probe_port(host, port, check)).problem
+
+
+async def _probe_port(host: str, port: int, check: HealthCheck) -> ProbeVerdict:
     timeout_s = check.effective_start_timeout_s if check.kind == "http-any" else check.timeout_s
     try:
         if check.kind in ("http", "https", "http-any"):
@@ -90,11 +96,11 @@ async def probe(host: str, port: int, check: HealthCheck) -> str:
                 return await _probe_http(host, port, check)
         if check.kind == "tcp" and not check.is_passive:
             await _probe_tcp((host, port), timeout_s)
-        return ""
+        return ProbeVerdict()
     except OSError as error:
-        return _describe(error, timeout_s)
+        return ProbeVerdict(_describe(error, timeout_s))
     except ValueError:  # The status line or its number is too long.
-        return "the response is not HTTP"
+        return ProbeVerdict("the response is not HTTP")
 
 
 def _describe(error: OSError, timeout_s: float) -> str:
@@ -135,8 +141,8 @@ def _unverified_tls_context() -> ssl.SSLContext:
     return context
 
 
-async def _probe_http(host: str, port: int, check: HealthCheck) -> str:
-    """Send an HTTP request on a new connection. Return the reason for the failure, or an empty string.
+async def _probe_http(host: str, port: int, check: HealthCheck) -> ProbeVerdict:
+    """Send an HTTP request on a new connection.
 
     The method is GET, because some WebSocket servers close the connection on HEAD. The kind `http-any` also accepts
     other protocols, since an HTTP/2 server sends its preface first. It reads the response to the end, because many
@@ -152,24 +158,35 @@ async def _probe_http(host: str, port: int, check: HealthCheck) -> str:
         if check.kind in ("http", "https"):
             status_line = (await reader.readline()).split(maxsplit=2)
             if len(status_line) < 2 or not status_line[0].startswith(b"HTTP/") or not status_line[1].isdigit():
-                return "the response is not HTTP" if status_line else _REASON_NO_RESPONSE
+                return ProbeVerdict("the response is not HTTP" if status_line else _REASON_NO_RESPONSE)
             status = int(status_line[1])
             is_healthy = status == check.status if check.status else status < 400
-            return "" if is_healthy else f"GET {check.path} returned {status}"
+            return ProbeVerdict("" if is_healthy else f"GET {check.path} returned {status}")
         response = await reader.read(_READ_BYTES)
         if not response:
-            return _REASON_NO_RESPONSE
+            return ProbeVerdict(_REASON_NO_RESPONSE)
         if b"HTTP/".startswith(response[:5]) and b"\n" not in response:  # The status line can arrive in pieces.
             response += await reader.readline()
         if match := re.match(rb"HTTP/1\.[01] (5\d\d)\b", response):
-            return _REASON_SERVER_ERROR + match[1].decode()
+            status = int(match[1])
+            return ProbeVerdict(f"the job responds with status {status}", server_error_status=status)
         with contextlib.suppress(TimeoutError, OSError):
             async with asyncio.timeout(check.timeout_s):
                 while await reader.read(_READ_BYTES):
                     pass
-        return ""
+        return ProbeVerdict()
     finally:
         writer.close()
+
+
+def command_verdict(status: int | None, last_line: str) -> ProbeVerdict:
+    """Judge a check's command by its exit status and the last line of its output."""
+    if status == 0:
+        return ProbeVerdict()
+    problem = f"exit status {'unknown' if status is None else status}" + (last_line and f": {last_line}")
+    return ProbeVerdict(
+        problem, lacks_program=status == _MISSING_PROGRAM_STATUS or bool(_MISSING_PROGRAM.match(last_line))
+    )
 
 
 class ExecProbe:
@@ -183,15 +200,16 @@ class ExecProbe:
         self._job_id = job_id
         self._last_exec: ExecProcess | None = None
 
-    async def __call__(self, check: HealthCheck) -> str:
-        """Probe once. Return the reason for the failure, or an empty string if the job is healthy."""
+    async def __call__(self, check: HealthCheck) -> ProbeVerdict:
+        """Probe once."""
         if self._last_exec is not None and not self._last_exec.ended.is_set():
-            return "the previous command was killed but has not exited"
+            return ProbeVerdict("the previous command was killed but has not exited")
         try:
             self._last_exec = await self._execs.start(self._job_id, ExecSpec(args=check.command))
         except ServiceError as error:
-            is_missing = error.detail.get("exit_code") == 127
-            return f"{_REASON_MISSING_PROGRAM}: {error.message}" if is_missing else error.message
+            if error.detail.get("exit_code") == _MISSING_PROGRAM_STATUS:
+                return command_verdict(_MISSING_PROGRAM_STATUS, error.message)
+            return ProbeVerdict(error.message)
         try:
             async with asyncio.timeout(check.timeout_s):
                 output = await self._last_output_line(self._last_exec)
@@ -200,13 +218,10 @@ class ExecProbe:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_KILL_TIMEOUT_S):
                     await self._last_exec.ended.wait()
-            return f"the command was killed after {check.timeout_s:g} s"
+            return ProbeVerdict(f"the command was killed after {check.timeout_s:g} s")
         finally:
             self._last_exec.terminate(is_graceful=False)
-        status = self._last_exec.status
-        return (
-            "" if status == 0 else f"exit status {'unknown' if status is None else status}" + (output and f": {output}")
-        )
+        return command_verdict(self._last_exec.status, output)
 
     async def _last_output_line(self, process: ExecProcess) -> str:
         """Wait for the process to exit and return its last non-empty line of output."""
@@ -235,7 +250,7 @@ class HealthChecker:
     is_suspended: Callable[[], bool] = lambda: False
     """Whether a signal has stopped one of the job's processes."""
     on_timeout: Callable[[str], None] = lambda _: None
-    exec_probe: Callable[[HealthCheck], Awaitable[str]] | None = None
+    exec_probe: Callable[[HealthCheck], Awaitable[ProbeVerdict]] | None = None
     was_paused: Callable[[float], bool] = lambda _: False
     """Whether a snapshot or a stall of the node has paused the job after a time on the monotonic clock."""
 
@@ -269,7 +284,7 @@ class HealthChecker:
         own_urls = [RoutedUrl(service="", url=f"https://{self.check.host}")] if self.check.host else self.urls
         return JobVisitor(self.host, self.port, own_urls, path=self.check.path)
 
-    async def _probe(self, check: HealthCheck, *, is_new: bool = False) -> _Verdict:
+    async def _probe(self, check: HealthCheck, *, is_new: bool = False) -> ProbeVerdict:
         """Probe until the job passes, or fails without having been paused."""
         while True:
             started_s = clock.monotonic_s()
@@ -277,60 +292,60 @@ class HealthChecker:
                 verdict = await self._probe_once(check, is_new=is_new)
             except Exception as error:  # one job's check must not end hostd
                 log.exception("failed to probe %s", self.instance.id)
-                verdict = _Verdict(f"the check failed with {error!r}")
+                verdict = ProbeVerdict(f"the check failed with {error!r}")
             if not verdict.problem or not self.was_paused(started_s):
                 return verdict
             await asyncio.sleep(check.interval_s)
 
-    async def _probe_once(self, check: HealthCheck, *, is_new: bool) -> _Verdict:
+    async def _probe_once(self, check: HealthCheck, *, is_new: bool) -> ProbeVerdict:
         """Probe once. On a shared port another job could respond, so first check that this job listens."""
         if not self.is_listening():
-            return _Verdict("the job is not listening")
+            return ProbeVerdict("the job is not listening")
         if check.requires_connection and (problem := await probe(self.host, self.port, HealthCheck())):
-            return _Verdict(problem)
+            return ProbeVerdict(problem)
         if check.kind == "http-any":
             return await (self._probe_urls(check, is_new=is_new) if self.urls else self._probe_unrouted(check))
         if check.kind == "command" and self.exec_probe is not None:
-            problem = await self.exec_probe(check)
+            verdict = await self.exec_probe(check)
         elif check.kind == "http" and self.urls:
-            problem = await self._probe_path()
+            verdict = ProbeVerdict(await self._probe_path())
         else:
-            problem = await probe(self.host, self.port, check)
-        if not problem and is_new and self.urls and check.kind in ("http", "command") and await self._peers():
+            verdict = ProbeVerdict(await probe(self.host, self.port, check))
+        if not verdict.problem and is_new and self.urls and check.kind in ("http", "command") and await self._peers():
             verdict = await self._probe_urls(check, is_new=True)  # The check may pass while all pages fail.
-            return _Verdict() if verdict.is_tolerated else verdict
-        return _Verdict(problem)
+            return ProbeVerdict() if verdict.is_tolerated else verdict
+        return verdict
 
     async def _peers(self) -> list[Instance]:
         instances = await self.registry.instances(self.instance.service)
         return [peer for peer in instances if peer.id != self.instance.id][:_PROBED_PEERS_MAX]
 
-    async def _probe_unrouted(self, check: HealthCheck) -> _Verdict:
-        problem = await probe(self.host, self.port, check)
-        if not problem.startswith(_REASON_SERVER_ERROR):
-            return _Verdict(problem)
+    async def _probe_unrouted(self, check: HealthCheck) -> ProbeVerdict:
+        verdict = await _probe_port(self.host, self.port, check)
+        if not verdict.server_error_status:
+            return verdict
         probes = (probe(peer.host, peer.port, check) for peer in await self._peers())
         if "" not in await asyncio.gather(*probes, return_exceptions=True):
-            return _Verdict()  # The error may be a refusal of the name `localhost`.
-        return _Verdict(problem, is_regression=problem == _REASON_STATUS_500)
+            return ProbeVerdict()  # The error may be a refusal of the name `localhost`.
+        return ProbeVerdict(verdict.problem, is_regression=verdict.server_error_status == 500)
 
-    async def _probe_urls(self, check: HealthCheck, *, is_new: bool) -> _Verdict:
+    async def _probe_urls(self, check: HealthCheck, *, is_new: bool) -> ProbeVerdict:
         """Visit the job, and compare its failures with the other instances. A new job is visited under all names."""
         timeout_s = check.effective_start_timeout_s
         try:
             if not is_new and await self._visitor.revisit(timeout_s):
-                return _Verdict()
+                return ProbeVerdict()
             visits = await self._visitor.visit_all(timeout_s)
         except OSError as error:
-            return _Verdict(_describe(error, timeout_s), is_tolerated=check.kind != "http-any")
+            return ProbeVerdict(_describe(error, timeout_s), is_tolerated=check.kind != "http-any")
         best = self._visitor.choose(visits)
         peers = await self._peers() if any(seen.is_error or seen.is_refusal for seen in visits.values()) else []
         if url := await self._visitor.find_regression(visits, peers, timeout_s if is_new else check.timeout_s):
             is_starting = visits[url].status in (0, 502, 503, 504)
-            return _Verdict(f"{url.url} {visits[url].outcome}", is_regression=not is_starting)
+            return ProbeVerdict(f"{url.url} {visits[url].outcome}", is_regression=not is_starting)
         if not best.status and check.kind == "http-any":  # The job may use another protocol.
             return await self._probe_unrouted(check)
-        return _Verdict(f"GET {best.path} {best.outcome}" if best.is_error else "", is_tolerated=True)
+        return ProbeVerdict(f"GET {best.path} {best.outcome}" if best.is_error else "", is_tolerated=True)
 
     async def _probe_path(self) -> str:
         """Run an `http` check as a visitor. An app may also hide its path from visitors, and answer it directly."""
@@ -364,7 +379,7 @@ class HealthChecker:
                     self.on_change(False, f"{problem}, unlike other instances of {self.instance.service}")
                     self.on_timeout("start-timeout")
             # A job that already accepts connections will not install the check's program any more.
-            lacks_program = self.check.requires_connection and _MISSING_PROGRAM.match(problem)
+            lacks_program = self.check.requires_connection and verdict.lacks_program
             if lacks_program and not has_been_up and waited_s > _FIRST_REPORT_DELAY_S:
                 self.on_change(False, f"not up: {problem}")
                 self.on_timeout("start-timeout")
@@ -432,7 +447,7 @@ class HealthChecker:
             if is_confirmed or not verdict.problem or clock.monotonic_s() - passed_s > SLOW_RESPONSE_S:
                 self.on_change(True, verdict.problem)
 
-    async def _visit_patiently(self) -> tuple[_Verdict, bool]:
+    async def _visit_patiently(self) -> tuple[ProbeVerdict, bool]:
         """Return the verdict on one request, and whether the job hangs. A busy server answers its queue eventually."""
         started_s = clock.monotonic_s()
         check = msgspec.structs.replace(self.check, start_timeout_s=2 * HUNG_AFTER_S)
@@ -444,15 +459,15 @@ class HealthChecker:
                     started_s = clock.monotonic_s()
                 elif self.is_suspended():
                     request.cancel()
-                    return _Verdict("the job does not respond, and a signal has stopped it"), True
+                    return ProbeVerdict("the job does not respond, and a signal has stopped it"), True
                 elif waited_s >= HUNG_AFTER_S - SLOW_RESPONSE_S:
                     # Only this page may be blocked, for example by a lock in the database.
                     other = HealthCheck(kind="http-any", path=_MISSING_PATH, start_timeout_s=SLOW_RESPONSE_S)
-                    problem = await probe(self.host, self.port, other)
+                    answer = await _probe_port(self.host, self.port, other)
                     if not request.done():
                         request.cancel()
-                        is_hung = bool(problem) and not problem.startswith(_REASON_SERVER_ERROR)
-                        return _Verdict(f"no response in {HUNG_AFTER_S:g} s", is_tolerated=True), is_hung
+                        is_hung = bool(answer.problem) and not answer.server_error_status
+                        return ProbeVerdict(f"no response in {HUNG_AFTER_S:g} s", is_tolerated=True), is_hung
                 elif waited_s >= SLOW_RESPONSE_S:
                     self.on_change(True, f"no response in {SLOW_RESPONSE_S:g} s")
         return request.result(), False

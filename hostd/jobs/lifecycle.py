@@ -707,6 +707,7 @@ class JobRun:
         # `undo` removes the launch record. If the start were not saved first, a crash here would run the job twice.
         if self._pending_save is not None:
             await asyncio.shield(self._pending_save)
+        self._context.retained_files.retain(self._job)
         await undo(self._context.launcher, self.spec.id)
         await self._context.records.change(
             self.spec.id,

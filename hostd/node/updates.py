@@ -57,6 +57,8 @@ class UpdateAttempt(msgspec.Struct, frozen=True, kw_only=True):
     outcome: UpdateOutcome = "failed"
     steps: tuple[str, ...] = ()
     error: str = ""
+    reason: str | msgspec.UnsetType = msgspec.UNSET
+    """The cause of the `error`, without the lines of a log that it quotes."""
 
 
 class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -98,6 +98,15 @@ class ClusterRecord(msgspec.Struct, frozen=True, kw_only=True):
     removed_nodes: tuple[Node, ...] = ()
 
 
+class ClusterLockRecord(msgspec.Struct, frozen=True):
+    """The operation that has the cluster's lock. `value` is the text that the lock stores."""
+
+    value: str
+    operation: str
+    node: str = ""
+    since: str = ""
+
+
 class ClusterVersion(msgspec.Struct, frozen=True, kw_only=True):
     """The level of data that every node can read. See `hostd.cluster_version`."""
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from discovery.wire.errors import Remedy
+
 
 class Condition(msgspec.Struct, frozen=True):
     """A problem with a node, an app or the cluster.
@@ -25,6 +27,13 @@ class Condition(msgspec.Struct, frozen=True):
     causes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     is_outage: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether the app serves nothing, which makes a problem of any kind critical."""
+    remedies: tuple[Remedy, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The commands of the hint that can end the problem as they are, without a placeholder."""
+
+    def offering(self, *remedies: Remedy) -> Condition:
+        """Return this condition with further remedies, each of which also adds a sentence to the hint."""
+        hint = " ".join(filter(None, [self.hint, *map(Remedy.inline_sentence, remedies)]))
+        return msgspec.structs.replace(self, hint=hint, remedies=(*(self.remedies or ()), *remedies) or msgspec.UNSET)
 
 
 def node_cause(node: str) -> str:

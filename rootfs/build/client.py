@@ -21,6 +21,7 @@ from rootfs.errors import ImageBuildFailed
 CLIENT_CODE_PATHS = (
     "controller/cli/**/*.py",
     "controller/client/blocking.py",
+    "controller/client/lock_wait.py",
     "controller/model/**/*.py",
     "discovery/clock.py",
     "discovery/errors.py",
@@ -28,7 +29,7 @@ CLIENT_CODE_PATHS = (
     "discovery/types.py",
     "hostd/errors.py",
     *(f"hostd/types/{name}.py" for name in ("cluster", "conditions", "health", "images", "jobs", "limits")),
-    *(f"hostd/types/{name}.py" for name in ("logs", "network", "platform", "volumes")),
+    *(f"hostd/types/{name}.py" for name in ("file_names", "files", "logs", "network", "platform", "volumes")),
     "router/types.py",
     *(f"discovery/kit/{name}.py" for name in ("cli", "files", "sanitize", "stdio", "terminal", "win32")),
     *(f"discovery/wire/{name}.py" for name in ("errors", "fields", "keepalive", "limits", "version")),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from controller.client.asynchronous import ControllerClient
 from controller.model.apps import (
@@ -77,6 +77,11 @@ if TYPE_CHECKING:
 
 
 class FullControllerClient(ControllerClient):
+    """Unlike the product's clients, it does not wait for a busy app, so that a test sees the refusal."""
+
+    def __init__(self, address: str, key: str = "", **options: Any) -> None:
+        super().__init__(address, key, lock_timeout_s=0, **options)
+
     async def app(self, app: str) -> App:
         """Return an app by name or ID. Raises `AppNotFound`."""
         return await self.send(GET_APP(app))

@@ -37,6 +37,7 @@ from controller.model.releases import Artifact, NewArtifact, Release
 from controller.server.changes.kinds.catalog.service import CATALOG_JOB_COMMAND
 from controller.server.changes.kinds.compose.sandbox import JOB_COMMAND
 from controller.state.builds import BUILD_SERVICE
+from controller.state.fleet.kept_paths import COPY_PURPOSE
 from controller.state.store import ControllerStore
 from discovery.client import Services
 from discovery.types import Instance
@@ -78,6 +79,8 @@ class ComposeHost(FakeHost):
         if spec.labels.get("type"):
             await self.on_step(f"start {spec.labels['type']}")
         await super()._simulate(spec)
+        if spec.labels.get("purpose") == COPY_PURPOSE:  # It ends when it has received the files.
+            return
         if "-observe-" in spec.id:
             self.write_log(spec.id, OBSERVER_READY)
             self.write_log(spec.id, OBSERVER_FINISHED)
@@ -90,6 +93,8 @@ class ComposeHost(FakeHost):
             self.end(spec.id, status="crashed" if self.task_status else "done", exit_status=self.task_status)
 
     async def attach(self, request: server.RequestContext) -> Response:
+        if self._job(request).spec.labels.get("purpose") == COPY_PURPOSE:
+            return await super().attach(request)
         async with server.open_websocket(request) as websocket:
             order = b""
             while (frame := frames.decode((await websocket.receive())["bytes"])) != frames.DataFrame(frames.STDIN, b""):

@@ -20,9 +20,11 @@ If the arguments contain one of `programs`, the job runs as a real local process
 from __future__ import annotations
 
 import asyncio
+import io
 import itertools
 import os
 import sys
+import tarfile
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -30,6 +32,8 @@ from pathlib import Path
 import msgspec
 from starlette.responses import Response
 
+from controller.server.job_files import is_below
+from controller.state.fleet.kept_paths import COPY_PURPOSE
 from discovery import clock
 from discovery.client import Services, Store
 from discovery.types import Instance
@@ -48,6 +52,7 @@ from discovery.wire.http.server import (
 )
 from hostd import admission
 from hostd.errors import (
+    FilesNotFound,
     HostFull,
     ImageNotFound,
     InvalidSpec,
@@ -62,11 +67,22 @@ from hostd.errors import (
     VolumeMissing,
 )
 from hostd.fencing import Fence
+from hostd.files.retained import has_retained_files
 from hostd.node.ca import ensure_node_certificates
 from hostd.types.cluster import ClusterReport, HostStatus, Node, NodeReport
 from hostd.types.conditions import Condition
+from hostd.types.files import FileGroup, FileScan, FileSelection, FileSummary, RetainedFiles
 from hostd.types.images import HostImage, LayerList, LayerRef
-from hostd.types.jobs import TERMINAL_JOB_STATUSES, ExecSpec, Job, JobEvent, JobSpec, SignalRequest, redact_secrets
+from hostd.types.jobs import (
+    TEAM_LABEL,
+    TERMINAL_JOB_STATUSES,
+    ExecSpec,
+    Job,
+    JobEvent,
+    JobSpec,
+    SignalRequest,
+    redact_secrets,
+)
 from hostd.types.logs import LogLine, LogSearch
 from hostd.types.network import Port
 from hostd.types.platform import API_VERSION, INTERNAL_ROUTES_META_KEY
@@ -97,7 +113,12 @@ class FakeHost:
         self.starts: list[JobSpec] = []
         self.stops: list[str] = []
         self.attach_delay_s = 0.0
-        self.found_files = b""
+        self.written_files: dict[str, set[str]] = {}
+        """By job ID, the paths of its databases and upload directories. The fake knows no other files."""
+        self.scan_gap = ""
+        self.paused_job_ids: set[str] = set()
+        self.exported_job_ids: set[str] = set()
+        self.retained: dict[str, RetainedFiles] = {}
         self.memory_bytes_per_job = 0
         self.anon_memory_bytes_per_job = 0
         self.memory_available_bytes = 3 * 2**29
@@ -197,7 +218,23 @@ class FakeHost:
                 is_stop_requested=is_stop_requested,
                 end_reason="stopped" if is_stop_requested else "signaled" if exit_status > 128 else "exited",
             )
+            self.paused_job_ids.discard(job_id)
+            self._retain(ended_job)
             self.emit("ended", ended_job)
+
+    def _retain(self, job: Job) -> None:
+        paths = sorted(self.written_files.pop(job.spec.id, ()))
+        if paths and has_retained_files(job.spec):
+            self.retained[job.spec.id] = RetainedFiles(
+                job_id=job.spec.id,
+                host_id=self.id,
+                app_id=job.spec.labels["app"],
+                team_id=job.spec.labels.get(TEAM_LABEL, ""),
+                process_type=job.spec.labels["type"],
+                started_at=job.started_at,
+                ended_at=job.ended_at,
+                summary=FileSummary(data=FileGroup(count=len(paths), paths=tuple(paths))),
+            )
 
     async def _simulate(self, spec: JobSpec) -> None:
         await asyncio.sleep(0)
@@ -327,6 +364,13 @@ class FakeHost:
             ("PUT", "/jobs/{id}", self.start, JobSpec),
             ("POST", "/jobs/{id}/stop", self.stop, None),
             ("POST", "/jobs/{id}/signal", self.kill, SignalRequest),
+            ("POST", "/jobs/{id}/files/scan", self.scan_files, FileScan),
+            ("POST", "/jobs/{id}/files/content", self.export_files, FileSelection),
+            ("POST", "/jobs/{id}/pause", self.pause, None),
+            ("POST", "/jobs/{id}/resume", self.resume, None),
+            ("POST", "/jobs/{id}/retained-files/content", self.export_retained_files, FileSelection),
+            ("GET", "/apps/{id}/retained-files", self.list_retained_files, None),
+            ("DELETE", "/apps/{id}/retained-files", self.remove_retained_files, None),
             ("GET", "/jobs/{id}/attach", self.attach, None),
             ("GET", "/jobs/{id}/log", self.job_log, None),
             ("GET", "/log", self.log, None),
@@ -476,6 +520,42 @@ class FakeHost:
         assert request.body.number == 9
         self.end(self._job(request).spec.id, status="crashed", exit_status=137, is_stop_requested=True)
 
+    def _running_job_id(self, request: RequestContext) -> str:
+        if (status := self._job(request).status) != "running":
+            raise JobNotRunning(f"job {request.path['id']} is {status}")
+        return request.path["id"]
+
+    async def scan_files(self, request: RequestContext) -> FileSummary:
+        written = self.written_files.get(self._running_job_id(request), ())
+        if watched := request.body.watched_paths:
+            written_paths = tuple(path for path in watched if any(is_below(file, [path]) for file in written))
+            return FileSummary(written_paths=written_paths, gap=self.scan_gap)
+        paths = sorted(path for path in written if not is_below(path, request.body.ignored_paths))
+        return FileSummary(data=FileGroup(count=len(paths), paths=tuple(paths[:16])), gap=self.scan_gap)
+
+    async def export_files(self, request: RequestContext) -> Response:
+        written = self.written_files.get(self._running_job_id(request), ())
+        self.exported_job_ids.add(request.path["id"])
+        return _archive_of([path for path in written if is_below(path, request.body.paths)])
+
+    async def pause(self, request: RequestContext) -> None:
+        self.paused_job_ids.add(self._running_job_id(request))
+
+    async def resume(self, request: RequestContext) -> None:
+        self.paused_job_ids.discard(self._job(request).spec.id)
+
+    async def export_retained_files(self, request: RequestContext) -> Response:
+        record = self.retained.get(request.path["id"])
+        if record is None or not set(request.body.paths) <= set(record.summary.data.paths):
+            raise FilesNotFound("a path is not among the retained files")
+        return _archive_of([f"/{Path(path).name}" if request.body.is_relative else path for path in request.body.paths])
+
+    async def list_retained_files(self, request: RequestContext) -> list[RetainedFiles]:
+        return [record for record in reversed(self.retained.values()) if record.app_id == request.path["id"]]
+
+    async def remove_retained_files(self, request: RequestContext) -> None:
+        self.retained = {id: record for id, record in self.retained.items() if record.app_id != request.path["id"]}
+
     async def attach(self, request: RequestContext) -> Response:
         job = self._job(request)
         async with open_websocket(request) as websocket:
@@ -489,20 +569,16 @@ class FakeHost:
                     await websocket.send_bytes(frames.encode(frames.DataFrame(frames.STDOUT, frame.payload.upper())))
                 elif isinstance(frame, frames.DataFrame):
                     break
-            self.end(job.spec.id, status="crashed", exit_status=42)
-            await websocket.send_bytes(frames.encode(frames.ExitFrame(42)))
+            exit_status = 0 if job.spec.labels.get("purpose") == COPY_PURPOSE else 42  # It receives a job's files.
+            self.end(job.spec.id, status="crashed" if exit_status else "done", exit_status=exit_status)
+            await websocket.send_bytes(frames.encode(frames.ExitFrame(exit_status)))
         return RESPONSE_SENT
 
     async def exec(self, request: RequestContext) -> Response:
         """Echo the input in upper case, and describe other frames. Ctrl-D or end of file exits with status 42."""
-        if (status := self._job(request).status) != "running":
-            raise JobNotRunning(f"job {request.path['id']} is {status}")
+        self._running_job_id(request)
         async with open_websocket(request) as websocket:
-            spec = msgspec.json.decode((await websocket.receive())["text"], type=ExecSpec)
-            if spec.args[:2] == ("/bin/sh", "-c") and spec.working_dir == "/":  # The controller looks for files.
-                await websocket.send_bytes(frames.encode(frames.DataFrame(frames.STDOUT, self.found_files)))
-                await websocket.send_bytes(frames.encode(frames.ExitFrame(0)))
-                return RESPONSE_SENT
+            msgspec.json.decode((await websocket.receive())["text"], type=ExecSpec)
             async for frame in iter_frames(websocket):
                 output = frame.payload.upper() if isinstance(frame, frames.DataFrame) else f"\r\n{frame}".encode()
                 if output in (b"\x04", b""):
@@ -787,6 +863,17 @@ class FakeHost:
             if process.returncode is None:
                 process.kill()
                 await process.wait()
+
+
+def _archive_of(paths: Collection[str]) -> Response:
+    """Return an archive with an empty file or directory for each path."""
+    content = io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w") as archive:
+        for path in paths:
+            entry = tarfile.TarInfo(f".{path}")
+            entry.type = tarfile.DIRTYPE if path.endswith("/") else tarfile.REGTYPE
+            archive.addfile(entry)
+    return Response(content.getvalue())
 
 
 async def _iterate(lines: list[LogLine]) -> AsyncIterator[LogLine]:

@@ -12,7 +12,7 @@ import os
 import signal
 import tarfile
 from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -30,6 +30,7 @@ from discovery.wire.http.server import iter_frames
 from hostd.api import HostApi
 from hostd.client import HostClient
 from hostd.errors import (
+    FilesNotFound,
     ImageNotFound,
     InvalidSpec,
     JobExists,
@@ -39,7 +40,9 @@ from hostd.errors import (
     StaleLeader,
     VolumeInUse,
 )
+from hostd.jobs.health import is_stopped_process
 from hostd.tables import CONTROLLER_LEADER
+from hostd.types.files import FileGroup, FileScan, FileSelection, FileSummary
 from hostd.types.health import HealthCheck
 from hostd.types.images import LayerRef
 from hostd.types.jobs import ExecSpec, Job, JobEvent, JobSpec, SecretFile
@@ -60,6 +63,7 @@ VOLUME = "shop.data+0123456789abcdef"
 OTHER_VOLUME = "shop.data+fedcba9876543210"
 DATA_MOUNT = VolumeMount(name=VOLUME, path="/data")
 WEB_PORT = Port(service="web", check=HealthCheck(kind="none"))
+DATA_PATHS = ("/srv/a.db", "/srv/uploads/")
 REAL_ARGS = {
     "serve": ("sh", "-c", "touch /tmp/output; exec tail -n +1 -s 0.05 -f /tmp/output"),
     "never-up": ("sleep", "600"),
@@ -122,6 +126,20 @@ class HostUnderTest:
             return text in await stdout_of(self.client.log(job_id))
 
         await async_wait_until("the line is logged", is_logged)
+
+    async def write_data(self, job_id: str) -> None:
+        """Make a job write the database `/srv/a.db` and a file in `/srv/uploads/`."""
+        if self.fake:
+            self.fake.written_files[job_id] = set(DATA_PATHS)
+            return
+        script = (
+            "mkdir -p /srv/uploads; cd /srv; echo x >uploads/a; printf 'SQLite format 3' >a.db; truncate -s 4k a.db"
+        )
+        async with self.client.exec(job_id, ExecSpec(args=("sh", "-c", script))) as websocket:
+            assert await read_session(websocket) == (b"", frames.ExitFrame(0))
+
+    def is_paused(self, job: Job) -> bool:
+        return job.spec.id in self.fake.paused_job_ids if self.fake else is_stopped_process(job.pid)
 
     async def volume_names(self) -> set[str]:
         return {volume.name for volume in await self.client.volumes()}
@@ -508,6 +526,69 @@ async def test_exec_needs_a_running_job_and_leaves_it_running(host: HostUnderTes
     with pytest.raises(JobNotRunning):
         async with host.client.exec("web", spec):
             pass
+
+
+# The files of jobs
+
+
+async def names_in(export: AbstractAsyncContextManager[AsyncIterator[bytes]]) -> list[str]:
+    async with export as chunks:
+        content = b"".join([chunk async for chunk in chunks])
+    with tarfile.open(fileobj=io.BytesIO(content)) as archive:
+        return archive.getnames()
+
+
+async def test_data_of_a_running_job_is_listed_and_exported(host: HostUnderTest) -> None:
+    await host.start_up("web")
+    assert await host.client.scan_files("web", FileScan()) == FileSummary()
+    await host.write_data("web")
+    assert await host.client.scan_files("web", FileScan()) == FileSummary(data=FileGroup(count=2, paths=DATA_PATHS))
+    summary = await host.client.scan_files("web", FileScan(ignored_paths=("/srv/uploads",)))
+    assert summary.data.paths == ("/srv/a.db",)
+    summary = await host.client.scan_files("web", FileScan(watched_paths=("/srv/", "/srv/b.db", "/usr/")))
+    assert summary.written_paths == ("/srv/",)
+    assert await names_in(host.client.export_files("web", FileSelection(paths=("/srv/a.db",)))) == ["./srv/a.db"]
+    await host.client.stop("web", wait=True)
+    with pytest.raises(JobNotRunning):
+        await host.client.scan_files("web", FileScan())
+
+
+async def test_only_the_data_of_an_apps_process_is_retained_until_it_is_removed(host: HostUnderTest) -> None:
+    for job_id, type in (("web", "web"), ("one-off", "")):
+        job = await host.start_up(job_id, labels={"app": "notes", "type": type, "team": "red"})
+        await host.write_data(job_id)
+        await host.kill(job)
+    await host.client.remove_job("web")
+    (record,) = await host.client.retained_files("notes")
+    assert (record.job_id, record.host_id, record.team_id, record.process_type) == ("web", HOST_ID, "red", "web")
+    assert record.summary == FileSummary(data=FileGroup(count=2, paths=DATA_PATHS))
+    assert await host.client.retained_files("other") == []
+    selection = FileSelection(paths=("/srv/a.db",), is_relative=True)
+    assert await names_in(host.client.export_retained_files("web", selection)) == ["./a.db"]
+    with pytest.raises(FilesNotFound):
+        await names_in(host.client.export_retained_files("web", FileSelection(paths=("/srv/a.db", "/srv/b.db"))))
+    await host.client.remove_retained_files("notes")
+    assert await host.client.retained_files("notes") == []
+    with pytest.raises(FilesNotFound):
+        await names_in(host.client.export_retained_files("web", selection))
+
+
+async def test_pause_lasts_until_resume_which_is_always_allowed(host: HostUnderTest) -> None:
+    job = await host.start_up("web")
+    for command, is_paused in ((host.client.pause, True), (host.client.resume, False)):
+        await command("web")
+        await command("web")
+        await async_wait_until("the state changes", partial(has_state, host, job, is_paused=is_paused))
+    await host.client.pause("web")
+    await host.client.signal("web", signal.SIGKILL)
+    await host.client.wait("web")
+    await host.client.resume("web")
+    with pytest.raises(JobNotRunning):
+        await host.client.pause("web")
+
+
+async def has_state(host: HostUnderTest, job: Job, *, is_paused: bool) -> bool:
+    return host.is_paused(job) == is_paused
 
 
 # Volumes

@@ -15,11 +15,12 @@ from controller.admin.bootstrap import ports
 from controller.state.recovery_kit.keys import RecoveryKey
 from discovery import clock
 from discovery.client import Store
+from discovery.kit.table import Transaction, transact
 from discovery.types import Put
 from hostd import cluster_lock
 from hostd.cli import background
 from hostd.cli.external import ADMIN_COMMANDS
-from hostd.cluster_lock import TTL_S, ClusterOperation, LockHolder, hold
+from hostd.cluster_lock import TTL_S, ClusterOperation, LockHolder, current_holder, hold, take
 from hostd.errors import ClusterBusy, ClusterLockLost
 from hostd.node.patching import runs
 from hostd.tables import CLUSTER_LOCK, UPDATING_NODE
@@ -185,6 +186,15 @@ async def test_only_a_switching_node_makes_its_databases_hand_over(runner: Comma
     for command in OPERATIONS:
         async with runner.running(command):
             assert await UPDATING_NODE.get(runner.store) is None
+
+
+async def test_holder_is_read_from_its_record_unless_an_older_release_has_the_lock(stand_in: StandInNode) -> None:
+    store, holder = stand_in.store, LockHolder("any text", "patch", "a", "today")
+    await transact(store, lambda transaction: take(transaction, holder))
+    assert await current_holder(Transaction(store)) == holder
+    older = LockHolder.new("rotate", "b")
+    await CLUSTER_LOCK.put(store, "", older.value)
+    assert await current_holder(Transaction(store)) == older
 
 
 async def crash(store: Store) -> None:

@@ -10,7 +10,7 @@ from tests.support.secret_scan import find_secrets, read_files
 from vagrant.lab.machine import Machine
 
 STATE_DIR = "var/lib/hostd"
-APP_DATA_DIRS = ("downloads", "host", "images", "layers", "snapshots", "volumes")
+APP_DATA_DIRS = ("downloads", "host", "images", "layers", "retained", "snapshots", "volumes")
 KINDS = ("variable", "removed", "cron", "alert", "smtp", "file", "argument")
 PLANT_SCRIPT = """
 flynn -a hello env set TOKEN="$variable" OLD="$removed"

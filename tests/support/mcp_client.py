@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -21,12 +22,17 @@ class CodingAgent:
     client: Client
     answers: list[str] = field(default_factory=list)
     progress: list[str] = field(default_factory=list)
+    remedies: list[dict[str, Any]] = field(default_factory=list)
+    """Those of the last call."""
 
     async def call(self, tool: str, *, fails: bool = False, **arguments: Any) -> str:
         result = await self.client.call_tool(tool, arguments, progress_callback=self._on_progress)
         self.answers.append(result.model_dump_json())
-        (content,) = result.content
+        content, *more = result.content
         assert isinstance(content, TextContent)
+        self.remedies = [
+            remedy for block in more if isinstance(block, TextContent) for remedy in json.loads(block.text)["remedies"]
+        ]
         print(f"> {tool}\n{content.text[-3000:]}")
         assert result.is_error == fails, content.text
         assert len(content.text.encode()) <= ANSWER_MAX_BYTES

@@ -58,6 +58,8 @@ _LAST = (
 _ON_NEW_APP = re.compile(r"(set_up|rename|move|delete)_app|.*_resource(_job)?")
 """The handlers that act on the app that the sweep has created."""
 PARSED_ONLY = {
+    "plan_data_rollback app_ids (many items)": "has no restore point",
+    "roll_back_data app_ids (many items)": "has no restore point",
     "sign_in_with_oidc code": "a request to https://",
     "add_extensions names (many items)": "cannot be added",
 }
@@ -122,6 +124,7 @@ _FIELDS: dict[str, Any] = {
     "url": "https://example.test/{text}",
     "provider": "postgres",
     "cron_expression": "@yearly",
+    "NewSchedule.name": "app-json-{text:.20}",
     "process_type": "web",
     "basic_auth": "{text}-long-password",
     "allowed_networks": "192.0.2.0/24",

@@ -20,7 +20,7 @@ from packaging.specifiers import InvalidSpecifier, Specifier
 from packaging.version import Version
 
 from buildpack.builder import conda, context, output, procfile
-from buildpack.builder.errors import BuildError
+from buildpack.builder.errors import BuildError, BuildRemedy
 from buildpack.builder.inputs import InstallInputs
 from buildpack.builder.packs import assets, mkdocs, pythondeps, pythonpins, pythonweb, static
 
@@ -173,8 +173,9 @@ def requested_version(app: Path) -> tuple[str, str]:
             version = re.fullmatch(r"(?:(?:c?python-?)?)(3(?:\.\d+){0,2})", text, re.IGNORECASE)
             if version is None:
                 nearest = re.search(r"3\.(1\d|[89])", text)
-                hint = f"To override it: flynn env set BUILD_PYTHON_VERSION={nearest[0] if nearest else 3}"
-                raise BuildError(f"{name}: {text[:60]!r} is not a Python version", hint)
+                command = f"flynn env set BUILD_PYTHON_VERSION={nearest[0] if nearest else 3}"
+                remedy = BuildRemedy("To override it", command)
+                raise BuildError(f"{name}: {text[:60]!r} is not a Python version", remedy=remedy)
             return version[1], name
     for name, *sections, key in _VERSION_FIELDS:
         table = pythondeps.read_toml(app / name)
@@ -217,8 +218,8 @@ def ensure_python(ctx: context.BuildContext) -> str:
     if not (versions := matching_versions(constraint, stack_version)):
         raise BuildError(
             f"Python {constraint} is not available",
-            f"The default version is {stack_version}, and the oldest supported one is 3.{_MINOR_VERSION_MIN}.\n"
-            f"To use that one: flynn env set BUILD_PYTHON_VERSION=3.{_MINOR_VERSION_MIN}",
+            f"The default version is {stack_version}, and the oldest supported one is 3.{_MINOR_VERSION_MIN}.",
+            BuildRemedy("To use that one", f"flynn env set BUILD_PYTHON_VERSION=3.{_MINOR_VERSION_MIN}"),
         )
     output.step(f"Python {constraint} specified in {source}")
     return _conda_python(ctx, versions)
@@ -295,8 +296,8 @@ def install_requirements(ctx: context.BuildContext, interpreter: str) -> None:
         command = f"flynn env set BUILD_PYTHON_VERSION={series}"
         constraint, source = requested_version(ctx.app)
         if constraint and not satisfies(f"{series}.{_VERSION_PART_MAX}", constraint):
-            hint = f"{cause} Upgrade it, or request Python {series} in {source}.\nTo override that file: {command}"
-            raise BuildError(error.message, hint) from error
+            hint = f"{cause} Upgrade it, or request Python {series} in {source}."
+            raise BuildError(error.message, hint, BuildRemedy("To override that file", command)) from error
         output.warn(f"{cause} Trying Python {series}.\nTo skip the failed attempt: {command}")
         install_requirements(ctx, _conda_python(ctx, [series]))
 
@@ -403,7 +404,8 @@ def collect_static(ctx: context.BuildContext) -> None:
         ctx.run(
             [str(ctx.app / VENV_DIR / "bin/python"), "manage.py", "collectstatic", "--noinput"],
             "collectstatic failed",
-            "See Django's error above. To skip this step: flynn env set DISABLE_COLLECTSTATIC=1",
+            "See Django's error above.",
+            remedy=BuildRemedy("To skip this step", "flynn env set DISABLE_COLLECTSTATIC=1"),
             cwd=manage.parent,
         )
     except BuildError:

@@ -14,7 +14,7 @@ from string import Template
 from typing import Any
 
 from buildpack.builder import context, output, procfile
-from buildpack.builder.errors import BuildError
+from buildpack.builder.errors import BuildError, BuildRemedy
 from buildpack.builder.inputs import existing_paths, strings_in
 
 _PIP_INSTALL = ("uv", "pip", "install", "--compile-bytecode")
@@ -77,7 +77,7 @@ class RequirementFailed(BuildError):
 
     def __init__(self, message: str, installer_output: str, debian_packages: str = "") -> None:
         text = " ".join(installer_output.split())  # uv wraps its messages
-        super().__init__(message, _install_hint(text, debian_packages))
+        super().__init__(message, *_install_advice(text, debian_packages))
         match = _BUILD_FAILURE.search(text) or _NO_WHEEL.search(text)
         self.requirement = match[1] + match[2] if match and match[2] else ""
 
@@ -221,10 +221,12 @@ def _export_requirements(ctx: context.BuildContext, source: str) -> tuple[str, .
     export = ["sh", "-c", _EXPORT_COMMANDS[source], "sh", str(file)]
     if source == "Pipfile.lock":
         _refresh_pipfile_lock(ctx.with_env(PIPENV_VERBOSITY="-1"))
-    hint = ""
+    remedy = None
     if others := dependency_files(ctx.app)[1:]:
-        hint = f"To install from {others[0]} instead: {context.ignore_command(ctx.app_environment, source)}"
-    ctx.with_env(PIPENV_VERBOSITY="-1").run(export, f"Failed to export {source}", hint, silent=True)
+        remedy = BuildRemedy(
+            f"To install from {others[0]} instead", context.ignore_command(ctx.app_environment, source)
+        )
+    ctx.with_env(PIPENV_VERBOSITY="-1").run(export, f"Failed to export {source}", remedy=remedy, silent=True)
     return (*_PIP_INSTALL, _INDEX_STRATEGY, "-r", str(file))
 
 
@@ -240,16 +242,17 @@ def _refresh_pipfile_lock(ctx: context.BuildContext) -> None:
     ctx.run([*_PIPENV.split(), "lock"], "Pipfile.lock is out of date, and Pipfile could not be resolved", silent=True)
 
 
-def _install_hint(installer_output: str, debian_packages: str) -> str:
+def _install_advice(installer_output: str, debian_packages: str) -> tuple[str, BuildRemedy | None]:
     match = _BUILD_FAILURE.search(installer_output)
     if match is None:
-        return "See the installer's output above."
+        return "See the installer's output.", None
     if libraries := _BUILD_DEPS_BY_PACKAGE.get(match[1].lower().replace("_", "-")):
         libraries = " ".join(dict.fromkeys(f"{debian_packages} {libraries}".split()))
-        return f"To compile {match[1]}, install its libraries: {context.set_command('APTFILE_PACKAGES', libraries)}"
+        command = context.set_command("APTFILE_PACKAGES", libraries)
+        return "", BuildRemedy(f"To compile {match[1]}, install its libraries", command)
     if header := _MISSING_HEADER.search(installer_output):
-        return f"To compile {match[1]}, add the Debian package that provides {header[1]} to an Aptfile."
-    return f"{match[1]} could not be built from source. See its output above."
+        return f"To compile {match[1]}, add the Debian package that provides {header[1]} to an Aptfile.", None
+    return f"{match[1]} could not be built from source. See its output.", None
 
 
 def is_package(app: Path) -> bool:

@@ -83,7 +83,7 @@ def _install(ctx: context.BuildContext) -> None:
     quiet_environment = {**ruby_ctx.environment, "BUNDLE_SILENT": "1"}
     if output.run(local_install, cwd=ctx.app, environment=quiet_environment, prefix="", silent=True):
         ruby_ctx.run(
-            ["bundle", "install", "--jobs", "4"], "Failed to install gems via Bundler", "See Bundler's output above."
+            ["bundle", "install", "--jobs", "4"], "Failed to install gems via Bundler", "See Bundler's output."
         )
     if is_restored:
         ruby_ctx.run(["bundle", "clean", "--force"], "Failed to remove the gems of earlier builds", silent=True)

@@ -249,7 +249,7 @@ class Builder:
     async def _pull(self, app: App, request: NewJob, report: ProgressCallback) -> None:
         job = await self.jobs.run(app, request, report)
         if job.exit_status != 0:
-            hint = job.error or "see the output above; nothing was released"
+            hint = job.error or "see the output; nothing was released"
             raise AppBuildFailed("failed to pull the image", hint=hint)
 
     async def _job_request(

@@ -82,14 +82,18 @@ class BuildLogRelay:
             await self._flush()
             raise
         if job.exit_status != 0:
-            raise AppBuildFailed("the build failed, so nothing was released", hint=self._take_hint())
+            raise self._take_error()
 
-    def _take_hint(self) -> str:
-        """Return the error that the job has printed, and complete each command in it with the push."""
+    def _take_error(self) -> AppBuildFailed:
+        """Return the error that the job has printed, and complete each command in its hint with the push.
+
+        The app's code can print such lines too. Their commands therefore stay text, and never become remedies.
+        """
         push, lines = self._source.push_command, [line.removeprefix(WARNING_PREFIX) for line in self._error_lines]
         self._error_lines.clear()
         completed = [f"{line} && {push}" if push and _SUGGESTED_COMMAND.search(line) else line for line in lines]
-        return "\n".join(completed) or "see the output above"
+        hint = "\n".join(completed) or "see the build's output"
+        return AppBuildFailed("the build failed, so nothing was released", hint=hint, log=lines)
 
 
 def _check_end(job: AppJob) -> None:
@@ -105,5 +109,5 @@ def _check_end(job: AppJob) -> None:
     if job.exit_status == 137 and job.error_code == MemoryShortage.code:
         raise AppBuildFailed(f"the build ran {job.error}", hint=f"nothing was released; {SHORTAGE_HINT}")
     if job.exit_status == 137:
-        hint = "if the output above says that it ran out of memory: flynn limit set build memory=SIZE"
+        hint = "if its output says that it ran out of memory: flynn limit set build memory=SIZE"
         raise AppBuildFailed("the build was killed", hint=hint)

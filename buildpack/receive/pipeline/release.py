@@ -23,7 +23,7 @@ from controller.model.apps import App
 from controller.model.builds import SOURCE_META_KEY, BuildOutcome, BuiltCode, NewCodeDeploy
 from controller.model.changes import Change, ChangeLine, ChangeOutcome
 from controller.model.endpoints.builds import DEPLOY_CODE
-from controller.model.endpoints.changes import CANCEL_CHANGE, WATCH_CHANGE
+from controller.model.endpoints.changes import CANCEL_CHANGE, DISCARD_FILES_PARAMETER, WATCH_CHANGE
 from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.errors import NoRelease
 from controller.model.generated_secrets import generated_variables
@@ -134,14 +134,17 @@ class Releaser:
         Raises the change's error, such as `DeploymentFailed` or `AppNotServing`.
         """
         new = NewCodeDeploy(code=self.built_code(source, output), commit=source.commit, requester=source.pusher)
-        return await self._run_change(source.app, new, report)
+        query = {DISCARD_FILES_PARAMETER: "true"} if source.discards_files else {}
+        return await self._run_change(source.app, new, report, query)
 
     async def verify(self, app: App, commit: str, requester: str, report: ProgressCallback) -> None:
         """Report whether an app that needs no new release serves. Raises `AppNotServing`."""
         await self._run_change(app, NewCodeDeploy(code=None, commit=commit, requester=requester), report)
 
-    async def _run_change(self, app: App, new: NewCodeDeploy, report: ProgressCallback) -> BuildOutcome:
-        call = DEPLOY_CODE(app.id, body=msgspec.structs.replace(new, request_id=secrets.token_hex(16)))
+    async def _run_change(
+        self, app: App, new: NewCodeDeploy, report: ProgressCallback, query: Mapping[str, str] = {}
+    ) -> BuildOutcome:
+        call = DEPLOY_CODE(app.id, body=msgspec.structs.replace(new, request_id=secrets.token_hex(16)), query=query)
 
         async def submit() -> AsyncIterator[Change]:
             yield await self._controller.send(call)

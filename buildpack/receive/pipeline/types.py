@@ -16,6 +16,8 @@ from hostd.types.limits import MIB
 ProgressCallback = Callable[[str], Awaitable[None]]
 REHEARSE_OPTION = "rehearse"
 """The push option that asks for a rehearsal."""
+DISCARD_OPTION = "discard-files"
+"""The push option that deploys although the old jobs have data outside their volumes."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,6 +66,7 @@ class BuildSource:
     """Whether to ignore the dependency layers and the buildpack's cache."""
     is_rehearsed: bool = False
     """Whether to rehearse the release even if the app does not require that."""
+    discards_files: bool = False
     app_json: AppJson = field(default_factory=AppJson)
     """Set by the build, once it has read `content`."""
 

@@ -126,6 +126,7 @@ class RemoteDeploys:
                         repository_id=repository_id,
                         staged_release_id=request.staged_release_id,
                         is_rehearsed=bool(request.is_rehearsed),
+                        discards_files=bool(request.discards_files),
                     )
             except TimeoutError as error:
                 raise AppBuildFailed(f"the build timed out after {PUSH_TIMEOUT_S:g} s") from error

@@ -47,9 +47,7 @@ class BranchFetcher:
             request = await self._job_request(git, base.commit, instance, archive_name, result_name)
             job = await self._builder.jobs.run(base.app, request, report)
             if job.exit_status != 0:
-                raise AppBuildFailed(
-                    f"failed to fetch {git.branch} of {git.url}", hint=job.error or "see the output above"
-                )
+                raise AppBuildFailed(f"failed to fetch {git.branch} of {git.url}", hint=job.error or "see the output")
             result = await self._blobstore.read_temp(instance, result_name, _FetchResult)
             yield replace(
                 base,

@@ -17,7 +17,8 @@ import msgspec
 
 from buildpack.errors import PushRefused
 from controller.model.apps import DEFAULT_DEPLOY_TIMEOUT_S, SETUP_COUNT_MAX, App, AppSetup
-from controller.model.builds import DECLARED_SCHEDULES_MAX, DeclaredSchedule
+from controller.model.builds import DeclaredSchedule
+from controller.model.cron import SCHEDULES_MAX
 from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S
 from controller.model.forks import ForkKind
 from controller.model.names import is_web
@@ -141,7 +142,7 @@ class _AppJsonDocument(msgspec.Struct, frozen=True):
     formation: dict[str, _AppJsonProcess] | list[_AppJsonProcess] = {}
     scripts: _AppJsonScripts = _AppJsonScripts()
     buildpacks: Annotated[list[_AppJsonBuildpack | _BuildpackUrl], msgspec.Meta(max_length=16)] = []
-    cron: Annotated[list[_DokkuTask], msgspec.Meta(max_length=DECLARED_SCHEDULES_MAX)] = []
+    cron: Annotated[list[_DokkuTask], msgspec.Meta(max_length=SCHEDULES_MAX)] = []
     healthchecks: Annotated[dict[str, list[_DokkuCheck]], msgspec.Meta(max_length=64)] = {}
     stack: str = ""
 

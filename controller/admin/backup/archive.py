@@ -1,9 +1,9 @@
 """The backup file format: a zstd-compressed tar archive that can be written to a pipe and read with standard tools.
 
-    store/000000                  JSON lines, each with a store key and its value in base64
     databases/NAME/dump/000000…   a logical dump of a resource, in the format of its engine
     databases/NAME/complete/…     empty. It is written only if the dump succeeded.
     volumes/APP/VOLUME/000000…    a tar of the volume: a directory `data`, or an ext4 image named `data`
+    store/000000                  JSON lines, each with a store key and its value in base64. First until format 5.
     blobs/HEX/000000…             a blob, such as a slug or a git bundle, named by its SHA-256
     index.json                    a `BackupIndex`. It is written last, so a file without it is incomplete.
 
@@ -13,6 +13,7 @@ chunks, which `cat` can join.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import io
 import itertools
@@ -36,6 +37,7 @@ FORMAT_VERSION = 6
 _OLDEST_FORMAT_VERSION = 2
 """Format 1 was written by development versions before the first release."""
 CHUNK_BYTES = 16 * 1024 * 1024
+STORE_ENTRY = "store"
 _INDEX_NAME = "index.json"
 _NEW_BACKUP_HINT = "take another backup"
 
@@ -101,16 +103,19 @@ class BackupWriter:
         self._write_member(f"{name}/000000", b"")
 
     async def add(self, name: str, content: AsyncIterable[bytes]) -> None:
-        """Stream an entry into the archive. If `content` raises, the archive stays valid without the entry."""
+        """Stream an entry into the archive. If `content` raises, the archive stays valid without the entry.
+
+        A thread does the writing, so that a slow pipe does not keep the event loop from renewing a lock.
+        """
         number, buffer = 0, bytearray()
         async for part in content:
             buffer += part
             while len(buffer) > CHUNK_BYTES:
-                self._write_member(f"{name}/{number:06}", bytes(buffer[:CHUNK_BYTES]))
+                await asyncio.to_thread(self._write_member, f"{name}/{number:06}", bytes(buffer[:CHUNK_BYTES]))
                 self._partial_names.add(name)
                 del buffer[:CHUNK_BYTES]
                 number += 1
-        self._write_member(f"{name}/{number:06}", bytes(buffer))
+        await asyncio.to_thread(self._write_member, f"{name}/{number:06}", bytes(buffer))
         self._partial_names.discard(name)
 
     def add_missing(self, description: str) -> None:
@@ -182,11 +187,20 @@ def _check_format(path: Path, number: int) -> None:
 
 def verify(path: Path, identity: Path | None = None) -> BackupIndex:
     """Verify every chunk of a backup and return its index. Raises `Invalid` if it is corrupt or unsupported."""
+    index, _ = verify_and_read_store(path, identity)
+    return index
+
+
+def verify_and_read_store(path: Path, identity: Path | None = None) -> tuple[BackupIndex, bytes]:
+    """Like `verify`, but also return `STORE_ENTRY`. A restore needs that before the data, which precedes it."""
     chunks: list[ArchiveChunk] = []
+    store_content = bytearray()
     content = b""
     with _read_members(path, identity) as members:
         for name, content in members:
             chunks.append(ArchiveChunk(name, len(content), hashlib.sha256(content).hexdigest()))
+            if name.startswith(f"{STORE_ENTRY}/"):
+                store_content += content
     if not chunks or chunks.pop().name != _INDEX_NAME:
         raise Invalid(f"{path} is incomplete: its index is missing", hint=_NEW_BACKUP_HINT)
     try:
@@ -196,7 +210,7 @@ def verify(path: Path, identity: Path | None = None) -> BackupIndex:
         raise Invalid(f"{path} has an invalid index: {error}", hint="use the version of hostd that wrote it") from error
     if index.chunks != chunks:
         raise Invalid(f"{path} is corrupt: its contents do not match its index", hint=_NEW_BACKUP_HINT)
-    return index
+    return index, bytes(store_content)
 
 
 @contextmanager

@@ -158,7 +158,8 @@ class RootControllerClient:
         while stored_key and clock.monotonic_s() < deadline_s:
             key = stored_key["value"]
             for instance in await clients.services.instances("controller"):
-                async with ControllerClient(instance.https_url, key, peer=clients.service_peer("controller")) as client:
+                peer = clients.service_peer("controller")
+                async with ControllerClient(instance.https_url, key, peer=peer, report_wait=print_line) as client:
                     try:
                         await client.send(PING(), timeout_s=_PING_TIMEOUT_S)
                     except Unavailable:

@@ -22,7 +22,7 @@ from controller.model.formations import Formation
 from controller.model.history import EntryKind, HistoryEntry, StoredHistory
 from controller.model.releases import Release, initial_counts
 from controller.model.resources import format_time
-from controller.state import history_records
+from controller.state import declared_schedules, history_records
 from controller.state.recovery_kit.records import ROTATION_KEY
 from controller.state.resources import history_inference, records
 from controller.state.resources.restore_plan import entries_until, serving
@@ -251,6 +251,12 @@ class KitState:
         formation = Formation(app_id=app.id, release_id=release.id, processes=counts)
         self.put(tables.FORMATIONS, f"{app.id}/{release.id}", formation)
         self.put(tables.APPS, app.id, replace(app, release_id=release.id))
+        schedules = [schedule for schedule in self.read(tables.SCHEDULES).values() if schedule.app_id == app.id]
+        plan = declared_schedules.plan_switch(self.releases().get(app.release_id), release, schedules)
+        for removed in plan.removed:
+            self.delete(tables.SCHEDULES, f"{app.id}/{removed.name}")
+        for name, record in plan.added_records(app.id).items():
+            self.put(tables.SCHEDULES, name, record)
 
     def continued_histories(self, lost: Mapping[str, StoredHistory], now_at: float) -> dict[str, StoredHistory]:
         """Return each app's history in the lost cluster, followed by its return to this state."""

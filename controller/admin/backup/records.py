@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
+from pathlib import Path
 
 import msgspec
 
 from controller import tables
+from controller.admin.backup.archive import BackupIndex, verify_and_read_store
 from controller.admin.backup.selection import BackupRecord
 from discovery.client import Store
 from discovery.wire.errors import NotFound
@@ -20,10 +22,10 @@ IMAGE_PREFIX = tables.BOOTSTRAP_OUTPUTS.key("artifact-")
 ArchiveEntries = Iterator[tuple[str, Iterator[bytes]]]
 
 
-def read_records(entries: ArchiveEntries) -> list[BackupRecord]:
-    """Consume the first entry of `archive.read_entries`, which holds the store's keys."""
-    _, chunks = next(entries)
-    return [msgspec.json.decode(line, type=BackupRecord) for line in b"".join(chunks).splitlines()]
+def read_backup(path: Path, identity: Path | None = None) -> tuple[BackupIndex, list[BackupRecord]]:
+    """Verify a backup, and return its index and the store's keys. Raises `Invalid`."""
+    index, content = verify_and_read_store(path, identity)
+    return index, [msgspec.json.decode(line, type=BackupRecord) for line in content.splitlines()]
 
 
 async def without_blocking(entries: ArchiveEntries) -> AsyncIterator[tuple[str, Iterator[bytes]]]:

@@ -39,7 +39,7 @@ from controller.admin.backup.records import (
     as_request_body,
     mark_platform_image,
     platform_image_keys,
-    read_records,
+    read_backup,
     saved_settings,
     with_local_image,
     without_blocking,
@@ -317,13 +317,13 @@ async def restore(
     Raises `Invalid` (corrupt file) or `Conflict` (apps exist) before changing anything. Raises `Unavailable` after the
     restore if some apps were not started because their databases could not be restored.
     """
-    index = await asyncio.to_thread(archive.verify, path, identity)
+    index, saved_records = await asyncio.to_thread(read_backup, path, identity)
     print_line(f"Verified {path}; {index}")
     print_line("\n  ".join(["Plan:", *file_plan(index, with_new_keys=with_new_keys)]))
     async with rootcommand.connect(run_dir) as clients, clients.cluster_lock("restore"), AsyncExitStack() as stack:
         cluster_restore = ClusterRestore(clients)
         with archive.read_entries(path, identity, index.partial_names) as entries:
-            records = _select(read_records(entries), with_new_keys=with_new_keys, is_drill=is_drill)
+            records = _select(saved_records, with_new_keys=with_new_keys, is_drill=is_drill)
             if is_drill:
                 await drill.check_no_bucket(clients.store)
             await cluster_restore.removable_apps(index.id, may_remove_apps=may_remove_apps)  # A refusal writes nothing.

@@ -33,7 +33,7 @@ from controller.admin.backup.records import (
     as_request_body,
     mark_platform_image,
     platform_image_keys,
-    read_records,
+    read_backup,
     saved_settings,
     with_local_image,
     without_blocking,
@@ -43,14 +43,15 @@ from controller.admin.backup.selection import BackupRecord, volumes_by_entry
 from controller.admin.domain import current_settings
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.blobstore.client import BlobClient
+from controller.client.lock_wait import LOCK_TIMEOUT_S
 from controller.model.apps import RestoreJournal
 from controller.model.changes import AppHold
 from controller.model.formations import Formation
 from controller.model.history import DRY_RUN_NOTICE, EntryKind
 from controller.state import history_records, ownership
 from controller.state.admission.usage import mount_sizes
-from controller.state.app_lock import hold_app_lock
-from controller.state.cron import next_due_at
+from controller.state.app_lock import AppWork, hold_app_lock
+from controller.state.cron_times import next_due_at
 from controller.state.drill import refuse_in_drill
 from controller.state.fleet.volumes import new_volume_id
 from controller.state.grants import held_grants
@@ -84,7 +85,6 @@ _RESTORED_BY_OWN_STEP = (
     *(tables.APPS, *_HISTORY, tables.RELEASE_NUMBERS, tables.REPOSITORIES),
     *(tables.FORMATIONS, tables.SCHEDULES, tables.AUTOSCALE_RULES, POLICIES, VOLUMES),
 )
-LOCK_TIMEOUT_S = 3600.0
 _WORK_IN_PROGRESS = (tables.DEPLOYMENT_LOCKS, tables.ROUTE_MOVES, tables.PARKED, tables.WEBHOOK_QUEUES, SLEEP_STATES)
 
 
@@ -230,7 +230,9 @@ class AppRestore:
             Unavailable: a node, the store or the blob store failed. The call is safe to retry.
         """
         hold = AppHold(app_ids=(self._app.id,), description="`hostd restore`")
-        async with hold_app_lock(self._store, hold, timeout_s=LOCK_TIMEOUT_S, report=print_line):
+        # A restore finishes an interrupted one, and is the last resort for a volume whose own restore cannot start.
+        repaired = (AppWork.APP_RESTORE, AppWork.VOLUME)
+        async with hold_app_lock(self._store, hold, timeout_s=LOCK_TIMEOUT_S, despite=repaired, report=print_line):
             return await self._restore(entries, blobs, reopen_archive)
 
     async def _restore(
@@ -687,12 +689,12 @@ async def restore_app(
     Raises `Invalid` (a corrupt file), `NotFound` or `Conflict` before it changes anything. Raises `Unavailable` if a
     step failed, or after the restore if the backup lacked a volume or a blob of the app.
     """
-    index = await asyncio.to_thread(archive.verify, path, identity)
+    index, saved_records = await asyncio.to_thread(read_backup, path, identity)
     async with rootcommand.connect(run_dir) as clients, clients.cluster_lock("restore"):
         await refuse_in_drill(clients.store, "restore an app with its workers and schedules")
         edge = await current_settings(clients.store)
         with archive.read_entries(path, identity, index.partial_names) as entries:
-            saved_app = SavedApp(name, read_records(entries), index)
+            saved_app = SavedApp(name, saved_records, index)
             print_line("\n  ".join([f"Plan for {name}:", *index.plan_lines()]))
             if is_dry_run:
                 print_line(DRY_RUN_NOTICE)

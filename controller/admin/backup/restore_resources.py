@@ -21,9 +21,11 @@ from controller.admin.rootcommand import RootClients, print_line
 from controller.appliances.store_keys import APPLIANCE_DATA_PREFIX, patroni_prefix
 from controller.model.apps import APPLIANCE_META_KEY, App, is_system
 from controller.model.errors import AppNotFound, BudgetExceeded, LimitExceeded
+from controller.model.progress import split_warning
 from controller.model.quotas import DEFAULT_JOB_MAXIMUM
 from controller.model.resources import Inventory, NewResource, Resource
 from controller.state.admission import usage
+from controller.state.resources import splits
 from controller.state.resources.inventory import InventoryStore, copy_inventory
 from controller.state.resources.records import attached_as, is_visible, mark_spare
 from controller.state.resources.service import add_resource
@@ -275,6 +277,18 @@ class AppResourceRestore:
             print_line(f"{variable} now refers to the restored database {name}")
         for name, variable in displaced.items():
             print_line(f"{name} is unchanged, and is now attached as {variable}. `flynn resource remove` removes it")
+        await self._warn_of_other_users(variables)
+
+    async def _warn_of_other_users(self, variables: Mapping[str, str]) -> None:
+        """Name the apps that share one of the app's databases, now or in the backup. They keep their current data."""
+        inventory = await self._inventory.read()
+        names_by_variable = {variable: name for name, variable in variables.items()}
+        for saved in self._dumped:
+            name = names_by_variable[saved.attachments[self._app.id]]
+            of_former_users = (attached_as(inventory, *attachment) for attachment in saved.attachments.items())
+            old = [*splits.spare_resources(inventory, self._app.id, saved.provider), *filter(None, of_former_users)]
+            for line in split_warning(await splits.switch_remedies(self._store, inventory, old, name)):
+                print_line(line)
 
     async def resources_without_dumps(self) -> dict[str, bool]:
         """Return the resources without a dump, and for each whether the app already has one under that variable."""

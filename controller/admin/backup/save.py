@@ -4,7 +4,8 @@ A backup contains the store's keys (except those that describe the current nodes
 the apps' volumes, and all blobs. It omits images, which can be built or pulled again, build caches, per-node volumes,
 forks and logs. Apps keep running, but writes to a volume are paused while its snapshot is taken.
 
-Databases are dumped before volumes are copied, so the backup contains every file that a dumped row refers to.
+Apps are saved in groups, each under its lock (`app_groups`). A group's databases are dumped before its volumes are
+copied, so the backup contains every file that a dumped row refers to.
 """
 
 from __future__ import annotations
@@ -23,14 +24,17 @@ import msgspec
 
 from controller import tables
 from controller.admin import rootcommand
-from controller.admin.backup.archive import BackupIndex, BackupWriter
+from controller.admin.backup.app_groups import RecordsToSave, data_groups
+from controller.admin.backup.archive import STORE_ENTRY, BackupIndex, BackupWriter
 from controller.admin.backup.dumps import RootControllerClient, completion_entry, dump_entry
 from controller.admin.backup.encryption import encrypting
 from controller.admin.backup.inventory import omission_reason, readable_inventory
-from controller.admin.backup.selection import BackupRecord, portable_records, volumes_by_entry
+from controller.admin.backup.selection import BackupRecord, volumes_by_entry
 from controller.admin.rootcommand import RootClients, print_line
 from controller.blobstore.client import BlobClient
+from controller.model.changes import AppHold
 from controller.model.resources import Inventory
+from controller.state.app_lock import hold_app_lock
 from controller.state.fleet.volumes import problem_of
 from controller.state.missing_blobs import find_missing
 from controller.state.resources.records import is_visible
@@ -42,6 +46,8 @@ from hostd.types.limits import MIB
 from hostd.types.volumes import SnapshotOutcome, VolumeRecord
 
 DEFAULT_PAUSE_MAX_S = 60
+BUSY_TIMEOUT_S = 300.0
+"""How long to wait for the lock of a group of apps. Later deploys queue behind the backup, so they cannot starve it."""
 _BLOB_FAILURES_MAX = 3
 """The number of consecutive blobs that may fail before the rest are omitted, since each can take a timeout."""
 
@@ -52,10 +58,12 @@ def _print_omitted_resources(inventory: Inventory) -> None:
             click.echo(f"Database {resource.name} is not included: {reason}.", err=True)  # stdout may be the backup
 
 
-async def _save_databases(clients: RootClients, inventory: Inventory, archive: BackupWriter) -> None:
-    """Add a dump of each resource to the archive, or record why it is missing."""
+async def _save_databases(clients: RootClients, inventory: Inventory, app_ids: set[str], archive: BackupWriter) -> None:
+    """Add a dump of each resource of these apps to the archive, or record why it is missing."""
     client = RootControllerClient(clients)
     for name, resource in inventory.resources.items():
+        if app_ids.isdisjoint(resource.attachments):
+            continue
         if resource.appliance not in inventory.appliances:
             archive.add_missing(f"database {name} cannot be dumped, because the record of its server is unreadable")
             continue
@@ -86,12 +94,14 @@ def _print_outcome(volume: VolumeRecord, outcome: SnapshotOutcome) -> None:
 
 
 async def _save_volumes(
-    clients: RootClients, records: Sequence[BackupRecord], archive: BackupWriter, pause_max_s: int
+    clients: RootClients, records: Sequence[BackupRecord], app_ids: set[str], archive: BackupWriter, pause_max_s: int
 ) -> None:
-    """Add each volume to the archive, or record why it is missing and how to fix that."""
+    """Add each volume of these apps to the archive, or record why it is missing and how to fix that."""
     nodes = await NODES.list(clients.store)
     member_ids = nodes.names() - {id for id, node in nodes.readable.items() if node.is_superseded}
     for name, volume in volumes_by_entry(records).items():
+        if volume.app_id not in app_ids:
+            continue
         if volume.host_id not in member_ids:
             archive.add_missing(problem_of(volume, "removed"))
             continue
@@ -111,6 +121,35 @@ async def _save_volumes(
             else:
                 if outcome:
                     _print_outcome(volume, outcome)
+
+
+async def _save_group(
+    clients: RootClients, to_save: RecordsToSave, app_ids: set[str], archive: BackupWriter, pause_max_s: int
+) -> None:
+    """Save the data of a group of apps under their lock. Without the lock, save it anyway and record the risk."""
+
+    async def save_data() -> None:
+        await _save_databases(clients, readable_inventory(to_save.records), app_ids, archive)
+        await _save_volumes(clients, to_save.records, app_ids, archive, pause_max_s)
+
+    def report(line: str) -> None:
+        click.echo(f"{to_save.describe(app_ids)}: {line}", err=True)
+
+    hold = AppHold(app_ids=tuple(sorted(app_ids)), description="`hostd backup`")
+    saving = None
+    try:
+        async with hold_app_lock(clients.store, hold, timeout_s=BUSY_TIMEOUT_S, report=report):
+            await to_save.update(clients.store, app_ids)
+            # A lost lock cancels this block. The data is still worth having, so a separate task saves it.
+            saving = asyncio.ensure_future(save_data())
+            await asyncio.wait([saving])
+    except ServiceError as error:
+        steps = [*(remedy.sentence() for remedy in error.remedies), "Take another backup"]
+        archive.add_missing(
+            f"the code and the data of {to_save.describe(app_ids)} may not belong together ({error.message}). "
+            + ". ".join(steps)
+        )
+    await (saving or save_data())
 
 
 async def _copy_blobs(blobs: BlobClient, archive: BackupWriter) -> tuple[set[str], list[ServiceError]]:
@@ -161,21 +200,21 @@ async def save(run_dir: Path, file: IO[bytes], pause_max_s: int = DEFAULT_PAUSE_
     archive = BackupWriter(file)
     async with rootcommand.connect(run_dir) as clients:
         items = (await clients.store.range("")).items
-        records = portable_records(items)
-        inventory = readable_inventory(records)
+        to_save = RecordsToSave(items)
         _print_omitted_resources(readable_inventory(items))
         if names := [deleted.app.name for deleted in await ControllerStore(clients.store).trashed_apps()]:
             click.echo(f"Deleted apps are not included: {', '.join(names)}.", err=True)
         if names := sorted(app.name for app in tables.APPS.decode_all(items).readable.values() if app.fork):
             click.echo(f"Forks are not included: {', '.join(names)}.", err=True)
-        await archive.add("store", _encode_lines(records))
+        for app_ids in data_groups(to_save.records):
+            await _save_group(clients, to_save, app_ids, archive, pause_max_s)
+        records = to_save.records
+        await archive.add(STORE_ENTRY, _encode_lines(records))
         for error in filter(None, map(tables.CATALOG.error_of, records)):
             archive.add_missing(
                 f"{error.message}. It was saved as it is, without any volume or database that it describes. "
                 "Repair it as `hostd doctor` describes, and take another backup"
             )
-        await _save_databases(clients, inventory, archive)
-        await _save_volumes(clients, records, archive, pause_max_s)
         await _save_blobs(clients, records, archive)
     return archive.finish()
 
@@ -221,8 +260,8 @@ def back_up(run_dir: Path, name: str, recipients: Sequence[str] = (), pause_max_
     "hostd backup",
     cls=CliCommand,
     example="hostd backup /root/cluster.tar.zst",
-    epilog="Exits with 69 if databases, volumes or blobs are missing from the backup, with 74 if FILE cannot be "
-    "written, and with 75 if it exists.",
+    epilog="Exits with 69 if databases, volumes or blobs are missing from the backup, or if an app's code and data "
+    "may not belong together, with 74 if FILE cannot be written, and with 75 if it exists.",
 )
 @rootcommand.run_dir_option
 @click.argument("file", type=click.Path(allow_dash=True), help="A new file, or - for standard output.")

@@ -11,15 +11,17 @@ from controller import tables
 from controller.admin.backup.dumps import RootControllerClient
 from controller.admin.bootstrap.actions import DEPLOYMENT_TIMEOUT_S, content_id
 from controller.admin.rootcommand import RootClients, print_line
+from controller.model import legacy_text
 from controller.model.apps import App
 from controller.model.changes import AppHold, Change
 from controller.model.config_patch import ConfigPatch, Rollback
 from controller.model.endpoints.changes import PATCH_CONFIG
 from controller.model.release_history import REBASE_ID_PREFIX, rollback_target
 from controller.model.releases import Artifact, Release
+from controller.model.restore_points import completed_points
 from controller.server.changes.engine.records import read_change, with_whole_outcome
 from controller.state.alerts.problems import single_line
-from controller.state.app_lock import hold_app_lock, running_deployment
+from controller.state.app_lock import hold_app_lock
 from controller.state.store import ControllerStore, new_id
 from discovery import clock
 from discovery.errors import RecordUnreadable
@@ -70,7 +72,7 @@ class StackMover:
         try:
             # Once the hold has kept the current release in place for the copy, the change takes over the lock.
             async with hold_app_lock(self._store, hold, timeout_s=BUSY_TIMEOUT_S, report=_print_notice):
-                app = await self._idle_app(app_id)
+                app = await self._movable_app(app_id)
                 if isinstance(release := await self._create_copy(app), str):
                     return release
                 was_asleep = await SLEEP_STATES.get(self._store, app.id)
@@ -86,19 +88,13 @@ class StackMover:
         except AppNotMoved:
             raise
         except (Conflict, Invalid, NotFound, RecordUnreadable) as error:
-            raise AppNotMoved(error.message, hint=error.hint) from error
+            raise AppNotMoved.wrapping(error) from error
         is_running = any((await self._records.formation(app.id, release.id)).processes.values())
         return f"moved as v{release.number}" + ("" if is_running else ", unchecked because it is scaled to 0")
 
-    async def _idle_app(self, app_id: str) -> App:
-        async def is_idle() -> bool:
-            is_restored = await self._store.get(tables.RESTORE_JOURNALS.key(app_id))
-            return not (is_restored or await running_deployment(self._store, app_id))
-
+    async def _movable_app(self, app_id: str) -> App:
         if await self._store.get(SUSPENSIONS.key(app_id)):
             raise AppNotMoved("it is suspended")
-        if not await poll(is_idle, BUSY_TIMEOUT_S):
-            raise AppNotMoved("it is being deployed or restored")
         app, _ = await self._records.app_with_revision(app_id)
         if app.fork and not app.fork.is_ready:
             raise AppNotMoved("it is a rehearsal or an unfinished fork")
@@ -122,10 +118,9 @@ class StackMover:
         if old_runtime != runtime:
             raise AppNotMoved(f"it was built for {old_runtime}, and the stack has {runtime}", hint="build it again")
         release = replace(
-            current,
+            current.with_reason("patched stack"),
             id=REBASE_ID_PREFIX + content_id(current.id, self._stack.id)[:24],
             artifact_ids=(self._stack.id, *current.artifact_ids[1:]),
-            reason="patched stack",
             rollback_to=0,
             created_at=clock.now_s(),
         )
@@ -154,7 +149,7 @@ class StackMover:
             raise AppNotMoved("its deployment is still running", hint=f"see `flynn change follow {change.id}`")
         outcome = (await with_whole_outcome(self._store, (await read_change(self._store, change.id)).change)).outcome
         if outcome and outcome.error:
-            reason = outcome.error.message.splitlines()[0].removesuffix("; its last lines:")
+            reason = outcome.error.reason or legacy_text.reason_in(outcome.error.message)
             raise AppNotMoved(single_line(reason), hint=f"see `flynn -a {app.name} log`")
 
     async def remove_superseded_releases(self, app: App) -> None:
@@ -163,8 +158,11 @@ class StackMover:
         The releases that users made stay, and so do the targets of a plain rollback and of a rollback with data.
         """
         history = await self._records.history(app.id)
-        points = (await tables.RESTORE_POINTS.list(self._store, f"{app.id}/")).complete().values()
-        kept_ids = {app.release_id, *(point.base_id for point in points)}
+        stored_points = await tables.RESTORE_POINTS.list(self._store)  # Another app may own a point that has this one.
+        if stored_points.unreadable:
+            return
+        points = completed_points(stored_points.readable)
+        kept_ids = {app.release_id, *(point.bases[app.id] for point in points if app.id in point.bases)}
         if target := rollback_target(history, await self._records.release(app.id, app.release_id)):
             kept_ids.add(target.id)
         for release in history:

@@ -275,7 +275,7 @@ async def rebase_app(run_dir: Path, name: str) -> None:
         try:
             print_line(f"{app.name}: {await mover.move(app.id)}")
         except AppNotMoved as error:
-            raise AppNotMoved(f"{app.name} was not moved: {error.message}", hint=error.hint) from error
+            raise AppNotMoved.wrapping(error, f"{app.name} was not moved: ") from error
 
 
 @click.command(

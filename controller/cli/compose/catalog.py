@@ -16,6 +16,7 @@ from controller.cli.change import new_request_id, report_denial, run_change
 from controller.cli.edge.urls import urls_query
 from controller.cli.options import (
     CommandCallback,
+    discard_option,
     dry_run_option,
     grant_option,
     json_option,
@@ -31,7 +32,7 @@ from controller.model.catalog import (
     default_project_name,
     printable,
 )
-from controller.model.compose import COMPOSE_EDIT_DETAIL, COMPOSE_EDIT_PREFIX, ComposePlan, TemplateResolution
+from controller.model.compose import COMPOSE_EDIT_DETAIL, ComposePlan, TemplateResolution
 from controller.model.endpoints.catalog import (
     GET_INSTALLED_TEMPLATE,
     GET_TEMPLATE,
@@ -147,6 +148,7 @@ def install(session: Session, *, template: str, name: str | None, **options: Any
 @click.argument("project", help="The name of an installed project.")
 @click.option("--pull", "pulls", is_flag=True, help="Also deploy the newer images of tags that have moved.")
 @rehearse_option
+@discard_option
 @_deploy_options
 @with_cluster
 def upgrade(session: Session, *, project: str, **options: Any) -> None:
@@ -235,9 +237,8 @@ def _deploy(
     try:
         run_change(session, DEPLOY_PROJECT(body=replace(request, confirmed=plan.keys, request_id=new_request_id())))
     except ServiceError as error:
-        if edit := error.detail.get(COMPOSE_EDIT_DETAIL):
-            advice = f"Repeat the command with --override FILE, and add this to that file: {edit}"
-            error.hint = error.hint.replace(COMPOSE_EDIT_PREFIX + edit, advice)
+        if error.detail.get(COMPOSE_EDIT_DETAIL):
+            error.hint += "\nFor a template, put that into a file, and repeat the command with --override FILE."
         raise
     if request.template and request.template.generated:
         print(f"To see its generated passwords: flynn catalog values {name}")
@@ -247,7 +248,7 @@ def format_template_plan(resolution: TemplateResolution, plan: ComposePlan, *, s
     """Return a plan as text, without secret values."""
     name, lines = resolution.request.project.name, list(resolution.summary)
     if not plan.refusals:
-        lines += [f"Plan for {name}:" if plan.lines else f"No changes to {name}", *plan.lines]
+        lines += [f"Plan for {name}:" if plan.lines else f"No changes to {name}", *plan.lines, *plan.step_lines()]
     sections = {
         "URLs": () if plan.refusals else resolution.urls,
         "Notes": (resolution.notes + plan.notes if shows_notes else ()) + plan.leftovers,

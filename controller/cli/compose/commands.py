@@ -19,6 +19,7 @@ from controller.cli.compose.paths import to_local
 from controller.cli.deploy import source_digest, upload_directory
 from controller.cli.options import (
     CommandCallback,
+    discard_option,
     dry_run_option,
     grant_option,
     rehearse_option,
@@ -28,7 +29,6 @@ from controller.cli.options import (
 from controller.cli.session import Session
 from controller.model.compose import (
     COMPOSE_EDIT_DETAIL,
-    COMPOSE_EDIT_PREFIX,
     COMPOSE_FIX_DETAIL,
     ComposeContext,
     ComposeDownRequest,
@@ -50,7 +50,7 @@ from controller.model.endpoints.compose import (
 from controller.model.endpoints.resources import LIST_APP_RESOURCES
 from controller.model.endpoints.volumes import LIST_VOLUMES
 from discovery.kit.cli import CliGroup, CommandFailed
-from discovery.wire.errors import Invalid, NotFound, ServiceError
+from discovery.wire.errors import Invalid, NotFound, Remedy, ServiceError
 
 _LEADING_OPTIONS = ("-f", "--file", "-p", "--project-name", "--env-file", "--profile", "--cluster")
 
@@ -111,6 +111,7 @@ def _checked_name(name: str | None) -> str:
 @dry_run_option
 @click.option("-d", "--detach", is_flag=True, expose_value=False, help="No effect: services always run detached.")
 @yes_option
+@discard_option
 @with_cluster
 def up(
     session: Session,
@@ -161,22 +162,23 @@ def up(
     try:
         run_change(session, DEPLOY_PROJECT(body=replace(request, is_rehearsed=is_rehearsed or UNSET)))
     except ServiceError as error:
-        error.hint = _hint_with_command(error, project, to_local(local.inputs.files[-1]))
+        if remedy := _edit_remedy(error, project, to_local(local.inputs.files[-1])):
+            error.hint += f"\n{remedy.sentence()}"
+            error.remedies += (remedy,)
         raise
 
 
-def _hint_with_command(error: ServiceError, project: ResolvedProject, last_file: Path) -> str:
+def _edit_remedy(error: ServiceError, project: ResolvedProject, last_file: Path) -> Remedy | None:
     """Turn a suggested edit into a command. Compose merges the documents of a file, so appending one loses nothing."""
     fix = msgspec.convert(error.detail.get(COMPOSE_FIX_DETAIL, {}), ComposeFix)
     if (edit := error.detail.get(COMPOSE_EDIT_DETAIL)) and last_file.is_file():
-        hint = error.hint.replace(f"\n{COMPOSE_EDIT_PREFIX}{edit}", "")
         append = f"printf '\\n---\\n%s\\n' {shlex.quote(edit)} >> {shlex.quote(str(last_file))}"
     elif fix.file and (file := _source_file(project, fix)):
-        hint, append = error.hint, f"printf '\\n%s\\n' {shlex.quote(fix.line)} >> {shlex.quote(str(file))}"
+        append = f"printf '\\n%s\\n' {shlex.quote(fix.line)} >> {shlex.quote(str(file))}"
     else:
-        return error.hint
+        return None
     steps = (fix.before, append, shlex.join(["flynn", *sys.argv[1:]]), fix.after)
-    return f"{hint}\nTo fix it, run: {' && '.join(filter(None, steps))}"
+    return Remedy(purpose="fix it", command=" && ".join(filter(None, steps)))
 
 
 def _source_file(project: ResolvedProject, fix: ComposeFix) -> Path | None:
@@ -192,7 +194,8 @@ def _source_file(project: ResolvedProject, fix: ComposeFix) -> Path | None:
 def _print_plan(name: str, plan: ComposePlan, *, is_dry_run: bool) -> None:
     if plan.refusals:
         refuse_project(name, plan.refusals, output.print_notice)
-    print(f"Plan for {name}:" if plan.lines else f"No changes to {name}", *plan.lines, sep="\n", flush=True)
+    heading = f"Plan for {name}:" if plan.lines else f"No changes to {name}"
+    print(heading, *plan.lines, *plan.step_lines(), sep="\n", flush=True)
     if notes := (plan.notes if plan.lines or is_dry_run else ()) + plan.leftovers:
         print("Notes:", *notes, sep="\n  ", flush=True)
 

@@ -11,10 +11,13 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TextIO
 
+import msgspec
+
 from controller.cli.config import ClusterProfile
 from controller.cli.session import ClusterClient, ClusterTransport, Session
 from controller.model.masking import MASKED_PREFIX, SecretMask
 from discovery.kit.sanitize import escape_controls
+from discovery.wire.errors import Remedy
 
 ANSWER_MAX_BYTES = 24_000
 LINE_MAX_BYTES = 2000
@@ -65,6 +68,7 @@ class ToolCall:
         self.session = Session()
         self.session.cluster, self.session.client = cluster, client
         self.last_line = ""
+        self.remedies: tuple[Remedy, ...] = ()
         self._mask = SecretMask()
         self._mask.add("FLYNN_KEY", cluster.key)
         self._unfinished_line = ""
@@ -88,6 +92,14 @@ class ToolCall:
     def answer(self) -> str:
         note = f"[{self._omitted_count} earlier lines omitted]\n" if self._omitted_count else ""
         return note + b"\n".join(self._lines).decode(errors="ignore") or "(none)"
+
+    def remedies_json(self) -> str:
+        """Return the `remedies` as a JSON object. One that would need shortening or masking is omitted."""
+        return msgspec.json.encode({"remedies": list(filter(self._is_presentable, self.remedies))}).decode()
+
+    def _is_presentable(self, remedy: Remedy) -> bool:
+        text = msgspec.json.encode(remedy).decode()
+        return len(text.encode()) <= LINE_MAX_BYTES and self._mask.apply(text) == text
 
 
 current_call: ContextVar[ToolCall | None] = ContextVar("current_call", default=None)

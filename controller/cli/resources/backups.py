@@ -16,7 +16,7 @@ from controller.model.endpoints.history import PLAN_RESOURCE_RESTORE
 from controller.model.endpoints.resources import GET_BACKUPS, REQUEST_BACKUP, REQUEST_VERIFICATION
 from controller.model.history import RestorePlan
 from controller.model.progress import describe_dump_error, format_destination
-from controller.model.resources import UNREADABLE_DATA_TAG, BackupReport, ResourceInfo, StoredBackup
+from controller.model.resources import BackupReport, DumpFailure, ResourceInfo, StoredBackup
 from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.text import format_bytes
 from discovery.wire.errors import Conflict
@@ -124,7 +124,7 @@ def verify(session: Session, engine: DatabaseEngine, reference: str | None) -> N
     )
     if report.verification_error or not report.verified_at or not report.backups:
         is_schema = report.verification_error == report.dump_error != ""
-        is_schema = is_schema and not report.dump_error.startswith(UNREADABLE_DATA_TAG)
+        is_schema = is_schema and not DumpFailure.decode(report.dump_error).is_unreadable
         physical_hint = f"fix the schema, or avoid the dump: flynn pg restore -r {name} --at latest --dedicated"
         raise CommandFailed(
             f"the test restore of {name} failed: {report.verification_error or 'there is no usable backup'}",

@@ -322,14 +322,21 @@ def _copy(session: Session, engine: DatabaseEngine, source: CopySource, copy_opt
     app = session.send(GET_APP(session.app))
     resources = session.send(LIST_APP_RESOURCES(session.app))
     variables = {item.name: item.attachments.get(app.name, "") for item in resources}
-    alias = (variables.get(source.resource) or engine.variable).removesuffix("_URL")
+    users = {app.name: engine.variable}
+    users |= next((item.attachments for item in resources if item.name == source.resource), {})
+    switches = [
+        f"flynn -a {user} resource attach {name} --as {variable.removesuffix('_URL')} --force"
+        for user, variable in users.items()
+    ]
     if notice := next(item.copy_notice for item in resources if item.name == name):
         output.print_notice(notice)
     print(f"{name} is ready, and its URL is in {variables[name]}. {source.resource} is unchanged.")
+    if len(users) > 1:
+        print(f"{len(users)} apps use {source.resource}. Switch all of them, or they write to different databases.")
     output.print_fields(
         {
             "To inspect it": f"flynn -a {app.name} {engine.command} {engine.console} -r {name}",
-            "To switch to it": f"flynn -a {app.name} resource attach {name} --as {alias} --force",
+            "To switch to it": "\n".join(switches),
             "To discard it": f"flynn -a {app.name} resource remove {name} --purge",
         }
     )

@@ -50,7 +50,9 @@ _SOURCES: tuple[Table[Any], ...] = (
     PROBLEMS,
     SUSPENSIONS,
     tables.APPS,
+    tables.CHANGES,
     tables.DEPLOYMENTS,
+    tables.KEPT_MIGRATIONS,
     tables.SCHEDULES,
     tables.WEBHOOK_QUEUES,
 )
@@ -74,7 +76,9 @@ class ProblemMonitor:
         self._apps_by_name = RecordIndex(self._apps, lambda app: [app.name])
         self._conditions = RecordIndex(informers.of(PROBLEMS), lambda items: [item.app for item in items])
         self._deployments = RecordIndex(informers.of(tables.DEPLOYMENTS), lambda item: [item.app_id])
+        self._changes = RecordIndex(informers.of(tables.CHANGES), lambda item: item.app_ids)
         self._schedules = RecordIndex(informers.of(tables.SCHEDULES), lambda item: [item.app_id])
+        self._kept_migrations = informers.of(tables.KEPT_MIGRATIONS)
         self._suspensions = informers.of(SUSPENSIONS)
         self._stored = informers.of(tables.CURRENT_PROBLEMS)
         self._stored_by_app = RecordIndex(self._stored, lambda item: [item.app_id])
@@ -103,9 +107,10 @@ class ProblemMonitor:
         self._apps_by_name.subscribe(lambda name: queue.wake() if name in self._conditions.groups else None)
         self._stored.subscribe(lambda id: queue.wake() if id in self._stored.unreadable else None)
         deliveries = self._informers.of(tables.WEBHOOK_QUEUES)
-        for source in (self._apps, deliveries, self._deployments, self._schedules, self._stored_by_app):
+        for source in (self._apps, deliveries, self._changes, self._deployments, self._schedules, self._stored_by_app):
             source.subscribe(queue.add)
         self._suspensions.subscribe(queue.add)
+        self._kept_migrations.subscribe(queue.add)
         self._hosts.subscribe_apps(supervisor, lambda id: queue.add(id) if id in self._stored_by_app.groups else None)
         self._hosts.subscribe_hosts(supervisor, queue.wake)
         self._nodes.start(supervisor, nodes_checked)
@@ -151,8 +156,12 @@ class ProblemMonitor:
         match problem:
             case Problem(kind="deploy-failed"):
                 return not of(tables.DEPLOYMENTS).unreadable and app_id not in of(tables.WEBHOOK_QUEUES).unreadable
+            case Problem(kind="change-unfinished"):
+                return not of(tables.CHANGES).unreadable
             case Problem(kind="commit-status"):
                 return app_id not in of(tables.WEBHOOK_QUEUES).unreadable
+            case Problem(kind="migration-kept"):
+                return app_id not in self._kept_migrations.unreadable
             case Problem(kind="cron-failed"):
                 return app_id not in map(tables.SCHEDULES.owner_id, of(tables.SCHEDULES).unreadable)
         return not of(PROBLEMS).unreadable and self._nodes.has_report
@@ -185,6 +194,10 @@ class ProblemMonitor:
         conditions = self._conditions_of(app.name)
         if queue.status_error:
             conditions.append(problems.commit_status_condition(app, queue.status_error))
+        changes = [record.change for record in self._changes.get(app_id).values()]
+        conditions += problems.unfinished_change_conditions(app, changes, self._deployments.get(app_id).values())
+        if kept := self._kept_migrations.last_known.get(app_id):
+            conditions.append(problems.kept_migration_condition(app, kept))
         if app_id in self._suspensions.revisions:
             suspension = self._suspensions.readable.get(app_id, Suspension(app_name=app.name))
             conditions.append(suspension.condition())

@@ -56,6 +56,7 @@ MEMORY_TIMEOUT_S = 120.0
 """How long a new job waits for the memory of batch jobs. After that, hostd evicts them if it must."""
 ROLLBACK_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.25
+CANCELLATION_CHECK_INTERVAL_S = 1.0
 PROGRESS_EVENTS_MAX = 2500
 """Enough to replace the most jobs that an app may have. A tenant can cause any number of changes in a rollout."""
 LOG_TAIL_LINES, SHOWN_LOG_LINES = 200, 20
@@ -109,6 +110,7 @@ class Rollout:
         self._reported_wait_reasons: dict[str, str] = {}
         self._is_first_web = False
         self._progress_event_count = 0
+        self._next_cancellation_check_s = self._started_s + CANCELLATION_CHECK_INTERVAL_S
 
     async def run(self) -> None:
         """Roll out the new release, or roll back if that fails. Record the outcome before returning."""
@@ -330,6 +332,7 @@ class Rollout:
                 raise await self._job_failure(failed_job)
             if clock.monotonic_s() >= deadline_s:
                 raise await self._timeout_failure(release_id, type)
+            await self._check_cancellation()
             if type == "web" and self._is_first_web:
                 self._check_port(release_id)
                 if timeout_s <= DEFAULT_DEPLOY_TIMEOUT_S:
@@ -337,6 +340,14 @@ class Rollout:
             await self._report_waiting(release_id, type)
             await self._hosts.notifier.wait(self._hosts.notifier.version, POLL_INTERVAL_S)
         await self._report_jobs(release_id, type, "up")
+
+    async def _check_cancellation(self) -> None:
+        """Raise `RolloutFailed` if the deployment has been cancelled. Its record is read once a second at most."""
+        if clock.monotonic_s() < self._next_cancellation_check_s:
+            return
+        self._next_cancellation_check_s = clock.monotonic_s() + CANCELLATION_CHECK_INTERVAL_S
+        if (await self._deployments.get(self._deployment.id)).is_cancelled:
+            raise RolloutFailed("its change was stopped")
 
     def _stop_deadline_s(self) -> float:
         """Return by when the nodes will have ended the app's stopping jobs, on the monotonic clock."""

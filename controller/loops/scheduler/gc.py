@@ -37,7 +37,7 @@ from discovery.kit.index import RecordIndex
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
-from discovery.wire.errors import ServiceError
+from discovery.wire.errors import NotFound, ServiceError
 from hostd.tables import NODES
 from hostd.types.jobs import TERMINAL_JOB_STATUSES
 from hostd.types.limits import MIB
@@ -136,8 +136,9 @@ class ReleaseCollector:
                     del self._unfinished_apps[app_id]
         old_slugs = self._slug_ages.older_than(SLUG_MIN_AGE_S, slugs)
         if candidates := old_slugs.difference(*self._artifact_ids_by_app.values()):
-            # A build has no release while its change waits for the app's lock.
-            inputs = (await tables.CHANGE_INPUTS.list(self._store.raw)).readable.values()
+            # A build has no release while its change waits for the app's lock, or for its other builds.
+            inputs = list((await tables.CHANGE_INPUTS.list(self._store.raw)).readable.values())
+            inputs += [item.value for item in (await self._store.raw.range(tables.CHANGE_BUILDS.prefix)).items]
             candidates = {id for id in candidates if not any(id.encode() in content for content in inputs)}
             with suppress(RecordUnreadable):  # That release may use any slug. The next sweep tries again.
                 await self._store.delete_unused_slugs(candidates)
@@ -301,7 +302,7 @@ class GarbageCollector:
         return None
 
     async def _remove_jobs(self, app_id: str) -> None:
-        """Remove an app's ended jobs with their logs. This also covers a node that returns later.
+        """Remove an app's ended jobs with their logs and files. This also covers a node that returns later.
 
         By then the tombstone may be gone, without which the scheduler does not stop one-off jobs.
         """
@@ -313,6 +314,8 @@ class GarbageCollector:
                     await host.client.remove_job(job.spec.id)
                 elif job.status != "stopping" and not job.spec.labels.get("type"):
                     await host.client.stop(job.spec.id)
+            with suppress(NotFound):  # A node of release 1.1 retains no files.
+                await host.client.remove_retained_files(app_id)
 
     async def _remove_volumes(self, app_id: str) -> bool:
         """Delete an app's volumes from all reachable hosts. Return whether none remains on a cluster member."""

@@ -24,7 +24,7 @@ from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.kit.supervisor import Supervisor
-from discovery.wire.errors import NotFound
+from discovery.wire.errors import NotFound, Remedy
 from hostd.problems import publish_problems
 from hostd.types.conditions import Condition
 from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
@@ -126,13 +126,14 @@ class AppProblems:
             else:
                 continue
             message = f"Process {group.type} of app {app.name} {reason}."
-            hint = self._process_hint(app, group.type, kind, up_count)
+            hint = f"See `flynn -a {app.name} ps --all` and `flynn -a {app.name} log -t {group.type}`."
+            remedies = self._process_remedies(app, group.type, kind, up_count)
             if kind == "app-failing" and failures[-1].end_reason == "oom" and not is_system(app):
                 doubled_mib = 2 * failures[-1].spec.resources.memory_bytes // 2**20
-                hint += f" To double its limit, run `flynn -a {app.name} limit set {group.type} memory={doubled_mib}M`."
-            problems.append(
-                Condition(kind, message, hint, app=app.name, subject=group.type, is_outage=is_outage or UNSET)
-            )
+                command = f"flynn -a {app.name} limit set {group.type} memory={doubled_mib}M"
+                remedies.append(Remedy(purpose="double its limit", command=command))
+            condition = Condition(kind, message, hint, app=app.name, subject=group.type, is_outage=is_outage or UNSET)
+            problems.append(condition.offering(*remedies))
         self._degraded_since_s.pop(app.id, None)
         if degraded_since_s:
             self._degraded_since_s[app.id] = degraded_since_s
@@ -147,19 +148,23 @@ class AppProblems:
             return degraded_s > UNHEALTHY_GRACE_S
         return not is_deploying and degraded_s > START_GRACE_S and degraded_s > await self._start_timeout_s(group)
 
-    def _process_hint(self, app: App, type: str, kind: str, up_count: int) -> str:
+    def _process_remedies(self, app: App, type: str, kind: str, up_count: int) -> list[Remedy]:
         command = f"flynn -a {app.name}"
-        hint = f"See `{command} ps --all` and `{command} log -t {type}`."
         volumes = self._desired.volumes_of(app.id).values()
         if is_system(app) or any(problem_of(volume, self._hosts.node_state(volume.host_id)) for volume in volumes):
-            return hint  # The message has the remedy for a volume.
+            return []  # The message has the remedy for a volume.
+        remedies = []
         if kind == "app-waiting":
             if drained := self._hosts.draining_nodes():
-                hint += f" To use node {drained[0]} again, run `hostd undrain {drained[0]}`."
-            return f"{hint} To do without the waiting jobs, run `{command} scale {type}={up_count}`."
+                remedies.append(Remedy(purpose=f"use node {drained[0]} again", command=f"hostd undrain {drained[0]}"))
+            remedies.append(Remedy(purpose="do without the waiting jobs", command=f"{command} scale {type}={up_count}"))
+            return remedies
         if kind != "app-failing":
-            hint += f" To replace the jobs now, run `{command} restart {type}`."
-        return f"{hint} If the last release is the cause, run `{command} release rollback`."
+            remedies.append(Remedy(purpose="replace the jobs now", command=f"{command} restart {type}"))
+        remedies.append(
+            Remedy(purpose="undo the last release, if it is the cause", command=f"{command} release rollback")
+        )
+        return remedies
 
     def _missing_volumes(self, app: App) -> list[Condition]:
         """Report missing volumes that no job waits for, such as one that was deleted while a job was using it."""

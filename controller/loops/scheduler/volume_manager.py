@@ -207,7 +207,9 @@ class VolumeManager:
                 continue
             error = ""
             try:
-                if volume.has_data:  # Otherwise it was reset.
+                if volume.has_data and self._hosts.node_state(volume.host_id) == "removed":
+                    error = f"node {volume.host_id} was removed"  # The resize must end, because it keeps the app busy.
+                elif volume.has_data:  # Otherwise it was reset.
                     await self._host(volume.host_id).client.resize_volume(volume.name_on_host, volume.growing_to_bytes)
             except HostFull as failure:
                 error = failure.message

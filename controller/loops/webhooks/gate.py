@@ -142,7 +142,7 @@ def _released(delivery: Delivery) -> Delivery:
 def _failed(delivery: Delivery, reason: str) -> Delivery:
     progress = replace(delivery.forge or ForgeProgress(), ended_at=clock.now_s())
     hint = "nothing was deployed; fix the cause, then push again or redeliver the event in the forge"
-    return replace(delivery, state="failed", message=f"{reason}\n{hint}", forge=progress)
+    return replace(delivery, state="failed", message=f"{reason}\n{hint}", reason=reason, forge=progress)
 
 
 def _waiting(delivery: Delivery, options: WebhookOptions, poll: _CheckPoll, subject: str) -> Delivery:

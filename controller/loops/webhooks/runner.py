@@ -20,6 +20,7 @@ from controller import tables
 from controller.model.apps import App
 from controller.model.builds import BuildOutcome, NewBuild
 from controller.model.ci import Delivery, DeliveryQueue
+from controller.model.masking import shorten_output
 from controller.state.audit.draft import AuditDraft
 from controller.state.audit.recorder import AuditRecorder
 from controller.state.builds import BuildClient
@@ -38,6 +39,7 @@ from hostd.tables import SUSPENSIONS
 from router.routes import Routes
 from router.tables import SETTINGS
 
+_REASON_CHARS_MAX = 300
 log = logging.getLogger(__name__)
 
 ATTEMPTS_MAX = 5
@@ -153,9 +155,11 @@ class DeliveryRunner:
             return result
         except ServiceError as error:
             log.info("webhook delivery %d of app %s failed: %s", delivery.number, app_id, error.code)
+            reason = shorten_output(" ".join(error.reason.split()), _REASON_CHARS_MAX)
             if isinstance(error, Unavailable) and delivery.attempt_count < ATTEMPTS_MAX:
-                return replace(delivery, state="queued", message=f"retrying: {error.message[:1000]}")
-            return replace(delivery, state="failed", message=f"{error.message[:2000]}\n{error.hint[:500]}".strip())
+                return replace(delivery, state="queued", message=f"retrying: {reason}")
+            message = f"{error.message[:2000]}\n{error.hint[:500]}".strip()
+            return replace(delivery, state="failed", message=message, reason=reason)
 
     async def _close(self, app: App, delivery: Delivery) -> Delivery:
         for review in await self._review_apps.list_review_apps(app):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from controller.model.app_config import AppConfig, ApplyRequest, PlanSummary
 from controller.model.changes import Change
 from controller.model.endpoints.base import JsonEndpoint, UrlPath
+from controller.model.endpoints.changes import DISCARD_QUERY
 from controller.model.permissions import Permission
 
 EXPORT_CONFIG = JsonEndpoint(
@@ -18,5 +19,10 @@ PLAN_CONFIG = JsonEndpoint(
     "POST", UrlPath[()]("/config/plan"), Permission.APP_LIST, body=ApplyRequest, response=PlanSummary
 )
 APPLY_CONFIG = JsonEndpoint(
-    "POST", UrlPath[()]("/config/apply"), Permission.CHANGE_MANAGE, body=ApplyRequest, response=Change
+    "POST",
+    UrlPath[()]("/config/apply"),
+    Permission.CHANGE_MANAGE,
+    body=ApplyRequest,
+    response=Change,
+    query=DISCARD_QUERY,
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from controller.model.builds import BuildEvent, NewBuild, NewCodeDeploy, SourceRequest, UploadReceipt
 from controller.model.changes import Change
 from controller.model.endpoints.base import JsonEndpoint, StreamEndpoint, UrlPath
+from controller.model.endpoints.changes import DISCARD_QUERY
 from controller.model.permissions import Permission
 
 _ARCHIVE_QUERY = {
@@ -13,6 +14,7 @@ _ARCHIVE_QUERY = {
     "has_dockerfile": "false if the archive has no Dockerfile, so that the build needs no mounts",
 }
 _UPLOAD_QUERY = _ARCHIVE_QUERY | {
+    **DISCARD_QUERY,
     "staged_release_id": "a release whose configuration is deployed together with the code",
     "is_rehearsed": "true to deploy the release only after it has passed a rehearsal",
 }
@@ -30,5 +32,10 @@ DEPLOY_SOURCE = JsonEndpoint(
     "POST", UrlPath[str]("/apps/{app}/source"), Permission.BUILD_CREATE, body=SourceRequest, response=Change
 )
 DEPLOY_CODE = JsonEndpoint(
-    "POST", UrlPath[str]("/apps/{app}/code"), Permission.CODE_DEPLOY, body=NewCodeDeploy, response=Change
+    "POST",
+    UrlPath[str]("/apps/{app}/code"),
+    Permission.CODE_DEPLOY,
+    body=NewCodeDeploy,
+    response=Change,
+    query=DISCARD_QUERY,
 )

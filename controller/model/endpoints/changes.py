@@ -7,8 +7,16 @@ from controller.model.config_patch import ConfigPatch
 from controller.model.endpoints.base import JsonEndpoint, StreamEndpoint, UrlPath
 from controller.model.permissions import Permission
 
+DISCARD_FILES_PARAMETER = "discards_files"
+DISCARD_QUERY = {DISCARD_FILES_PARAMETER: "true to deploy although the old jobs have data outside their volumes"}
+
 PATCH_CONFIG = JsonEndpoint(
-    "PATCH", UrlPath[str]("/apps/{app}/config"), Permission.APP_UPDATE, body=ConfigPatch, response=Change
+    "PATCH",
+    UrlPath[str]("/apps/{app}/config"),
+    Permission.APP_UPDATE,
+    body=ConfigPatch,
+    response=Change,
+    query=DISCARD_QUERY,
 )
 LIST_CHANGES = JsonEndpoint(
     "GET",

@@ -9,7 +9,7 @@ from controller.model.permissions import Permission
 _DELETE_QUERY = {
     "volumes": "also delete the app's volumes; required if any of them holds data",
     "purge": "delete the app and its data permanently, which needs an admin",
-    "temporary": "purge the app if it is under an hour old, has no data and has only fetched an image",
+    "temporary": "purge the app if it is under an hour old, has no data and has never been deployed",
 }
 _RESTORE_QUERY = {"stopped": "scale all process types to 0 first"}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from controller.model.changes import Change
 from controller.model.endpoints.base import REDACT_QUERY, JsonEndpoint, UrlPath
+from controller.model.endpoints.changes import DISCARD_QUERY
 from controller.model.permissions import Permission
 from controller.model.promotion import NewPromotion
 from controller.model.releases import NewRelease, Release, ReleaseRef
@@ -41,7 +42,12 @@ SET_CURRENT_RELEASE = JsonEndpoint(
     query=REDACT_QUERY,
 )
 PROMOTE_RELEASE = JsonEndpoint(
-    "POST", UrlPath[str]("/apps/{app}/promotions"), Permission.BUILD_CREATE, body=NewPromotion, response=Change
+    "POST",
+    UrlPath[str]("/apps/{app}/promotions"),
+    Permission.BUILD_CREATE,
+    body=NewPromotion,
+    response=Change,
+    query=DISCARD_QUERY,
 )
 PLAN_DATA_ROLLBACK = JsonEndpoint(
     "POST",
@@ -57,3 +63,4 @@ ROLL_BACK_DATA = JsonEndpoint(
     body=NewDataRollback,
     response=Change,
 )
+KEEP_MIGRATED_DATA = JsonEndpoint("DELETE", UrlPath[str]("/apps/{app}/kept-migration"), Permission.APP_UPDATE)

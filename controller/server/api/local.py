@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import dataclasses
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing, asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, cast
 
@@ -24,7 +25,7 @@ from controller.model.endpoints.resources import RESIZE_RESOURCE, RESTART_SERVER
 from controller.model.endpoints.routes import REMOVE_ROUTE
 from controller.model.grants import GrantEdit
 from controller.model.jobs import AppJob, NewJob
-from controller.model.permissions import AccessTarget, Permission, check_permission, is_allowed
+from controller.model.permissions import ROOT_GRANT, AccessTarget, Permission, check_permission, is_allowed
 from controller.model.releases import NewRelease
 from controller.model.resources import ApplianceResize, NewAttachment, NewResource
 from controller.model.routes import NewRoute
@@ -36,6 +37,7 @@ from controller.server.api.endpoints.edge import routes
 from controller.server.api.fairness import RequestFlow
 from controller.server.api.routing import ApiBackend, ApiEndpoint, ApiRequest
 from controller.server.auth.authenticator import Authenticator
+from controller.server.changes.engine.caller import WriteCounter
 from controller.server.uploads import find_upload
 from controller.state import validation
 from controller.state.admission.forecast import PlanForecast
@@ -60,12 +62,14 @@ class LocalApi:
         self, backend: ApiBackend, authenticator: Authenticator, submitter: Submitter, *, has_seat: bool = False
     ) -> None:
         self.store = backend.store
-        self.write_count = 0
+        self.writes = WriteCounter()
         self._backend = backend
         self._authenticator = authenticator
         self._submitter = submitter
         self._has_seat = has_seat
         self._acting_as: tuple[PrincipalKind, RoleGrant] | None = None
+        self._is_undo = False
+        self._built_artifact_ids: frozenset[str] = frozenset()
 
     @property
     def forks(self) -> ForkService:
@@ -77,13 +81,29 @@ class LocalApi:
     def for_code(self, app_id: str) -> LocalApi:
         return self._with_all_rights(PrincipalKind.CODE_DEPLOY, app_id)
 
+    def for_undo(self) -> LocalApi:
+        api = copy.copy(self)
+        api._acting_as = None
+        api._is_undo = True
+        return api
+
+    def with_artifacts(self, artifact_ids: Collection[str]) -> LocalApi:
+        api = copy.copy(self)
+        api._built_artifact_ids = frozenset(artifact_ids)
+        return api
+
     def _with_all_rights(self, kind: PrincipalKind, app_id: str) -> LocalApi:
-        api = LocalApi(self._backend, self._authenticator, self._submitter, has_seat=self._has_seat)
+        api = copy.copy(self)
         api._acting_as = kind, RoleGrant(app_id=app_id, role="admin", can_read_secrets=True)
         return api
 
+    async def _caller(self) -> Principal:
+        if self._is_undo:
+            return Principal(PrincipalKind.CODE_DEPLOY, self._submitter.name, grants=(ROOT_GRANT,))
+        return await self._authenticator.principal_of(self._submitter)
+
     async def _principal(self) -> Principal:
-        caller = await self._authenticator.principal_of(self._submitter)
+        caller = await self._caller()
         if self._acting_as is None:
             return caller
         kind, grant = self._acting_as
@@ -114,7 +134,7 @@ class LocalApi:
     @asynccontextmanager
     async def _share(self) -> AsyncIterator[RequestFlow | None]:
         """Wait until the caller has credit, and charge it for the block. One request can cause thousands of calls."""
-        name = flow_name(await self._authenticator.principal_of(self._submitter))
+        name = flow_name(await self._caller())
         with self._backend.flows.open(name) if name else nullcontext() as flow:
             if flow:
                 await flow.repay()
@@ -133,7 +153,14 @@ class LocalApi:
         audit.actor, audit.credential = submitter.name.partition("/")[0], submitter.token_id
         principal = await self._principal()
         return endpoint, ApiRequest(
-            principal=principal, target=None, body=None, http=http, backend=self._backend, audit=audit, is_local=True
+            principal=principal,
+            target=None,
+            body=None,
+            http=http,
+            backend=self._backend,
+            audit=audit,
+            is_local=True,
+            built_artifact_ids=self._built_artifact_ids,
         )
 
     async def _serve(self, call: EndpointCall[Any], on_event: Callable[[Any], object] | None) -> object:
@@ -150,12 +177,12 @@ class LocalApi:
     async def _call(self, endpoint: ApiEndpoint, request: ApiRequest[Any]) -> object:
         # A release has no effect until it is deployed.
         is_write = endpoint.method != "GET" and endpoint.permission is not Permission.RELEASE_CREATE
-        self.write_count += is_write
+        self.writes.count += is_write
         try:
             return await call_endpoint(endpoint, request)
         except ServiceError as error:
             if endpoint.kind == "json" and error.http_status < 500:
-                self.write_count -= is_write
+                self.writes.count -= is_write
             raise
 
     async def _authorized(self, call: EndpointCall[Any], app: App | None) -> ApiRequest[Any]:

@@ -11,7 +11,7 @@ A handler runs only after the request was authenticated, decoded and authorized.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable
 from contextlib import aclosing, nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -51,6 +51,7 @@ from controller.server.tunnels import TunnelService
 from controller.server.volume_backups import VolumeBackupService
 from controller.state.admission.usage import APP_STORE_MAX_BYTES, APP_STORE_RESERVE_BYTES
 from controller.state.alerts.channels import AlertChannels
+from controller.state.app_lock import AppWork
 from controller.state.audit.draft import AuditDraft
 from controller.state.audit.recorder import AuditRecorder
 from controller.state.builds import BuildClient
@@ -179,6 +180,8 @@ class ApiRequest(Generic[BodyT]):
     """For a stream within this process, the receiver of its events."""
     is_local: bool = False
     """Whether a change makes the request. That change already holds the locks of its apps."""
+    built_artifact_ids: frozenset[str] = frozenset()
+    """The artifacts that this change has built for the caller."""
 
     @property
     def submitter(self) -> Submitter:
@@ -279,6 +282,9 @@ HandlerDecorator = Callable[[TypedHandler[BodyT, ResultT]], TypedHandler[BodyT, 
 ApiHandler = TypedHandler[Any, object]
 
 
+LockCondition = bool | Callable[[ApiRequest[Any]], bool]
+
+
 @dataclass(frozen=True, kw_only=True)
 class ApiEndpoint:
     """An endpoint together with its handler."""
@@ -292,7 +298,8 @@ class ApiEndpoint:
     query: dict[str, str]
     body_type: type[msgspec.Struct] | None
     response_type: object
-    takes_app_lock: bool = False
+    takes_app_lock: LockCondition = False
+    despite: Collection[AppWork] = ()
 
 
 class EndpointGroup(list[ApiEndpoint]):
@@ -308,13 +315,25 @@ class EndpointGroup(list[ApiEndpoint]):
     def add(self, definition: JsonEndpoint[BodyT, bytes, *SegmentsT]) -> HandlerDecorator[BodyT, Response]: ...  # type: ignore[overload-overlap]
     @overload
     def add(
-        self, definition: JsonEndpoint[BodyT, ResultT, *SegmentsT], *, takes_app_lock: bool = False
+        self,
+        definition: JsonEndpoint[BodyT, ResultT, *SegmentsT],
+        *,
+        takes_app_lock: LockCondition = False,
+        despite: Collection[AppWork] = (),
     ) -> HandlerDecorator[BodyT, ResultT]: ...
 
     def add(
-        self, definition: EndpointDefinition[*tuple[Any, ...]], *, takes_app_lock: bool = False
+        self,
+        definition: EndpointDefinition[*tuple[Any, ...]],
+        *,
+        takes_app_lock: LockCondition = False,
+        despite: Collection[AppWork] = (),
     ) -> HandlerDecorator[Any, Any]:
-        """Return a decorator that registers a handler. One that could disturb a deploy needs `takes_app_lock`."""
+        """Return a decorator that registers a handler.
+
+        One that could disturb a deploy needs `takes_app_lock`, which may be a function that decides for each request.
+        One that ends or repairs unfinished work on the app names that work in `despite`, and does not wait for it.
+        """
 
         def register(handler: ApiHandler) -> ApiHandler:
             endpoint = ApiEndpoint(
@@ -328,6 +347,7 @@ class EndpointGroup(list[ApiEndpoint]):
                 body_type=definition.body_type,
                 response_type=None if definition.result_type in (NoneType, bytes) else definition.result_type,
                 takes_app_lock=takes_app_lock,
+                despite=despite,
             )
             self.append(endpoint)
             return handler

@@ -43,7 +43,7 @@ async def check_request(permission: Permission, request: ApiRequest[Any]) -> Non
     """Raise `Forbidden`, or `NotFound` for a hidden object, if a request reaches beyond the caller's roles."""
     if name := request.http.path.get("resource"):
         await _check_resource(permission, request, name)
-    if permission in (Permission.JOB_ATTACH, Permission.JOB_EXEC):
+    if permission in (Permission.JOB_ATTACH, Permission.JOB_EXEC) and "job" in request.http.path:
         check_job_entry(await request.backend.jobs.find(request.app, request.http.path["job"]))
     match body := request.body:
         case NewApp():
@@ -116,19 +116,20 @@ async def _check_release(request: ApiRequest[Any], new: NewRelease) -> None:
     store = request.backend.store
     app = request.app
     releases = [await store.release(app.id, app.release_id)] if app.release_id else []
-    if _new_artifacts(new, releases):
+    needed_ids = set(new.all_artifact_ids) - request.built_artifact_ids
+    if _new_artifacts(needed_ids, releases):
         releases = await store.releases(app.id)
     # An artifact has no owner. It is available to the deployers of the apps whose releases contain it.
-    if not _new_artifacts(new, releases):
+    if not _new_artifacts(needed_ids, releases):
         return
     for other in await store.apps():
         if other.id != app.id and request.can(Permission.RELEASE_CREATE, other):
             releases += [
                 item for item in await store.releases(other.id) if {*item.all_artifact_ids} & {*new.all_artifact_ids}
             ]
-    if missing_ids := _new_artifacts(new, releases):
+    if missing_ids := _new_artifacts(needed_ids, releases):
         raise ArtifactNotFound(f"artifact {min(missing_ids)[:64]!r} not found")
 
 
-def _new_artifacts(new: NewRelease, releases: Sequence[NewRelease]) -> set[str]:
-    return set(new.all_artifact_ids).difference(*(release.all_artifact_ids for release in releases))
+def _new_artifacts(ids: set[str], releases: Sequence[NewRelease]) -> set[str]:
+    return ids.difference(*(release.all_artifact_ids for release in releases))

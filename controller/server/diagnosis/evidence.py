@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from urllib.parse import urlsplit
 
 from msgspec.structs import replace
@@ -32,7 +31,6 @@ from controller.state.fleet.log_tail import LINE_CHARS_MAX, mask_lines, read_tai
 from controller.state.fleet.translate import state_of
 from controller.state.store import ControllerStore
 from discovery import clock
-from discovery.wire.errors import Unavailable
 from hostd.types.jobs import Job
 
 READ_LINES, SHOWN_LINES = 200, 20
@@ -112,8 +110,8 @@ async def diagnose_job(
     lines = await read_tail(hosts, job, READ_LINES)
     is_running, local_data, pages = release.id == app.release_id and state_of(job) == "up", list[str](), PageFindings()
     if is_running and status and not app.fork:
-        with suppress(Unavailable):
-            local_data = await job_files.find_data(hosts, job, release)
+        files = await job_files.summarize(hosts, job, release, is_advice=True)
+        local_data = job_files.keepable_paths(files) if files.has_shell else []
         if url := next((url for url in urls if not url.is_wildcard), None):
             pages = await inspect_pages(job, url)
     mounts = release.processes[type].volumes if type in release.processes else ()

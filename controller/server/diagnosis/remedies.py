@@ -12,7 +12,6 @@ import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from controller.model.compose import COMPOSE_EDIT_PREFIX
 from controller.model.deployments import ComposeFix, ReleaseDiagnosis
 from controller.model.extensions import OPTIONAL_EXTENSIONS, enable_hint
 from controller.model.survey import CodeSurvey
@@ -265,7 +264,8 @@ def _describe_for_compose(remedy: _SuggestedFix, evidence: FailureEvidence) -> R
         return ReleaseDiagnosis(hint=f"{remedy.cause}\nChange the service in the compose file.")
     keys = remedy.service_keys or {"environment": dict(remedy.env)}
     edit = json.dumps({"services": {service: keys}})
-    return ReleaseDiagnosis(hint=f"{remedy.cause}\n{COMPOSE_EDIT_PREFIX}{edit}", compose_edit=edit, compose_fix=fix)
+    hint = f"{remedy.cause}\nMerge this into the compose file: {edit}"
+    return ReleaseDiagnosis(hint=hint, compose_edit=edit, compose_fix=fix)
 
 
 def _compose_migration(evidence: FailureEvidence) -> ComposeFix:

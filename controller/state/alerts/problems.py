@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
 from controller.model import legacy_text
 from controller.model.alerts import Problem
 from controller.model.apps import App, is_system
+from controller.model.changes import Change
 from controller.model.ci import Delivery
 from controller.model.cron import Schedule
 from controller.model.deployments import Deployment
+from controller.model.errors import ChangeAbandoned, UndoFailed
 from controller.model.problem_kinds import PROBLEM_KINDS
 from controller.model.release_history import REBASE_ID_PREFIX
+from controller.model.restore_points import KeptMigration
+from discovery.wire.errors import Remedy
 from hostd.types.conditions import Condition, node_cause, server_cause
 from hostd.types.jobs import Job
 
@@ -51,6 +55,7 @@ def from_condition(condition: Condition, app_id: str = "", *, job_id: str = "", 
         job_id=job_id,
         log_at=log_at,
         causes=condition.causes,
+        remedies=condition.remedies,
     )
 
 
@@ -108,23 +113,23 @@ def failed_deploys(
     for app in apps.values():
         deployment, delivery, command = latest.get(app.id), deliveries.get(app.id), f"flynn -a {app.name}"
         hint = "Fix the cause and run the update again." if is_system(app) else "Fix the cause and deploy again."
+        remedies = []
         if deployment and deployment.old_processes and not is_system(app):
-            hint += f" To keep the current release instead, run `{command} restart`."
+            remedies = [Remedy(purpose="keep the current release instead", command=f"{command} restart")]
         if delivery and delivery.state == "failed" and not (deployment and deployment.created_at > _due_at(delivery)):
             message = f"The last deploy of app {app.name} from its webhook failed."
             hint = f"See `{command} webhook log {delivery.number}`. {hint}"
-            yield from_condition(Condition("deploy-failed", message, hint, app=app.name), app.id)
+            yield from_condition(Condition("deploy-failed", message, hint, app=app.name).offering(*remedies), app.id)
         elif deployment and deployment.status == "failed" and app.release_id == deployment.old_release_id:
             reason = failure_reason(deployment)
             action = "restart" if deployment.restart else "rename" if deployment.rename else "deploy"
             message = f"The last {action} of app {app.name} failed: {reason}."
             if action == "deploy" and deployment.new_release_id.startswith(REBASE_ID_PREFIX):
                 message = f"App {app.name} failed on the patched stack, and stays on its old one: {reason}."
-                hint = (
-                    f"Build it again, or fix the cause and run `hostd rebase --app {app.name}`. "
-                    f"To keep the old stack instead, run `{command} restart`."
-                )
+                hint = f"Build it again, or fix the cause and run `hostd rebase --app {app.name}`."
+                remedies = [Remedy(purpose="keep the old stack instead", command=f"{command} restart")]
             condition = Condition("deploy-failed", message, f"See `{command} log`. {hint}", app=app.name)
+            condition = condition.offering(*remedies)
             job = _last_job(failed_jobs, app=app.id, release=deployment.new_release_id)
             yield from_condition(condition, app.id, job_id=job.spec.id if job else "", log_at=deployment.finished_at)
 
@@ -137,6 +142,43 @@ def failure_reason(deployment: Deployment) -> str:
 def _due_at(delivery: Delivery) -> float:
     """Return when a delivery stopped waiting for checks. A deploy during that wait must not hide its failure."""
     return max(delivery.received_at, delivery.forge.ended_at if delivery.forge else 0)
+
+
+def kept_migration_condition(app: App, kept: KeptMigration) -> Condition:
+    """Return the condition of an app whose failed deploy was undone without its migration."""
+    command = f"flynn -a {app.name}"
+    message = f"A failed deploy has left app {app.name} with its previous code, on data that a migration has changed."
+    if kept.point_rank:
+        undo = f"To undo the migration, and lose all later writes, run `{command} release rollback --with-data`."
+    else:
+        undo = f"It has no restore point. To restore a backup, find the time with `{command} history`."
+    hint = f"Deploy code that fits the data. {undo} If the app works as it is, run `{command} release keep-data`."
+    return Condition("migration-kept", message, hint, app=app.name)
+
+
+def unfinished_change_conditions(
+    app: App, changes: Iterable[Change], deployments: Collection[Deployment]
+) -> list[Condition]:
+    """Return a condition if an app's last change was given up, or could not be undone. Its client may be long gone.
+
+    The next change or deployment that succeeds ends it.
+    """
+    ended = [change for change in changes if change.outcome]
+    codes = (ChangeAbandoned.code, UndoFailed.code)
+    for change in sorted(ended, key=lambda change: -change.finished_at):
+        error = change.outcome and change.outcome.error
+        is_superseded = any(item.status == "complete" and item.created_at > change.finished_at for item in deployments)
+        if not error or is_superseded:
+            break
+        if error.code in codes:
+            state = (
+                "could not be undone" if error.code == UndoFailed.code else "was given up, as two controllers failed"
+            )
+            message = f"Change {change.id} of app {app.name} {state}."
+            hint = f"See `flynn change follow {change.id}`, and deploy again."
+            remedy = Remedy(purpose="keep the app as it is", command=f"flynn -a {app.name} restart")
+            return [Condition("change-unfinished", message, hint, app=app.name).offering(remedy)]
+    return []
 
 
 def commit_status_condition(app: App, error: str) -> Condition:
@@ -156,6 +198,7 @@ def failed_runs(apps: Mapping[str, App], schedules: Iterable[Schedule]) -> Itera
         if run and run.state != "done" and (app := apps.get(schedule.app_id)):
             outcome = "failed" if run.state == "failed" else "was missed"
             message = f"The last run of schedule {schedule.name} of app {app.name} {outcome}: {run.reason}."
-            hint = f"Fix the cause, then run `flynn -a {app.name} cron run {schedule.name}` or wait for the next run."
-            condition = Condition("cron-failed", message, hint, app=app.name, subject=schedule.name)
+            remedy = Remedy(purpose="repeat the run", command=f"flynn -a {app.name} cron run {schedule.name}")
+            hint = f"Fix the cause, then run `{remedy.command}` or wait for the next run."
+            condition = Condition("cron-failed", message, hint, app=app.name, subject=schedule.name, remedies=(remedy,))
             yield from_condition(condition, app.id, job_id=run.job_id, log_at=run.ended_at or run.started_at)

@@ -43,6 +43,7 @@ from hostd.types.jobs import (
     ROUTED_URLS_MAX,
     SHORT_JOB_LABEL,
     TASK_TYPE_LABEL,
+    TEAM_LABEL,
     Job,
     JobSpec,
     SecretFile,
@@ -62,7 +63,7 @@ SLUG_RUNNER = ("/bin/sh", "/app/.hostd/start")
 _GRANT_PATHS = {"discovery": "discovery", "hostd": "api", "tls": f"tls/{SERVICES_DIR}/{{app}}"}
 PLATFORM_CODE_DIR = "/opt/hostd"
 _RESERVED_LABELS = frozenset(
-    {"app", "app_name", "release", "type", "origin", TASK_TYPE_LABEL, CONFINEMENT_LABEL, SHORT_JOB_LABEL}
+    {"app", "app_name", "release", "type", "origin", TASK_TYPE_LABEL, TEAM_LABEL, CONFINEMENT_LABEL, SHORT_JOB_LABEL}
 )
 _PROBLEM_CHARS_MAX = 300
 _OWN_URLS_MAX, _URL_CHARS_MAX = 8, 512
@@ -316,6 +317,8 @@ def job_spec(
     process = _sized_for_host(app, release.processes[type], host)
     config = config_of(artifacts)
     labels = job_labels(app, release.id, type)
+    if app.team_id:
+        labels[TEAM_LABEL] = app.team_id
     if is_confined(app):
         labels[CONFINEMENT_LABEL] = CONFINED_JOB
     if process.is_global:

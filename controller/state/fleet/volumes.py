@@ -67,8 +67,12 @@ def volume_hosts_of(records: Iterable[VolumeRecord]) -> dict[str, str]:
 
 def problem_of(volume: VolumeRecord, node_state: NodeState, *, is_fork: bool = False) -> str:
     """Return why jobs cannot use a volume and how to recover, or an empty string if it is usable."""
+    return ". ".join(filter(None, _cause_and_advice(volume, node_state, is_fork=is_fork)))
+
+
+def _cause_and_advice(volume: VolumeRecord, node_state: NodeState, *, is_fork: bool = False) -> tuple[str, str]:
     if not volume.has_data:
-        return ""
+        return "", ""
     app, node = volume.app_name, volume.host_id
     subject = f"volume {volume.name} of app {app}"
     restores = (
@@ -86,14 +90,14 @@ def problem_of(volume: VolumeRecord, node_state: NodeState, *, is_fork: bool = F
             "or `flynn pg restore --at latest` or `flynn redis|mysql recover` if none is"
         )
     if volume.move:
-        return f"{subject} is being moved from node {node} to {volume.move.host_id}"
+        return f"{subject} is being moved from node {node} to {volume.move.host_id}", ""
     if node_state == "removed":
-        return f"{subject} was on node {node}, which was removed. Join that machine again with its disk, {remedies}"
+        return f"{subject} was on node {node}, which was removed", f"Join that machine again with its disk, {remedies}"
     if volume.state == "missing":
-        return f"{subject} is missing from node {node}. Reattach its disk, {remedies}"
+        return f"{subject} is missing from node {node}", f"Reattach its disk, {remedies}"
     if node_state == "down":
-        return f"{subject} is on node {node}, which is down. Start that node. If it is lost, {remedies}"
-    return f"{subject} is being enlarged" if volume.growing_to_bytes else ""
+        return f"{subject} is on node {node}, which is down", f"Start that node. If it is lost, {remedies}"
+    return (f"{subject} is being enlarged" if volume.growing_to_bytes else ""), ""
 
 
 def without_move(volume: VolumeRecord, error: str) -> VolumeRecord:
@@ -243,8 +247,8 @@ class AppVolumes:
             volume = (await self._store.volumes(fork.id)).get(f"{fork.id}.{name}")
             if source is None or not source.has_data or (volume and volume.has_data):
                 return
-            if problem := self.problem([source]):
-                cause, _, _ = problem.partition(". ")  # Its remedies would replace the original's data.
+            cause, _ = _cause_and_advice(source, self._hosts.node_state(source.host_id))
+            if cause:  # The usual advice would replace the original's data.
                 hint = "the fork was discarded; repeat the command later, or fork from the backups with --at"
                 raise VolumeUnavailable(cause, hint=hint)
             if volume is None:

@@ -308,7 +308,7 @@ class AppJobs:
                 self._hosts.record_rejection(
                     Job(spec=spec, host_id=host_id, status="failed", created_at=now_s, ended_at=now_s, error=body)
                 )
-                raise HostFull(f"node {host_id}: {error.message}", hint=error.hint) from error
+                raise HostFull.wrapping(error, f"node {host_id}: ") from error
             except Unavailable:
                 if clock.monotonic_s() >= deadline_s:
                     raise

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from controller.model import legacy_text
 from controller.model.apps import App
 from controller.model.deployments import Deployment
 from controller.model.history import EntryKind, HistoryEntry, StoredHistory
@@ -42,6 +43,10 @@ def completed(
     ]
     inferred.sort(key=lambda item: _SWITCH_ORDER.index(EntryKind(item.kind)))
     return replace(stored, entries=tuple(sorted([*inferred, *recorded], key=lambda item: item.at)))
+
+
+def _is_data_rollback(release: Release) -> bool:
+    return bool(release.is_data_rollback) or legacy_text.is_data_rollback(release.reason)
 
 
 def _in_order(entries: Sequence[HistoryEntry], now_at: float) -> Iterator[HistoryEntry]:
@@ -84,7 +89,7 @@ def _database_entries(
     first_ids |= {item.subject: item.previous for item in reversed(recorded) if item.kind == EntryKind.DATABASE}
     by_id = {records.database_id(item): item for item in inventory.resources.values()}
     rollback_times_at = sorted(
-        release_times_at[item.id] for item in releases if item.outcome == "served" and item.reason.endswith("with data")
+        release_times_at[item.id] for item in releases if item.outcome == "served" and _is_data_rollback(item)
     )
     for variable, id in first_ids.items():
         until_at = min((item.at for item in recorded if item.subject == variable), default=math.inf)

@@ -11,14 +11,13 @@ import msgspec
 from controller.model.resources import (
     BACKUP_PROVIDER,
     HOURLY_BACKUP_KIND,
-    UNLOADABLE_DUMP_TAG,
-    UNREADABLE_DATA_TAG,
     VALKEY_LOSS_MAX_S,
     Appliance,
     ApplianceSeed,
     ApplianceStatus,
     BackupHistory,
     DatabaseStatus,
+    DumpFailure,
     ImageStatus,
     MemberInfo,
     Resource,
@@ -412,7 +411,7 @@ def dump_error(appliance: Appliance, database: str) -> str:
 def restore_error(appliance: Appliance, database: str) -> str:
     """Return the `dump_error`, unless the database is restored physically anyway, or because of that error."""
     error = dump_error(appliance, database)
-    return error if appliance.is_shared and not error.startswith(UNLOADABLE_DUMP_TAG) else ""
+    return error if appliance.is_shared and not DumpFailure.decode(error).is_unloadable else ""
 
 
 def _unrestorable_tenants(appliance: Appliance, resources: Sequence[NamedResource]) -> Iterator[Condition]:
@@ -425,7 +424,7 @@ def _unrestorable_tenants(appliance: Appliance, resources: Sequence[NamedResourc
                 f"switch to the result, and run {resource.command('resource remove {}')}."
             )
             text = f"cannot be forked or restored into the shared server: {error}"
-            if error.startswith(UNREADABLE_DATA_TAG):
+            if DumpFailure.decode(error).is_unreadable:
                 text = f"may be damaged, because its newest backup has {error}"
                 hint = (
                     f"If {resource.command('pg dump -r {} -f FILE')} works, only the backup is damaged: run "

@@ -221,7 +221,9 @@ def decode_request(raw: bytes, body_type: type[T]) -> T:
     try:
         return decode_strict(raw or b"{}", body_type)
     except DECODE_ERRORS as error:
-        raise Invalid(f"request body: {error}", hint="see /openapi.json for the fields") from error
+        raise Invalid(
+            f"request body: {error}", hint="see /openapi.json for the fields", is_unknown_request=True
+        ) from error
 
 
 class SentResponse(Response):
@@ -289,9 +291,9 @@ class Application:
             method, hint = scope.get("method", "GET"), "see /openapi.json"
             error: ServiceError
             if exception.status_code == NotFound.http_status:
-                error = NotFound(f"no endpoint {method} {path}", hint=hint)
+                error = NotFound(f"no endpoint {method} {path}", hint=hint, is_unknown_request=True)
             else:
-                error = Invalid(f"method {method} is not allowed for {path}", hint=hint)
+                error = Invalid(f"method {method} is not allowed for {path}", hint=hint, is_unknown_request=True)
             await error_response(error)(scope, receive, send)
 
     def _end_streams(self) -> None:

@@ -99,6 +99,21 @@ class StorageState(msgspec.Struct, frozen=True, kw_only=True):
     has_own_init: bool = False
 
 
+class UpperHandle:
+    """An open upper directory, which stays readable after its job has ended. `layer_paths` are bottom first."""
+
+    def __init__(self, fd: int, layer_paths: list[str]) -> None:
+        self.fd = fd
+        self.layer_paths = layer_paths
+        self.trash_path: Path | None = None
+
+    def close(self) -> None:
+        """Release the directory. Blocks, because this frees the files of a job that has ended."""
+        os.close(self.fd)
+        if self.trash_path is not None:
+            remove_tree(self.trash_path, log_removal_failure)
+
+
 class StorageStep:
     """Manages `layers`, `downloads`, `host`, `jobs`, `volumes` and `snapshots` in the state directory."""
 
@@ -424,11 +439,41 @@ class StorageStep:
             root = os.open(f"/proc/{pid}/root", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError:  # The process has just exited.
             return
-        disk = TempDisk(root, spec.resources.temp_disk_bytes, device)
-        if disk.is_dedicated():
-            self._keep_disk(spec.id, disk)
-        else:
-            disk.close()
+        overlay = TempDisk(root, spec.resources.temp_disk_bytes, device, is_overlay=True)
+        if not overlay.is_dedicated():
+            overlay.close()
+            return
+        # The upper directory cannot be reached through the overlay. While the overlay is open, its loop device stays
+        # attached to this job's disk, so a second mount of that device is safe.
+        try:
+            disk = overlay.mount_again()
+        except (OSError, ValueError) as error:
+            _log.warning("the files of job %s cannot be listed or retained: %s", spec.id, error)
+            self._keep_disk(spec.id, overlay)
+            return
+        self._keep_disk(spec.id, disk)
+        self._removal_executor.submit(overlay.close)
+
+    def open_upper(self, spec: JobSpec) -> UpperHandle | None:
+        """Open the directory with the files that a job has written, or return `None` if it has none."""
+        disk = self._temp_disks.get(spec.id)
+        if disk is not None and disk.is_overlay:
+            return None
+        writable_dir = self._jobs_dir / spec.id if disk is None else disk.path
+        try:
+            fd = os.open(writable_dir / UPPER_DIR, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            return None
+        return UpperHandle(fd, [str(self.layers.path_of(layer.digest)) for layer in spec.layers])
+
+    def take_upper(self, spec: JobSpec) -> UpperHandle | None:
+        """Like `open_upper`, for a job that has ended. `undo` then leaves its files to the handle."""
+        upper = self.open_upper(spec)
+        if upper is not None and spec.id not in self._temp_disks:
+            trash_path = self._jobs_dir / f"{_TRASH_PREFIX}{secrets.token_hex(6)}"
+            with suppress(OSError):  # On a full disk, there would be no room to retain the files either.
+                upper.trash_path = (self._jobs_dir / spec.id / UPPER_DIR).rename(trash_path)
+        return upper
 
     def usage(self, job_id: str) -> DiskUsage | None:
         """Return the usage of the job's temp disk, or None if it has none or has exited."""

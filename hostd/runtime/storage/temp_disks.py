@@ -69,10 +69,11 @@ class DiskUsage(NamedTuple):
 
 
 class TempDisk:
-    """A mounted temp disk. `fd` is its root directory or, for an adopted job, the overlay on top of it."""
+    """A mounted temp disk. `fd` is its root directory or, with `is_overlay`, the root of the job on top of it."""
 
-    def __init__(self, fd: int, size_bytes: int, device: str = "") -> None:
+    def __init__(self, fd: int, size_bytes: int, device: str = "", *, is_overlay: bool = False) -> None:
         self.fd = fd
+        self.is_overlay = is_overlay
         self.size_bytes = size_bytes
         self.device = device
         """The loop device as `MAJOR:MINOR`. May be empty for an adopted disk."""
@@ -101,6 +102,11 @@ class TempDisk:
             number = int(self.device.partition(":")[2])
             with closing(loopdev.open_device(number, os.O_RDONLY)) as loop_fd:
                 syscalls.loop_set_direct_io(loop_fd)
+
+    def mount_again(self) -> TempDisk:
+        """Return another mount of the disk itself. Raises `OSError`, or `ValueError` if the device is unknown."""
+        number = int(self.device.partition(":")[2])
+        return TempDisk(loopdev.mount(number, _MOUNT_OPTIONS), self.size_bytes, self.device)
 
     def is_dedicated(self) -> bool:
         """Return whether `fd` is on a file system no larger than `size_bytes`, and so not on the host's."""

@@ -74,8 +74,8 @@ def test_other_python_comes_from_conda_forge(tools: FakeBuildTools, version: str
     [
         (">=3.8,<3.11", "3.[89]", ""),
         ("==3.10.*", "3.9", "no wheel for Python 3.10. Upgrade it, or request Python 3.9 in pyproject.toml"),
-        (">=3.8,<3.11", "3.*", "old could not be built from source. See its output above."),
-        (">=3.8,<3.11", "none", "old could not be built from source. See its output above."),
+        (">=3.8,<3.11", "3.*", "old could not be built from source. See its output."),
+        (">=3.8,<3.11", "none", "old could not be built from source. See its output."),
     ],
 )
 def test_older_python_is_tried_if_only_it_has_a_wheel(

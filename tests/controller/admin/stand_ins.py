@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -51,6 +51,7 @@ class DataHost(FakeHost):
 
     contents: dict[str, bytes]
     databases: dict[str, bytes]
+    before_dump: Mapping[str, Callable[[], Awaitable[object]]] = {}
 
     def endpoints(self) -> list[Endpoint]:
         return [*as_endpoints([("POST", "/volumes/{name}/content", self.export_volume, None)]), *super().endpoints()]
@@ -65,6 +66,8 @@ class DataHost(FakeHost):
     async def attach(self, request: RequestContext) -> Response:
         operation, _, name = request.path["id"].partition(".")
         async with server.open_websocket(request) as websocket:
+            if operation == "dump" and name in self.before_dump:
+                await self.before_dump[name]()
             if operation == "load":
                 self.databases[name] = b""
                 async for frame in server.iter_frames(websocket):

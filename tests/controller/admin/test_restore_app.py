@@ -331,7 +331,7 @@ async def test_volume_is_placed_by_tags_then_by_its_current_node_then_by_its_ori
 
 
 async def test_only_a_committed_restore_of_the_same_backup_and_an_unchanged_app_is_resumed(
-    stand_ins: StandInCluster,
+    stand_ins: StandInCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     backup, key, app = backup_of(stand_ins, {}), tables.RESTORE_JOURNALS.key(SHOP.id), {tables.APPS.key(SHOP.id): SHOP}
     journal = RestoreJournal(backup_id=backup.saved_app().backup_id, is_committed=True)
@@ -344,9 +344,12 @@ async def test_only_a_committed_restore_of_the_same_backup_and_an_unchanged_app_
         await put_values(stand_ins, values)
         with pytest.raises(Conflict, match="app shop exists"):
             await backup.restore(may_overwrite=False)
-    await put_values(stand_ins, {**app, key: journal, tables.DEPLOYMENT_LOCKS.key(SHOP.id): {}})
-    with pytest.raises(Conflict, match="modified before its restore finished"):
-        await backup.restore(may_overwrite=False)
+    await put_values(stand_ins, {**app, key: journal})
+    with monkeypatch.context() as patch:
+        # A deployment begins after the restore has taken the lock.
+        patch.setattr(AppRestore, "_stop_jobs", lambda _: tables.DEPLOYMENT_LOCKS.put(stand_ins.store, SHOP.id, "1"))
+        with pytest.raises(Conflict, match="modified before its restore finished"):
+            await backup.restore(may_overwrite=False)
     await stand_ins.store.delete(tables.DEPLOYMENT_LOCKS.key(SHOP.id))
     assert await backup.restore(may_overwrite=False) == []
 

@@ -25,6 +25,7 @@ from controller.blobstore import s3 as s3_module
 from controller.model.apps import App
 from controller.model.auth import AccessToken, RoleGrant, User
 from controller.model.changes import Change, StoredChange, Submitter
+from controller.model.cron import NewSchedule
 from controller.model.deployments import Deployment
 from controller.model.errors import KitPartial, WrongRecoveryKey
 from controller.model.forks import ForkSettings
@@ -268,6 +269,7 @@ def deploy_records(number: int, *entries: HistoryEntry, is_current: bool = True)
     """Return the records with which `blog` gets another release, and this history."""
     id, history = f"r{number}", StoredHistory(entries=(HistoryEntry(1, EntryKind.RELEASE, value="r"), *entries))
     release = Release(id=id, app_id=BLOG.id, number=number, artifact_ids=(), processes={"web": ProcessType()})
+    release = replace(release, schedules=(NewSchedule(name=f"app-json-{id}", cron_expression="@daily", args=("a",)),))
     formation = Formation(app_id=BLOG.id, release_id=id, processes={"web": 2})
     added = [record(tables.RELEASES, f"{BLOG.id}/{id}", release), record(tables.HISTORIES, BLOG.id, history)]
     if is_current:
@@ -300,6 +302,7 @@ async def test_release_of_a_time_is_taken_from_a_later_version(kit: StoredKit) -
     plan = (await kit.moment(target_at=target_at)).plan
     assert plan.state.apps()[BLOG.id].release_id == "r2"
     assert [name for name in plan.state.read(tables.FORMATIONS) if BLOG.id in name] == [f"{BLOG.id}/r2"]
+    assert f"{BLOG.id}/app-json-r2" in plan.state.read(tables.SCHEDULES)
 
 
 async def test_interrupted_or_unarchived_migration_is_deployed_again(kit: StoredKit) -> None:

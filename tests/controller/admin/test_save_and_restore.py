@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,19 +15,26 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.admin.backup import archive, restore, save
+from controller.admin.backup.app_groups import data_groups
+from controller.admin.backup.archive import BackupIndex
 from controller.admin.backup.dumps import RootControllerClient, completion_entry, dump_entry
-from controller.admin.backup.records import read_records, without_blocking
+from controller.admin.backup.records import read_backup, without_blocking
 from controller.admin.backup.restore_app import restore_app
 from controller.admin.backup.restore_resources import AppResourceRestore, ClusterResourceRestore, saved_inventory
 from controller.admin.backup.selection import portable_records
-from controller.model.apps import App
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
 from controller.model.auth import Team
-from controller.model.errors import EngineFailed, LimitExceeded
+from controller.model.changes import AppHold
+from controller.model.errors import DeploymentInProgress, EngineFailed, LimitExceeded
 from controller.model.formations import Formation
 from controller.model.quotas import Quota, QuotaStatus
+from controller.model.releases import Artifact
 from controller.model.resources import CopySource, Inventory
+from controller.state.app_lock import LEASE_TTL_S, hold_app_lock
+from controller.state.jobs.tasks import migration_prefix
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
+from discovery.kit.stored_task import Attempt, StoredTask
 from discovery.types import Delete
 from discovery.wire.attach.frames import FRAME_MAX_BYTES
 from discovery.wire.errors import Conflict, Invalid, Unavailable
@@ -105,7 +114,7 @@ async def shop(stand_ins: StandInCluster, tmp_path: Path, monkeypatch: pytest.Mo
 async def test_cluster_is_restored_with_its_database_volumes_and_blobs(shop: ShopCluster) -> None:
     await shop.add_volume("logs", "one", b"lines")
     assert await shop.back_up() == 0
-    assert (shop.path.stat().st_mode & 0o777, archive.verify(shop.path).format) == (0o600, 5)
+    assert (shop.path.stat().st_mode & 0o777, archive.verify(shop.path).format) == (0o600, archive.FORMAT_VERSION)
     assert [*shop.path.parent.iterdir()] == [shop.path]
     assert await shop.back_up() == 75
     await shop.stand_ins.add_host("two")
@@ -116,6 +125,105 @@ async def test_cluster_is_restored_with_its_database_volumes_and_blobs(shop: Sho
     assert [shop.host.contents[volume.name_on_host] for volume in volumes] == [b"files", b"lines"]
     assert {(volume.host_id, volume.state, volume.id == "0" * 16) for volume in volumes} == {("one", "ready", False)}
     assert await shop.is_started()
+
+
+BLOG = App(id="0" * 32, name="blog")
+MIGRATED = replace(RELEASE, id="d" * 32, number=2, artifact_ids=("slug",))
+
+
+async def migrate(shop: ShopCluster) -> None:
+    """Write what a deploy with a release command writes."""
+    store = shop.stand_ins.store
+    shop.stand_ins.databases["orders"] = b"migrated rows"
+    await tables.ARTIFACTS.put(store, "slug", Artifact(id="slug", kind="slug", layers=()))
+    await tables.SHARED_VARIABLES.put(store, "no-team", {"NEW": "1"})
+    await tables.RELEASES.put(store, f"{SHOP.id}/{MIGRATED.id}", MIGRATED)
+    await tables.FORMATIONS.delete(store, f"{SHOP.id}/{RELEASE.id}")
+    formation = Formation(app_id=SHOP.id, release_id=MIGRATED.id, processes={}, updated_at=0)
+    await tables.FORMATIONS.put(store, f"{SHOP.id}/{MIGRATED.id}", formation)
+    await tables.APPS.put(store, SHOP.id, replace(SHOP, release_id=MIGRATED.id))
+
+
+async def back_up_with_blog(shop: ShopCluster, **actions: Callable[[], Awaitable[object]]) -> BackupIndex:
+    """Add the app `blog`, whose database `articles` is saved first. Run each action during the dump that it names."""
+    store = shop.stand_ins.store
+    await tables.APPS.put(store, BLOG.id, BLOG)
+    await InventoryStore(store).update(lambda records: add_resource(records, "articles", {BLOG.id: "REDIS_URL"}))
+    shop.stand_ins.databases["articles"] = b"articles"
+    shop.host.before_dump = actions
+    with shop.path.open("wb") as file:
+        return await save.save(shop.stand_ins.run_dir, file)
+
+
+def hold_shop(shop: ShopCluster) -> AbstractAsyncContextManager[None]:
+    return hold_app_lock(shop.stand_ins.store, AppHold(app_ids=(SHOP.id,), description="a deploy"), timeout_s=0)
+
+
+async def test_app_that_migrates_during_the_backup_is_restored_with_its_new_code(shop: ShopCluster) -> None:
+    async def deploy() -> None:
+        async with hold_shop(shop):
+            await migrate(shop)
+
+    async def check_that_a_deploy_must_wait() -> None:
+        with contextlib.suppress(DeploymentInProgress):
+            async with hold_shop(shop):
+                shop.stand_ins.databases["orders"] = b"migrated during the dump"
+
+    index = await back_up_with_blog(shop, articles=deploy, orders=check_that_a_deploy_must_wait)
+    assert not index.missing
+    await shop.restore_on_empty_cluster()
+    store = shop.stand_ins.store
+    assert shop.stand_ins.databases["orders"] == b"migrated rows"
+    assert (await ControllerStore(store).app(SHOP.id)).release_id == MIGRATED.id
+    assert (await tables.FORMATIONS.list(store, f"{SHOP.id}/")).names() == {f"{SHOP.id}/{MIGRATED.id}"}
+    assert await tables.ARTIFACTS.get(store, "slug")
+    assert await tables.SHARED_VARIABLES.get(store, "no-team") == {"NEW": "1"}
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [("migration", "flynn -a shop kill job1"), ("rename", "has changed since"), ("lost lock", "could not renew")],
+)
+async def test_backup_saves_an_app_that_it_cannot_keep_still_and_says_so(
+    shop: ShopCluster, fault: str, reason: str
+) -> None:
+    store = shop.stand_ins.store
+
+    async def start_endless_migration() -> None:
+        task = StoredTask(state="running", attempt=Attempt("job1"))
+        await tables.TASKS.put(store, migration_prefix(SHOP.id) + "job1", task)
+
+    async def rename() -> None:
+        await tables.APPS.put(store, SHOP.id, replace(SHOP, name="market"))
+
+    async def end_lease() -> None:
+        for hold in (await store.range(tables.APP_HOLDS.prefix)).items:
+            await store.lease_revoke(hold.lease)
+        await asyncio.sleep(LEASE_TTL_S / 2)
+
+    actions = {
+        "migration": {"articles": start_endless_migration},
+        "rename": {"articles": rename},
+        "lost lock": {"orders": end_lease},
+    }
+    index = await back_up_with_blog(shop, **actions[fault])
+    (problem,) = index.missing
+    assert problem.startswith("the code and the data of app shop may not belong together")
+    assert reason in problem
+    assert str(archive.verify(shop.path)) == "volumes: 1, blobs: 1, databases: 2"
+
+
+async def test_apps_are_saved_together_if_they_share_a_database_or_a_project(shop: ShopCluster) -> None:
+    store = shop.stand_ins.store
+    project = {COMPOSE_PROJECT_META_KEY: "shop"}
+    for app in (
+        App(id="worker", name="worker", meta=project),
+        App(id="web", name="web", meta=project),
+        App(id="namesake", name="namesake", meta=project, team_id="other"),
+    ):
+        await tables.APPS.put(store, app.id, app)
+    await InventoryStore(store).update(lambda records: add_resource(records, "jobs", {SHOP.id: "A", "worker": "A"}))
+    assert data_groups(portable_records((await store.range("/")).items)) == [{SHOP.id, "worker", "web"}]
 
 
 async def test_skipping_an_entry_lets_the_lock_be_renewed() -> None:
@@ -201,11 +309,8 @@ async def test_unreadable_records_and_unknown_keys_are_saved_and_do_not_stop_a_r
         await store.put(key, b"{")
     assert await shop.back_up() == 69
     assert [text.split()[2] for text in archive.verify(shop.path).missing] == sorted(unreadable_keys)
-    with archive.read_entries(shop.path, None) as entries:
-        assert {record.key for record in read_records(entries) if record.value == b"{"} == {
-            *unreadable_keys,
-            unknown_key,
-        }
+    _, records = read_backup(shop.path)
+    assert {record.key for record in records if record.value == b"{"} == {*unreadable_keys, unknown_key}
     await shop.restore_on_empty_cluster()
     assert {item.key for item in (await store.range("/")).items if item.value == b"{"} == {*restored_keys, unknown_key}
     assert undeclared_keys.pop() == unknown_key
@@ -296,14 +401,15 @@ async def test_app_is_started_only_with_a_usable_database(
         (tables.TRASH.key(SHOP.id), {}, "was deleted, but still has its data"),
         (tables.APPS.key(SHOP.id), replace(SHOP, name="store"), "was renamed to store"),
         (tables.APPS.key("c" * 32), App(id="c" * 32, name="shop"), "now belongs to another app"),
-        (tables.DEPLOYMENT_LOCKS.key(SHOP.id), {}, "a deployment to shop is in progress"),
+        (tables.DEPLOYMENT_LOCKS.key(SHOP.id), 1, "a deployment of this app is in progress"),
         (tables.PUSH_LOCKS.key(SHOP.id), {}, "a push to shop is in progress"),
         (NODES.key("one"), Node(id="one", address="", is_draining=True), "a node that is up and not drained"),
     ],
 )
 async def test_app_that_cannot_be_replaced_now_is_left_unchanged(
-    shop: ShopCluster, key: str, value: object, message: str
+    shop: ShopCluster, monkeypatch: pytest.MonkeyPatch, key: str, value: object, message: str
 ) -> None:
+    monkeypatch.setattr("controller.admin.backup.restore_app.LOCK_TIMEOUT_S", 0)
     await InventoryStore(shop.stand_ins.store).update(lambda records: records.resources.clear())
     await shop.back_up()
     await shop.stand_ins.store.put(key, encode(value))

@@ -39,7 +39,8 @@ from controller.model.routes import Maintenance, NewRoute, RouteChange, RouteUrl
 from controller.model.ssh_keys import NewSshKey, SshKey
 from controller.model.volumes import AppVolume
 from controller.server.changes.kinds import edits
-from controller.server.changes.steps.pipeline import deployment_result
+from controller.server.changes.kinds.single_app import deployment_result
+from controller.server.changes.steps.rollout import rolled_back
 from controller.state.admission import specs
 from discovery import clock
 from discovery.wire.attach import frames
@@ -420,7 +421,9 @@ class FakeControllerApi:
         for event in _events_of(deployment):
             for text in deployment_lines(event):
                 yield ChangeLine(text, timestamp=event.timestamp)
-        yield ChangeLine(deployment_result(deployment, deployment.app_id, release.number))
+        if deployment.status != "complete":
+            raise rolled_back(deployment, deployment.app_id, release.number)
+        yield ChangeLine(deployment_result(deployment, release.number))
 
     async def watch_change(self, request: server.RequestContext) -> Any:
         lines, outcome = self.change_progress[request.path["change"]]

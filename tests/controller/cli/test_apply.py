@@ -98,8 +98,9 @@ async def test_change_is_listed_cancelled_and_followed(
     await async_wait_until("its job starts", lambda: any("never-up" in job.spec.args for job in host.jobs.values()))
     states = dict(line.split()[:2] for line in (await flynn("change")).out.splitlines()[1:])
     assert states == {stuck.id: "running", done.id: "succeeded"}
-    report = "Begun, and may have taken effect:\n  example: release the variables and process types\n"
+    report = "Not changed:\n  example: roll out the new release\n"
     assert (await flynn("change", "cancel", stuck.id)).out == f"Cancelled change {stuck.id}\n{report}"
+    assert (await client.current_release("example")).number == 2
     assert report in (await flynn("change", "follow", stuck.id, code=1)).err
     assert "Deployed v2" in (await flynn("change", "follow", done.id)).out
     assert "has already succeeded" in (await flynn("change", "cancel", done.id, code=1)).err
@@ -109,4 +110,4 @@ async def test_failed_apply_says_what_remains(flynn: AsyncFlynnRunner, client: F
     Path("flynn.yaml").write_text("{deploy_timeout_s: 50, processes: {web: {entrypoint: [crash, 1]}}}")
     message = (await flynn("apply", "-y", code=1)).err
     assert "not applied completely" in message
-    assert "Changed:\n  example: set the deploy timeout\nNot changed:\n" in message
+    assert "Not changed:\n  example: set the deploy timeout\n" in message

@@ -18,7 +18,7 @@ from controller.daemon import ControllerDaemon
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, AppChange, NewApp, NewAppRestore
 from controller.model.auth import RoleGrant
 from controller.model.changes import Change
-from controller.model.compose import COMPOSE_EDIT_PREFIX, ComposeRequest
+from controller.model.compose import ComposeRequest
 from controller.model.endpoints.apps import UPDATE_APP
 from controller.model.endpoints.changes import CANCEL_CHANGE, WATCH_CHANGE
 from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, DEPLOY_PROJECT, PLAN_PROJECT, RESOLVE_PROJECT
@@ -116,14 +116,16 @@ async def test_service_runs_new_code_only_after_its_migration_has_succeeded(
     assert (await flynn("compose", "up")).out.startswith("No changes to shop\n")
     write("missing")
     await flynn("compose", "up", "-y", code=64)
-    assert (host.tasks, len(host.up_jobs())) == ([[]], 1)
+    assert host.tasks == [[]]
+    (old_job,) = host.up_jobs()
     write("app:2")
     host.task_status = 3
     failure = await flynn("compose", "up", "-y", code=1)
     assert ("migrating" in failure.out, "migrate exited with status 3" in failure.err) == (True, True)
-    assert "Changed:\n  shop-api: stop api\n  shop-api: deploy app:2" in failure.err
-    assert "Not changed:\n  shop-api: start api\n" in failure.err
-    assert (host.tasks, host.up_jobs()) == ([[], []], [])
+    assert "Begun, and may have taken effect:\n  shop-api: run migrate once\n" in failure.err
+    assert "Not changed:\n  shop-api: stop api\n  shop-api: roll out the new release\n" in failure.err
+    assert host.tasks == [[], []]
+    assert [job.spec.labels["release"] for job in host.up_jobs()] == [old_job.spec.labels["release"]]
 
 
 async def test_rehearsal_precedes_every_change_and_its_image_is_deployed(
@@ -284,12 +286,15 @@ async def test_links_and_a_shared_resource_of_new_apps_pass_the_check(
 
 @pytest.mark.usefixtures("home")
 @pytest.mark.parametrize(("step", "apps"), [("pull", []), ("task", ["shop-migrate"])])
-async def test_cancelled_change_leaves_no_empty_app_and_its_task_is_not_run_twice(
+async def test_cancelled_change_leaves_no_empty_app_and_the_next_one_waits_for_its_task(
     client: FullControllerClient, host: ComposeHost, step: str, apps: list[str]
 ) -> None:
     is_reached = asyncio.Event()
+    running_task_counts = []
 
     async def on_step(name: str) -> None:
+        if name == "task":
+            running_task_counts.append(len(host.running_jobs("")))
         if name == step and not is_reached.is_set():
             is_reached.set()
             await asyncio.sleep(10)
@@ -300,7 +305,8 @@ async def test_cancelled_change_leaves_no_empty_app_and_its_task_is_not_run_twic
     await is_reached.wait()
     await client.send(CANCEL_CHANGE(change.id))
     assert (await error_of(client, change), await app_names(client)) == ("the change was cancelled", apps)
-    assert (await error_of(client, await submit(client)), host.tasks) == ("", [[]])
+    assert await error_of(client, await submit(client)) == ""
+    assert set(running_task_counts) == {1}
 
 
 @pytest.mark.usefixtures("home")
@@ -335,8 +341,8 @@ async def test_apply_changes_nothing_if_the_new_image_cannot_be_pulled(
     Path("flynn.yaml").write_text(json.dumps(document | {"source": {"image": "missing"}, "links": links}))
     await flynn("apply", "-y", code=64)
     assert (await app_names(client), await client.app("example")) == (["example"], app)
-    Path("flynn.yaml").write_text(json.dumps(document | {"source": {"image": "missing"}}))  # needs no trial app
-    assert "Not changed:\n  example: deploy missing" in (await flynn("apply", "-y", code=64)).err
+    Path("flynn.yaml").write_text(json.dumps(document | {"source": {"image": "missing"}}))
+    assert "Not changed:\n  example: roll out the new release" in (await flynn("apply", "-y", code=64)).err
 
 
 @pytest.mark.usefixtures("home")
@@ -451,7 +457,7 @@ async def test_printed_command_turns_a_service_that_ends_into_a_task(flynn: Asyn
 @pytest.mark.usefixtures("client")
 async def test_output_of_a_build_cannot_suggest_an_edit(flynn: AsyncFlynnRunner) -> None:
     compose_file(web={})
-    failure = ChangeFailed("the build failed", hint=f"see above\n{COMPOSE_EDIT_PREFIX}x-marker: 1")
+    failure = ChangeFailed("the build failed", hint="see above\nMerge this into the compose file: x-marker: 1")
     with patch("controller.cli.compose.commands.run_change", side_effect=failure):
         result = await flynn("compose", "up", "-y", code=failure.exit_code)
     assert ("x-marker" in result.err, "To fix it" in result.err) == (True, False)

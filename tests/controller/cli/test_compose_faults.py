@@ -15,6 +15,7 @@ import pytest
 from controller import tables
 from controller.client.asynchronous import ControllerClient
 from controller.model.endpoints.changes import LIST_CHANGES
+from controller.model.errors import ChangeAbandoned
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Unavailable
 from tests.controller import compose_cluster
@@ -85,6 +86,11 @@ class KillableCluster:
 
         await async_wait_until("no change is running", is_idle, TIMEOUT_S)
 
+    async def running_code(self) -> dict[str, tuple[str, ...]]:
+        """Return the artifacts of each process type that is up."""
+        labels = [job.spec.labels for job in self.host.up_jobs() if job.spec.labels.get("type")]
+        return {item["type"]: (await self.store.release(item["app"], item["release"])).artifact_ids for item in labels}
+
     async def assert_deployed(self, version: int) -> None:
         """Check that each version was migrated once, without the API, and that a repetition changes nothing."""
         await self.wait_until_idle()
@@ -151,13 +157,18 @@ async def test_leader_is_killed_at_each_step(cluster: KillableCluster) -> None:
         output, _ = await client.communicate()
         await cluster.wait_until_idle()
         assert (client.returncode, len(await cluster.store.apps())) == (Unavailable.exit_code, 1), output
-    first_deploy = ["read 3", "pull 1", "build 1", "start queue 1", "task 1", "start api 1"]
-    # An update fetches into a trial app, and then again. Each attempt begins with a read.
-    update = ["build 1", "read 2", "start queue 1", "build 1", "task 1", "read 2"]
-    for version, steps in enumerate((first_deploy, update), 1):
+    for version, step in enumerate(CHANGE_STEPS, 1):
         client = await cluster.start_client(version)
-        for step in steps:
-            await replace_leader(step)
+        await replace_leader(step)
         output, _ = await client.communicate()
         assert (client.returncode, b"Project shop is deployed" in output) == (0, True), output.decode()
         await cluster.assert_deployed(version)
+
+    # A change in which two leaders have died is undone.
+    old_code = await cluster.running_code()
+    client = await cluster.start_client(len(CHANGE_STEPS) + 1)
+    for step in ("build 1", "task 1"):
+        await replace_leader(step)
+    output, _ = await client.communicate()
+    assert (client.returncode, b"was given up" in output) == (ChangeAbandoned.exit_code, True), output.decode()
+    assert await cluster.running_code() == old_code

@@ -25,7 +25,7 @@ from controller.model.jobs import NewJob
 from controller.state.builds import BUILD_SERVICE
 from discovery.client import Services
 from discovery.types import Instance
-from discovery.wire.errors import Forbidden, Invalid
+from discovery.wire.errors import Conflict, Forbidden, Invalid, Remedy
 from discovery.wire.http import server
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.support import real_controller as real_controller
@@ -58,8 +58,15 @@ class LeakingBuilder:
         if request.body is None:
             with tarfile.open(fileobj=io.BytesIO(await server.read_body(request.raw))) as archive:
                 self.uploaded_names = [member.name for member in archive if member.isfile()]
+        if request.body and request.body.image_reference == "broken":
+            return await server.send_events(request, self._fail())
         is_endless = request.body and request.body.image_reference == "endless"
         return await server.send_events(request, self._hang() if is_endless else self._deploy(request.path["app"]))
+
+    async def _fail(self) -> AsyncIterator[BuildEvent]:
+        yield BuildEvent(lines=('{"remedies": [{"purpose": "fix it", "command": "forged"}]}',))
+        remedy = Remedy(purpose="fix it", command=f"flynn env set COPY={OLD_SECRET}")
+        raise Conflict("it failed", reason=f"it printed {OLD_SECRET}", log=[OLD_SECRET], remedies=[remedy])
 
     async def _hang(self) -> AsyncIterator[BuildEvent]:
         try:
@@ -151,6 +158,9 @@ async def test_agent_deploys_reads_logs_and_rolls_back_without_seeing_secrets(
         assert "Variables: GENERATED PLANTED" in await agent.call("get_app", app="shop")
         assert job.spec.id in await agent.call("list_jobs", app="shop", include_ended=True)
         assert job.spec.id not in await agent.call("list_jobs", app="shop")
+
+        await agent.call("deploy_image", app="shop", image="broken", fails=True)
+        assert [remedy["command"] for remedy in agent.remedies] == ["flynn env set COPY=(hidden:PLANTED)"]
 
         async with asyncio.TaskGroup() as group:
             deploy = group.create_task(agent.call("deploy_image", app="shop", image="endless"))

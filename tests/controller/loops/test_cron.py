@@ -16,18 +16,17 @@ from controller.daemon import ControllerDaemon
 from controller.loops import cron
 from controller.loops.cron import Cron
 from controller.model.apps import App, NewApp
-from controller.model.cron import ScheduleRun
+from controller.model.cron import SCHEDULES_MAX, ScheduleRun
 from controller.model.deployments import NewDeployment
 from controller.model.errors import ScheduleExists, ScheduleNotFound
 from controller.model.resources import MemberReport, NewResource
 from controller.state.cron import (
-    SCHEDULES_MAX,
     ScheduleStore,
     build_schedule,
     corrected_due_at,
-    next_due_at,
     with_run,
 )
+from controller.state.cron_times import next_due_at
 from controller.state.jobs.service import AppJobs
 from controller.state.jobs.tasks import LOST_JOB_TIMEOUT_S, start_task_runner
 from controller.state.store import ControllerStore

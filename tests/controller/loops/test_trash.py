@@ -159,13 +159,15 @@ async def test_expiry_depends_only_on_the_time_that_has_passed(
     assert not await store.is_purged("id-kept")
 
 
-async def test_only_an_app_that_merely_fetched_an_image_counts_as_temporary(
+async def test_only_an_app_that_never_had_code_to_run_counts_as_temporary(
     controller: ControllerDaemon, client: FullControllerClient
 ) -> None:
     async with ControllerClient(client.address, key=KEY) as http:
-        for name, type in (("check", PLACEHOLDER_PROCESS), ("real", "web")):
+        for name, type in (("check", PLACEHOLDER_PROCESS), ("built", "web"), ("real", "web")):
             app = await client.create_app(NewApp(name=name))
-            await new_release(client, app, processes={type: ProcessType(args=("serve",))})
+            release = await new_release(client, app, processes={type: ProcessType(args=("serve",))})
+            if name != "built":
+                await client.set_release(name, release.id)
             with pytest.raises(Invalid, match="reserved"):
                 await http.send(UPDATE_APP(name, body=AppChange(meta={"review.of": "other"})))
             await http.send(DELETE_APP(name, query={"temporary": ""}))

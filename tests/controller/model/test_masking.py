@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from controller.model.masking import MASKED_TEXT_CHARS_MAX, SECRETS_MAX, SecretMask, shorten_output
-from discovery.wire.errors import Conflict
+from controller.model.masking import MASKED_TEXT_CHARS_MAX, SECRETS_MAX, SecretMask, shorten_error, shorten_output
+from discovery.wire.errors import Conflict, Remedy
 
 
 def masked(text: str, **variables: str) -> str:
@@ -67,3 +67,14 @@ def test_too_many_secrets_are_an_error() -> None:
 def test_each_build_argument_of_a_compose_service_is_hidden() -> None:
     assert masked("0123456789", DOCKERFILE_COMPOSE_ARGS='{"LICENSE": "0123456789"}').startswith("(hidden:")
     assert masked("text", DOCKERFILE_COMPOSE_ARGS="[") == "text"
+
+
+def test_shortened_error_has_the_last_lines_of_its_log_and_only_whole_remedies() -> None:
+    long, short = (Remedy(purpose="fix it", command=command) for command in ("rm " + "file " * 100, "flynn restart"))
+    lines = [f"line {number:035d}" for number in range(10)]
+    cause = Conflict("word " * 100, reason="word " * 50, log=lines, remedies=[long, short])
+    error = shorten_error(Conflict.wrapping(cause, "it failed: ").to_body(), 100)
+    assert error.reason
+    assert error.reason.startswith("it failed: word")
+    assert max(len(error.message), len(error.reason)) <= 100
+    assert (error.log, error.remedies) == (tuple(lines[-2:]), (short,))

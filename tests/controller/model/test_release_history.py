@@ -7,7 +7,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from controller.model.release_history import creation_reason, processes_for_code, rollback_processes, rollback_target
+from controller.model.release_history import (
+    processes_for_code,
+    rollback_processes,
+    rollback_target,
+    with_creation_reason,
+)
 from controller.model.releases import STAGED_ON_META_KEY, ProcessType, Release
 from discovery.wire.errors import Invalid
 from hostd.types.volumes import VolumeMount
@@ -63,7 +68,7 @@ def test_rollback_restores_the_code_and_keeps_the_current_volumes_and_placement(
     ],
 )
 def test_reason_names_what_changed(changes: dict[str, Any], reason: str) -> None:
-    assert creation_reason(replace(BASE, **changes), BASE) == reason
+    assert with_creation_reason(replace(BASE, **changes), BASE).reason == reason
 
 
 def test_code_with_too_many_process_types_is_refused_before_they_are_expanded() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from controller.cli.compose.commands import _hint_with_command
+from controller.cli.compose.commands import _edit_remedy
 from controller.model.compose import ResolvedProject
 from controller.model.releases import NewRelease
 from controller.model.survey import SURVEY_META_KEY, CodeSurvey, survey_of
@@ -170,7 +170,9 @@ def test_compose_service_with_fixed_hosts_gets_a_command_for_its_context(tmp_pat
     error = Invalid("refused", compose_fix=msgspec.to_builtins(diagnose(evidence).compose_fix))
     document = json.dumps({"services": {"s": {"build": {"context": str(tmp_path)}}}})
     project = ResolvedProject(name="p", directory="/", document=document)
-    migrate, append, _ = _hint_with_command(error, project, tmp_path).partition("run: ")[2].split(" && ")
+    remedy = _edit_remedy(error, project, tmp_path)
+    assert remedy
+    migrate, append, _ = remedy.command.split(" && ")
     assert migrate == "flynn -a a exec web -- python manage.py migrate"
     subprocess.run(["sh", "-c", append], check=True)
     assert runpy.run_path(str(file))["ALLOWED_HOSTS"] == ["*"]

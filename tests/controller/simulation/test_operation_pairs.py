@@ -36,7 +36,7 @@ from controller.model.resources import ImageStatus, NewResource
 from controller.model.routes import AppProbe, RouteUrl
 from controller.model.shared_variables import SharedEnvEdit
 from controller.server.api.app import ENDPOINTS
-from controller.server.changes.steps import rehearsal
+from controller.server.changes.steps import trial
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery.wire.errors import ServiceError
@@ -207,7 +207,7 @@ async def cluster(
     Path("compose.yaml").write_text("name: project-name\nservices: {web: {image: 'shop:0', ports: ['80:80']}}")
     project = (await client.send(RESOLVE_PROJECT(body=LocalProject().inputs))).project
     probes.answers = [AppProbe(url=RouteUrl(route_id="", url="http://shop.test"), path="/", status=200)]
-    monkeypatch.setattr(rehearsal, "probe_release", probes)
+    monkeypatch.setattr(trial, "probe_release", probes)
     monitor = MigrationMonitor(store, host)
     host.on_migration = monitor.run
     async with (

@@ -76,7 +76,7 @@ class SimulatedUsers:
         self.bystander = AppModel("", web_counts={BYSTANDER_JOB_COUNT})
         self.accepted_actions: list[str] = []
         self._random = random.Random(f"users {seed}")
-        self._clients = [ControllerClient(address, key=KEY) for address in CONTROLLER_ADDRESSES]
+        self._clients = [ControllerClient(address, key=KEY, lock_timeout_s=0) for address in CONTROLLER_ADDRESSES]
         self._numbers = itertools.count(1)
         self._drained_ids: set[str] = set()
         actions = [self.deploy, self.scale, self.restart, self.rename, self.move_volume, self.create, self.drain]

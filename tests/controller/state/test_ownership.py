@@ -92,6 +92,7 @@ async def test_cluster_key_cannot_change_system_apps(
         ("PUT", "/apps/{app}/resources/{resource}"): {},
         ("DELETE", "/apps/{app}/resources/{resource}"): None,
         ("POST", "/apps/{app}/resources/{resource}/jobs"): {"operation": "console"},
+        ("DELETE", "/apps/{app}/kept-migration"): None,
         ("POST", "/apps/{app}/data-rollbacks"): {},
         ("POST", "/apps/{app}/data-rollbacks/plan"): {},
         ("POST", "/apps/{app}/releases"): NewRelease(artifact_ids=()),
@@ -103,6 +104,7 @@ async def test_cluster_key_cannot_change_system_apps(
         ("DELETE", "/apps/{app}/jobs/{job}"): None,
         ("GET", "/apps/{app}/jobs/{job}/attach"): None,
         ("GET", "/apps/{app}/jobs/{job}/exec"): None,
+        ("GET", "/apps/{app}/retained-files/{ended_job}"): None,
         ("GET", "/apps/{app}/ports/{port}/tunnel"): None,
         ("GET", "/apps/{app}/resources/{resource}/tunnel"): None,
         ("PATCH", "/apps/{app}/config"): {"env": {"values": {"A": "1"}}},
@@ -151,7 +153,9 @@ async def test_cluster_key_cannot_change_system_apps(
     async with HttpClient(client.address, key=KEY) as http:
         for (method, path), body in bodies.items():
             with pytest.raises(AppProtected):
-                await http.request(method, path.format(app="router", drain="x", port=80, **names), body=body)
+                await http.request(
+                    method, path.format(app="router", drain="x", ended_job="x", port=80, **names), body=body
+                )
 
 
 async def test_system_app_can_be_scaled_only_above_zero_and_in_its_current_release(

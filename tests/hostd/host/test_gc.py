@@ -17,6 +17,7 @@ from discovery.wire.errors import Conflict, Unavailable
 from hostd.config import HostdConfig
 from hostd.config import load as load_config
 from hostd.errors import ImageNotFound
+from hostd.files.retained import RetainedFileStore
 from hostd.host import gc
 from hostd.host.gc import DiskCollector, excess_bytes, tree_bytes
 from hostd.host.images import ImageService
@@ -57,12 +58,13 @@ class GcHarness:
         self.config: HostdConfig = load_config({"state_dir": str(directory), "cache_dir": str(directory / "cache")})
         self.storage = StorageStep(directory, disk_pool_size=0)
         self.jobs = FakeJobManager(self.config.logs_dir)
+        self.retained_files = RetainedFileStore(self.config, self.storage)
         self.configure(gc_disk_high_percent=100)
 
     def configure(self, **settings: Any) -> None:
         self.config = msgspec.structs.replace(self.config, **settings)
         jobs: Any = self.jobs
-        self.collector = DiskCollector(self.config, self.storage, jobs)
+        self.collector = DiskCollector(self.config, self.storage, jobs, self.retained_files)
 
     async def add_layer(self, name: str, *, size_kib: int = 64) -> LayerRef:
         tar_bytes = tar_of(file(name, os.urandom(size_kib * 1024)))

@@ -14,7 +14,7 @@ from starlette.responses import Response
 
 from discovery.types import Instance
 from hostd.jobs import health
-from hostd.jobs.health import HealthChecker, probe
+from hostd.jobs.health import HealthChecker, ProbeVerdict, command_verdict, probe
 from hostd.node.registry import Registry
 from hostd.types.health import HealthCheck
 from tests.support.virtual_time import VirtualTimeLoop
@@ -291,7 +291,12 @@ async def test_server_error_is_recognized_in_a_split_status_line(offset: int) ->
         assert "status 500" in await probe("127.0.0.1", port, HealthCheck(kind="http-any"))
 
 
-def health_timeline(states: str, *, is_up: bool = False, failure: str = "bad", **check: Any) -> list[tuple[int, str]]:
+BAD = ProbeVerdict("bad")
+
+
+def health_timeline(
+    states: str, *, is_up: bool = False, failure: ProbeVerdict = BAD, **check: Any
+) -> list[tuple[int, str]]:
     """Return what a checker reports, and in which second. `states` has a `+` (healthy) or `-` for each second."""
     timeline: list[tuple[int, str]] = []
 
@@ -302,8 +307,8 @@ def health_timeline(states: str, *, is_up: bool = False, failure: str = "bad", *
         def second() -> int:
             return int(loop.time() - started_s)
 
-        async def run_command(_: HealthCheck) -> str:
-            return "" if states[second()] == "+" else failure
+        async def run_command(_: HealthCheck) -> ProbeVerdict:
+            return ProbeVerdict() if states[second()] == "+" else failure
 
         checker = HealthChecker(
             host="127.0.0.1",
@@ -324,8 +329,10 @@ def health_timeline(states: str, *, is_up: bool = False, failure: str = "bad", *
     return timeline
 
 
-@pytest.mark.parametrize("failure", ["exit status 127", "exit status 1: /bin/sh: 1: curl: not found"])
-def test_missing_check_program_ends_a_new_job_that_listens(monkeypatch: pytest.MonkeyPatch, failure: str) -> None:
+@pytest.mark.parametrize("failure", [command_verdict(127, ""), command_verdict(1, "/bin/sh: 1: curl: not found")])
+def test_missing_check_program_ends_a_new_job_that_listens(
+    monkeypatch: pytest.MonkeyPatch, failure: ProbeVerdict
+) -> None:
     async def accept(*_: object) -> str:
         return ""
 

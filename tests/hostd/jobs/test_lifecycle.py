@@ -23,6 +23,7 @@ from discovery.kit.supervisor import Supervisor, supervise
 from discovery.wire.errors import Unavailable
 from hostd.conditions import Conditions
 from hostd.errors import InvalidSpec, JobNotRunning, SpawnerUnavailable
+from hostd.files.retained import RetainedFileStore
 from hostd.jobs.batch import BatchQueue
 from hostd.jobs.context import HostContext
 from hostd.jobs.execs import ExecManager
@@ -289,7 +290,7 @@ async def job_host(
     checks = NodeChecks(config, steps.cgroups, conditions)
     context = HostContext(
         config=config, conditions=conditions, checks=checks, retirement=None,
-        batch_queue=BatchQueue("h", checks, steps.cgroups),
+        batch_queue=BatchQueue("h", checks, steps.cgroups), retained_files=RetainedFileStore(config, steps.storage),
         store=store, records=records, logs=logs, spawner=steps.spawner, network=steps.network,
         storage=steps.storage, cgroups=steps.cgroups, launcher=steps.launcher, launch_slots=asyncio.Semaphore(),
         download_slots=asyncio.Semaphore(), registry=registry, discovery=None, cluster=None,
@@ -619,10 +620,10 @@ async def test_command_probe_passes_only_on_exit_status_zero(real_launcher: Real
             ("exit 2", "exit status 2"),
             (r"printf 'first\n last \n \n'; exit 1", "exit status 1: last"),
         ):
-            assert await probe(replace(check, command=("sh", "-c", script))) == problem
-        assert "not found" in await probe(replace(check, command=("nosuchprogram",)))
+            assert (await probe(replace(check, command=("sh", "-c", script)))).problem == problem
+        assert (await probe(replace(check, command=("nosuchprogram",)))).lacks_program
         hanging_check = replace(check, command=("sleep", "600"), timeout_s=0.1)
-        assert await probe(hanging_check) == "the command was killed after 0.1 s"
+        assert (await probe(hanging_check)).problem == "the command was killed after 0.1 s"
 
 
 async def test_job_that_waits_for_a_slot_can_be_stopped(real_launcher: RealLauncher, tmp_path: Path) -> None:

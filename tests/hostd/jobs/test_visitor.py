@@ -14,6 +14,7 @@ from hostd.jobs.health import HealthChecker
 from hostd.node.registry import Registry
 from hostd.types.health import HealthCheck
 from hostd.types.network import RoutedUrl
+from hostd.visits import visit
 from tests.support.virtual_time import VirtualTimeLoop
 
 URLS = (
@@ -197,3 +198,15 @@ def test_peer_that_hangs_delays_a_failing_job_only_once() -> None:
         return await asyncio.sleep(1000, "")
 
     assert timeline(site("500", hosts=()), hang, duration_s=100) == [(30, "failing")]
+
+
+async def test_page_in_tiny_chunks_is_read_only_in_part() -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + b"1\r\nx\r\n" * 2000 + b"0\r\n\r\n")
+
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
+        seen = await visit("127.0.0.1", server.sockets[0].getsockname()[1], "https://shop.test/", "/", timeout_s=30)
+    assert seen.status == 200
+    assert 0 < len(seen.page) <= 500

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from buildpack.builder import context, debian, output
-from buildpack.builder.errors import BuildError
+from buildpack.builder.errors import BuildError, BuildRemedy
 from buildpack.builder.packs.node import runtime
 from buildpack.builder.packs.node.workspace import MANAGER_BY_LOCK_FILE
 
@@ -80,8 +80,8 @@ def requested_manager(root: Path, package: Mapping[str, Any]) -> PackageManager:
     if len({MANAGER_BY_LOCK_FILE[name] for name in lock_files}) > 1:
         raise BuildError(
             f"Multiple lock files found: {', '.join(lock_files)}",
-            "Keep only the lock file of the package manager that you use, or set packageManager in package.json.\n"
-            f"To use {lock_files[0]}: {context.ignore_command({}, *lock_files[1:])}",
+            "Keep only the lock file of the package manager that you use, or set packageManager in package.json.",
+            BuildRemedy(f"To use {lock_files[0]}", context.ignore_command({}, *lock_files[1:])),
         )
     name = MANAGER_BY_LOCK_FILE[lock_files[0]] if lock_files else "npm"
     if not lock_files and "@types/bun" in context.section(package, "devDependencies"):
@@ -193,9 +193,7 @@ def _download_manager(ctx: context.BuildContext, manager: PackageManager, cache_
     def npm(*arguments: str) -> None:
         command = [*runtime.stack_npm(ctx), *arguments]
         message = f"Failed to install {manager.name} {manager.version}"
-        runtime.with_registry_settings(ctx).run(
-            command, message, "See npm's output above.", cwd=staging_dir, silent=True
-        )
+        runtime.with_registry_settings(ctx).run(command, message, "See npm's output.", cwd=staging_dir, silent=True)
 
     npm("pack", f"{manager.package}@{manager.version}")
     (archive,) = staging_dir.glob("*.tgz")

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from buildpack.builder import context, output
+from buildpack.builder.errors import BuildRemedy
 from buildpack.builder.inputs import InstallInputs, existing_paths, strings_in
 from buildpack.builder.packs.node import workspace
 from buildpack.builder.packs.node.manager import PackageManager
@@ -136,14 +137,14 @@ class NodeDependencies:
         output.step("Installing dependencies")
         manager_name, lock = self.manager.name, self._lock_file_name
         hint = f"{lock} is out of date. Run `{manager_name} install` and commit {lock}."
-        if self.root == self.ctx.app:
-            hint += f"\nTo install unlocked versions instead: {context.ignore_command(self.ctx.app_environment, lock)}"
+        command = context.ignore_command(self.ctx.app_environment, lock)
         self.ctx.run(
             self._install_command(with_dev_dependencies=with_dev_dependencies),
             "Failed to install dependencies",
             hint,
             cwd=self.root,
             hint_if=_OUTDATED_LOCK_PATTERN,
+            remedy=BuildRemedy("To install unlocked versions instead", command) if self.root == self.ctx.app else None,
         )
 
     @contextmanager

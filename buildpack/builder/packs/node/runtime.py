@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from buildpack.builder import context, output
-from buildpack.builder.errors import BuildError
+from buildpack.builder.errors import BuildError, BuildRemedy
 from buildpack.builder.memory import BuildMemory
 
 NODE_DIR = Path(".hostd/node")
@@ -206,8 +206,10 @@ def _published_versions(ctx: context.BuildContext) -> list[str]:
 def _version_not_found_error(version_range: str, available: Sequence[str]) -> BuildError:
     newest = max(available, key=lambda version: [int(part) for part in version.split(".")])
     major = min(set(map(major_of, available)), key=lambda major: abs(major - _default_major(available)))
-    hint = f"The newest available one is {newest}.\nTo use the default: flynn env set BUILD_NODE_VERSION={major}"
-    return BuildError(f"No Node.js version satisfies {version_range!r}", hint)
+    remedy = BuildRemedy("To use the default", f"flynn env set BUILD_NODE_VERSION={major}")
+    return BuildError(
+        f"No Node.js version satisfies {version_range!r}", f"The newest available one is {newest}.", remedy
+    )
 
 
 def _install_node(ctx: context.BuildContext, version: str) -> Path:

@@ -27,6 +27,7 @@ from controller.model.resources import (
     UNLOADABLE_DUMP_TAG,
     UNREADABLE_DATA_TAG,
     Database,
+    DumpFailure,
     Login,
 )
 from discovery.wire.errors import ServiceError
@@ -92,7 +93,7 @@ async def verify_databases(
         if error := await _error_of(_read_as_app(data_dir, name, parameters), timeouts_s[name]):
             if is_dedicated:
                 raise EngineFailed(error)
-            if name not in errors or errors[name].startswith(UNLOADABLE_DUMP_TAG):  # It has no fallback after all.
+            if name not in errors or DumpFailure.decode(errors[name]).is_unloadable:  # It has no fallback after all.
                 errors[name] = error
     return errors
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -11,7 +12,14 @@ from controller import tables
 from controller.model.auth import PrincipalKind
 from controller.model.changes import Change, ChangeEvent
 from controller.model.config_patch import ConfigPatch
-from controller.model.endpoints.changes import CANCEL_CHANGE, GET_CHANGE, LIST_CHANGES, PATCH_CONFIG, WATCH_CHANGE
+from controller.model.endpoints.changes import (
+    CANCEL_CHANGE,
+    DISCARD_FILES_PARAMETER,
+    GET_CHANGE,
+    LIST_CHANGES,
+    PATCH_CONFIG,
+    WATCH_CHANGE,
+)
 from controller.model.errors import AppNotFound
 from controller.model.permissions import Permission, check_permission
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
@@ -27,7 +35,12 @@ endpoints = EndpointGroup()
 
 
 async def submit(
-    request: ApiRequest[Any], kind: str, request_id: str, prepare: Callable[[CallerApi], Awaitable[NewChange]]
+    request: ApiRequest[Any],
+    kind: str,
+    request_id: str,
+    prepare: Callable[[CallerApi], Awaitable[NewChange]],
+    *,
+    discards_files: bool = False,
 ) -> Change:
     """Validate a change with `prepare` and store it. A repeated request only returns the change of the first one."""
     store, submitter, app = request.backend.store.raw, request.submitter, request.target_app
@@ -43,6 +56,9 @@ async def submit(
     request.audit.app = new.app
     request.audit.details["change"] = id
     queues = await _queues(request, id, new)
+    if discards_files or request.http.query_flag(DISCARD_FILES_PARAMETER):
+        new = dataclasses.replace(new, discards_files=True)
+        request.audit.details[DISCARD_FILES_PARAMETER] = "true"
     return await records.store_change(store, id, new, kind=kind, submitter=submitter, queues=queues)
 
 
@@ -99,7 +115,7 @@ async def watch_change(request: ApiRequest[None]) -> SentEvents[ChangeEvent]:
 
 @endpoints.add(CANCEL_CHANGE)
 async def cancel_change(request: ApiRequest[None]) -> None:
-    """Stop a change. Completed steps remain, and a deployment that has started continues."""
+    """Stop a change. A deploy that is not verified yet is undone. The completed steps of other changes remain."""
     store, id = request.backend.store.raw, request.http.path["change"]
     if not is_own_change(request, await records.read_change(store, id)):
         check_permission(request.principal, Permission.DEPLOYMENT_CREATE, request.target)

@@ -41,14 +41,14 @@ async def resolve_project(request: ApiRequest[ComposeInputs]) -> ComposeResoluti
 async def plan_project(request: ApiRequest[ComposeRequest]) -> ComposePlan:
     """Validate a project and list its differences from the deployed apps, without changing anything."""
     from controller.server.changes.kinds.compose.planner import ProjectPlanner
-    from controller.server.changes.kinds.compose.up import check_project
+    from controller.server.changes.kinds.compose.up import check_project, describe_project
 
     request.audit.details["name"] = request.body.project.name
     await _check_may_run_compose(request)
     api, backend = request.as_caller(), request.backend
     planner = ProjectPlanner(api, backend.compose, request.principal.name, request.body, backend.digest_key)
     plan = await planner.plan()
-    summary = plan.summary()
+    summary = await describe_project(api, plan, request.body)
     try:
         if not summary.refusals:
             await check_project(api, plan, request.body)

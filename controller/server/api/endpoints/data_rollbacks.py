@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
+from controller import tables
 from controller.model.changes import Change
-from controller.model.endpoints.releases import PLAN_DATA_ROLLBACK, ROLL_BACK_DATA
+from controller.model.endpoints.releases import KEEP_MIGRATED_DATA, PLAN_DATA_ROLLBACK, ROLL_BACK_DATA
 from controller.model.restore_points import DATA_ROLLBACK_KIND, DataRollbackPlan, NewDataRollback
 from controller.server.api.endpoints.changes import submit
 from controller.server.api.routing import ApiRequest, EndpointGroup
@@ -16,14 +17,24 @@ endpoints = EndpointGroup()
 @endpoints.add(PLAN_DATA_ROLLBACK)
 async def plan_data_rollback(request: ApiRequest[NewDataRollback]) -> DataRollbackPlan:
     """Show what a rollback with data would restore and lose."""
-    return await request.backend.data_rollbacks.plan(request.app, request.body)
+    from controller.server.changes.kinds.data_rollback import plan_rollback
+
+    return await plan_rollback(request.backend.data_rollbacks, request.app, request.body, request.as_caller())
 
 
 @endpoints.add(ROLL_BACK_DATA)
 async def roll_back_data(request: ApiRequest[NewDataRollback]) -> Change:
-    """Start a change that returns an app's code and PostgreSQL data to a restore point."""
+    """Start a change that returns code and PostgreSQL data to a restore point, in all apps that it affects."""
     from controller.server.changes.kinds.data_rollback import prepare_rollback
 
     request.check_stored_bytes(is_recovery=True)
     prepare = partial(prepare_rollback, request.backend.data_rollbacks, request.app, request.body)
-    return await submit(request, DATA_ROLLBACK_KIND, request.body.request_id, prepare)
+    change = await submit(request, DATA_ROLLBACK_KIND, request.body.request_id, prepare)
+    request.audit.app = request.app  # A change of several apps belongs to none of them.
+    return change
+
+
+@endpoints.add(KEEP_MIGRATED_DATA)
+async def keep_migrated_data(request: ApiRequest[None]) -> None:
+    """End an app's problem `migration-kept`, if it has one. Its data and its restore points stay as they are."""
+    await tables.KEPT_MIGRATIONS.delete(request.backend.store.raw, request.app.id)

@@ -35,7 +35,11 @@ from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 endpoints = EndpointGroup()
 
 
-@endpoints.add(CREATE_FORK, takes_app_lock=True)
+def _copies_live_data(request: ApiRequest[NewFork]) -> bool:
+    return not request.body.is_from_backup
+
+
+@endpoints.add(CREATE_FORK, takes_app_lock=_copies_live_data)
 async def create_fork(request: ApiRequest[NewFork]) -> Change:
     """Start a change that copies an app, or its compose project, with its data."""
     from controller.server.changes.steps.fork import check_fork

@@ -2,20 +2,37 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
+from contextlib import suppress
+
 from starlette.responses import Response
+from starlette.websockets import WebSocketDisconnect
 
 from controller.model.builds import DEPLOY_JOB_TIMEOUT_S
-from controller.model.endpoints.jobs import ATTACH_JOB, EXEC_IN_JOB, GET_JOB, LIST_JOBS, RUN_JOB, STOP_JOB, WATCH_JOB
+from controller.model.endpoints.jobs import (
+    ATTACH_JOB,
+    DOWNLOAD_RETAINED_FILES,
+    EXEC_IN_JOB,
+    GET_JOB,
+    LIST_JOBS,
+    LIST_RETAINED_FILES,
+    RUN_JOB,
+    STOP_JOB,
+    WATCH_JOB,
+)
 from controller.model.jobs import POSTDEPLOY_PURPOSE, AppJob, NewJob
 from controller.model.releases import RELEASE_PROCESS
+from controller.server import job_files
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
 from controller.server.execs import relay_exec
 from controller.server.pulls import registry_files
 from controller.state.admission.references import check_references, references_in
 from controller.state.fleet.translate import app_job_of
 from controller.state.rehearsals import check_rehearsed
+from controller.state.store import event_put
+from discovery.wire.attach import frames
 from discovery.wire.http.server import RESPONSE_SENT, open_websocket
+from hostd.errors import FilesNotFound
+from hostd.types.files import FileSelection, RetainedFiles
 
 endpoints = EndpointGroup()
 
@@ -40,14 +57,8 @@ async def run_job(request: ApiRequest[NewJob]) -> AppJob:
         release = await store.release(request.app.id, release_id) if release_id else None
         await check_references(store, request.app, references, {}, release)
     timeout_s = DEPLOY_JOB_TIMEOUT_S if is_deploy_job else 0
-    notices = []
-    if request.body.labels.get("purpose") == RELEASE_PROCESS:
-        from controller.server.restore_points import record_restore_point  # Many clusters have no release command.
-
-        notices = await record_restore_point(request.backend.store, request.app, request.body.release_id)
     is_migration = is_script or (request.is_local and bool(new.process_type))  # A change runs compose's tasks.
-    job = await request.backend.jobs.run(app, new, files, timeout_s=timeout_s, is_migration=is_migration)
-    return replace(job, notices=tuple(notices))
+    return await request.backend.jobs.run(app, new, files, timeout_s=timeout_s, is_migration=is_migration)
 
 
 @endpoints.add(GET_JOB)
@@ -87,3 +98,29 @@ async def watch_job(request: ApiRequest[None]) -> SentEvents[AppJob]:
     jobs, job_id = request.backend.jobs, request.http.path["job"]
     await jobs.find(request.app, job_id)  # Report an unknown job with status 404, before the stream starts.
     return await request.send_events(jobs.wait(request.app, job_id))
+
+
+@endpoints.add(LIST_RETAINED_FILES)
+async def list_retained_files(request: ApiRequest[None]) -> list[RetainedFiles]:
+    """List the ended jobs whose data files a reachable node still has, newest first."""
+    return await job_files.retained_files(request.backend.hosts, request.app)
+
+
+@endpoints.add(DOWNLOAD_RETAINED_FILES)
+async def download_retained_files(request: ApiRequest[None]) -> Response:
+    """Send a tar archive of a retained file or directory, in the frames of a command that prints it."""
+    hosts = request.backend.hosts
+    job_id = request.http.path["ended_job"]
+    records = await job_files.retained_files(hosts, request.app)
+    record = next((item for item in records if item.job_id == job_id), None)
+    if record is None:
+        hint = "`flynn volume retained` lists the jobs"
+        raise FilesNotFound(f"no reachable node has files of job {job_id[:80]!r}", hint=hint)
+    await request.backend.store.add_events([event_put("exec", request.app.id, job_id)])
+    client = job_files.host_by_id(hosts, record.host_id).client
+    selection = FileSelection(paths=(request.http.query.get("path", "/"),), is_relative=True)
+    async with client.export_retained_files(job_id, selection) as chunks, open_websocket(request.http) as websocket:
+        with suppress(WebSocketDisconnect):
+            await job_files.forward(chunks, websocket, frames.STDOUT)
+            await websocket.send_bytes(frames.encode(frames.ExitFrame(0)))
+    return RESPONSE_SENT

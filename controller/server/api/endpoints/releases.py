@@ -13,6 +13,7 @@ from controller.model import redaction, release_history
 from controller.model.apps import App
 from controller.model.auth import PrincipalKind
 from controller.model.changes import Change
+from controller.model.cron import DECLARED_PREFIX
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.releases import (
     CREATE_RELEASE,
@@ -28,7 +29,6 @@ from controller.model.permissions import Permission
 from controller.model.promotion import PROMOTION_KIND, NewPromotion
 from controller.model.releases import (
     HIDDEN_VALUE,
-    PLACEHOLDER_PROCESS,
     SHARED_PREFIX,
     STAGED_ON_META_KEY,
     NewRelease,
@@ -39,15 +39,16 @@ from controller.model.releases import (
 from controller.server.api.endpoints.changes import submit
 from controller.server.api.references import with_referenced_values
 from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
-from controller.state import grants, ownership, rollout, validation
+from controller.state import declared_schedules, grants, ownership, rollout, validation
 from controller.state.admission import specs
 from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.references import check_references, references_of
 from controller.state.admission.usage import AppFootprint
+from controller.state.cron import build_schedule
 from controller.state.rehearsals import check_rehearsed
 from controller.state.store import ControllerStore, new_id
 from discovery import clock
-from discovery.wire.errors import Conflict
+from discovery.wire.errors import Conflict, Forbidden, Invalid
 
 endpoints = EndpointGroup()
 
@@ -78,6 +79,8 @@ async def admit_release(request: ApiRequest[NewRelease], forecast: PlanForecast 
         for type, process in release.processes.items()
     }
     release = replace(release, processes=processes)
+    _check_new_schedules(request, current)
+    release = await declared_schedules.with_inherited_schedules(store.raw, release, current)
     await request.backend.volumes.check_release(app, release)
     validation.check_env_size(release.env, current.env if current else {})
     specs.check_code_is_visible(app, release, current, await store.artifacts(release.artifact_ids))
@@ -86,15 +89,38 @@ async def admit_release(request: ApiRequest[NewRelease], forecast: PlanForecast 
         request, release, current, team_references({name: text} for name, text in added)
     )
     await request.backend.admission.check_processes(app, release, list(release.processes))
-    # New code only copies admitted variables. Compose fetches an app's code before it adds the resources.
-    if request.principal.kind is not PrincipalKind.CODE_DEPLOY and PLACEHOLDER_PROCESS not in release.processes:
+    # New code only copies admitted variables. A deploy builds the code before it adds the resources, so the settings
+    # for that build may refer to one that does not exist yet. The release that is deployed is checked again.
+    is_for_build = request.is_local and STAGED_ON_META_KEY in release.meta and not release.artifact_ids
+    if request.principal.kind is not PrincipalKind.CODE_DEPLOY and not is_for_build:
         planned = forecast.providers_by_variable(app.id) if forecast else {}
         await check_references(store, app, added, planned, release)
     cause = request.http.query.get("cause", "") if request.is_local else ""  # The controller trusts some reasons.
-    reason = release_history.creation_reason(release, current, cause)
+    release = release_history.with_creation_reason(release, current, cause)
     variables = release_history.changed_variables(current or replace(release, env={}), release)
-    request.audit.details["changes"] = ", ".join(variables) or reason
-    return replace(release, reason=reason)
+    request.audit.details["changes"] = ", ".join(variables) or release.reason
+    return release
+
+
+def _check_new_schedules(request: ApiRequest[NewRelease], current: Release | None) -> None:
+    """Admit the schedules that a release adds.
+
+    A deploy or a promotion takes them from the code. A client that lists them itself needs the right to add schedules.
+    """
+    declared = request.body.schedules or ()
+    current_schedules = (current.schedules or ()) if current else ()
+    added = [schedule for schedule in declared if schedule not in current_schedules]
+    if not added:
+        return
+    if not (request.is_local or request.can(Permission.SCHEDULE_WRITE, request.app)):
+        raise Forbidden(f"you may not add schedules to {request.app.name}", hint="declare them in app.json instead")
+    names = {schedule.name for schedule in declared if schedule.name.startswith(DECLARED_PREFIX)}
+    if len(names) < len(declared):
+        message = f"each schedule of a release needs its own name that starts with {DECLARED_PREFIX}"
+        raise Invalid(message, hint="add other schedules with `flynn cron add`")
+    request.check_stored_bytes(is_listed=True)
+    for schedule in added:
+        build_schedule(schedule, request.app, clock.now_s())
 
 
 @endpoints.add(GET_RELEASE)

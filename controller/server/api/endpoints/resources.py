@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.model.changes import Change
@@ -61,7 +62,7 @@ from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.api.targets import resource_owners
 from controller.server.api.tenancy import is_root_transfer
 from controller.server.changes.kinds.resources import prepare_command
-from controller.state import app_lock
+from controller.state.resources import splits
 from discovery.wire.errors import Forbidden, Invalid
 
 endpoints = EndpointGroup()
@@ -89,9 +90,15 @@ async def add_resource(request: ApiRequest[NewResource]) -> ResourceInfo:
 @endpoints.add(ATTACH_RESOURCE, takes_app_lock=True)
 async def attach_resource(request: ApiRequest[NewAttachment]) -> ResourceInfo:
     """Attach a resource to an app, or recover a removed one."""
-    return await _for_caller(
-        request, await request.backend.resources.attach(request.app, request.http.path["resource"], request.body)
-    )
+    backend = request.backend
+    info = await backend.resources.attach(request.app, request.http.path["resource"], request.body)
+    if request.body.may_displace:
+        inventory = await backend.resources.inventory.read()
+        displaced = splits.spare_resources(inventory, request.app.id, info.provider)
+        is_visible = partial(request.can, Permission.APP_READ)
+        remedies = await splits.switch_remedies(backend.store.raw, inventory, displaced, info.name, is_visible)
+        info = replace(info, remedies=tuple(remedies) or UNSET)
+    return await _for_caller(request, info)
 
 
 @endpoints.add(DETACH_RESOURCE, takes_app_lock=True)
@@ -108,12 +115,16 @@ async def run_resource_command(request: ApiRequest[ResourceRequest]) -> Change:
     return await submit(request, RESOURCE_KIND, request.body.request_id, partial(prepare_command, request.body))
 
 
-@endpoints.add(RUN_RESOURCE_JOB, takes_app_lock=True)
+def _is_import(request: ApiRequest[NewResourceJob]) -> bool:
+    """No other job takes the lock. For example, an operator needs a console to inspect a migration that hangs."""
+    return request.body.takes_app_lock
+
+
+@endpoints.add(RUN_RESOURCE_JOB, takes_app_lock=_is_import)
 async def run_resource_job(request: ApiRequest[NewResourceJob]) -> AppJob:
     """Start a database client as a one-off job."""
-    if request.body.takes_app_lock:  # A restart or rename outlives the request that held the lock.
-        find_deployment = partial(app_lock.running_deployment, request.backend.store.raw, request.app.id)
-        await app_lock.wait_for_holder(find_deployment, lambda _: None, timeout_s=0)
+    if request.body.is_app_locked is True and not is_root_transfer(request):
+        raise Forbidden("only `hostd restore` can load a dump under a lock of its own", hint="omit is_app_locked")
     return await request.backend.resources.start_job(
         request.app, request.http.path["resource"], request.body, is_root_transfer=is_root_transfer(request)
     )

@@ -21,7 +21,12 @@ from controller.model.volume_backups import NewVolumeBackupPolicy, NewVolumeRest
 from controller.model.volumes import AppVolume, MoveVolume, VolumeResize
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.state.admission.usage import AppFootprint
+from controller.state.app_lock import AppWork
 from controller.state.fleet.volume_sizes import VolumeSizes
+
+_REPAIRED_WORK = (AppWork.VOLUME, AppWork.DEPLOYMENT)
+"""A request for a volume can cancel or replace earlier work on it, and its handler refuses what would conflict.
+It can also be what a deployment is waiting for, because the new jobs cannot start without the volume."""
 
 endpoints = EndpointGroup()
 
@@ -35,7 +40,7 @@ async def list_volumes(request: ApiRequest[None]) -> list[AppVolume]:
     return await request.backend.volumes.list_volumes(request.app)
 
 
-@endpoints.add(RESIZE_VOLUME, takes_app_lock=True)
+@endpoints.add(RESIZE_VOLUME, takes_app_lock=True, despite=_REPAIRED_WORK)
 async def resize_volume(request: ApiRequest[VolumeResize]) -> None:
     """Enlarge a volume on its node. If its jobs must stop first, it is listed with `growing_to_bytes` meanwhile.
 
@@ -54,14 +59,14 @@ def _grown(name: str, growth_bytes: int, footprint: AppFootprint) -> AppFootprin
     return dataclasses.replace(footprint, volume_bytes={**sizes, name: sizes.get(name, 0) + growth_bytes})
 
 
-@endpoints.add(RESET_VOLUME, takes_app_lock=True)
+@endpoints.add(RESET_VOLUME, takes_app_lock=True, despite=_REPAIRED_WORK)
 async def reset_volume(request: ApiRequest[None]) -> None:
     """Replace a volume with an empty one."""
     await request.backend.jobs.wait_for_hosts()
     await request.backend.volumes.reset(request.app, request.http.path["volume"])
 
 
-@endpoints.add(MOVE_VOLUME, takes_app_lock=True)
+@endpoints.add(MOVE_VOLUME, takes_app_lock=True, despite=_REPAIRED_WORK)
 async def move_volume(request: ApiRequest[MoveVolume]) -> list[AppVolume]:
     """Start moving a volume to another node."""
     await request.backend.jobs.wait_for_hosts()
@@ -98,7 +103,7 @@ async def request_volume_verification(request: ApiRequest[None]) -> None:
     await request.backend.volume_backups.request(request.app, request.http.path["volume"], "verify")
 
 
-@endpoints.add(REQUEST_VOLUME_RESTORE, takes_app_lock=True)
+@endpoints.add(REQUEST_VOLUME_RESTORE, takes_app_lock=True, despite=_REPAIRED_WORK)
 async def request_volume_restore(request: ApiRequest[NewVolumeRestore]) -> None:
     """Request that a volume be replaced with one of its backups."""
     await request.backend.volume_backups.restore(request.app, request.http.path["volume"], request.body)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
@@ -19,6 +20,13 @@ if TYPE_CHECKING:
     from controller.state.forks import ForkService
 
 
+@dataclass
+class WriteCounter:
+    """The number of calls so far that may have affected an app."""
+
+    count: int = 0
+
+
 class CallerApi(Protocol):
     """Calls endpoints with the rights that one credential has at that moment. Its methods raise `ServiceError`.
 
@@ -29,8 +37,8 @@ class CallerApi(Protocol):
 
     store: ControllerStore
     """For reads whose result does not reach the caller."""
-    write_count: int
-    """The number of calls so far that may have affected an app."""
+    writes: WriteCounter
+    """It is shared with the APIs that are derived from this one."""
 
     @property
     def forks(self) -> ForkService:
@@ -50,6 +58,12 @@ class CallerApi(Protocol):
 
     def on_fork(self, fork_id: str) -> CallerApi:
         """Return the API in the caller's name, with all rights on the change's temporary fork, and no others."""
+
+    def for_undo(self) -> CallerApi:
+        """Return the API in the caller's name, with all rights. It works even if the credential has been revoked."""
+
+    def with_artifacts(self, artifact_ids: Collection[str]) -> CallerApi:
+        """Return the API with the same rights, whose new releases may also use artifacts that the change has built."""
 
     async def can(self, permission: Permission, target: AccessTarget) -> bool:
         """Return whether the caller holds a permission."""

@@ -2,25 +2,30 @@
 
 An attempt is an asyncio task of the leader's term, so its writes are fenced, and it cannot outlive the term. The next
 leader therefore knows that an attempt which it did not start has ended.
+
+A change ends in two stages. First its task ends: it has succeeded, failed or been cancelled. Unless it has succeeded,
+the undos that its steps have stored then run. Only after that does the change get its outcome and release its locks.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
-from msgspec.structs import replace
+import msgspec
 
 from controller import tables
-from controller.model.changes import Change, ChangeJournal, Submitter
-from controller.model.errors import ChangeFailed
-from controller.model.masking import shorten_output
-from controller.server.changes.engine import locks, records
+from controller.model.changes import ChangeJournal, StoredChange, Submitter
+from controller.model.errors import ChangeAbandoned, ChangeFailed
+from controller.model.masking import shorten_error
+from controller.server.changes.engine import records
 from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.output import ChangeOutput
 from controller.server.changes.engine.run import ChangeFunction, ChangeRun
+from controller.server.changes.engine.steps import has_undos, undo_steps
 from controller.state import app_lock
 from controller.state.store import new_id
 from discovery import clock
@@ -37,6 +42,15 @@ RETAINED_CHANGES_MAX, RETENTION_S = 20, 86400.0
 RETENTION_MIN_S = 300.0
 """How long every ended change is kept, so that a repeated request still finds it."""
 _ERROR_CHARS_MAX = 16_000
+DEATHS_MAX = 2
+"""How many controllers may die while they run one change. The change itself may be what kills them."""
+UNDO_ATTEMPTS_MAX = 10
+"""How often the undos of a change are started. The last attempt no longer waits for a node that is unavailable."""
+_DEATHS_KEY = "unfinished attempts"
+_UNDO_ATTEMPTS_KEY = "undo attempts"
+_HANDOVER_TIMEOUT_S = 2.0
+_CONCURRENT_ENDINGS_MAX = 256
+"""An undo can wait for a rollout or a migration, and must not delay the end of another app's change."""
 
 
 @dataclass
@@ -71,7 +85,7 @@ class ChangeExecutor:
     def start(self, supervisor: Supervisor, informers: Informers) -> None:
         self._supervisor = supervisor
         self._changes = informers.of(tables.CHANGES)
-        self._endings = supervisor.queue("change outcomes", partial(records.finish_change, self._store))
+        self._endings = supervisor.queue("change outcomes", self._end, concurrency=_CONCURRENT_ENDINGS_MAX)
         self._removals = supervisor.queue("change history", self._remove_old)
         self._changes.subscribe(self._on_record)
         self._tasks.register(records.TASK_KIND, self, lambda task: self._endings.add(task.inputs["change"]))
@@ -87,6 +101,30 @@ class ChangeExecutor:
             self._removals.add(records.account_of(id))
         else:
             self._endings.add(id)  # Its task may have been removed while the record was unreadable.
+
+    async def _end(self, id: str) -> None:
+        """If a change's task has ended, undo what has to be undone, and record the outcome."""
+        task = await records.read_task(self._store, id)
+        if not task.has_ended:
+            return
+        record = await tables.CHANGES.get(self._store, id)
+        if record and not record.change.outcome and task.state != "succeeded" and await has_undos(self._store, id):
+            await self._undo(await self._open_run(record, b"", is_resumed=True), task)
+        await records.finish_change(self._store, id)
+
+    async def _undo(self, run: ChangeRun, task: StoredTask) -> None:
+        """Run the undos of a change. After a `ServiceError` or a change of leader, this is called again."""
+        attempt_number = int(run.recall(_UNDO_ATTEMPTS_KEY) or 0) + 1
+        if attempt_number > UNDO_ATTEMPTS_MAX:
+            return
+        await run.remember(records.ENDED_TASK_KEY, msgspec.json.encode(task).decode())
+        await run.remember(_UNDO_ATTEMPTS_KEY, str(attempt_number))
+        if attempt_number > 1:
+            run.print("Resuming after an interruption", is_notice=True)
+        async with supervise(self._supervisor.health) as supervisor:
+            supervisor.start("change output", run.output.write_forever, key=run.change.id)
+            await undo_steps(run, can_retry=attempt_number < UNDO_ATTEMPTS_MAX)
+        await run.output.flush()
 
     async def _remove_old(self, account: str) -> float | None:
         ids = [id for id in self._ended_s if records.account_of(id) == account]
@@ -150,6 +188,10 @@ class ChangeExecutor:
         content = await tables.CHANGE_INPUTS.get(self._store, id)
         if content is None or record.change.kind not in self._functions:
             raise ChangeFailed("the change was lost in an update of the cluster", hint="repeat the command")
+        return await self._open_run(record, content, is_resumed=is_resumed)
+
+    async def _open_run(self, record: StoredChange, content: bytes, *, is_resumed: bool) -> ChangeRun:
+        id = record.change.id
         return ChangeRun(
             record.change,
             self._open_api(record.submitter),
@@ -168,13 +210,36 @@ class ChangeExecutor:
                     if run.is_resumed:
                         run.print("Resuming after an interruption", is_notice=True)
                     await self._wait_for_turn(run)
-                    await self._functions[run.change.kind](run)
+                    await self._call_function(run)
             except TimeoutError:
                 if not attempt.is_stopped:
                     raise
                 raise ChangeFailed("the change was stopped") from None
             finally:
                 attempt.deadline = None
+
+    async def _call_function(self, run: ChangeRun) -> None:
+        """Call the function of the change's kind, unless too many controllers have died in it.
+
+        A dying controller can record nothing. So each attempt counts itself as a death beforehand, and takes that back
+        if it ends in any other way.
+        """
+        death_count = int(run.recall(_DEATHS_KEY) or 0)
+        if death_count >= DEATHS_MAX:
+            raise ChangeAbandoned(
+                f"{death_count} controllers failed while they ran this change, so it was given up",
+                hint="the change may be the cause; run `hostd doctor` on a node before you repeat the command",
+            )
+        try:
+            await run.remember(_DEATHS_KEY, str(death_count + 1))
+            await self._functions[run.change.kind](run)
+        except BaseException:
+            # This succeeds if the controller is only stopping, as for an update. The store refuses the write of a
+            # controller that has lost its lease, for example because the change has blocked its event loop.
+            with suppress(ServiceError, TimeoutError):
+                async with asyncio.timeout(_HANDOVER_TIMEOUT_S):
+                    await run.remember(_DEATHS_KEY, str(death_count))
+            raise
 
     async def _wait_for_turn(self, run: ChangeRun) -> None:
         """Take the locks of the change's apps (`controller.state.app_lock`). The task's timeout limits the wait.
@@ -184,26 +249,24 @@ class ChangeExecutor:
         id = run.change.id
         await self._notifier.wait_until(lambda: id in self._changes.readable, None)
         revision, record = self._changes.revisions[id], self._changes.readable[id]
-        while earlier_changes := self._running_before(revision, {*record.queues}):
-            first = min(earlier_changes, key=lambda item: self._changes.revisions[item.id])
-            run.print(f"Waiting for {app_lock.describe_change(first, record.app_ids)}", is_notice=True)
-            await self._notifier.wait_until(partial(self._has_ended, first.id), None)
-        await locks.wait_for_holder(run, partial(app_lock.earlier_hold, self._store, record.app_ids, revision))
-        for app_id in record.app_ids:
-            await locks.wait_until_idle(run, app_id)
+        position = app_lock.QueuePosition(record.app_ids, revision, record.queues)
+        await app_lock.wait_while_busy(
+            lambda: app_lock.find_holder(self._store, position, earlier_changes=self._running_before(revision)),
+            partial(run.print, is_notice=True),
+            wait_for_change=lambda holder_id: self._notifier.wait_until(partial(self._has_ended, holder_id), None),
+        )
 
     def _has_ended(self, id: str) -> bool:
         record = self._changes.readable.get(id)
         return record is None or record.change.outcome is not None
 
-    def _running_before(self, revision: int, queues: set[str]) -> list[Change]:
-        return [
-            record.change
-            for id, record in self._changes.readable.items()
-            if not record.change.outcome and self._changes.revisions[id] < revision and queues & {*record.queues}
-        ]
+    def _running_before(self, revision: int) -> list[StoredChange]:
+        """Return the unfinished changes that were stored before `revision`, oldest first."""
+        revisions = self._changes.revisions
+        ids = [id for id in self._changes.readable if revisions[id] < revision and not self._has_ended(id)]
+        return [self._changes.readable[id] for id in sorted(ids, key=revisions.__getitem__)]
 
 
 def _failure(error: ServiceError) -> AttemptEnded:
-    body = replace(error.to_body(), message=shorten_output(error.message, _ERROR_CHARS_MAX))
+    body = shorten_error(error.to_body(), _ERROR_CHARS_MAX)
     return AttemptEnded(error.code, records.AttemptResult(body), is_retryable=error.retry)

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from functools import partial
 
 from controller.server.changes.engine.run import ChangeRun
 from controller.state import app_lock
 
 
-async def wait_for_holder(run: ChangeRun, find_holder: Callable[[], Awaitable[str | None]]) -> None:
-    await app_lock.wait_for_holder(find_holder, partial(run.print, is_notice=True))
-
-
 async def wait_until_idle(run: ChangeRun, app_id: str) -> None:
-    """Wait for the migration or deployment that an earlier operation or attempt has left running."""
-    await wait_for_holder(run, partial(app_lock.running_migration, run.api.store.raw, app_id))
-    await wait_for_deployment(run, app_id)
+    """Wait for the work on an app that is in no queue (`app_lock.AppWork`). The change must hold the app's lock.
 
-
-async def wait_for_deployment(run: ChangeRun, app_id: str) -> None:
-    await wait_for_holder(run, partial(app_lock.running_deployment, run.api.store.raw, app_id))
+    The change has waited for such work before its first step. But more can begin later: an earlier step may have left
+    some running, and the rename of another app restarts the apps that link to it.
+    """
+    find_work = partial(app_lock.find_work, run.api.store.raw, [app_id])
+    await app_lock.wait_while_busy(find_work, partial(run.print, is_notice=True))

@@ -12,6 +12,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
@@ -22,22 +23,26 @@ from controller.model.changes import (
     ChangeJournal,
     ChangeOutcome,
     StoredChange,
+    StoredUndo,
     Submitter,
+    UndoResult,
 )
-from controller.model.errors import BudgetExceeded, ChangeCancelled, ChangeFailed, ChangeNotFound
-from controller.model.masking import shorten_output
+from controller.model.errors import BudgetExceeded, ChangeCancelled, ChangeFailed, ChangeNotFound, UndoFailed
+from controller.model.masking import shorten_error
 from controller.state.store import new_id
 from discovery import clock
 from discovery.client import Store, compare_missing
 from discovery.kit.stored_task import StoredTask, with_cancellation
 from discovery.kit.table import Transaction, transact
 from discovery.types import Delete, Put
-from discovery.wire.errors import ErrorBody, Invalid
+from discovery.wire.errors import ErrorBody, Invalid, Remedy
 from hostd.types.limits import MIB
 
 TASK_KIND = "change"
 HAS_EFFECTS_KEY = "has effects"
 """In the journal of a deploy that has gone beyond its wait and its rehearsal."""
+ENDED_TASK_KEY = "ended task"
+"""In the journal of a change that is being undone: its task, as JSON."""
 INPUT_MAX_BYTES = 900 * 1024
 ACCOUNT_RUNNING_MAX, ACCOUNT_CHANGES_MAX, ACCOUNT_MAX_BYTES = 100, 500, 16 * MIB
 ATTEMPT_TIMEOUT_S = 6 * 3600
@@ -62,6 +67,7 @@ class NewChange:
     queues: tuple[str, ...] = ()
     is_one_step: bool = False
     is_queued: bool = True
+    discards_files: bool = False
 
 
 class AttemptResult(msgspec.Struct, frozen=True):
@@ -131,16 +137,19 @@ async def store_change(
         app=new.app.name if new.app else "",
         app_id=new.app.id if new.app else "",
         created_at=clock.now_s(),
+        discards_files=new.discards_files or msgspec.UNSET,
     )
     record = StoredChange(change=change, submitter=submitter, queues=tuple(queues), size_bytes=len(content))
     task = StoredTask(inputs={"change": id}, timeout_s=ATTEMPT_TIMEOUT_S, attempts_max=ATTEMPTS_MAX)
     step = step_label(change.app, new.summary)
     journal = ChangeJournal(active=step, pending={change.app: (step,)}) if new.is_one_step else ChangeJournal()
-    writes = [
+    writes: list[Put | Delete] = [
         Put(tables.CHANGES.key(id), tables.CHANGES.encode(record)),
         Put(tables.CHANGE_INPUTS.key(id), content),
         Put(tables.CHANGE_JOURNALS.key(id), tables.CHANGE_JOURNALS.encode(journal)),
         Put(tables.TASKS.key(task_name(id)), tables.TASKS.encode(task)),
+        # If release 1.1.0 ended an earlier change with this ID, it has left that change's undos and builds behind.
+        *_working_record_deletes(id),
     ]
     is_new = (await store.txn([compare_missing(tables.CHANGES.key(id))], writes)).succeeded
     return change if is_new else (await read_change(store, id)).change
@@ -195,17 +204,43 @@ async def event_sizes(store: Store, id: str) -> dict[int, int]:
     return {int(item.key.rpartition("/")[2]): len(item.key) + len(item.value) for item in items}
 
 
+async def read_task(store: Store, id: str) -> StoredTask:
+    """Return the task of a change that has no outcome yet."""
+    return await _read_task(Transaction(store), id)
+
+
+async def _read_task(transaction: Transaction, id: str) -> StoredTask:
+    """An ended task is removed after some minutes, and undoing can take longer. The journal therefore has a copy."""
+    if task := await transaction.get(tables.TASKS, task_name(id)):
+        return task
+    journal = await transaction.get(tables.CHANGE_JOURNALS, id) or ChangeJournal()
+    if copy := journal.values.get(ENDED_TASK_KEY):
+        return msgspec.json.decode(copy, type=StoredTask)
+    return StoredTask(state="failed", error="it was lost")
+
+
+def _working_record_deletes(id: str) -> list[Delete]:
+    """Return the deletion of the records that only a running change needs, apart from those with its own ID."""
+    owned_tables = (tables.CHANGE_UNDOS, tables.CHANGE_BUILDS, tables.APP_HOLDS)
+    return [Delete(table.key(f"{id}/"), is_prefix=True) for table in owned_tables]
+
+
 async def finish_change(store: Store, id: str) -> None:
-    """If a change's task has ended, record the outcome, and delete the input, the journal and the task."""
+    """If a change's task has ended, record the outcome, and delete what only a running change needs.
+
+    This releases the locks of the change's apps, so its undos must have run.
+    """
 
     async def finish(transaction: Transaction) -> None:
-        task = await transaction.get(tables.TASKS, task_name(id)) or StoredTask(state="failed", error="it was lost")
+        task = await _read_task(transaction, id)
         if not task.has_ended:
             return
         record = await transaction.get(tables.CHANGES, id)
         if record is None or record.change.outcome:
             return
-        outcome = _outcome(task, await transaction.get(tables.CHANGE_JOURNALS, id) or ChangeJournal())
+        journal = await transaction.get(tables.CHANGE_JOURNALS, id) or ChangeJournal()
+        undos = (await tables.CHANGE_UNDOS.list(store, f"{id}/")).readable.values() if task.state != "succeeded" else []
+        outcome = _outcome(task, journal, list(undos))
         sizes = await event_sizes(store, id)
         event = ChangeEvent(number=max(sizes, default=0) + 1, outcome=outcome)
         state = "failed" if task.state == "timed_out" else task.state
@@ -216,35 +251,62 @@ async def finish_change(store: Store, id: str) -> None:
         transaction.delete(tables.CHANGE_INPUTS, id)
         transaction.delete(tables.CHANGE_JOURNALS, id)
         transaction.delete(tables.TASKS, task_name(id))
-        transaction.add(Delete(tables.APP_HOLDS.key(f"{id}/"), is_prefix=True))
+        transaction.add(*_working_record_deletes(id))
 
     await transact(store, finish)
 
 
-def _outcome(task: StoredTask, journal: ChangeJournal) -> ChangeOutcome:
+def _outcome(task: StoredTask, journal: ChangeJournal, undos: Sequence[StoredUndo]) -> ChangeOutcome:
+    """Return the outcome of an ended task. `undos` are in the order of their steps."""
     if task.state == "succeeded":
         return ChangeOutcome(build=journal.build)
-    hint = "repeat the command to apply what remains"
+    not_run = UndoResult(notes=("A step was not undone, because the controllers kept failing",), has_failed=True)
+    results = [(undo.step, undo.result or not_run) for undo in reversed(undos)]
+    error = with_undo_results(_error_of(task, journal, is_undone=bool(undos)), [result for _, result in results])
+
+    # The report sorts the steps into changed, unchanged and the one that was interrupted. An undone step is unchanged.
+    lasting_steps = {step for step, result in results if step and (result.has_effects or result.has_failed)}
+    undone_steps = {step for step, _ in results} - lasting_steps
+    active = journal.active if task.attempt.id and journal.active not in undone_steps else ""
+    changed = [step for step in journal.done if step not in undone_steps]
+    # A step whose own failure changed nothing may still contain an earlier one that was not undone.
+    interrupted = active or min(lasting_steps - {*changed}, default="")
+    pending = [step for steps in journal.pending.values() for step in steps if step != interrupted]
+    unchanged = list(dict.fromkeys([*(step for step in journal.done if step in undone_steps), *pending]))
+    return ChangeOutcome(error=error, changed=_listed(changed), interrupted=interrupted, unchanged=_listed(unchanged))
+
+
+def _error_of(task: StoredTask, journal: ChangeJournal, *, is_undone: bool) -> ErrorBody:
+    hint = "repeat the command to try again" if is_undone else "repeat the command to apply what remains"
     if task.state == "cancelled":
-        if HAS_EFFECTS_KEY in journal.values:
-            hint += "\nA rollout that has begun continues, but is not verified; to undo it: flynn release rollback"
-        error = ChangeCancelled("the change was cancelled", hint=hint).to_body()
-    elif task.state == "timed_out":
-        error = ChangeFailed(f"the change did not finish in {ATTEMPT_TIMEOUT_S // 3600} hours", hint=hint).to_body()
-    else:
-        fallback = ChangeFailed(f"the change failed: {task.error}", hint=hint)
-        error = task.result_as(AttemptResult).error or fallback.to_body()
-    active = journal.active if task.attempt.id else ""
-    pending = [step for steps in journal.pending.values() for step in steps if step != active]
-    return ChangeOutcome(error=error, changed=_listed(journal.done), interrupted=active, unchanged=_listed(pending))
+        if HAS_EFFECTS_KEY in journal.values and not is_undone:
+            hint += "\nA rollout that has begun continues, and is not undone; to see its result: flynn ps"
+        return ChangeCancelled("the change was cancelled", hint=hint).to_body()
+    if task.state == "timed_out":
+        return ChangeFailed(f"the change did not finish in {ATTEMPT_TIMEOUT_S // 3600} hours", hint=hint).to_body()
+    fallback = ChangeFailed(f"the change failed: {task.error}", hint=hint)
+    return task.result_as(AttemptResult).error or fallback.to_body()
+
+
+def with_undo_results(error: ErrorBody, results: Sequence[UndoResult]) -> ErrorBody:
+    """Add to the error of a change what its undos have to report."""
+    notes = _listed(list(dict.fromkeys(note for result in results for note in result.notes)))
+    remedies = list({remedy.command: remedy for result in results for remedy in result.remedies}.values())
+    remedies = remedies[:_REPORTED_STEPS_MAX]
+    # The advice for the error itself stays last, because a client may complete it.
+    hint = "\n".join(filter(None, [*notes, *map(Remedy.sentence, remedies), error.hint]))
+    error = replace(error, hint=hint, remedies=(*remedies, *(error.remedies or ())) or msgspec.UNSET)
+    if any(result.has_failed for result in results):  # The error's own code may promise that nothing has changed.
+        return replace(error, code=UndoFailed.code, family=UndoFailed.family, retry=False)
+    return error
 
 
 def _brief(outcome: ChangeOutcome) -> ChangeOutcome:
     """Shorten an outcome for a change's record, because every tenant's list reads all records."""
     if outcome.error is None:
         return outcome
-    message = shorten_output(outcome.error.message, _SUMMARY_CHARS_MAX)
-    return ChangeOutcome(error=replace(outcome.error, message=message, hint="see `flynn change follow`", detail={}))
+    error = replace(outcome.error, hint="see `flynn change follow`", detail={}, log=UNSET, remedies=UNSET)
+    return ChangeOutcome(error=shorten_error(error, _SUMMARY_CHARS_MAX))
 
 
 def _listed(steps: Sequence[str]) -> tuple[str, ...]:

@@ -33,14 +33,19 @@ _JOURNAL_BYTES_PER_STEP = 8192
 
 @dataclass(frozen=True)
 class ChangeStep:
-    """A part of a change. Its description has no secrets. Without one, it is left out of the report."""
+    """A part of a change that has no undo. Its description has no secrets."""
 
     description: str
     action: Callable[[], Awaitable[object]]
 
 
 class ChangeRun:
-    """What the function of a change's kind works with. `is_resumed` is set if an earlier attempt may have acted."""
+    """What the function of a change's kind works with.
+
+    Attributes:
+        is_resumed: Whether an earlier attempt may have acted.
+        is_in_step: Whether a step of the report is running. The steps inside that one are not reported.
+    """
 
     def __init__(
         self,
@@ -57,11 +62,11 @@ class ChangeRun:
         self.output = output
         self.is_resumed = is_resumed
         self._content = content
-        self._on_line: Callable[[str], object] | None = None
+        self.is_in_step = False
         self._saved_journal: ChangeJournal | None = journal
         self._journal = journal if is_resumed else replace(journal, active="")
-        self._allowance_bytes = 0
-        self._inherited_step = self._journal.active
+        self._allowance_bytes = 0  # Each step adds to this. A journal that fits into it is saved, which uses it up.
+        self._inherited_step = self._journal.active  # An earlier attempt was in this step, and may have acted.
 
     def input(self, input_type: type[T]) -> T:
         """Return the input. Raises `Invalid` if a newer controller has accepted a field that this one would ignore."""
@@ -74,24 +79,11 @@ class ChangeRun:
         try:
             yield
         finally:
-            own_api.write_count += api.write_count
             self.api = own_api
-
-    @contextmanager
-    def printing_to(self, on_line: Callable[[str], object] | None) -> Iterator[None]:
-        """Pass the lines that the block prints to `on_line`, if it is set, instead of the output."""
-        self._on_line = on_line
-        try:
-            yield
-        finally:
-            self._on_line = None
 
     def print(self, text: str, *, is_notice: bool = False, timestamp: float = 0) -> None:
         """Add a line of progress. It must have no secrets."""
-        if self._on_line:
-            self._on_line(text)
-        else:
-            self.output.add(ChangeLine(text, is_notice, timestamp))
+        self.output.add(ChangeLine(text, is_notice, timestamp))
 
     async def lock_new_app(self, app_id: str) -> None:
         """Hold the lock of an app that this change has created, until the change ends."""
@@ -121,31 +113,43 @@ class ChangeRun:
             journal = replace(journal, done=(*journal.done, journal.active), active="")
         self._journal = replace(journal, pending=journal.pending | {app_name: labels})
 
-    def add_done(self, app_name: str, description: str) -> None:
-        """Report work that was done outside `perform`, because a failure would have undone it until now."""
-        self._journal = replace(self._journal, done=(*self._journal.done, step_label(app_name, description)))
+    @property
+    def expected_apps(self) -> list[str]:
+        """The names that have been passed to `expect`."""
+        return list(self._journal.pending)
 
-    async def perform(self, app_name: str, steps: Sequence[ChangeStep], later: Iterable[str] = ()) -> None:
-        """Run an app's remaining steps, except those that `later` describes."""
-        self.expect(app_name, [*(step.description for step in steps), *later])
+    @property
+    def active_step(self) -> str:
+        """The step of the report that is running now, or an empty string."""
+        return self._journal.active if self.is_in_step else ""
+
+    async def perform(self, app_name: str, steps: Sequence[ChangeStep]) -> None:
+        """Run an app's remaining steps."""
+        self.expect(app_name, [step.description for step in steps])
         for step in steps:
-            await (self._perform_recorded(app_name, step) if step.description else step.action())
+            await self.perform_step(app_name, step.description, step.action)
 
-    async def _perform_recorded(self, app_name: str, step: ChangeStep) -> None:
-        label, write_count = step_label(app_name, step.description), self.api.write_count
+    async def perform_step(self, app_name: str, description: str, action: Callable[[], Awaitable[object]]) -> None:
+        """Run a step that has been passed to `expect`, and record its progress for the report."""
+        label = step_label(app_name, description)
+        write_count = self.api.writes.count
         self._journal = replace(self._journal, active=label)
         self._allowance_bytes += _JOURNAL_BYTES_PER_STEP
+        self.is_in_step = True
         try:
             if len(msgspec.json.encode(self._journal)) <= self._allowance_bytes:
                 self._allowance_bytes = 0
                 await self.save_journal()
-            await step.action()
+            await action()
         except BaseException as error:
+            # The report names the active step as interrupted. That would be misleading if it has changed nothing.
             is_unreleased = isinstance(error, ServiceError) and UNRELEASED_DETAIL in error.detail
-            is_untouched = (self.api.write_count == write_count or is_unreleased) and label != self._inherited_step
+            is_untouched = (self.api.writes.count == write_count or is_unreleased) and label != self._inherited_step
             if is_untouched or isinstance(error, DeploymentRolledBack):
                 self._journal = replace(self._journal, active="")
             raise
+        finally:
+            self.is_in_step = False
         journal = self._journal
         pending = journal.pending | {app_name: tuple(item for item in journal.pending[app_name] if item != label)}
         self._journal = replace(journal, done=tuple(dict.fromkeys((*journal.done, label))), active="", pending=pending)

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
 
 from msgspec.structs import replace
 
 from controller.model import release_notices
 from controller.model.app_config import NO_RELEASE
-from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, AppSetup
-from controller.model.builds import BuildEvent, BuildOutcome, BuiltCode, NewBuild, NewCodeDeploy
-from controller.model.deployments import Deployment, ReleaseDiagnosis
-from controller.model.endpoints.apps import GET_APP, SET_UP_APP
-from controller.model.endpoints.builds import CREATE_BUILD
-from controller.model.endpoints.jobs import LIST_JOBS
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
+from controller.model.builds import CODE_KIND, BuildOutcome, BuiltCode, NewBuild, NewCodeDeploy
+from controller.model.deployments import ReleaseDiagnosis
+from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.errors import (
     AppNotServing,
@@ -25,27 +23,28 @@ from controller.model.errors import (
     DeploymentRolledBack,
     RehearsalFailed,
 )
-from controller.model.jobs import POSTDEPLOY_PURPOSE, NewJob
 from controller.model.release_history import process_notices, processes_for_code
 from controller.model.releases import (
     DETECTED_PORT_META_KEY,
     RELEASE_PROCESS,
     STAGED_ON_META_KEY,
     NewRelease,
-    Release,
-    initial_counts,
 )
 from controller.model.routes import AppProbe
+from controller.server.changes.deploy import deploy
 from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.records import NewChange
 from controller.server.changes.engine.run import ChangeRun, ChangeStep
-from controller.server.changes.steps import operations
-from controller.server.changes.steps.declared_cron import apply_schedules
-from controller.server.changes.steps.pipeline import DeployPipeline
+from controller.server.changes.kinds import single_app
+from controller.server.changes.steps import local_data, operations
+from controller.server.changes.steps.build import BuildCode, find_build
+from controller.server.changes.steps.declared_cron import with_schedules
+from controller.server.changes.steps.plan import AppDeploy, DeployPlan
 from controller.server.changes.steps.secret_key import with_secret_key
-from discovery.wire.errors import Invalid, ServiceError
+from discovery.wire.errors import Invalid, Remedy
 
-_JOB_END_TIMEOUT_S, _POLL_INTERVAL_S = 10.0, 0.5
+SOURCE_KEY = "the app's code"
+"""The `BuildCode.source_key` of a change that has only one build."""
 
 
 async def prepare_code(app: App, request: NewCodeDeploy, api: CallerApi) -> NewChange:
@@ -55,181 +54,150 @@ async def prepare_code(app: App, request: NewCodeDeploy, api: CallerApi) -> NewC
 
 
 async def run_code(run: ChangeRun) -> None:
-    request, app_id = run.input(NewCodeDeploy), run.change.app_id
+    request = run.input(NewCodeDeploy)
+    app_id = run.change.app_id
 
-    async def deploy() -> None:
+    async def make_plan() -> DeployPlan:
+        assert request.code is not None
+        app = await AppDeploy.load(run, app_id)
+        await _add_code(run, app, request.code)
+        return await single_app.plan_of(run, app, is_rehearsed=request.code.is_rehearsed, must_serve=True)
+
+    async def carry_out() -> None:
         if request.code:
-            outcome = await _CodeDeploy(run, app_id, request.code).perform(await DeployPipeline.resume(run, app_id))
+            async with explaining_failures(run, app_id, request.code.push_command):
+                (app,) = (await deploy(run, make_plan)).apps
+            outcome = await report_code(run, app)
         else:
-            app = await run.api.send(GET_APP(app_id))
-            probe = await operations.probe_app(run, app.name)
-            outcome = BuildOutcome(is_running=await _report_status(run, app, probe, "Application is up to date"))
+            current = await run.api.send(GET_APP(app_id))
+            probe = await operations.probe_app(run, current.name)
+            outcome = BuildOutcome(is_running=await _report_status(run, current, probe, "Application is up to date"))
         await run.set_build_outcome(replace(outcome, commit=request.commit))
 
     with run.acting_through(run.api.for_code(app_id)):
-        await run.perform(run.change.app, [ChangeStep(run.change.summary, deploy)])
+        await run.perform(run.change.app, [ChangeStep(run.change.summary, carry_out)])
 
 
-async def deploy_build(
-    run: ChangeRun, app_id: str, build: NewBuild, on_line: Callable[[str], object] | None = None
-) -> None:
-    """Pull or build code, and deploy it within this change. `on_line` receives the output in place of the change."""
-    outcomes: list[BuildOutcome] = []
+async def add_build(run: ChangeRun, app: AppDeploy, build: NewBuild, settings: NewRelease | None) -> None:
+    """Give an app the code of this change's build, or else the step that builds it.
 
-    def handle(event: BuildEvent) -> None:
-        for line in event.lines:
-            run.print(line)
-        outcomes.extend([event.outcome] if event.outcome else [])
+    `settings` replace those of the current release. They take effect only together with the code, because the old
+    code may not run with them.
+    """
+    outcome = await find_build(run, SOURCE_KEY)
+    if outcome is None and not app.progress.release_id:
+        description = f"pull {build.image_reference}" if build.image_reference else "build the code"
+        app.builds = [
+            BuildCode(app=app.app, source_key=SOURCE_KEY, build=build, settings=settings, description=description)
+        ]
+    elif outcome and outcome.code:  # The build has no code if it was asked to skip this commit.
+        await _add_code(run, app, outcome.code)
 
+
+async def _add_code(run: ChangeRun, app: AppDeploy, code: BuiltCode) -> None:
+    app.code = code
+    app.built_artifact_ids = code.artifact_ids
+    app.cause = "the same code again"
+    app.announce = partial(_print_notices, run)
+    if not app.progress.release_id:
+        run.print("-----> Creating release...")
+        app.target = await _release_with_code(run, app, code)
+
+
+async def _release_with_code(run: ChangeRun, app: AppDeploy, code: BuiltCode) -> NewRelease:
+    """Return a release with the code and the app's settings."""
+    name = app.app.name
+    current = app.base or NO_RELEASE
+    settings = current
+    if code.staged_release_id:
+        query = {"staged": code.staged_release_id, **operations.WITHOUT_SECRETS}
+        staged = await run.api.send(GET_CURRENT_RELEASE(app.app.id, query=query))
+        settings = await run.api.store.release(app.app.id, staged.id)
+    processes = processes_for_code(name, settings.processes, code.process_args, is_slug=not code.is_image)
+    if not processes.keys() - {RELEASE_PROCESS}:
+        procfile = "add a Procfile with a line such as `web: COMMAND`"
+        hint = "give the image a CMD, or add a Procfile" if code.is_image else procfile
+        raise Invalid(f"{name} has nothing to run, so nothing was released", hint=hint)
+    meta = {key: value for key, value in code.meta.items() if key != STAGED_ON_META_KEY}
+    if port := current.meta.get(DETECTED_PORT_META_KEY):
+        meta[DETECTED_PORT_META_KEY] = port
+    new = NewRelease(artifact_ids=code.artifact_ids, env=settings.env, processes=processes, meta=meta)
+    new, warnings = with_schedules(new, code, app.app)
+    for line in warnings:
+        run.print(line)
+    return await with_secret_key(run, new, app.app.id, current, code.secret_key)
+
+
+async def _print_notices(run: ChangeRun, app: AppDeploy) -> None:
+    assert app.code is not None
+    release = app.release
+    image = (await run.api.store.artifact(release.artifact_ids[-1])).config
+    lines = []
+    if COMPOSE_PROJECT_META_KEY not in app.app.meta:  # `flynn compose up` adds the volumes itself.
+        lines += [] if app.code.staged_release_id else process_notices(app.app.name, release, app.base)
+        lines += release_notices.image_notices(app.app.name, release, image)
+        lines += release_notices.replaced_check_notices(release)
+    for line in lines + release_notices.hidden_code_notices(release, image):
+        run.print(line)
+
+
+@asynccontextmanager
+async def explaining_failures(run: ChangeRun, app_name_or_id: str, push_command: str = "") -> AsyncIterator[None]:
+    """Raise `DeploymentFailed` if new code fails in the block, with the advice to fix it and deploy it again."""
     try:
-        with run.printing_to(on_line):
-            await run.api.follow(CREATE_BUILD(app_id, body=build), handle)
-            if code := outcomes[-1].code:  # The commit may have been skipped.
-                with run.acting_through(run.api.for_code(app_id)):
-                    await _CodeDeploy(run, app_id, code).perform(None)
-    except ServiceError as error:
-        error.retry = False  # A build is costly, and its release command may not be safe to repeat.
-        raise
+        yield
+    except ChangeFailed as error:
+        app = await AppDeploy.load(run, app_name_or_id) if await _has_code(run) else None
+        if app is None or app.target is None:
+            raise
+        if isinstance(error, RehearsalFailed | DeploymentRolledBack):
+            raise DeploymentFailed.wrapping(error) from error
+        if isinstance(error, DataAtRisk):
+            raise _refused_push(DeploymentFailed.wrapping(error), push_command) from error
+        diagnosis = await operations.diagnose(run.api, app.app.id, release_id=app.release.id)
+        failure = DeploymentFailed.wrapping(error, hint=diagnosis.advice(error.hint))
+        failure.remedies += diagnosis.remedies
+        if diagnosis.command and not push_command:
+            failure.hint += "\nThen deploy again."
+        raise _then_pushing(failure, push_command if diagnosis.command else "") from error
 
 
-class _CodeDeploy:
-    """One deploy of built code. `run.api` must come from `CallerApi.for_code`."""
+async def _has_code(run: ChangeRun) -> bool:
+    return run.change.kind == CODE_KIND or await find_build(run, SOURCE_KEY) is not None
 
-    def __init__(self, run: ChangeRun, app_id: str, code: BuiltCode) -> None:
-        self._run, self._api, self._app_id, self._code = run, run.api, app_id, code
 
-    async def perform(self, pipeline: DeployPipeline | None) -> BuildOutcome:
-        """Deploy the code, or continue `pipeline`. Raises `DeploymentFailed` or `AppNotServing`."""
-        if pipeline is None:
-            self._run.print("-----> Creating release...")
-            pipeline = await self._begin()
-            await self._print_notices(pipeline)
-        try:
-            await pipeline.migrate(is_rehearsed=self._code.is_rehearsed)
-            await self._run_postdeploy(pipeline)
-            self._run.print("-----> Rolling out...")  # git-receive names the last heading while the output is silent.
-            pipeline, deployment = await self._roll_out(pipeline)
-        except RehearsalFailed as error:
-            raise DeploymentFailed(error.message, hint=error.hint) from error
-        except DataAtRisk as error:
-            push = self._code.push_command if "To fix it, run: " in error.hint else ""  # A replaced link has none.
-            raise DeploymentFailed(error.message, hint=error.hint + (f" && {push}" if push else "")) from error
-        except ChangeFailed as error:
-            raise await self._with_remedy(error, pipeline.release) from error
-        try:
-            probe = await pipeline.verify(deployment)
-        except DeploymentRolledBack as error:
-            raise DeploymentFailed(error.message, hint=error.hint) from error
-        except ChangeFailed as error:
-            raise AppNotServing(error.message, hint=error.hint) from error
-        await apply_schedules(self._run, self._app_id, self._code)
-        if self._code.dokku_postdeploy:
-            await self._run_dokku_postdeploy(pipeline.release)
-            probe = await operations.probe_app(self._run, pipeline.app.name)  # Some apps migrate in that script.
-        is_serving = await _report_status(self._run, pipeline.app, probe, "Application deployed")
-        is_compose_app = COMPOSE_PROJECT_META_KEY in pipeline.app.meta  # Its other services may not run yet.
-        if is_serving and not pipeline.was_serving and not is_compose_app:  # Its home page need not use its data.
-            has_schema = bool(self._code.postdeploy or self._code.dokku_postdeploy or self._code.migrates_at_start)
-            diagnosis = await operations.diagnose(self._api, self._app_id, status=200, has_schema=has_schema)
-            for line in diagnosis.advice().splitlines():
-                self._run.print(f" !     {line}")
-        return BuildOutcome(release_number=pipeline.release.number, is_running=is_serving)
+def _refused_push(error: DeploymentFailed, push_command: str) -> DeploymentFailed:
+    """Adapt the remedies for data at risk to a push. The commit was rejected, so each must push it again."""
+    if not push_command:
+        return error
+    discard = Remedy(purpose=local_data.DISCARD_PURPOSE, command=f"{push_command} -o discard-files")
+    keep = [remedy for remedy in error.remedies if remedy.purpose == local_data.KEEP_PURPOSE]
+    error.remedies = (discard, *keep)
+    return _then_pushing(error, push_command) if keep else error
 
-    async def _begin(self, detected_port: int = 0) -> DeployPipeline:
-        """Create a release from the code and the app's settings."""
-        api, code, app = self._api, self._code, await self._api.send(GET_APP(self._app_id))
-        settings = current = await api.store.release(app.id, app.release_id) if app.release_id else None
-        if code.staged_release_id:
-            query = {"staged": code.staged_release_id, **operations.WITHOUT_SECRETS}
-            settings = await api.store.release(app.id, (await api.send(GET_CURRENT_RELEASE(app.id, query=query))).id)
-        previous_processes = settings.processes if settings else {}
-        processes = processes_for_code(app.name, previous_processes, code.process_args, is_slug=not code.is_image)
-        if not processes.keys() - {RELEASE_PROCESS}:
-            procfile = "add a Procfile with a line such as `web: COMMAND`"
-            hint = "give the image a CMD, or add a Procfile" if code.is_image else procfile
-            raise Invalid(f"{app.name} has nothing to run, so nothing was released", hint=hint)
-        meta = {key: value for key, value in code.meta.items() if key != STAGED_ON_META_KEY}
-        if port := detected_port or (current and current.meta.get(DETECTED_PORT_META_KEY)):
-            meta[DETECTED_PORT_META_KEY] = str(port)
-        id = self._run.derived_id(f"release {app.id} {app.release_id} {code.artifact_ids} {detected_port}")
-        env = settings.env if settings else {}
-        new = NewRelease(id=id, artifact_ids=code.artifact_ids, env=env, processes=processes, meta=meta)
-        new = await with_secret_key(self._run, new, app.id, current or NO_RELEASE, code.secret_key)
-        release = await operations.create_release(api, app.id, app.release_id, new, "the same code again")
-        return await DeployPipeline.begin(self._run, app.id, release.id, app.release_id)
 
-    async def _print_notices(self, pipeline: DeployPipeline) -> None:
-        app, release, lines = pipeline.app, pipeline.release, []
-        image = (await self._api.store.artifact(release.artifact_ids[-1])).config
-        if COMPOSE_PROJECT_META_KEY not in app.meta:  # `flynn compose up` adds the volumes itself.
-            lines += [] if self._code.staged_release_id else process_notices(app.name, release, pipeline.base)
-            lines += release_notices.image_notices(app.name, release, image)
-            lines += release_notices.replaced_check_notices(release)
-        for line in lines + release_notices.hidden_code_notices(release, image):
-            self._run.print(line)
+def _then_pushing(error: DeploymentFailed, push_command: str) -> DeploymentFailed:
+    """Add the push to the command of the last remedy, with which the error's hint ends."""
+    if push_command and error.remedies:
+        *others, last = error.remedies
+        error.remedies = (*others, replace(last, command=f"{last.command} && {push_command}", request=None))
+        error.hint += f" && {push_command}"
+    return error
 
-    async def _run_postdeploy(self, pipeline: DeployPipeline) -> None:
-        """Run the script before the processes start, because it typically creates the tables that they need."""
-        code, app_id = self._code, self._app_id
-        if not code.postdeploy or await self._api.store.is_deployed(pipeline.app):
-            return
-        job = self._script_job(pipeline.release, code.postdeploy)
-        await operations.run_script(self._run, app_id, job, "postdeploy script", key=f"postdeploy {app_id}")
-        await self._api.send(SET_UP_APP(app_id, body=AppSetup(is_postdeploy_done=True)))
 
-    async def _run_dokku_postdeploy(self, release: Release) -> None:
-        """As in Dokku, a failure does not affect the release, which already has the traffic."""
-        job, key = self._script_job(release, self._code.dokku_postdeploy), f"dokku postdeploy {release.id}"
-        try:
-            await operations.run_script(self._run, self._app_id, job, "dokku.postdeploy script", key=key)
-        except ServiceError as error:
-            if error.retry:
-                raise
-            reason = error.message.splitlines()[0]
-            self._run.print(f" !     v{release.number} stays current, but {reason}. To repeat it, use `flynn run`.")
-
-    def _script_job(self, release: Release, command: str) -> NewJob:
-        args = ("/bin/sh" if self._code.is_image else "/bin/bash", "-c", command)
-        return NewJob(args=args, release_id=release.id, is_detached=True, labels={"purpose": POSTDEPLOY_PURPOSE})
-
-    async def _roll_out(self, pipeline: DeployPipeline) -> tuple[DeployPipeline, Deployment]:
-        """If a first `web` job ignores `PORT`, try once more with the port that it listens on."""
-        release, base, deployment = pipeline.release, pipeline.base, await pipeline.roll_out()
-        if deployment.status == "complete":
-            return pipeline, deployment
-        is_first_attempt = initial_counts(release, base) and DETECTED_PORT_META_KEY not in release.meta
-        if is_first_attempt and (port := await self._detected_port(release)):
-            self._run.print(
-                f"-----> The app ignores $PORT and listens on port {port}. Starting it again with that port..."
-            )
-            self._run.print("       Later deploys keep it. To choose another one: flynn env set PORT=NUMBER")
-            return await self._roll_out(await self._begin(port))
-        state = "the old release keeps serving" if base and base.artifact_ids else ""
-        hint = "\n".join(filter(None, [state, await pipeline.migration_notice()]))
-        raise ChangeFailed(f"the new release failed to start: {deployment.error}", hint=hint)
-
-    async def _detected_port(self, release: Release) -> int:
-        """Return the fixed port of a failed release's `web` job, or 0. It is final once the job is stopped."""
-        with suppress(TimeoutError, ServiceError):
-            async with asyncio.timeout(_JOB_END_TIMEOUT_S):
-                while True:
-                    jobs = await self._api.send(LIST_JOBS(release.app_id, query={"all": "1"}))
-                    jobs = [job for job in jobs if (job.release_id, job.type) == (release.id, "web")]
-                    if all(job.state != "starting" for job in jobs):
-                        return next((job.detected_port for job in jobs if job.detected_port), 0)
-                    await asyncio.sleep(_POLL_INTERVAL_S)
-        return 0
-
-    async def _with_remedy(self, error: ChangeFailed, release: Release) -> DeploymentFailed:
-        """Extend the hint for a release that did not become current, and therefore has to be deployed again."""
-        diagnosis, push = (
-            await operations.diagnose(self._api, self._app_id, release_id=release.id),
-            self._code.push_command,
-        )
-        if diagnosis.command and push:
-            diagnosis = replace(diagnosis, command=f"{diagnosis.command} && {push}")
-        hint = diagnosis.advice(error.hint) + ("\nThen deploy again." if diagnosis.command and not push else "")
-        return DeploymentFailed(error.message, hint=hint)
+async def report_code(run: ChangeRun, app: AppDeploy) -> BuildOutcome:
+    """Print the result of a deploy of built code, in the form of a push's output. Raises `AppNotServing`."""
+    code = app.code
+    assert code is not None
+    assert app.probe is not None
+    is_serving = await _report_status(run, app.app, app.probe, "Application deployed")
+    is_compose_app = COMPOSE_PROJECT_META_KEY in app.app.meta  # Its other services may not run yet.
+    if is_serving and not app.progress.was_serving and not is_compose_app:  # Its home page need not use its data.
+        has_schema = bool(code.postdeploy or code.dokku_postdeploy or code.migrates_at_start)
+        diagnosis = await operations.diagnose(run.api, app.app.id, status=200, has_schema=has_schema)
+        for line in diagnosis.advice().splitlines():
+            run.print(f" !     {line}")
+    return BuildOutcome(release_number=app.release.number, is_running=is_serving)
 
 
 async def _report_status(run: ChangeRun, app: App, probe: AppProbe, headline: str) -> bool:
@@ -241,12 +209,14 @@ async def _report_status(run: ChangeRun, app: App, probe: AppProbe, headline: st
         diagnosis = await operations.diagnose(run.api, app.id, status=probe.status)
         rollback = f"to return to the previous release: flynn -a {app.name} release rollback"
         other_page = "to check another page instead: flynn healthcheck set web --path PATH"
-        hint = diagnosis.advice(
+        raise operations.diagnosed(
+            AppNotServing,
+            f"{app.name} is not serving: {probe.problem}",
+            diagnosis,
             f"the release stays current, so that you can debug it; its whole log: flynn -a {app.name} log",
             rollback if diagnosis.can_roll_back else "",
             "" if diagnosis.hint or probe.refuses_host else other_page,
         )
-        raise AppNotServing(f"{app.name} is not serving: {probe.problem}{diagnosis.quoted_log}", hint=hint)
     if probe.stopped_type:
         run.print("=====> The release is current, but no processes are running")
         if COMPOSE_PROJECT_META_KEY not in app.meta:  # `flynn compose up` starts its services in order.

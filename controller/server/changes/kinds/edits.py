@@ -29,6 +29,7 @@ from controller.model.releases import (
     Release,
     common_volumes,
 )
+from controller.server import job_files
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound
 from hostd.types.health import HealthCheck
 from hostd.types.limits import Resources
@@ -239,9 +240,21 @@ def _with_volume_size(app: App, release: NewRelease, edit: VolumeSizeEdit) -> Ne
     return release
 
 
+def _check_kept_paths(edit: VolumeEdit, old_paths: list[str]) -> None:
+    """Raise `Invalid` for code, which a deploy must always replace, or for retained files that would be ignored."""
+    if edit.source_job_id and not edit.kept_paths:
+        raise Invalid("source_job_id needs kept_paths", hint="name the files to take from that job")
+    for path in edit.kept_paths or ():
+        job_files.check_keepable(path)
+        if edit.source_job_id and path.removesuffix("/") in [old.removesuffix("/") for old in old_paths]:
+            hint = "download the retained file with `flynn cp`, and then upload it"
+            raise Invalid(f"the volume already keeps {path!r}", hint=hint)
+
+
 def _with_volume(app: App, release: NewRelease, edit: VolumeEdit) -> NewRelease:
     size_bytes = edit.size_bytes or max((item.size_bytes for item in _mounts_of(app, release, edit.name)), default=0)
     old_paths = [path for item in _mounts_of(app, release, edit.name) for path in item.kept_paths or ()]
+    _check_kept_paths(edit, old_paths)
     kept_paths = tuple(dict.fromkeys([*old_paths, *edit.kept_paths])) if edit.kept_paths else UNSET
     mount = VolumeMount(name=edit.name, path=edit.path, size_bytes=size_bytes, kept_paths=kept_paths)
     for type in [edit.process_type] if edit.process_type else sorted(release.processes) or ["web"]:

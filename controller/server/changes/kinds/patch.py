@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from functools import partial
-
-from msgspec.structs import replace
 
 from controller.model import redaction
 from controller.model.app_config import NO_RELEASE
@@ -20,11 +17,11 @@ from controller.model.endpoints.volumes import RESIZE_VOLUME
 from controller.model.permissions import Permission
 from controller.model.releases import HIDDEN_VALUE, NewRelease, Release, ReleaseRef
 from controller.server.changes.engine.caller import CallerApi
-from controller.server.changes.engine.records import NewChange, digest
+from controller.server.changes.engine.records import NewChange
 from controller.server.changes.engine.run import ChangeRun, ChangeStep
-from controller.server.changes.kinds import edits
-from controller.server.changes.steps import operations, volumes
-from controller.server.changes.steps.pipeline import DeployPipeline, deploy_release
+from controller.server.changes.kinds import edits, single_app
+from controller.server.changes.steps import local_data, operations, volumes
+from controller.server.changes.steps.plan import AppDeploy
 from controller.state.admission.references import is_resolved, references_of
 from controller.state.validation import check_base_release
 from discovery.wire.errors import Invalid
@@ -68,6 +65,8 @@ async def _apply(run: ChangeRun, patch: ConfigPatch) -> None:
         await operations.wait_until_ready(run, run.change.app_id, patch.redeploy.resource)
     if patch.volume_size:
         await volumes.resize_volume(run, run.change.app_id, patch.volume_size.name, patch.volume_size.resize)
+    if patch.volume and patch.volume.source_job_id:
+        await run.remember(local_data.SOURCE_JOB_KEY, patch.volume.source_job_id)
     if patch.link:
         await _save_link(run, patch.link)
     elif patch.rollback:
@@ -89,45 +88,30 @@ async def _edit(api: CallerApi, app: App, patch: ConfigPatch) -> tuple[Release, 
 
 async def deploy_edits(run: ChangeRun, app_id: str, patch: ConfigPatch) -> None:
     """Deploy the release that a patch makes of an app's current one, once per change."""
-
-    async def edit(app: App) -> tuple[Release, NewRelease | None]:
-        current, new = await _edit(run.api, app, patch)
-        if new and patch.redeploy:
-            run.print(f"Restarting {app.name}")
-            values = await run.api.store.resource_env(app.id) | (current.referenced_values or {})
-            for name, text in sorted(references_of(new)):
+    app = await AppDeploy.load(run, app_id)
+    app.cause = run.change.summary
+    if app.target is None:
+        current, app.target = await _edit(run.api, app.app, patch)
+        if app.target and patch.redeploy:
+            run.print(f"Restarting {app.app.name}")
+            values = await run.api.store.resource_env(app_id) | (current.referenced_values or {})
+            for name, text in sorted(references_of(app.target)):
                 if not is_resolved(text, values):
                     run.print(f"Warning: {name} contains {text}, which no resource provides now", is_notice=True)
-        elif not new and not patch.redeploy and not patch.volume_size:
-            run.print("nothing to change")
-        return current, new
-
-    await _deploy_once(run, app_id, edit)
+    if app.target:
+        await single_app.deploy_release(run, app)
+    elif not patch.redeploy and not patch.volume_size:
+        run.print("nothing to change")
 
 
 async def renew_release(run: ChangeRun, app_id: str) -> None:
     """Deploy a copy of an app's current release, which gets the current values of its references."""
-
-    async def copy(app: App) -> tuple[Release, NewRelease]:
-        old = await run.api.store.release(app.id, app.release_id)
-        return old, NewRelease(artifact_ids=old.artifact_ids, env=old.env, processes=old.processes, meta=old.meta)
-
-    await _deploy_once(run, app_id, copy)
-
-
-async def _deploy_once(
-    run: ChangeRun, app_id: str, edit: Callable[[App], Awaitable[tuple[Release, NewRelease | None]]]
-) -> None:
-    """The new release's ID names this change and the release that it replaces, so a later attempt recognizes it."""
-    if pipeline := await DeployPipeline.resume(run, app_id):
-        await pipeline.carry_out()
-        return
-    app, id_prefix = await run.api.send(GET_APP(app_id)), run.derived_id("release")[:20]
-    if app.release_id.startswith(id_prefix):
-        return
-    current, new = await edit(app)
-    if new:
-        await deploy_release(run, app_id, current, replace(new, id=id_prefix + digest(current.id, 12)))
+    app = await AppDeploy.load(run, app_id)
+    app.cause = run.change.summary
+    if app.target is None:
+        old = await run.api.store.release(app_id, app.app.release_id)
+        app.target = NewRelease(artifact_ids=old.artifact_ids, env=old.env, processes=old.processes, meta=old.meta)
+    await single_app.deploy_release(run, app)
 
 
 async def _save_link(run: ChangeRun, edit: LinkEdit) -> None:
@@ -142,9 +126,9 @@ async def _rollback_target(api: CallerApi, app_id: str, rollback: Rollback) -> R
 
 
 async def _roll_back(run: ChangeRun, rollback: Rollback) -> None:
-    app_id = run.change.app_id
-    if (pipeline := await DeployPipeline.resume(run, app_id)) is None:
-        app, target = await run.api.send(GET_APP(app_id)), await _rollback_target(run.api, app_id, rollback)
-        check_base_release(ReleaseRef(release_id=target.id, base_id=rollback.base_id), app)
-        pipeline = await DeployPipeline.begin(run, app_id, target.id, app.release_id)
-    await pipeline.carry_out()
+    app = await AppDeploy.load(run, run.change.app_id)
+    if app.target is None:
+        target = await _rollback_target(run.api, app.app.id, rollback)
+        check_base_release(ReleaseRef(release_id=target.id, base_id=rollback.base_id), app.app)
+        app.target = await run.api.store.release(app.app.id, target.id)
+    await single_app.deploy_release(run, app)

@@ -17,8 +17,8 @@ from controller.model.releases import RELEASE_PROCESS, NewRelease, Release
 from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.records import NewChange
 from controller.server.changes.engine.run import ChangeRun, ChangeStep
-from controller.server.changes.steps import operations
-from controller.server.changes.steps.pipeline import DeployPipeline
+from controller.server.changes.kinds import single_app
+from controller.server.changes.steps.plan import AppDeploy
 from controller.server.changes.steps.secret_key import check_promoted_key, with_secret_key
 from discovery.wire.errors import Forbidden, Invalid
 
@@ -65,24 +65,21 @@ async def run_promotion(run: ChangeRun) -> None:
 
 
 async def _promote(run: ChangeRun) -> None:
-    if pipeline := await DeployPipeline.resume(run, run.change.app_id) or await _begin(run):
-        await pipeline.carry_out(is_rehearsed=bool(run.input(NewPromotion).is_rehearsed), must_serve=True)
+    request = run.input(NewPromotion)
+    app = await AppDeploy.load(run, run.change.app_id)
+    if app.target is None:
+        current = app.base or NO_RELEASE
+        source_app, source = await _source(run.api, app.app, request)
+        new = await _new_release(run.api, source_app, source, app.app, current)
+        if new.artifact_ids == current.artifact_ids:
+            run.print(f"{app.app.name} already has this code in v{current.number}")
+            return
+        app.target = await with_secret_key(run, new, app.app.id, current)
+        app.announce = partial(_announce, run, f"{source_app.name} v{source.number}")
+    await single_app.deploy_release(run, app, is_rehearsed=bool(request.is_rehearsed), must_serve=True)
 
 
-async def _begin(run: ChangeRun) -> DeployPipeline | None:
-    """Create the target's release, unless the target already runs this code."""
-    api = run.api
-    app = await api.send(GET_APP(run.change.app_id))
-    source_app, source = await _source(api, app, run.input(NewPromotion))
-    current = await _current(api, app)
-    new = await _new_release(api, source_app, source, app, current)
-    if new.artifact_ids == current.artifact_ids:
-        run.print(f"{app.name} already has this code in v{current.number}")
-        return None
-    new = await with_secret_key(run, new, app.id, current)
-    release = await operations.create_release(api, app.id, current.id, replace(new, id=run.derived_id("release")))
-    run.print(f"Created release v{release.number} from {source_app.name} v{source.number}")
-    pipeline = await DeployPipeline.begin(run, app.id, release.id, current.id)
-    for line in release_history.process_notices(app.name, pipeline.release, pipeline.base):
+async def _announce(run: ChangeRun, origin: str, app: AppDeploy) -> None:
+    run.print(f"Created release v{app.release.number} from {origin}")
+    for line in release_history.process_notices(app.app.name, app.release, app.base):
         run.print(line.lstrip(" !"), is_notice=True)
-    return pipeline

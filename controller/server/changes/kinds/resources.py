@@ -148,6 +148,8 @@ async def _attach(run: ChangeRun, command: AttachResource) -> None:
     app = await run.api.send(GET_APP(run.change.app_id))
     attach = ATTACH_RESOURCE(app.id, command.resource, body=command.new)
     resource = await operations.once_restorable(run, partial(run.api.send, attach))
+    for line in progress.split_warning(resource.remedies or ()):
+        run.print(line, is_notice=True)
     await operations.wait_until_ready(run, app.id, resource.name)
     run.print(f"Attached {resource.name} to {app.name} as {resource.attachments[app.name]}")
 
@@ -184,7 +186,7 @@ async def _rotate(run: ChangeRun, name: str) -> None:
                 if error.retry:
                     raise
                 hint = f"both logins still work; fix {app_name}, then run `flynn resource rotate {name}` again"
-                raise ChangeFailed(f"cannot restart {app_name}: {error.message}", hint=hint) from error
+                raise ChangeFailed.wrapping(error, f"cannot restart {app_name}: ", hint=hint) from error
         await run.remember("restarted", "yes")
     for app_name in sorted((await api.send(GET_RESOURCE(name))).attachments):  # Their old jobs use the old login.
         await operations.wait_for_stopping_jobs(run, await api.send(GET_APP(app_name)))

@@ -8,6 +8,7 @@ from functools import partial
 import msgspec
 
 from controller import tables
+from controller.model.apps import App
 from controller.model.auth import Team
 from controller.model.envfile import check_value
 from controller.model.errors import ChangeFailed
@@ -17,6 +18,7 @@ from controller.model.shared_variables import SHARED_VARIABLES_MAX, SharedEnvEdi
 from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.records import NewChange
 from controller.server.changes.engine.run import ChangeRun, ChangeStep
+from controller.server.changes.engine.steps import discard_undos, undo_steps
 from controller.server.changes.kinds import patch
 from controller.state import grants, shared_variables, validation
 from controller.state.admission.references import references_in
@@ -25,6 +27,7 @@ from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Forbidden, Invalid, NotFound, ServiceError
 
 _APPS_KEY = "apps"
+_UNDONE = "undone"
 _DEPLOY_STEP = "deploy the new values"
 
 
@@ -79,20 +82,37 @@ async def run_edit(provisioner: AppProvisioner, run: ChangeRun) -> None:
         run.expect(app.name, [_DEPLOY_STEP])
     failed_names = []
     for app in apps:
-        run.print(f"Updating {app.name}")
-        try:
-            await run.perform(app.name, [ChangeStep(_DEPLOY_STEP, partial(patch.renew_release, run, app.id))])
-        except ServiceError as error:
-            if error.retry:
-                raise
+        if not await _update_app(run, app):
             failed_names.append(app.name)
-            run.print(f"{app.name} keeps its previous values: {error.message}", is_notice=True)
     if failed_names:
         raise ChangeFailed(
             f"{len(failed_names)} of {len(apps)} apps did not get the new values: {', '.join(failed_names[:10])}",
             hint="fix the cause, and run `flynn team env refresh`; any other deploy of an app also applies them",
         )
     run.print(f"Updated {', '.join(app.name for app in apps)}" if apps else "No app needs an update")
+
+
+async def _update_app(run: ChangeRun, app: App) -> bool:
+    """Deploy one app, and return whether that has succeeded. A failed deploy is undone before the next one begins."""
+    key = f"failed {app.id}"
+    if run.recall(key) == _UNDONE:
+        return False
+    if run.recall(key) is None:
+        run.print(f"Updating {app.name}")
+        try:
+            await run.perform(app.name, [ChangeStep(_DEPLOY_STEP, partial(patch.renew_release, run, app.id))])
+            return True
+        except ServiceError as error:
+            if error.retry:
+                raise
+            run.print(f"{app.name} keeps its previous values: {error.message}", is_notice=True)
+        await run.remember(key, "yes")
+    for result in await undo_steps(run):
+        for note in result.notes:
+            run.print(note, is_notice=True)
+    await discard_undos(run)
+    await run.remember(key, _UNDONE)
+    return False
 
 
 def _scope(request: SharedEnvInput) -> Team | None:

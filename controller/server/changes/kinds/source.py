@@ -5,14 +5,14 @@ from __future__ import annotations
 from controller.model.app_config import NO_RELEASE
 from controller.model.apps import App
 from controller.model.builds import SourceRequest, check_git_branch
-from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.releases import GET_RELEASE
 from controller.model.releases import NewRelease
+from controller.server.changes.deploy import deploy
 from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.records import NewChange
 from controller.server.changes.engine.run import ChangeRun, ChangeStep
-from controller.server.changes.kinds.appconfig.steps import deploy_staged
-from controller.server.changes.kinds.code import deploy_build
+from controller.server.changes.kinds import code, single_app
+from controller.server.changes.steps.plan import AppDeploy, DeployPlan
 
 _DESCRIPTION = "deploy new code"
 
@@ -26,17 +26,25 @@ async def prepare_source(app: App, request: SourceRequest, api: CallerApi) -> Ne
 
 
 async def run_source(run: ChangeRun) -> None:
-    """Build and deploy. A later attempt builds again, because a branch or a tag does not say what is deployed."""
     request = run.input(SourceRequest)
+    app_id = run.change.app_id
 
-    async def deploy() -> None:
-        app = await run.api.send(GET_APP(run.change.app_id))
-        if request.env:  # They take effect only with the code, so a failed attempt leaves none behind.
-            await deploy_staged(app, await _settings(run.api, app, request), request.build, run)
-        else:
-            await deploy_build(run, app.id, request.build)
+    async def make_plan() -> DeployPlan:
+        app = await AppDeploy.load(run, app_id)
+        settings = await _settings(run.api, app.app, request) if request.env else None
+        await code.add_build(run, app, request.build, settings)
+        is_rehearsed = bool(request.build.is_rehearsed)
+        return await single_app.plan_of(run, app, is_rehearsed=is_rehearsed, must_serve=app.target is not None)
 
-    await run.perform(run.change.app, [ChangeStep(_DESCRIPTION, deploy)])
+    async def carry_out() -> None:
+        async with code.explaining_failures(run, app_id):
+            (app,) = (await deploy(run, make_plan)).apps
+        if app.code:
+            await code.report_code(run, app)
+        elif app.target:  # Release 1.1.0 has built the code, and has not stored its description.
+            await single_app.report_settings(run, app)
+
+    await run.perform(run.change.app, [ChangeStep(_DESCRIPTION, carry_out)])
 
 
 async def _settings(api: CallerApi, app: App, request: SourceRequest) -> NewRelease:

@@ -1,55 +1,67 @@
-"""Make an app's schedules match the `cron` key of its app.json.
+"""Turn the `cron` key of an app.json into the schedules of a release, and describe their effect.
 
-The file owns the schedules whose names start with `NAME_PREFIX`, and no others. The rest of a name is a digest of
-the entry, so an unchanged entry keeps its runs, and a later attempt finds what remains to be done.
+No step applies them. They start and end with their release, as `controller.state.declared_schedules` describes.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 
+from msgspec.structs import replace
+
+from controller.model.apps import App
 from controller.model.builds import BuiltCode, DeclaredSchedule
-from controller.model.cron import NewSchedule, Schedule
-from controller.model.endpoints.cron import ADD_SCHEDULE, LIST_SCHEDULES, REMOVE_SCHEDULE
-from controller.model.releases import SHELL_COMMAND
+from controller.model.cron import DECLARED_PREFIX, SCHEDULES_MAX, NewSchedule
+from controller.model.releases import SHELL_COMMAND, NewRelease, Release
 from controller.server.changes.engine.records import digest
-from controller.server.changes.engine.run import ChangeRun
+from controller.state.cron import build_schedule
+from controller.state.declared_schedules import command_text, plan_switch, read_schedules
+from discovery import clock
+from discovery.client import Store
 from discovery.wire.errors import ServiceError
 
-NAME_PREFIX = "app-json-"
 _PLAIN_COMMAND = re.compile(r"[\w./-]+( [\w./:=@,+-]+)*")
 """Needs no shell, which an image may lack."""
 
 
-async def apply_schedules(run: ChangeRun, app_id: str, code: BuiltCode) -> None:
-    """Add and remove schedules. The code is already current, so a refusal is only a warning."""
+def with_schedules(new: NewRelease, code: BuiltCode, app: App) -> tuple[NewRelease, list[str]]:
+    """Return a release with the valid schedules of its code, and a warning to print for each invalid one."""
     if code.schedules is None:
-        return
-    with _as_warning(run, "the schedules were not updated"):
-        existing = await run.api.send(LIST_SCHEDULES(app_id))
-        wanted = _without_own(run, [_new_schedule(entry, code) for entry in code.schedules], existing)
-        names = {schedule.name for schedule in existing if schedule.name.startswith(NAME_PREFIX)}
-        outdated_names = sorted(names - wanted.keys())
-        for name in outdated_names:
-            await run.api.send(REMOVE_SCHEDULE(app_id, name))
-        if outdated_names:
-            run.print(f"       Removed the schedules that app.json no longer sets: {', '.join(outdated_names)}")
-        for name, new in wanted.items():
-            if name not in names:
-                with _as_warning(run, f"{' '.join(_words(new))[:60]!r} is not scheduled"):
-                    await run.api.send(ADD_SCHEDULE(app_id, body=new))
+        return new, []
+    schedules: dict[str, NewSchedule] = {}
+    warnings = []
+    for entry in code.schedules:
+        schedule = _new_schedule(entry, code)
+        try:
+            build_schedule(schedule, app, clock.now_s())
+        except ServiceError as error:
+            warnings.append(_not_scheduled(schedule, "; ".join(filter(None, [error.message, error.hint]))))
+        else:
+            schedules[schedule.name] = schedule
+    return replace(new, schedules=tuple(schedules.values())), warnings
 
 
-@contextmanager
-def _as_warning(run: ChangeRun, consequence: str) -> Iterator[None]:
-    try:
-        yield
-    except ServiceError as error:
-        if error.retry:
-            raise
-        run.print(f" !     app.json: {consequence}: {'; '.join(filter(None, [error.message, error.hint]))}")
+async def schedule_lines(store: Store, old: Release | None, new: Release) -> list[str]:
+    """Return the lines that say what replacing `old` with `new` does to the schedules.
+
+    Call this before the switch, because it compares the releases with the stored schedules.
+    """
+    plan = plan_switch(old, new, await read_schedules(store, new.app_id))
+    lines = [f"       This release removes the schedule {_describe(schedule)}" for schedule in plan.removed]
+    lines += [f"       This release adds the schedule {_describe(schedule)}" for schedule in plan.added]
+    if plan.replacing_names:
+        names = ", ".join(plan.replacing_names)
+        lines.append(f"       Your own schedules replace those of app.json with the same command: {names}")
+    limit = f"the app already has {SCHEDULES_MAX} schedules; remove one with `flynn cron remove NAME`"
+    return lines + [_not_scheduled(schedule, limit) for schedule in plan.excess]
+
+
+def _describe(schedule: NewSchedule) -> str:
+    return f"{schedule.name} of app.json: {command_text(schedule)[:60]!r}"
+
+
+def _not_scheduled(schedule: NewSchedule, reason: str) -> str:
+    return f" !     app.json: {command_text(schedule)[:60]!r} is not scheduled: {reason}"
 
 
 def _new_schedule(entry: DeclaredSchedule, code: BuiltCode) -> NewSchedule:
@@ -59,21 +71,5 @@ def _new_schedule(entry: DeclaredSchedule, code: BuiltCode) -> NewSchedule:
         args = tuple(entry.command.split())
     else:
         args = (*SHELL_COMMAND, entry.command)
-    name = NAME_PREFIX + digest(repr((entry.cron_expression, args)), 8)
+    name = DECLARED_PREFIX + digest(repr((entry.cron_expression, args)), 8)
     return NewSchedule(name=name, cron_expression=entry.cron_expression, args=args)
-
-
-def _without_own(
-    run: ChangeRun, declared: Sequence[NewSchedule], existing: Sequence[Schedule]
-) -> dict[str, NewSchedule]:
-    """Return by name the schedules whose command the operator has not scheduled, so that nothing runs twice."""
-    own_names = {_words(item): item.name for item in existing if not item.name.startswith(NAME_PREFIX)}
-    if names := sorted({own_names[_words(new)] for new in declared if _words(new) in own_names}):
-        run.print(f"       Your own schedules replace those of app.json with the same command: {', '.join(names)}")
-    return {new.name: new for new in declared if _words(new) not in own_names}
-
-
-def _words(schedule: NewSchedule) -> tuple[str, ...]:
-    """Return a command in a form that is the same with and without a shell."""
-    args = schedule.args
-    return tuple(" ".join(args[2:] if args[:2] == SHELL_COMMAND else args).split())

@@ -1,4 +1,4 @@
-"""The change that forks an app: check everything, copy the chosen settings and the data, and start the copy.
+"""Fork an app: check everything, copy the chosen settings and the data, and start the copy.
 
 With a mask, the data first goes to a private fork, in which the mask runs. The fork that users get is filled with dumps
 and files of the result. It therefore never holds a value, a job, a log or a disk block that it may not have.
@@ -21,11 +21,11 @@ from controller.model.apps import App
 from controller.model.auth import Team
 from controller.model.envfile import check_value
 from controller.model.errors import ChangeFailed
-from controller.model.forks import ForkKind, ForkRequest, NewFork, StoredFork
+from controller.model.forks import ForkKind, NewFork, StoredFork
 from controller.model.generated_secrets import SECRET_KEY_VARIABLE, may_hold_secret_key
 from controller.model.history import RestorePlan
 from controller.model.permissions import Permission
-from controller.model.releases import HIDDEN_VALUE, OWN_KEYS, TEAM_REFERENCE
+from controller.model.releases import HIDDEN_VALUE, OWN_KEYS, TEAM_REFERENCE, Release
 from controller.model.resources import format_time
 from controller.model.volume_backups import VolumeBackupState
 from controller.server.changes.engine.caller import CallerApi
@@ -67,9 +67,14 @@ class _ForkPlan:
 
 
 async def _plan(
-    forks: ForkService, originals: Sequence[App], new: NewFork, kind: ForkKind, new_id: Callable[[str], str]
+    forks: ForkService,
+    originals: Sequence[App],
+    new: NewFork,
+    kind: ForkKind,
+    new_id: Callable[[str], str],
+    first_releases: Mapping[str, Release] | None = None,
 ) -> _ForkPlan:
-    copies = await forks.plan(originals, new, kind, lambda id: new_id(f"fork {id}"))
+    copies = await forks.plan(originals, new, kind, lambda id: new_id(f"fork {id}"), first_releases)
     if not new.mask:
         return _ForkPlan(copies, None)
     id = new_id("mask")
@@ -153,23 +158,18 @@ def _setting_items(copy: AppCopy) -> set[str]:
     return {*(name for name, _ in fork_settings.settings_of(copy.source)), *(item.name for item in copy.schedules)}
 
 
-async def run_fork(forks: ForkService, run: ChangeRun) -> None:
-    """Carry out one attempt of `flynn fork`."""
-    request = run.input(ForkRequest)
-    original, _ = await forks.store.app_with_revision(request.app_id)
-    for app in await forks.originals_of(original):  # The project or the caller's roles may have changed.
-        if not await run.api.can(Permission.FORK_WRITE, app):
-            raise Forbidden("you may no longer fork all apps that this fork would copy", hint="ask an admin")
-    apps = await create_fork(run, forks, original, request.fork, ForkKind.STANDALONE)
-    run.print(f"Forked {original.name} as {apps[original.id].name}")
-
-
 async def create_fork(
-    run: ChangeRun, forks: ForkService, original: App, new: NewFork, kind: ForkKind
+    run: ChangeRun,
+    forks: ForkService,
+    original: App,
+    new: NewFork,
+    kind: ForkKind,
+    first_releases: Mapping[str, Release],
 ) -> dict[str, App]:
     """Create or resume the change's fork, and return its apps by the IDs of their originals. A failure deletes it.
 
-    In a rehearsal, the copy of `original` gets no jobs and no route.
+    `first_releases` is for a rehearsal. By app ID, it has a release for each further app that is not deployed yet.
+    The copies of those apps get no jobs and no routes, and in a rehearsal neither does the copy of `original`.
     """
     fork_id, is_standalone = run.derived_id(f"fork {original.id}"), kind is ForkKind.STANDALONE
     try:
@@ -177,11 +177,12 @@ async def create_fork(
         if (record is None and run.recall(_CREATED_KEY)) or (record and record.expires_in_s <= 0):
             raise fork_deleted()
         if record is None or not record.is_prepared:
-            record = await _prepare(run, forks, original, new, kind, record)
+            record = await _prepare(run, forks, original, new, kind, record, first_releases)
         if new.mask:
             await forks.delete(run.derived_id("mask"))
         apps = {id: (await forks.store.app_with_revision(copy_id))[0] for id, copy_id in record.app_ids.items()}
-        await _start(run, forks, [app for app in apps.values() if is_standalone or app.id != fork_id], new)
+        idle_ids = {*first_releases, *([] if is_standalone else [original.id])}
+        await _start(run, forks, [app for id, app in apps.items() if id not in idle_ids], new)
         if is_standalone:
             await forks.mark_ready(fork_id)
         return {id: (await forks.store.app_with_revision(app.id))[0] for id, app in apps.items()}
@@ -193,10 +194,18 @@ async def create_fork(
 
 
 async def _prepare(
-    run: ChangeRun, forks: ForkService, original: App, new: NewFork, kind: ForkKind, record: StoredFork | None
+    run: ChangeRun,
+    forks: ForkService,
+    original: App,
+    new: NewFork,
+    kind: ForkKind,
+    record: StoredFork | None,
+    first_releases: Mapping[str, Release],
 ) -> StoredFork:
-    originals = [app for app in await forks.originals_of(original) if record is None or app.id in record.app_ids]
-    plan = await _plan(forks, originals, new, kind, run.derived_id)
+    originals = await forks.originals_of(original)
+    originals += [(await forks.store.app_with_revision(id))[0] for id in first_releases]
+    originals = [app for app in originals if record is None or app.id in record.app_ids]
+    plan = await _plan(forks, originals, new, kind, run.derived_id, first_releases)
     if record is None:
         await _check(run.api, plan, new)
         for line in (line for copy in plan.copies if copy.restore for line in _with_fork_notes(copy.restore).lines()):

@@ -6,7 +6,6 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -26,17 +25,16 @@ from controller.model.endpoints.resources import GET_RESOURCE, LIST_SERVER_JOBS,
 from controller.model.endpoints.routes import PROBE_APP
 from controller.model.errors import ChangeFailed, ResourceNotReady
 from controller.model.formations import Scale
-from controller.model.jobs import AppJob, NewJob, release_command_job
+from controller.model.jobs import AppJob, NewJob
 from controller.model.log_excerpts import without_library_frames
 from controller.model.masking import shorten_output
 from controller.model.quotas import format_amount
-from controller.model.releases import RELEASE_PROCESS, NewRelease, Release
+from controller.model.releases import NewRelease, Release
 from controller.model.resources import ApplianceResize, ResourceInfo
 from controller.model.routes import AppProbe
 from controller.server.changes.engine import locks
 from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.run import ChangeRun
-from controller.state import app_lock
 from discovery import clock
 from discovery.wire.errors import ServiceError
 from discovery.wire.fields import refuse_unknown_fields
@@ -51,6 +49,7 @@ _STARTING, _SUCCEEDED = "(starting)", "(succeeded)"
 _NOT_DEPLOYED = "the new release was not deployed"
 _QUOTED_LINES_MAX, _QUOTED_CHARS_MAX = 10, 500
 T = TypeVar("T")
+ErrorT = TypeVar("ErrorT", bound=ServiceError)
 _BACKUP_POLL_INTERVAL_S = 0.5
 _STOP_MARGIN_S = 30.0
 RESOURCE_UNAVAILABLE_TIMEOUT_S = 120.0
@@ -73,20 +72,18 @@ async def create_release(api: CallerApi, app_id: str, base_id: str, new: NewRele
     return await api.send(CREATE_RELEASE(app_id, body=new, query=WITHOUT_SECRETS | {"cause": cause}))
 
 
-async def run_release_command(run: ChangeRun, release: Release) -> None:
-    """Run a release's `release` process, if it has one. Raises `ChangeFailed`."""
-    if RELEASE_PROCESS in release.processes:
-        job, key = release_command_job(release), _release_command_key(release)
-        await run_script(run, release.app_id, job, "release command", key=key)
+class LastLines:
+    """Keeps the end of a job's output, so that an error can quote it."""
 
+    def __init__(self) -> None:
+        self._lines: deque[str] = deque(maxlen=10 * _QUOTED_LINES_MAX)
 
-def has_run_release_command(run: ChangeRun, release: Release) -> bool:
-    """Return whether the release command of this code has succeeded in this change."""
-    return run.recall(_release_command_key(release)) == _SUCCEEDED
+    def add(self, line: str) -> None:
+        self._lines.append(line)
 
-
-def _release_command_key(release: Release) -> str:
-    return f"release command {release.app_id} {release.artifact_ids[-1]}"
+    def excerpt(self) -> list[str]:
+        lines = without_library_frames(list(self._lines))[-_QUOTED_LINES_MAX:]
+        return [shorten_output(line, _QUOTED_CHARS_MAX) for line in lines]
 
 
 async def run_script(run: ChangeRun, app_id: str, new: NewJob, name: str, *, key: str) -> None:
@@ -100,27 +97,25 @@ async def run_script(run: ChangeRun, app_id: str, new: NewJob, name: str, *, key
         return
     run.print(f"-----> The {name} is not run again. Its output was:" if job_id else f"-----> Running the {name}...")
     if not job_id:
-        await locks.wait_for_holder(run, partial(app_lock.running_volume_work, run.api.store.raw, app_id))
+        await locks.wait_until_idle(run, app_id)
         await run.remember(key, _STARTING)
-        job = await run.api.start_script(app_id, new)
-        job_id = job.id
-        for line in job.notices:
-            run.print(line)
+        job_id = (await run.api.start_script(app_id, new)).id
     elif job_id == _STARTING:
         job_id = await _find_script(run, app_id, new, name)
     await run.remember(key, job_id)
-    last_lines: deque[str] = deque(maxlen=10 * _QUOTED_LINES_MAX)
+    last_lines = LastLines()
     try:
         async with asyncio.timeout(DEPLOY_JOB_TIMEOUT_S):
-            job = await follow_job(run, app_id, job_id, last_lines.append)
+            job = await follow_job(run, app_id, job_id, last_lines.add)
     except TimeoutError:
         await run.api.send(STOP_JOB(app_id, job_id))
         message = f"the {name} timed out after {DEPLOY_JOB_TIMEOUT_S:g} s and was stopped"
         raise ChangeFailed(message, hint=_NOT_DEPLOYED) from None
     if job.exit_status != 0:
-        lines = without_library_frames(list(last_lines))[-_QUOTED_LINES_MAX:]
-        output = "".join(f"\n  {shorten_output(line, _QUOTED_CHARS_MAX)}" for line in lines)
-        raise ChangeFailed(f"the {name} {job_failure(job)}{output}", hint=_NOT_DEPLOYED)
+        reason = f"the {name} {job_failure(job)}"
+        log = last_lines.excerpt()
+        message = reason + "".join(f"\n  {line}" for line in log)
+        raise ChangeFailed(message, hint=_NOT_DEPLOYED, reason=reason, log=log)
     await run.remember(key, _SUCCEEDED)
 
 
@@ -188,8 +183,7 @@ async def wait_for_jobs(
             scale.check_failures()
         except ChangeFailed as error:
             diagnosis = await diagnose(api, app_id)
-            message, hint = error.message + diagnosis.quoted_log, diagnosis.advice(error.hint)
-            raise ChangeFailed(message, hint=hint, **edit_detail(diagnosis)) from None
+            raise diagnosed(ChangeFailed, error.reason, diagnosis, error.hint) from None
         return False
 
     if await api.wait_until(app_id, is_reached, timeout_s):
@@ -317,9 +311,22 @@ async def not_serving(api: CallerApi, app_name: str, problem: str, status: int) 
     reasons = await api.send(GET_WAITING_REASONS(app_name))
     waits = "".join(f"\n{type} is waiting: {reason}" for type, reason in sorted(reasons.items()))
     diagnosis = await diagnose(api, app_name, status=status)
-    hint = diagnosis.advice(f"its whole log: flynn -a {app_name} log")
-    message = f"{app_name} is not serving: {problem}{diagnosis.quoted_log}{waits}"
-    return ChangeFailed(message, hint=hint, **edit_detail(diagnosis))
+    reason = f"{app_name} is not serving: {problem}"
+    error = diagnosed(ChangeFailed, reason, diagnosis, f"its whole log: flynn -a {app_name} log")
+    error.message += waits
+    return error
+
+
+def diagnosed(error_type: type[ErrorT], reason: str, diagnosis: ReleaseDiagnosis, *advice: str) -> ErrorT:
+    """Return an error with the log and the remedy of a diagnosis. The lines of `advice` precede that remedy."""
+    return error_type(
+        reason + diagnosis.quoted_log,
+        hint=diagnosis.advice(*advice),
+        reason=reason,
+        log=diagnosis.lines,
+        remedies=diagnosis.remedies,
+        **edit_detail(diagnosis),
+    )
 
 
 def edit_detail(diagnosis: ReleaseDiagnosis) -> dict[str, Any]:

@@ -125,7 +125,7 @@ async def test_variable_that_is_set_during_a_migration_waits_and_is_deployed_wit
         host.end(script.id, status="done", exit_status=0)
     first, *_ = [line.text async for event in client.stream(WATCH_CHANGE(change.id)) for line in event.lines]
     assert first.startswith("Waiting for change")
-    assert first.endswith(f"(deploy {'a' * 12} for alice)")
+    assert f"(deploy {'a' * 12} for alice)" in first
     release = await client.current_release(app.id)
     assert (release.env, release.artifact_ids) == ({"A": "meanwhile"}, (output.slug.id,))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import shlex
 import ssl
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -69,6 +70,8 @@ class Operator:
         (problem,) = await self.wait_for(kind)
         program, *args = hint_command(problem.hint, word, **placeholders)
         assert program == "flynn"
+        if problem.remedies:
+            assert [program, *args] in [shlex.split(remedy.command) for remedy in problem.remedies]
         await self.flynn(*args, *options)
         await self.wait_for(kind, is_present=False)
 

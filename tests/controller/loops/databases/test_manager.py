@@ -409,6 +409,8 @@ async def test_only_root_dumps_and_loads_despite_a_quota_or_suspension(
         (appliance,), status = current.appliances.values(), applied_status(current.resources["shop-redis"])
         await store.raw.put(store_keys.appliance_prefix(appliance.id) + "databases", encode(status.databases))
         await servers.report(appliance, 1, role="primary")
+        with pytest.raises(Forbidden, match="under a lock of its own"):
+            await owner.request("POST", path, body=NewResourceJob(operation="load", is_app_locked=True))
         if refusal is AppSuspended:
             await SUSPENSIONS.put(store.raw, app.id, Suspension(app_name="shop", stops_jobs=True))
         else:

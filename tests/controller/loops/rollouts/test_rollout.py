@@ -478,8 +478,10 @@ async def test_crash_beside_an_old_job_with_the_same_volume_suggests_a_singleton
         web = ProcessType(args=args, volumes=(VolumeMount(name="data", path="/data"),))
         release = await client.create_release(app.id, NewRelease(artifact_ids=artifact_ids, processes={"web": web}))
         deployment = await client.create_deployment(app.id, NewDeployment(release_id=release.id, processes={"web": 1}))
-        errors.append((await wait_finished(client, deployment))[0].error)
+        deployment, _ = await wait_finished(client, deployment)
+        errors.append(deployment.error)
     assert ["flynn scale web=singleton" in error for error in errors] == [False, False, True]
+    assert [remedy.command for remedy in deployment.remedies or ()] == ["flynn -a example scale web=singleton"]
 
 
 NEW_LABELS = {"release": "r2"}

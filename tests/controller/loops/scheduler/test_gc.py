@@ -20,6 +20,7 @@ from controller.state.history_records import HISTORY_S
 from controller.state.recovery_kit.keys import RecoveryKey
 from controller.state.store import DEFAULT_VOLUME_BYTES, ControllerStore, outcome_put
 from controller.state.trash import AppTrash
+from hostd.types.files import RetainedFiles
 from hostd.types.images import LayerRef
 from hostd.types.limits import MIB
 from hostd.types.volumes import VolumeMove
@@ -192,11 +193,16 @@ async def test_logs_are_removed_only_for_purged_apps_even_if_the_watch_lags(
     jobs = [web_job(id, {"app": id}, status="done") for id in (APP.id, OTHER_APP.id, "purged")]
     manual_job = replace(jobs[0], spec=replace(jobs[0].spec, id="manual", labels={"app": "purged"}))
     await report_jobs(host, web_job("running", {"app": "purged"}), manual_job, *jobs)
+    for id in (APP.id, OTHER_APP.id, "purged"):
+        host.retained[id] = RetainedFiles(
+            job_id=id, host_id="", app_id=id, process_type="web", started_at=1, ended_at=2
+        )
     async with tracking(store, host) as (_, hosts):
         collector = gc.GarbageCollector(store, await unsynced_state(store), hosts, PortReservations(store.raw))
         for app_id in (APP.id, OTHER_APP.id, "purged"):
             await collector.collect_purged_app(app_id)
     assert host.jobs.keys() == {APP.id, OTHER_APP.id, "running", "manual"}
+    assert host.retained.keys() == {APP.id, OTHER_APP.id}
 
 
 async def test_sweep_keeps_active_and_new_releases_and_the_rollback_target(

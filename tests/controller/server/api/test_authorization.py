@@ -51,6 +51,8 @@ PUSH_KEY_ORDINARY_APP_ENDPOINTS = PUSH_KEY_SYSTEM_APP_ENDPOINTS | {
 JOB_ACCESS_ENDPOINTS = {
     "GET /apps/{app}/jobs/{job}/attach",
     "GET /apps/{app}/jobs/{job}/exec",
+    "GET /apps/{app}/retained-files",
+    "GET /apps/{app}/retained-files/{ended_job}",
     "GET /apps/{app}/ports/{port}/tunnel",
     "GET /apps/{app}/resources/{resource}/tunnel",
 }

@@ -43,7 +43,8 @@ REFUSED = {
     "needs a running database": """promote_last_member recover_resource add_login revoke_old_login request_backup
         request_verification plan_data_rollback roll_back_data add_extensions get_reader replace_reader
         remove_reader""",
-    "needs data or a backup": "move_volume request_volume_verification request_volume_restore",
+    "needs data or a backup": """move_volume request_volume_verification request_volume_restore
+        download_retained_files""",
     "needs another app or state": """get_fork update_fork promote_release create_rehearsal remove_drain delete_team
         remove_certificate remove_shared_certificate drain_node check_caller_permission""",
     "needs a server that this test lacks": """create_join_token upload_build get_install_commands get_client_file

@@ -93,7 +93,7 @@ async def test_only_an_unused_app_is_purged_as_temporary(
     await call("POST /apps/fetched/releases", artifact_ids=[])
     await new_release(client, apps["fetched"], processes={PLACEHOLDER_PROCESS: ProcessType(args=("true",))})
     await call("POST /apps/code/releases", artifact_ids=[])
-    await new_release(client, apps["code"])
+    await client.set_release("code", (await new_release(client, apps["code"])).id)
     await call("POST /apps/data/resources", provider="postgres")
     await controller.store.raw.put(tables.REPOSITORIES.prefix + apps["pushed"].id, b"{}")
     for name in apps:

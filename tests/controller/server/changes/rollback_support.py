@@ -11,19 +11,19 @@ import pytest
 from msgspec.structs import replace
 
 from controller import tables
-from controller.model.apps import App
+from controller.model.apps import App, NewApp
 from controller.model.changes import Change
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.releases import PLAN_DATA_ROLLBACK, ROLL_BACK_DATA
-from controller.model.endpoints.resources import ADD_RESOURCE
+from controller.model.endpoints.resources import ADD_RESOURCE, ATTACH_RESOURCE
 from controller.model.endpoints.routes import LIST_ROUTES, REMOVE_ROUTE
-from controller.model.jobs import release_command_job
 from controller.model.releases import ProcessType, Release
 from controller.model.resources import (
     Appliance,
     BackupHistory,
     CopySource,
     DatabaseStatus,
+    NewAttachment,
     NewResource,
     Resource,
     SeedReport,
@@ -33,8 +33,10 @@ from controller.model.resources import (
     database_digest,
 )
 from controller.model.restore_points import DataRollbackPlan, NewDataRollback
+from controller.server.restore_points import record_migration_start, record_restore_point, report_kept_migration
 from controller.state.resources import records
 from discovery import clock
+from discovery.wire.errors import Remedy
 from hostd.types.limits import MIB
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
@@ -95,7 +97,7 @@ class Shop:
         await tables.BACKUP_HISTORIES.put(raw, f"{server.id}/backups", history)
         for name, request in (await tables.POSITION_REQUESTS.list(raw, server.id)).readable.items():
             if self.answers and not request.is_answered:
-                position = WalPosition(lsn=self.lsn, marker="0" * 16, created_at=clock.now_s())
+                position = WalPosition(lsn=max(self.lsn, 1), marker="0" * 16, created_at=clock.now_s())
                 answer = replace(request, position=position, size_bytes=self.size_bytes)
                 answer = (
                     replace(request, error=self.archive_error) if request.archives and self.archive_error else answer
@@ -107,12 +109,12 @@ class Shop:
         """Run a new release's command at the next LSN. Return the release and what the deploy would print."""
         processes = {"web": ProcessType(args=web), "release": ProcessType(args=("migrate",))}
         release, self.lsn = await new_release(self.client, self.app, processes=processes), self.lsn + 1
-        job = await self.client.run_job(self.app.id, release_command_job(release))
-        self.host.end(job.id, status="done", exit_status=0)
+        notices = await record_restore_point(self.store, [release])
+        await record_migration_start(self.store, await self.store.app(self.app.id), release.id)
         if deploys:
             await self.client.create_deployment(self.app.id, NewDeployment(release_id=release.id))
             await async_wait_until("it is deployed", lambda: self._is_current(release), 60)
-        return release, "\n".join(job.notices or ())
+        return release, "\n".join(notices)
 
     async def _is_current(self, release: Release) -> bool:
         return (await self.store.app(self.app.id)).release_id == release.id
@@ -180,3 +182,69 @@ async def shop(servers: ManagedServers) -> AsyncIterator[Shop]:
         await asyncio.sleep(5)
         yield shop
         simulation.cancel()
+
+
+class Project:
+    """The apps migrate, shop and worker, which are deployed together and share the database shop-postgres."""
+
+    def __init__(self, shop: Shop) -> None:
+        self.shop = shop
+        self.store = shop.store
+        self.names = ["migrate", "shop", "worker"]
+
+    async def add_app(self, name: str, *, count: int = 1, variable: str = "DATABASE_URL") -> App:
+        """Deploy another app. It gets the shared database, unless `variable` is empty."""
+        client = self.shop.client
+        app = await client.create_app(NewApp(name=name))
+        for route in await client.send(LIST_ROUTES(name)):
+            await client.send(REMOVE_ROUTE(name, route.id))
+        if variable:
+            await client.send(ATTACH_RESOURCE(name, "shop-postgres", body=NewAttachment(variable=variable)))
+        await self.deploy(await new_release(client, app), {"web": count} if count else {})
+        return await client.app(name)
+
+    async def deploy(self, release: Release, counts: dict[str, int] | None = None) -> None:
+        new = NewDeployment(release_id=release.id, processes=counts or {})
+        deployment = await self.shop.client.create_deployment(release.app_id, new)
+
+        async def is_complete() -> bool:
+            stored = await tables.DEPLOYMENTS.get(self.store.raw, deployment.id)
+            return bool(stored and stored.status == "complete")
+
+        await async_wait_until("it is deployed", is_complete, 60)
+
+    async def migrate(self) -> list[Release]:
+        """Give each app a new release, and record their point at the next LSN. Nothing is deployed."""
+        apps = [await self.store.app(name) for name in self.names]
+        releases = [await new_release(self.shop.client, app, "serve", "new") for app in apps]
+        self.shop.lsn += 1
+        await record_restore_point(self.store, releases)
+        await record_migration_start(self.store, apps[0], releases[0].id)
+        return releases
+
+    async def fail_deploy(self) -> Remedy | None:
+        """Act like a deploy that migrates, rolls out its first app, fails, and returns to the previous code."""
+        base = await self.shop.client.current_release(self.names[0])
+        releases = await self.migrate()
+        await self.deploy(releases[0])
+        await self.deploy(base)
+        return await report_kept_migration(self.store, releases)
+
+    async def state(self) -> dict[str, tuple[tuple[str, ...], str]]:
+        """Return, by the name of each app, its web command and the URL of the shared database."""
+        shared = (await self.shop.servers.inventory.read()).resources["shop-postgres"]
+        state = {}
+        for app in await self.store.apps():
+            if app.id in shared.attachments:
+                release = await self.store.release(app.id, app.release_id)
+                url = (await self.store.resource_env(app.id))[shared.attachments[app.id]]
+                state[app.name] = release.processes["web"].args, url
+        return state
+
+
+@pytest.fixture
+async def project(shop: Shop) -> Project:
+    project = Project(shop)
+    await project.add_app("migrate", count=0)
+    await project.add_app("worker")
+    return project

@@ -16,20 +16,18 @@ from controller.model.apps import App, NewApp
 from controller.model.builds import BuildOutcome
 from controller.model.changes import AppHold, Change
 from controller.model.config_patch import ConfigPatch, EnvEdit, LimitsEdit
-from controller.model.deployments import NewDeployment, NewRestart
+from controller.model.deployments import NewRestart
 from controller.model.endpoints.changes import CANCEL_CHANGE, LIST_CHANGES, PATCH_CONFIG
 from controller.model.endpoints.deployments import LIST_DEPLOYMENTS, RESTART_JOBS
 from controller.model.errors import LOCK_HOLDER_DETAIL, AppNotServing, DeploymentFailed, DeploymentInProgress
 from controller.model.formations import Scale
-from controller.model.releases import NewRelease, ProcessType
 from controller.model.routes import AppProbe, NewRoute, RouteUrl
-from controller.server import job_files
 from controller.state.app_lock import describe_change, hold_app_lock
 from controller.state.store import ControllerStore
 from discovery.wire.errors import ServiceError
 from hostd.tables import CONTROLLER_LEADER, VOLUMES
 from hostd.types.limits import MIB
-from hostd.types.volumes import VolumeMount, VolumeMove, VolumeRecord
+from hostd.types.volumes import VolumeMove, VolumeRecord
 from router.tables import POLICIES, SLEEP_STATES
 from router.types import ASLEEP, AppPolicy
 from tests.buildpack.receive.pipeline.conftest import ProgressLines, built_image, new_source, next_job
@@ -154,7 +152,7 @@ async def test_migration_of_a_cancelled_change_keeps_the_app_locked(shop: Pipeli
     await shop.client.send(CANCEL_CHANGE((await shop.client.send(LIST_CHANGES()))[0].id))
     await asyncio.wait([push])
     assert isinstance(error := push.exception(), ServiceError)
-    assert "is not verified" in error.hint
+    assert "The release command of v2 has started" in error.hint
     with pytest.raises(DeploymentInProgress) as refusal:
         await shop.client.send(RESTART_JOBS("shop", body=NewRestart()))
     assert migration.id in refusal.value.detail[LOCK_HOLDER_DETAIL]
@@ -185,7 +183,8 @@ async def test_migration_waits_for_the_move_of_a_volume(
     )
     push = asyncio.ensure_future(shop.push(release="migrate"))
     await asyncio.sleep(5)
-    assert (shop.output[-1].strip(), host.running_jobs("")) == ("Waiting for the move of volume data", [])
+    assert shop.output[-1].strip().startswith("Waiting for the move of volume data")
+    assert not host.running_jobs("")
     await VOLUMES.delete(store.raw, name)
     await asyncio.gather(push, finish_migration(host))
 
@@ -229,20 +228,3 @@ async def test_scaling_is_told_to_wait_for_a_deployment(shop: PipelineApp) -> No
     with pytest.raises(DeploymentInProgress) as refusal:
         await shop.client.scale("shop", Scale(processes={"web": 2}))
     assert refusal.value.detail[LOCK_HOLDER_DETAIL] == "the deployment in progress"
-
-
-async def test_refusal_names_the_data_outside_a_volume_and_a_replaced_link(
-    shop: PipelineApp, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    mount = VolumeMount(name="files", path="/mnt/files", kept_paths=("/app/notes.db",))
-    built = await shop.client.current_release("shop")
-    processes = built.processes | {"worker": ProcessType(args=("work",), volumes=(mount,))}
-    new = NewRelease(artifact_ids=built.artifact_ids, processes=processes, meta=built.meta)
-    release = await shop.client.create_release(shop.app.id, new)
-    await shop.client.create_deployment(shop.app.id, NewDeployment(release_id=release.id))
-    await asyncio.sleep(60)
-    monkeypatch.setattr(job_files, "find_data", lambda *_: asyncio.sleep(0, ["/app/notes.db", "/app/uploads/"]))
-    error = (await outcome_of(shop.client, await shop.patch(env=EnvEdit(values={"A": "1"})))).error
-    assert error is not None
-    assert "has written to /app/notes.db, /app/uploads/, which no volume keeps" in error.message
-    assert "has replaced the link /app/notes.db with a file" in error.hint

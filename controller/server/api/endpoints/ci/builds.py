@@ -43,7 +43,12 @@ async def create_build(request: ApiRequest[NewBuild]) -> SentEvents[BuildEvent]:
     if new.image_reference or new.git:
         raise Invalid("a build of an upload cannot also have an image reference or a git branch")
     upload = await find_upload(request.backend.store.raw, request.principal, new.upload_id)
-    info = msgspec.structs.replace(upload.info, staged_release_id=new.staged_release_id, is_rehearsed=new.is_rehearsed)
+    info = msgspec.structs.replace(
+        upload.info,
+        staged_release_id=new.staged_release_id,
+        is_rehearsed=new.is_rehearsed,
+        discards_files=new.discards_files,
+    )
     return await _relay(request, builds.build_stored(request.app, info, upload.blob_digest, requester, deploys=deploys))
 
 
@@ -57,9 +62,9 @@ async def upload_build(request: ApiRequest[None]) -> SentEvents[BuildEvent]:
 @endpoints.add(DEPLOY_SOURCE)
 async def deploy_source(request: ApiRequest[SourceRequest]) -> Change:
     """Start a change that deploys an image, a branch or a stored upload. It continues without the client."""
-    return await submit(
-        request, SOURCE_KIND, request.body.request_id, partial(prepare_source, request.app, request.body)
-    )
+    prepare = partial(prepare_source, request.app, request.body)
+    discards_files = bool(request.body.build.discards_files)
+    return await submit(request, SOURCE_KIND, request.body.request_id, prepare, discards_files=discards_files)
 
 
 @endpoints.add(DEPLOY_CODE)
@@ -88,7 +93,7 @@ def _upload_info(request: ApiRequest[None]) -> UploadInfo:
     try:
         return convert_query(request.http.query, UploadInfo)
     except msgspec.ValidationError as error:
-        raise Invalid(f"query parameters: {error}", hint="see /openapi.json") from error
+        raise Invalid(f"query parameters: {error}", hint="see /openapi.json", is_unknown_request=True) from error
 
 
 async def _relay(request: ApiRequest[Any], events: AsyncGenerator[BuildEvent, None]) -> SentEvents[BuildEvent]:

@@ -44,7 +44,7 @@ async def list_audit_entries(request: ApiRequest[None]) -> AuditPage:
     try:
         query = msgspec.convert(parameters, AuditQuery, strict=False)
     except msgspec.ValidationError as error:
-        raise Invalid(f"query parameters: {error}", hint="see /openapi.json") from error
+        raise Invalid(f"query parameters: {error}", hint="see /openapi.json", is_unknown_request=True) from error
     apps = await backend.store.apps()
     app_ids = {query.app_name, *(app.id for app in apps if app.name == query.app_name)}
 

@@ -17,18 +17,27 @@ from controller.model.errors import AppHasVolumes, BudgetExceeded, GrantMissing,
 from controller.model.permissions import Permission, check_permission
 from controller.model.releases import PLACEHOLDER_PROCESS
 from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
+from controller.state.app_lock import AppWork
 from discovery import clock
 from discovery.client import compare_exists
 from discovery.types import Delete
 from discovery.wire.errors import Forbidden
 from hostd.errors import InvalidSpec
+from hostd.types.volumes import BUILD_CACHE_VOLUME
 
 TEMPORARY_AGE_MAX_S = 3600.0
 
 endpoints = EndpointGroup()
 
 
-@endpoints.add(DELETE_APP, takes_app_lock=True)
+def _is_restorable(request: ApiRequest[None]) -> bool:
+    """A review app or a fork is deleted with its data, so an interrupted operation leaves nothing half done."""
+    return not request.app.fork
+
+
+@endpoints.add(
+    DELETE_APP, takes_app_lock=_is_restorable, despite=(AppWork.DEPLOYMENT, AppWork.VOLUME, AppWork.APP_RESTORE)
+)
 async def delete_app(request: ApiRequest[None]) -> AppDeleted:
     """Delete an app. Unless it is a review app or a fork, it can be restored for seven days."""
     backend, app, has_flag = request.backend, request.app, request.http.query_flag
@@ -71,11 +80,12 @@ async def _deletable_forks(request: ApiRequest[None]) -> list[str]:
 
 async def _is_temporary(backend: ApiBackend, app: App) -> bool:
     """Return whether an app has nothing worth restoring. This ignores metadata, which a non-admin could change."""
-    releases = await backend.store.releases(app.id)
+    releases = await backend.store.releases(app.id) if app.release_id else []
+    volumes = (await backend.store.volumes(app.id)).values()
     return not (
         clock.now_s() - app.created_at > TEMPORARY_AGE_MAX_S  # A deployer can make any app look unused.
         or any(release.artifact_ids and PLACEHOLDER_PROCESS not in release.processes for release in releases)
-        or await backend.store.volumes(app.id)
+        or any(volume.name != BUILD_CACHE_VOLUME for volume in volumes)
         or await backend.store.resource_env(app.id)
         or await backend.store.raw.get(tables.REPOSITORIES.key(app.id))  # readable or not
     )

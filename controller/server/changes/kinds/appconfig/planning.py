@@ -13,6 +13,7 @@ from controller.appliances.providers.registry import find_provider
 from controller.model.app_config import PRUNABLE_SECTIONS, AppConfig, ConfigChange, ResourceConfig, ReviewConfig
 from controller.model.apps import check_changeable
 from controller.model.builds import BUILD_MEMORY_META_KEY, DEFAULT_REGISTRY, SOURCE_DIGEST_META_KEY
+from controller.model.cron import SCHEDULES_MAX
 from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S
 from controller.model.extensions import require_extensions
 from controller.model.formations import SLEEP_AFTER_MAX_S, Scale
@@ -32,7 +33,7 @@ from controller.server.volume_backups import check_policy
 from controller.state import ownership, validation
 from controller.state.admission import specs
 from controller.state.autoscaling.records import validate_rule
-from controller.state.cron import SCHEDULES_MAX, build_schedule
+from controller.state.cron import build_schedule
 from controller.state.resources import records
 from discovery import clock
 from discovery.wire.errors import Invalid, NotFound
@@ -63,20 +64,10 @@ class ConfigPlan:
     notes: list[str]
     grants: tuple[str, ...] = ()
     """The grants to add. `changes` also lists those that are needed but were not requested."""
-    fetched_release: Release | None = None
-    """Another app's release whose image has the target's source. It is deployed without a build or a pull."""
 
     @property
     def needs_upload(self) -> bool:
         return self.deploys_source and self.target.source is not None and bool(self.target.source.directory)
-
-    @property
-    def has_early_changes(self) -> bool:
-        """Whether anything changes before the deployment, and would therefore remain if that fails."""
-        sections = ("app", "routes", "links", "resources", "deploy_timeout_s", "build_memory_bytes")
-        return any(change.path.startswith(sections) for change in self.changes) or any(
-            process.count == 0 and self.snapshot.counts.get(type) for type, process in self.target.processes.items()
-        )
 
 
 def plan(
@@ -164,7 +155,7 @@ def _section(path: str) -> Iterator[None]:
     except NameInvalid as error:
         raise Invalid(f"{path}: {error}", hint=error.hint) from error
     except (Invalid, NotFound) as error:
-        raise Invalid(f"{path}: {error.message}", hint=error.hint) from error
+        raise Invalid.wrapping(error, f"{path}: ") from error
 
 
 def _normalize(snapshot: AppSnapshot, current: AppConfig, wanted: AppConfig) -> tuple[AppConfig, list[str]]:

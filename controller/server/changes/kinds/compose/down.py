@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from functools import partial
 
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
@@ -10,18 +9,14 @@ from controller.model.compose import ComposeDownRequest
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.formations import SCALE_APP
-from controller.model.endpoints.jobs import LIST_JOBS
-from controller.model.endpoints.releases import GET_RELEASE
 from controller.model.formations import Scale
 from controller.model.permissions import Permission
 from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.records import NewChange
 from controller.server.changes.engine.run import ChangeRun, ChangeStep
-from controller.server.changes.kinds.appconfig.reading import find_app, read_counts
-from controller.server.changes.steps import operations
+from controller.server.changes.kinds.appconfig.reading import find_app
+from controller.server.changes.steps.scaling import stop_types
 from discovery.wire.errors import Forbidden, Invalid
-
-_STOP_TIMEOUT_S = 120.0
 
 
 def project_queue(name: str) -> str:
@@ -60,16 +55,3 @@ async def run_down(run: ChangeRun) -> None:
         run.expect(app.name, [description])
     for app in apps:
         await run.perform(app.name, [ChangeStep(description, partial(take_down, app))])
-
-
-async def stop_types(run: ChangeRun, app_id: str, types: Collection[str] | None = None) -> None:
-    """Scale some or all process types to zero, and wait until their jobs have ended."""
-    if not (release_id := (await run.api.send(GET_APP(app_id))).release_id):
-        return
-    release = await run.api.send(GET_RELEASE(app_id, release_id, query=operations.WITHOUT_SECRETS))
-    counts = await read_counts(run.api, app_id, release_id)
-    # An earlier attempt may have scaled a type whose jobs are still stopping.
-    active = {job.type for job in await run.api.send(LIST_JOBS(app_id))} | {type for type in counts if counts[type]}
-    if stops := {type: 0 for type in release.processes if type in active and (types is None or type in types)}:
-        grace_s = max(release.processes[type].stop_grace_s for type in stops)
-        await operations.scale_and_wait(run, release, stops, grace_s + _STOP_TIMEOUT_S)

@@ -1,8 +1,4 @@
-"""Give process types the images that differ from that of their app.
-
-A build always deploys to an app, so such an image is fetched in a temporary app. A release that is never deployed then
-holds it in the real app, which protects it from garbage collection and lets the app's deployers use it.
-"""
+"""Give process types the images that differ from that of their app."""
 
 from __future__ import annotations
 
@@ -12,17 +8,10 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.model.app_config import AppConfig
-from controller.model.endpoints.releases import CREATE_RELEASE, GET_CURRENT_RELEASE
 from controller.model.releases import (
     BUILT_SOURCE_PREFIX,
-    IMAGE_DIGEST_META_KEY,
-    PLACEHOLDER_PROCESS,
-    NewRelease,
     ProcessImage,
-    ProcessType,
 )
-from controller.server.changes.engine.caller import CallerApi
-from controller.server.changes.steps.operations import WITHOUT_SECRETS
 
 
 def source_name(code: AppConfig, context_digest: str, project: str, key: str) -> str:
@@ -46,14 +35,3 @@ def without_pending_images(config: AppConfig) -> AppConfig:
     """Return a configuration that can be checked before its images exist."""
     processes = {type: replace(config.processes[type], image=UNSET) for type in pending_images(config)}
     return replace(config, processes=config.processes | processes)
-
-
-async def hold_image(api: CallerApi, app: str, trial_app: str, source: str) -> ProcessImage:
-    """Make the image of `trial_app` available to `app`, and return it. Raises `ServiceError`."""
-    fetched = await api.send(GET_CURRENT_RELEASE(trial_app, query=WITHOUT_SECRETS))
-    image = ProcessImage(
-        source=source, artifact_id=fetched.artifact_ids[-1], digest=fetched.meta.get(IMAGE_DIGEST_META_KEY, "")
-    )
-    holder = NewRelease(artifact_ids=(), processes={PLACEHOLDER_PROCESS: ProcessType(image=image)})
-    await api.send(CREATE_RELEASE(app, body=holder, query=WITHOUT_SECRETS))
-    return image

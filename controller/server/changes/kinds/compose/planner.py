@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import shlex
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -38,7 +38,7 @@ from controller.server.changes.kinds.appconfig.reading import plan_config, read_
 from controller.server.changes.kinds.compose.images import pending_images, source_name
 from controller.server.changes.kinds.compose.report import format_plan, replaces_jobs
 from controller.server.changes.kinds.compose.sandbox import ComposeSandbox
-from controller.server.changes.kinds.compose.tasks import has_run
+from controller.server.changes.steps.migration import has_task_run
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.limits import check_maxima
 from hostd.types.images import ImageDefaults
@@ -60,8 +60,13 @@ class ProjectPlan:
 
     def tasks(self) -> list[ServiceStep]:
         """Return the services that have to run once."""
-        plans = {step: self.apps[step.main_service] for step in self.translation.steps if step.runs_once}
-        return [step for step, plan in plans.items() if replaces_jobs(plan) or not has_run(plan.snapshot.app, step)]
+
+        def is_due(step: ServiceStep) -> bool:
+            plan = self.apps[step.main_service]
+            app = plan.snapshot.app
+            return replaces_jobs(plan) or not has_task_run(app, step.process_type, app.release_id)
+
+        return [step for step in self.translation.steps if step.runs_once and is_due(step)]
 
     def code_to_build(self) -> list[AppConfig]:
         """Return a configuration for each source directory that has to be uploaded."""
@@ -92,10 +97,10 @@ class ProjectPlanner:
     """Plans one request. Its methods raise `ServiceError`.
 
     Attributes:
-        fetched_images: By main service, the settings of an image that has been fetched but may not be deployed yet.
+        fetched_images: By main service, the settings of an image that has been built but may not be deployed yet.
             The key of a process type's own image is `MAIN/TYPE`.
-        held_images: By source, the images of process types that this change has fetched.
-        pulled_services: The main services for which `ComposeRequest.pulls` has been carried out.
+        held_images: By source, the images of process types that this change has built or pulled.
+        pulled_services: The main services that already run the image which `ComposeRequest.pulls` has fetched.
     """
 
     def __init__(
@@ -126,7 +131,7 @@ class ProjectPlanner:
                 remarks.refuse(main, f"ports: {port} is published by several services")
             try:
                 check_maxima(config)
-                plan = await self.plan_app(main, config)
+                plan = await self._plan_app(main, config)
                 changes = network_changes(plan.snapshot.app.networks or {}, translation.networks[main])
                 plans[main] = dataclasses.replace(plan, changes=[*plan.changes, *changes])
             except Invalid as error:
@@ -141,34 +146,27 @@ class ProjectPlanner:
         old_images = [process.image for process in app.config.processes.values() if process.image] if app else []
         deployed, processes = {image.source: image for image in old_images}, {}
         for type, code in codes.items():
-            context = self.context_of(code)
+            context = context_of(self._request, code)
             source = source_name(code, context.digest, self._request.project.name, self._digest_key)
             kept = None if self._request.pulls and not context.directory else deployed.get(source)
             image = self.held_images.get(source) or kept or ProcessImage(source=source)
             processes[type] = replace(config.processes[type], image=image)
         return replace(config, processes=config.processes | processes)
 
-    async def plan_app(self, main: str, config: AppConfig, grants: Collection[str] = ()) -> ConfigPlan:
-        """Plan one app. It may receive `grants`, besides those of the request."""
+    async def _plan_app(self, main: str, config: AppConfig) -> ConfigPlan:
         plan = await plan_config(
             self._api,
             config,
             _PRUNED_SECTIONS,
-            source_digest=self.context_of(config).digest,
+            source_digest=context_of(self._request, config).digest,
             has_default_route=False,
-            grants={*grants, *(self._request.grants or ())},
+            grants=self._request.grants or (),
         )
         pulls = self._request.pulls and main not in self.pulled_services
         if pulls and config.source and config.source.image and not plan.deploys_source:
             change = ConfigChange(action="~", path="source.image", detail=f"pull {config.source.image} again")
             return dataclasses.replace(plan, deploys_source=True, changes=[*plan.changes, change])
         return plan
-
-    def context_of(self, config: AppConfig) -> ComposeContext:
-        """Return what an app is built from. All fields are empty for an image."""
-        directory = config.source.directory if config.source else ""
-        matches = (context for context in self._request.contexts if context.directory == directory)
-        return next(matches, ComposeContext(directory=directory, digest=""))
 
     async def _read_state(self) -> ProjectState:
         apps = await self._api.send(LIST_APPS())
@@ -209,23 +207,34 @@ class ProjectPlanner:
         volumes = await self._api.send(LIST_VOLUMES(app.id))
         config, prefix = without_secrets(await read_config(self._api, app.id)), f"{main}/"
         images = {
-            type: await read_image(self._api, app.id, type) for type, item in config.processes.items() if item.image
+            type: await _read_image(self._api, app.id, type) for type, item in config.processes.items() if item.image
         }
         images |= {
             key.removeprefix(prefix): item for key, item in self.fetched_images.items() if key.startswith(prefix)
         }
         return DeployedApp(
             config,
-            self.fetched_images.get(main) or await read_image(self._api, app.id),
+            self.fetched_images.get(main) or await _read_image(self._api, app.id),
             frozenset(volume.name for volume in volumes if volume.state != "new"),
             route_keys=frozenset(app.meta.get(ROUTES_META_KEY, "").split()),
             process_images=images,
         )
 
 
-async def read_image(api: CallerApi, app: str, type: str = "") -> ImageDefaults:
-    """Return the settings of an app's or a process type's image that affect the translation."""
-    image = await api.send(GET_IMAGE_DEFAULTS(app, query={"type": type}))
+def context_of(request: ComposeRequest, config: AppConfig) -> ComposeContext:
+    """Return what an app is built from. All fields are empty for an image."""
+    directory = config.source.directory if config.source else ""
+    matches = (context for context in request.contexts if context.directory == directory)
+    return next(matches, ComposeContext(directory=directory, digest=""))
+
+
+async def _read_image(api: CallerApi, app: str, type: str = "") -> ImageDefaults:
+    """Return the `translated_settings` of an app's or a process type's current image."""
+    return translated_settings(await api.send(GET_IMAGE_DEFAULTS(app, query={"type": type})))
+
+
+def translated_settings(image: ImageDefaults) -> ImageDefaults:
+    """Return those settings of an image that affect the translation."""
     return ImageDefaults(exposed_ports=image.exposed_ports, volumes=image.volumes)
 
 

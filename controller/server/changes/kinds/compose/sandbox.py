@@ -103,7 +103,7 @@ class ComposeSandbox:
             raise Invalid(f"the project expands to over {REPLY_ELEMENTS_MAX} elements", hint=_TOO_LARGE_HINT)
         with suppress(*DECODE_ERRORS):
             reply = msgspec.json.decode(output, type=into)
-            if reply.error:
+            if reply.error:  # The job has read untrusted files, so any remedies in its reply are dropped.
                 raise Invalid(reply.error.message, hint=reply.error.hint)
             if reply.result:
                 return reply.result

@@ -1,70 +1,63 @@
-"""The change that deploys a compose project: check it, fetch all new code, start the services in order, verify them.
+"""The change that deploys a compose project, as one deploy over all of its apps.
 
-Each attempt plans again and does only what remains. The journal records which phases are complete.
+Each attempt plans again, so the settings that an earlier attempt has changed are no longer in its plan.
 """
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import shlex
-from collections.abc import Collection, Sequence
+from contextlib import suppress
 from functools import partial
 
-import msgspec
-from msgspec import UNSET
 from msgspec.structs import replace
 
-from controller.compose.routes import ROUTES_META_KEY
-from controller.compose.types import ServiceStep, remark_lines
-from controller.model.app_config import AppConfig
-from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, App, AppChange, NewApp
-from controller.model.compose import ComposeRequest, project_apps, refuse_project
-from controller.model.endpoints.apps import CREATE_APP, GET_APP, LIST_APPS, UPDATE_APP
-from controller.model.endpoints.catalog import SET_INSTALLED_TEMPLATE
-from controller.model.endpoints.deletion import DELETE_APP
+from controller.compose.types import remark_lines
+from controller.model.apps import App, AppChange
+from controller.model.builds import BuiltCode
+from controller.model.compose import ComposePlan, ComposeRequest, project_apps, refuse_project
+from controller.model.endpoints.apps import LIST_APPS, UPDATE_APP
+from controller.model.endpoints.catalog import GET_INSTALLED_TEMPLATE, SET_INSTALLED_TEMPLATE
 from controller.model.endpoints.jobs import RUN_JOB
 from controller.model.errors import ChangeFailed, ReleaseOutdated
 from controller.model.jobs import NewJob
 from controller.model.permissions import Permission
-from controller.model.releases import ProcessImage, Release
+from controller.model.releases import BUILD_ENV_META_KEY, IMAGE_DIGEST_META_KEY, NewRelease, ProcessImage
+from controller.server.changes.deploy import all_steps, deploy
 from controller.server.changes.engine import locks
 from controller.server.changes.engine.caller import CallerApi
-from controller.server.changes.engine.records import NewChange
-from controller.server.changes.engine.run import ChangeRun, ChangeStep
+from controller.server.changes.engine.records import HAS_EFFECTS_KEY, NewChange
+from controller.server.changes.engine.run import ChangeRun
+from controller.server.changes.engine.steps import has_undos, plan_lines
 from controller.server.changes.kinds.appconfig.apply import (
     CREATION_KEY,
-    apply_plan,
     check_jobs,
     check_not_taken,
     check_steps,
-    describe_plan,
-    fetch_only,
+    delete_trial_app,
 )
-from controller.server.changes.kinds.appconfig.diff import route_label
 from controller.server.changes.kinds.appconfig.planning import ConfigPlan
-from controller.server.changes.kinds.appconfig.steps import plan_steps, set_meta
-from controller.server.changes.kinds.compose.down import project_queue, stop_types
-from controller.server.changes.kinds.compose.fetched import FetchedSources
-from controller.server.changes.kinds.compose.images import hold_image, pending_images, without_pending_images
-from controller.server.changes.kinds.compose.planner import ProjectPlan, ProjectPlanner, plan_key, read_image
-from controller.server.changes.kinds.compose.rehearsal import rehearse_project, wants_rehearsal, with_rehearsed_image
-from controller.server.changes.kinds.compose.report import replaces_jobs
+from controller.server.changes.kinds.appconfig.steps import load_progress
+from controller.server.changes.kinds.compose import stages
+from controller.server.changes.kinds.compose.down import project_queue
+from controller.server.changes.kinds.compose.images import pending_images, without_pending_images
+from controller.server.changes.kinds.compose.planner import (
+    ProjectPlan,
+    ProjectPlanner,
+    context_of,
+    plan_key,
+    translated_settings,
+)
 from controller.server.changes.kinds.compose.sandbox import ComposeSandbox
-from controller.server.changes.kinds.compose.tasks import has_run, run_task
-from controller.server.changes.kinds.compose.verification import verify_project
-from controller.server.changes.steps import operations
+from controller.server.changes.kinds.compose.verification import ProjectCheck
+from controller.server.changes.steps.build import find_build
+from controller.server.changes.steps.plan import DeployPlan, read_record
+from controller.server.changes.steps.settings import ChangeSetting, RestoreTemplate
 from controller.state.admission.forecast import PlanForecast
-from controller.state.forks import ForkService
-from controller.state.grants import held_grants
-from discovery import clock
-from discovery.wire.errors import Forbidden, Invalid, ServiceError
+from discovery.wire.errors import Conflict, Forbidden, Invalid, ServiceError
 from hostd.types.images import ImageDefaults
 
-_CREATOR_META_KEY = "compose.change"
-"""The change that created an app. It is stored with the app, so that no crash can separate the two."""
-_CHECKED_KEY, _FETCHED_KEY, _HELD_KEY = "checked", "fetched", "held"
-_RETRY_WINDOW_S, _RETRY_DELAY_S = 60.0, 5.0
+_CHECKED_KEY = "checked"
 
 
 async def prepare_up(request: ComposeRequest, api: CallerApi) -> NewChange:
@@ -75,11 +68,6 @@ async def prepare_up(request: ComposeRequest, api: CallerApi) -> NewChange:
     return NewChange(summary=f"deploy the compose project {name}", input=request, queues=queues)
 
 
-def _project_app(request: ComposeRequest, name: str, main: str) -> NewApp:
-    meta = {COMPOSE_PROJECT_META_KEY: request.project.name, COMPOSE_SERVICE_META_KEY: main}
-    return NewApp(name=name, meta=meta, team=request.team or UNSET)
-
-
 async def check_project(api: CallerApi, plan: ProjectPlan, request: ComposeRequest) -> None:
     """Raise the error of the first step that would be refused. Changes nothing."""
     steps, tasks, forecast = plan.translation.steps, plan.tasks(), PlanForecast()
@@ -87,7 +75,7 @@ async def check_project(api: CallerApi, plan: ProjectPlan, request: ComposeReque
     for index, step in enumerate(steps):  # In the order of starting, as a service may use what an earlier one frees.
         main = step.main_service
         if main not in checked:
-            new_app = _project_app(request, plan.apps[main].target.name, main)
+            new_app = stages.new_app(request, plan.apps[main].target.name, main)
             unfetched = dataclasses.replace(plan.apps[main], target=without_pending_images(plan.apps[main].target))
             checked[main] = await check_steps(api, unfetched, forecast, new_app)
         item, app = checked[main], checked[main].snapshot.app
@@ -103,309 +91,173 @@ async def check_project(api: CallerApi, plan: ProjectPlan, request: ComposeReque
             await api.check(RUN_JOB(app.id, body=NewJob(args=(), process_type=step.process_type)), app)
 
 
-async def run_up(sandbox: ComposeSandbox, forks: ForkService, run: ChangeRun, digest_key: str) -> None:
+async def describe_project(api: CallerApi, plan: ProjectPlan, request: ComposeRequest) -> ComposePlan:
+    """Describe a plan for a client, with the steps that `run_up` would run for it."""
+    summary = plan.summary()
+    if not summary.lines:
+        return summary
+    deploy_plan = await stages.deploy_plan(api.store, plan, request, stages.planned_apps(plan, request))
+    return replace(summary, steps=tuple(plan_lines(all_steps(deploy_plan))))
+
+
+async def run_up(sandbox: ComposeSandbox, run: ChangeRun, digest_key: str) -> None:
     """Carry out one attempt."""
-    await _ProjectDeployer(sandbox, forks, run, digest_key).deploy()
+    request = run.input(ComposeRequest)
+    await delete_trial_app(run, f"compose-check-{run.derived_id('trial')[:8]}")
+    project = _ProjectDeploy(run, request, ProjectPlanner(run.api, sandbox, run.change.actor, request, digest_key))
+    try:
+        plan = await deploy(run, project.make_plan)
+    except ServiceError as error:
+        is_undone = await has_undos(run.api.store.raw, run.change.id)
+        if not error.retry and not is_undone and run.recall(HAS_EFFECTS_KEY):
+            notice = f"The plan was not applied completely. `{_command(request)}` continues with the rest."
+            run.print(notice, is_notice=True)
+        raise
+    if request.is_rehearsed and not plan.is_rehearsed and any(app.target for app in plan.apps):
+        run.print("The rehearsal was skipped, because no service has got new code")
+    await project.check.report(request.project.name)
 
 
-class _ProjectDeployer:
-    def __init__(self, sandbox: ComposeSandbox, forks: ForkService, run: ChangeRun, digest_key: str) -> None:
-        self._run, self._api, self._forks = run, run.api, forks
-        self._request = run.input(ComposeRequest)
-        self._name = self._request.project.name
-        self._planner = ProjectPlanner(run.api, sandbox, run.change.actor, self._request, digest_key)
-        self._sources = FetchedSources(run)
-        self._creator_id = run.derived_id("creator")  # A reused request ID gives a later change the same ID.
-        self._trial_name = f"compose-check-{run.derived_id('trial')[:8]}"
-        self._retry_deadline_s = clock.monotonic_s() + _RETRY_WINDOW_S if run.is_resumed else 0.0
+def _command(request: ComposeRequest) -> str:
+    if request.template:
+        return shlex.join(["flynn", "catalog", "install", request.template.template.name, "-p", request.project.name])
+    return "flynn compose up"
 
-    async def deploy(self) -> None:
-        if fetched := self._run.recall(_FETCHED_KEY):
-            self._planner.fetched_images = msgspec.json.decode(fetched, type=dict[str, ImageDefaults])
-            held = self._run.recall(_HELD_KEY) or "{}"
-            self._planner.held_images = msgspec.json.decode(held, type=dict[str, ProcessImage])
-            plan = await self._plan()
-        else:
-            plan = await self._check_and_fetch()
-        if plan.summary().lines or self._run.is_resumed:
-            try:
-                await self._record_routes(plan, keeps_old=True)
-                await self._start_all(plan)
-                plan = await self._plan()
-                if any(item.changes for item in plan.apps.values()):  # A new build declares other ports or volumes.
-                    await self._start_all(plan)
-            except ServiceError as error:
-                if not error.retry:
-                    self._notice(f"The plan was not applied completely. `{self._command()}` continues with the rest.")
-                raise
-        await self._record_routes(plan, keeps_old=False)
-        await verify_project(self._run, self._name, plan.translation)
 
-    def _command(self) -> str:
-        if installed := self._request.template:
-            return shlex.join(["flynn", "catalog", "install", installed.template.name, "-p", self._name])
-        return "flynn compose up"
+class _ProjectDeploy:
+    """Makes the plans of one attempt."""
 
-    def _notice(self, text: str) -> None:
-        self._run.print(text, is_notice=True)
+    check: ProjectCheck
+    """The verification of the latest plan."""
 
-    def _heading(self, text: str) -> None:
-        self._run.print("")
-        self._run.print(text)
+    def __init__(self, run: ChangeRun, request: ComposeRequest, planner: ProjectPlanner) -> None:
+        self._run = run
+        self._request = request
+        self._name = request.project.name
+        self._planner = planner
+        self._project: ProjectPlan | None = None
+        self._code: dict[str, BuiltCode] = {}
+        """The results of the builds by their source key."""
 
-    async def _apps(self) -> dict[str, App]:
-        return project_apps(await self._api.send(LIST_APPS()), self._name)
+    async def make_plan(self) -> DeployPlan:
+        """Plan the project with the images that this change has built so far."""
+        is_first = self._project is None
+        project = self._project or await self._first_plan()
+        has_new_images = await self._add_images(project)
+        if has_new_images or not is_first:
+            project = await self._plan_project()
+            if not all(plan.snapshot.app.id for plan in project.apps.values()) and not is_first:
+                raise ChangeFailed(f"an app of {self._name} was deleted during the change", hint="repeat the command")
+        self._project = project
+        return await self._deploy_plan(project)
 
-    def _is_new(self, app: App) -> bool:
-        return app.meta.get(_CREATOR_META_KEY) == self._creator_id
-
-    def _new_app(self, name: str, main: str) -> NewApp:
-        new = _project_app(self._request, name, main)
-        return replace(new, meta=new.meta | {_CREATOR_META_KEY: self._creator_id})
-
-    async def _plan(self) -> ProjectPlan:
-        for main, app in (await self._apps()).items():
-            await locks.wait_until_idle(self._run, app.id)
-            if self._is_new(app) or self._run.recall(f"pulled {main}"):
+    async def _first_plan(self) -> ProjectPlan:
+        run = self._run
+        for main, app in project_apps(await run.api.send(LIST_APPS()), self._name).items():
+            await locks.wait_until_idle(run, app.id)
+            record = read_record(run, app.id)
+            if record and app.release_id != record.base_id:
                 self._planner.pulled_services.add(main)
-        plan = await self._planner.plan()
-        if refusals := remark_lines(plan.translation.remarks.refusals):
-            if self._run.recall(_FETCHED_KEY):
+        project = await self._plan_project()
+        if not run.recall(_CHECKED_KEY):
+            await self._check(project)
+            await run.remember(_CHECKED_KEY, "yes")
+        return project
+
+    async def _plan_project(self) -> ProjectPlan:
+        project = await self._planner.plan()
+        if refusals := remark_lines(project.translation.remarks.refusals):
+            if self._run.recall(HAS_EFFECTS_KEY):
                 raise Invalid(f"cannot deploy the rest of {self._name}: {'; '.join(refusals)}", hint="change the file")
-            refuse_project(self._name, refusals, self._notice)
-        return plan
+            refuse_project(self._name, refusals, partial(self._run.print, is_notice=True))
+        for main, plan in project.apps.items():
+            app = plan.snapshot.app
+            # An app is found by its name, and another team can take the name of a deleted one.
+            if app.id and main not in project_apps([app], self._name):
+                raise ChangeFailed(f"{app.name} was deleted or renamed during the change", hint="repeat the command")
+        return project
 
-    async def _plan_app(
-        self, main: str, config: AppConfig, service: str = "", grants: Collection[str] = ()
-    ) -> ConfigPlan:
-        """Plan an app that exists. It is found by name, and another team can take the name of a deleted app."""
-        plan = await self._planner.plan_app(main, config, grants)
-        if (service or main) not in project_apps([plan.snapshot.app], self._name):
-            raise ChangeFailed(f"{config.name} was deleted or renamed during the change", hint="repeat the command")
-        return plan
-
-    def _expect(self, plan: ProjectPlan) -> None:
-        for item in plan.apps.values():
-            self._run.expect(item.target.name, describe_plan(item))
-        self._run.expect(project_queue(self._name), map(_describe_task, plan.tasks()))
-
-    # Checking and fetching
-
-    async def _check_and_fetch(self) -> ProjectPlan:
-        """Pull or build before any service changes. If that fails, delete the apps that this change has created."""
-        try:
-            await self._delete_trial_app()
-            plan = await self._plan()
-            if not self._run.recall(_CHECKED_KEY):
-                await self._check(plan)
-                self._expect(plan)
-                await self._run.remember(_CHECKED_KEY, "yes")
-            is_rehearsed = await wants_rehearsal(self._run, self._request, plan)
-            held_releases = await self._fetch_all(plan, is_rehearsed=is_rehearsed)
-            await self._fetch_process_images(plan)
-            if self._planner.fetched_images:
-                plan = await self._plan()
-            if is_rehearsed:
-                await rehearse_project(self._run, self._forks, plan, held_releases)
-            if self._request.template:  # No job may use a generated password before it is stored.
-                await self._api.send(SET_INSTALLED_TEMPLATE(self._name, body=self._request.template))
-        except BaseException:
-            await self._delete_new_apps()
-            raise
-        images = msgspec.json.encode(self._planner.fetched_images).decode()
-        self._expect(plan)
-        for item in plan.apps.values():
-            if self._is_new(item.snapshot.app):
-                self._run.add_done(item.target.name, "create the app and fetch its code")
-        await self._run.remember(_FETCHED_KEY, images)
-        return plan
-
-    async def _check(self, plan: ProjectPlan) -> None:
-        confirmed = self._request.confirmed
-        lacks_upload = not all(self._planner.context_of(code).upload_id for code in plan.code_to_build())
-        if lacks_upload or (confirmed is not None and {*plan.summary().keys} - {*confirmed}):
+    async def _check(self, project: ProjectPlan) -> None:
+        """Raise an error unless the plan is the one that the user has confirmed, and every step of it is allowed."""
+        request = self._request
+        confirmed = request.confirmed
+        lacks_upload = not all(context_of(request, code).upload_id for code in project.code_to_build())
+        if lacks_upload or (confirmed is not None and {*project.summary().keys} - {*confirmed}):
             message = f"{self._name} was modified after its plan was made; nothing was changed"
             raise ReleaseOutdated(message, hint="try again", retry=False)
-        for main, item in plan.apps.items():
-            if item.snapshot.app.id and plan_key(main, CREATION_KEY) in (confirmed or ()):
-                await check_not_taken(self._api, item.snapshot.app, self._request.team)
-        await check_project(self._api, plan, self._request)
-
-    def _upload_id(self, plan: ConfigPlan) -> str:
-        return self._planner.context_of(plan.target).upload_id
-
-    async def _fetch_all(self, project: ProjectPlan, *, is_rehearsed: bool) -> dict[str, Release]:
-        """Return, by main service, the releases with the new images of deployed apps that are to be rehearsed."""
-        held_releases = {}
-        with_tasks = {step.main_service for step in project.translation.steps if step.runs_once}
-        is_one_change = sum(bool(plan.changes) for plan in project.apps.values()) == 1
         for main, plan in project.apps.items():
-            config = plan.target
-            if not plan.snapshot.app.id:
-                app = await self._api.send(CREATE_APP(body=self._new_app(config.name, main)))
-                await self._run.lock_new_app(app.id)
-            # A single deployment fails harmlessly by itself. A trial build would have no cache.
-            is_harmless = is_one_change and not plan.has_early_changes
-            checks_image = config.source and config.source.image and not is_harmless
-            stops_for_task = main in with_tasks and len(config.processes) > 1
-            if not plan.snapshot.deployed_types:
-                fetch = await self._plan_app(main, fetch_only(config))
-                await self._fetch(main, _keeping_routes(fetch, config))
-            elif plan.deploys_source and (checks_image or stops_for_task or is_rehearsed):
-                await self._fetch_in_trial_app(main, config)
-                if is_rehearsed:
-                    held_releases[main] = await self._hold_trial_image(plan.snapshot.app)
-                await self._delete_trial_app()
-        return held_releases
+            if plan.snapshot.app.id and plan_key(main, CREATION_KEY) in (confirmed or ()):
+                await check_not_taken(self._run.api, plan.snapshot.app, request.team)
+        await check_project(self._run.api, project, request)
 
-    async def _hold_trial_image(self, app: App) -> Release:
-        trial = (await self._apps()).get(self._trial_name)
-        if trial is None:
-            raise ChangeFailed(f"an app of {self._name} was deleted during the change", hint="try again")
-        await hold_image(self._api, app.id, trial.id, "rehearsal")
-        return await self._api.store.release(trial.id, trial.release_id)
-
-    async def _fetch_process_images(self, project: ProjectPlan) -> None:
-        held, defaults = self._planner.held_images, dict[str, ImageDefaults]()
+    async def _add_images(self, project: ProjectPlan) -> bool:
+        """Tell the planner about the images that have been built for a plan. Return whether there are any."""
+        planner = self._planner
+        has_images = False
         for main, plan in project.apps.items():
+            code = await self._find_code(stages.source_key(plan.target)) if plan.deploys_source else None
+            if code:
+                planner.fetched_images[main] = await self._settings_of(code)
+                has_images = True
             for type, image in pending_images(plan.target).items():
-                key = f"{main}/{type}"
-                if image.source not in defaults:
-                    await self._fetch_in_trial_app(key, project.translation.process_code[main][type])
-                    apps = await self._apps()
-                    if not {main, self._trial_name} <= apps.keys():
-                        raise ChangeFailed(f"an app of {self._name} was deleted during the change", hint="try again")
-                    app_id, trial_id = apps[main].id, apps[self._trial_name].id
-                    held[image.source] = await hold_image(self._api, app_id, trial_id, image.source)
-                    defaults[image.source] = self._planner.fetched_images[key]
-                    await self._delete_trial_app()
-                self._planner.fetched_images[key] = defaults[image.source]
-        if held:
-            await self._run.remember(_HELD_KEY, msgspec.json.encode(held).decode())
+                code = await self._find_code(stages.source_key(project.translation.process_code[main][type]))
+                if code:
+                    planner.fetched_images[f"{main}/{type}"] = await self._settings_of(code)
+                    digest = code.meta.get(IMAGE_DIGEST_META_KEY, "")
+                    held = ProcessImage(source=image.source, artifact_id=code.artifact_ids[-1], digest=digest)
+                    planner.held_images[image.source] = held
+                    has_images = True
+        return has_images
 
-    async def _fetch_in_trial_app(self, key: str, config: AppConfig) -> None:
-        """Fetch a source, and record its settings under `key` in the planner. The caller deletes the trial app."""
-        name = self._trial_name
-        await self._api.send(CREATE_APP(body=self._new_app(name, name)))
-        owner = (await self._apps()).get(key.partition("/")[0])  # The build runs in its place, with its variables.
-        grants = await held_grants(self._api.store, owner) if owner else ()
-        fetch = await self._plan_app(key, fetch_only(replace(config, name=name)), name, grants)
-        await self._fetch(key, _keeping_routes(fetch, fetch.current))
+    async def _find_code(self, source_key: str) -> BuiltCode | None:
+        outcome = await find_build(self._run, source_key)
+        if outcome and outcome.code:
+            self._code[source_key] = outcome.code
+        return self._code.get(source_key)
 
-    async def _fetch(self, main: str, plan: ConfigPlan) -> None:
-        self._heading(f"Fetching {main}")
-        plan = self._sources.reuse(plan)
-        if self._is_new(plan.snapshot.app):  # A failure deletes the app, so its steps do not belong in the report.
-            for step in plan_steps(plan, self._upload_id(plan)):
-                await step.action(self._run)
-        else:
-            await apply_plan(self._run, plan, upload_id=self._upload_id(plan))
-        if plan.target.name != self._trial_name:
-            await self._sources.add(plan, self._planner.context_of(plan.target).digest)
-        self._planner.fetched_images[main] = await read_image(self._api, plan.snapshot.app.id)
+    async def _settings_of(self, code: BuiltCode) -> ImageDefaults:
+        return translated_settings((await self._run.api.store.artifact(code.artifact_ids[-1])).config)
 
-    async def _delete_trial_app(self) -> None:
-        if app := (await self._apps()).get(self._trial_name):
-            await self._api.send(DELETE_APP(app.id, query={"temporary": ""}))
+    async def _deploy_plan(self, project: ProjectPlan) -> DeployPlan:
+        run = self._run
+        apps = stages.planned_apps(project, self._request)
+        for main, app in apps.items():
+            plan = project.apps[main]
+            code = self._code.get(stages.source_key(plan.target)) if plan.deploys_source else None
+            if code and app.target:
+                app.target = _with_code(app.target, code)
+            app.builds = [build for build in app.builds if build.source_key not in self._code]
+            app.built_artifact_ids = [id for built in self._code.values() for id in built.artifact_ids]
+            app.cause = run.change.summary
+            await load_progress(run, app)
+        if self._request.template and apps:
+            first = next(iter(apps.values()))
+            first.settings.before_release = [self._template_step(first.app), *first.settings.before_release]
+        self.check = ProjectCheck(run, project.translation)
+        deploy_plan = await stages.deploy_plan(run.api.store, project, self._request, apps)
+        deploy_plan.examine = self.check.examine
+        return deploy_plan
 
-    async def _delete_new_apps(self) -> None:
-        try:
-            for app in filter(self._is_new, (await self._apps()).values()):
-                await self._api.send(DELETE_APP(app.id, query={"temporary": ""}))
-        except ServiceError as error:
-            self._notice(f"New apps of {self._name} may remain, without jobs: {error.message}")
+    def _template_step(self, app: App) -> ChangeSetting:
+        """Return the step that stores the template. No job may use a generated password before that."""
+        template = self._request.template
+        assert template is not None
 
-    # Starting
+        async def restoration(run: ChangeRun) -> RestoreTemplate | None:
+            with suppress(Conflict):  # The project has no template yet.
+                old = await run.api.send(GET_INSTALLED_TEMPLATE(self._name))
+                if old != template:
+                    # A job may have stored data that depends on a new password, so the new values are kept.
+                    restored = replace(old, number=template.number + 1, generated=template.generated)
+                    return RestoreTemplate(app_id=app.id, project=self._name, template=restored)
+            return None
 
-    async def _record_routes(self, plan: ProjectPlan, *, keeps_old: bool) -> None:
-        """Record the file's routes from before their addition until after their removal."""
-        for main, keys in plan.translation.route_keys.items():
-            app = plan.apps[main].snapshot.app
-            old_keys = app.meta.get(ROUTES_META_KEY, "").split()
-            if keys or old_keys:
-                value = " ".join(sorted(keys.union(old_keys) if keeps_old else keys))
-                await set_meta(app.id, {ROUTES_META_KEY: value or None}, self._run)
-
-    async def _set_networks(self, plan: ProjectPlan) -> None:
-        """Change the networks of all apps before any restart, because a server and its clients must agree on them."""
-        for main, networks in plan.translation.networks.items():
-            app = plan.apps[main].snapshot.app
-            if networks != (app.networks or {}):
-                update = partial(self._api.send, UPDATE_APP(app.id, body=AppChange(networks=networks)))
-                await self._run.perform(
-                    app.name, [ChangeStep("set the networks", update)], describe_plan(plan.apps[main])
-                )
-
-    async def _start_all(self, plan: ProjectPlan) -> None:
-        self._expect(plan)
-        await self._set_networks(plan)
-        steps, tasks = plan.translation.steps, plan.tasks()
-        for index, step in enumerate(steps):
-            remaining = [other for other in steps[index:] if other.main_service == step.main_service]
-            later_tasks = [other for other in steps[index + 1 :] if other in tasks]
-            # A file that sets `restart` may rely on it to wait for a service that has only just started.
-            deadline_s = self._retry_deadline_s if step.has_restart_policy else 0
-            config = plan.translation.apps[step.main_service]
-            while True:
-                try:
-                    await self._start(step, config, remaining)
-                    if step.runs_once:
-                        await self._run_once(step, config, later_tasks)
-                    break
-                except ChangeFailed as error:
-                    if clock.monotonic_s() > deadline_s:
-                        raise
-                    self._notice(error.message)
-                    self._notice(f"Retrying {step.service}, as the other services may not be ready")
-                    await asyncio.sleep(_RETRY_DELAY_S)
-
-    async def _start(self, step: ServiceStep, config: AppConfig, remaining: Sequence[ServiceStep]) -> None:
-        """Bring one service up to date. `remaining` are the steps of the same app, from this one on."""
-        main, later_types = step.main_service, [other.process_type for other in remaining[1:]]
-        plan = await self._plan_app(main, config)
-        app, held_types = plan.snapshot.app, [type for type in later_types if not plan.snapshot.counts.get(type)]
-        if later_types and replaces_jobs(plan) and any(other.runs_once for other in remaining):
-            # They must not run the new code before its migration.
-            description = f"stop {', '.join(later_types)}" if held_types != later_types else ""
-            stop = ChangeStep(description, partial(stop_types, self._run, app.id, later_types))
-            await self._run.perform(app.name, [stop], later=describe_plan(plan))
-            held_types = later_types
-        if held_types:
-            held = {type: replace(config.processes[type], count=0) for type in held_types}
-            plan = await self._plan_app(main, replace(config, processes=config.processes | held))
-        if plan.changes:
-            self._heading(f"{'Preparing' if step.runs_once else 'Starting'} {step.service} (app {app.name})")
-            plan = await with_rehearsed_image(self._run, main, plan)
-            plan = plan if plan.fetched_release else self._sources.reuse(plan)
-            await apply_plan(self._run, plan, upload_id=self._upload_id(plan))
-            await self._sources.add(plan, self._planner.context_of(config).digest)
-            self._planner.pulled_services.add(main)
-            await self._run.remember(f"pulled {main}", "yes")
-            self._retry_deadline_s = clock.monotonic_s() + _RETRY_WINDOW_S
-        self._run.expect(app.name, [f"start {type}" for type in held_types if config.processes[type].count])
-        count = plan.snapshot.counts.get(step.process_type)
-        if self._run.is_resumed and count and count == config.processes[step.process_type].count:
-            # An earlier attempt may have requested these jobs without waiting for them.
-            await operations.scale_and_wait(
-                self._run, plan.snapshot.release, {step.process_type: count}, app.deploy_timeout_s
-            )
-
-    async def _run_once(self, step: ServiceStep, config: AppConfig, later_tasks: Sequence[ServiceStep]) -> None:
-        app = await self._api.send(GET_APP(config.name))
-        if not has_run(app, step):
-            task = ChangeStep(_describe_task(step), partial(run_task, self._run, self._forks.hosts, app, step))
-            await self._run.perform(project_queue(self._name), [task], later=map(_describe_task, later_tasks))
+        return ChangeSetting(app=app, call=SET_INSTALLED_TEMPLATE(self._name, body=template), reversal=restoration)
 
 
-def _keeping_routes(fetch: ConfigPlan, wanted: AppConfig) -> ConfigPlan:
-    """Keep the existing routes that `wanted` has too, because a deployer may neither remove nor add one.
-
-    The others are removed with the fetch, so that a private service is never public.
-    """
-    labels = set(map(route_label, wanted.routes))
-    routes = tuple(route for route in fetch.current.routes if route_label(route) in labels)
-    return dataclasses.replace(fetch, target=replace(fetch.target, routes=routes))
-
-
-def _describe_task(step: ServiceStep) -> str:
-    return f"run {step.service} once"
+def _with_code(new: NewRelease, code: BuiltCode) -> NewRelease:
+    """Replace a release's code. As in Docker, only the file decides what runs, so a Procfile is ignored."""
+    processes = {type: replace(process, args=()) for type, process in new.processes.items() if process.has_override}
+    # Several apps can share this build, and the digest of its variables is a secret of the app that has run it.
+    meta = {key: value for key, value in code.meta.items() if key != BUILD_ENV_META_KEY}
+    return replace(new, artifact_ids=code.artifact_ids, processes=processes, meta=meta)

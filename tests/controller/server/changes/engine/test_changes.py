@@ -149,28 +149,29 @@ async def test_failure_reports_what_was_and_was_not_changed(client: FullControll
     change = await client.send(APPLY_CONFIG(body=request))
     assert await error_code_of(client, change) == "deployment_rolled_back"
     assert (await outcome_of(client, change)).report() == [
-        "Changed:",
-        "  example: set the links",
         "Not changed:",
-        "  example: release the variables and process types",
+        "  example: set the links",
+        "  example: roll out the new release",
         "  example: add the schedule clean",
     ]
+    assert not (await client.app("example")).links
 
 
-async def test_cancelled_apply_still_restarts_the_jobs_for_a_new_link(
+async def test_cancelled_apply_restores_the_links_but_keeps_a_new_resource(
     client: FullControllerClient, host: FakeHost
 ) -> None:
-    request, (old_job,) = apply_request(links=SETTINGS["links"]), host.up_jobs()
+    (old_job,) = host.up_jobs()
     never_ready = apply_request(links=SETTINGS["links"], resources={"DATABASE_URL": {"provider": "postgres"}})
     change = await client.send(APPLY_CONFIG(body=never_ready))
     await asyncio.sleep(0.5)
     await client.send(CANCEL_CHANGE(change.id))
     assert (await outcome_of(client, change)).interrupted == "example: create the resource for DATABASE_URL"
+    assert not (await client.app("example")).links
     with pytest.raises(Conflict, match="DATABASE_URL is set by a resource"):
         await set_env(client, DATABASE_URL="x")
     (resource,) = await client.send(LIST_APP_RESOURCES("example"))
     await client.send(DETACH_RESOURCE("example", resource.name))
-    assert (await client.app("example")).links == request.config.links
+    request = apply_request()
     assert [item.path for item in (await client.send(PLAN_CONFIG(body=request))).changes] == ["jobs"]
     assert await error_code_of(client, await client.send(APPLY_CONFIG(body=request))) is None
     assert old_job.spec.id not in [job.spec.id for job in host.up_jobs()]

@@ -20,6 +20,7 @@ from controller.model.endpoints.app_config import APPLY_CONFIG, PLAN_CONFIG
 from controller.model.endpoints.apps import UPDATE_APP
 from controller.model.endpoints.changes import CANCEL_CHANGE, GET_CHANGE
 from controller.model.endpoints.compose import STOP_PROJECT
+from controller.model.endpoints.routes import LIST_ROUTES
 from controller.model.errors import ChangeNotFound, ReleaseOutdated
 from controller.model.routes import NewRoute
 from controller.server.api import fairness
@@ -89,7 +90,8 @@ async def test_long_change_neither_rewrites_its_journal_at_each_step_nor_enlarge
     request = apply_request(routes=long_routes(100), processes={"web": {"entrypoint": ["crash", "1"]}})
     written_bytes, change = await asyncio.gather(journal_bytes(), client.send(APPLY_CONFIG(body=request)))
     outcome = await outcome_of(client, change)
-    assert (len(outcome.changed), (await client.send(GET_CHANGE(change.id))).outcome) == (100, outcome)
+    assert (len(outcome.unchanged), (await client.send(GET_CHANGE(change.id))).outcome) == (101, outcome)
+    assert len(await client.send(LIST_ROUTES("example"))) == 1
     (record,) = (await raw_store.range(tables.CHANGES.prefix)).items
     assert (len(record.value) < 1500, written_bytes < 1_000_000) == (True, True)
 

@@ -20,7 +20,7 @@ from controller.model.endpoints.releases import ROLL_BACK_DATA
 from controller.model.endpoints.resources import ATTACH_RESOURCE
 from controller.model.errors import ReleaseOutdated, ResourceNotReady
 from controller.model.forks import ForkSettings, NewFork
-from controller.model.jobs import NewJob, release_command_job
+from controller.model.jobs import NewJob
 from controller.model.resources import (
     RETENTION_S,
     CopySource,
@@ -28,6 +28,7 @@ from controller.model.resources import (
     format_time,
 )
 from controller.model.restore_points import NewDataRollback
+from controller.server.restore_points import record_restore_point
 from controller.state import rollout
 from discovery import clock
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
@@ -78,11 +79,25 @@ async def test_code_and_data_are_switched_together_and_the_replaced_data_is_kept
     assert (await shop.pair())[1:] == old_pair[1:]
 
 
+async def test_point_of_release_1_1_0_is_used_and_ordered_before_newer_ones(shop: Shop) -> None:
+    release, _ = await shop.migrate()
+    key = tables.RESTORE_POINTS.key(f"{shop.app.id}/{release.id}")
+    stored = await shop.store.raw.get(key)
+    assert stored
+    point = {name: msgspec.json.decode(stored.value)[name] for name in ("release_id", "number", "base_id", "databases")}
+    for database in point["databases"]:
+        del database["app_id"]
+    await shop.store.raw.put(key, msgspec.json.encode(point))
+    await shop.migrate()
+    for lsn in (2, 1):
+        assert (await outcome_of(shop.client, await shop.roll_back())).error is None
+        assert shop.restored_lsns == {"shared": lsn, "dedicated": lsn}
+
+
 async def test_failed_deploys_are_undone_from_the_last_or_a_chosen_one(shop: Shop) -> None:
     first, _ = await shop.migrate(deploys=False)
     await shop.migrate(deploys=False)
-    repeated = await shop.client.run_job("shop", release_command_job(first))  # It keeps its first point.
-    shop.host.end(repeated.id, status="done", exit_status=0)
+    await record_restore_point(shop.store, [first])  # It keeps its first point.
     plan = await shop.plan()
     assert (plan.base_number, plan.number, plan.before_number, plan.earlier_numbers) == (1, 1, 3, (2,))
     for lsn in (2, 1):  # The second rollback restores from the data that the first one has replaced.
@@ -147,9 +162,6 @@ async def test_refusals_change_nothing(shop: Shop) -> None:
     await assert_refused(Conflict, "needs 515M of disk space")
     shop.host.is_disk_full, shop.backup_at = False, clock.now_s()
     await assert_refused(Conflict, "restore point of shop-postgres from .* has expired")
-    await shop.client.create_app(NewApp(name="other"))
-    await shop.client.send(ATTACH_RESOURCE("other", "shop-postgres-2", body=NewAttachment()))
-    await assert_refused(Conflict, "other apps use shop-postgres-2")
     await shop.assert_unchanged(pair)
 
 

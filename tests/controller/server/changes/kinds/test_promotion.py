@@ -14,8 +14,10 @@ from controller.model.app_config import NO_RELEASE
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, NewApp
 from controller.model.auth import RoleGrant
 from controller.model.changes import Change
+from controller.model.cron import NewSchedule
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.changes import CANCEL_CHANGE, WATCH_CHANGE
+from controller.model.endpoints.cron import LIST_SCHEDULES
 from controller.model.endpoints.releases import PROMOTE_RELEASE
 from controller.model.errors import AppNotFound, RehearsalFailed
 from controller.model.promotion import NewPromotion, promoted_release, variable_differences
@@ -32,7 +34,7 @@ from controller.model.releases import (
 )
 from controller.model.routes import AppProbe
 from controller.server import probe
-from controller.server.changes.steps import rehearsal
+from controller.server.changes.steps import trial
 from discovery.client import Store
 from discovery.wire.errors import Forbidden, Invalid
 from hostd.tables import CONTROLLER_LEADER
@@ -60,12 +62,14 @@ def probes(monkeypatch: pytest.MonkeyPatch) -> list[AppProbe]:
     async def answer(*_: object, **__: object) -> AppProbe:
         return answers[-1]
 
-    for module in (probe, rehearsal):
+    for module in (probe, trial):
         monkeypatch.setattr(module, "probe_release", answer)
     return answers
 
 
-async def build(client: FullControllerClient, commit: str, **processes: ProcessType) -> Release:
+async def build(
+    client: FullControllerClient, commit: str, *schedules: NewSchedule, **processes: ProcessType
+) -> Release:
     """Give `staging` new code."""
     slug = await client.create_artifact(NewArtifact(kind="slug", layers=LAYERS))
     new = NewRelease(
@@ -73,6 +77,7 @@ async def build(client: FullControllerClient, commit: str, **processes: ProcessT
         env={"STAGE": "staging"},
         processes={"web": ProcessType(args=("serve", commit)), **processes},
         meta={"git": "true", "git.commit": commit, BUILD_ENV_META_KEY: "digest"},
+        schedules=schedules,
     )
     release = await client.create_release("staging", new)
     deployment = await client.create_deployment("staging", NewDeployment(release_id=release.id))
@@ -103,6 +108,13 @@ async def production(client: FullControllerClient, host: FakeHost) -> App:
     app = await running_app(client, host, 2)
     await outcome_of(client, await set_env(client, STAGE="production"))
     return app
+
+
+async def test_declared_schedules_follow_the_code(client: FullControllerClient, production: App) -> None:
+    for name in ("app-json-1", "app-json-2"):
+        release = await build(client, name, NewSchedule(name=name, cron_expression="@yearly", args=("report",)))
+        await outcome_of(client, await promote(client, release))
+        assert [schedule.name for schedule in await client.send(LIST_SCHEDULES(production.id))] == [name]
 
 
 async def test_target_gets_the_shown_code_and_keeps_its_settings(
@@ -195,6 +207,20 @@ async def test_source_needs_access_to_secrets(
         change = await promote(user, release)
         host.end(await running_migration(host), status="done", exit_status=0)
         assert (await outcome_of(user, change)).error is None
+
+
+async def test_only_a_caller_who_may_add_schedules_lists_them_in_a_release(
+    controller: ControllerDaemon, production: App
+) -> None:
+    schedule = NewSchedule(name="app-json-1", cron_expression="@yearly", args=("printenv",))
+    new = NewRelease(artifact_ids=(), schedules=(schedule,))
+    grant = RoleGrant(role="deployer", app_id=production.id)
+    async with client_of(controller, await sign_in(controller, "ci", grant)) as user:
+        with pytest.raises(Forbidden, match="may not add schedules"):
+            await user.create_release(production.id, new)
+    async with client_of(controller) as admin:
+        with pytest.raises(Invalid, match="starts with app-json-"):
+            await admin.create_release(production.id, replace(new, schedules=(replace(schedule, name="backup"),)))
 
 
 async def test_unsuitable_targets_are_refused(client: FullControllerClient, production: App) -> None:

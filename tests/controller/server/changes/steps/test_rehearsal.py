@@ -31,9 +31,9 @@ from controller.model.endpoints.releases import SET_CURRENT_RELEASE
 from controller.model.errors import DeploymentFailed, RehearsalRequired
 from controller.model.jobs import release_command_job
 from controller.model.rehearsals import OBSERVER_FINISHED, OBSERVER_READY, NewRehearsal, RehearsalRule, TableImpact
-from controller.model.releases import NewRelease, ProcessType, Release, ReleaseRef
+from controller.model.releases import ProcessType, Release, ReleaseRef
 from controller.model.routes import AppProbe
-from controller.server.changes.steps import rehearsal
+from controller.server.changes.steps import trial
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Forbidden, Invalid
 from hostd.types.jobs import Job
@@ -100,7 +100,7 @@ class FakeMigrations:
 async def migrations(host: FakeHost, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeMigrations]:
     migrations = FakeMigrations(host)
     monkeypatch.setattr(type(find_provider("redis")), "can_observe", True)  # The fake agents run only this engine.
-    monkeypatch.setattr(rehearsal, "probe_release", migrations.answer)
+    monkeypatch.setattr(trial, "probe_release", migrations.answer)
     async with asyncio.TaskGroup() as group:
         task = group.create_task(migrations.run())
         yield migrations
@@ -291,7 +291,7 @@ async def test_rehearsals_of_one_app_run_one_at_a_time(
 ) -> None:
     current, migrations.status = await client.current_release("shop"), None
     processes = current.processes | {"release": ProcessType(args=("serve",))}
-    release = await client.create_release("shop", NewRelease(artifact_ids=current.artifact_ids, processes=processes))
+    release = await new_release(client, shop, processes=processes)
     changes = [await submit(client, release), await submit(client, release)]
     async with connect(controller, await sign_in(controller, "ann", RoleGrant(role="deployer", app_id=shop.id))) as ann:
         changes.append(await submit(ann, release))

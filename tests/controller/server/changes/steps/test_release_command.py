@@ -15,7 +15,8 @@ from controller.model.errors import ChangeFailed
 from controller.model.releases import RELEASE_COMMAND, ProcessType, Release
 from controller.server.changes.engine.output import ChangeOutput
 from controller.server.changes.engine.run import ChangeRun
-from controller.server.changes.steps.operations import run_release_command
+from controller.server.changes.steps.migration import RunReleaseCommand
+from controller.server.changes.steps.plan import AppDeploy, DeployPlan
 from discovery.wire.errors import Forbidden
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release
@@ -46,7 +47,8 @@ async def attempt(controller: ControllerDaemon, key: str, release: Release) -> N
         output=ChangeOutput(store, "one", {}),
         is_resumed=journal is not None,
     )
-    await run_release_command(run, release)
+    app = AppDeploy(app=await controller.store.app(release.app_id), base=None, target=release)
+    await RunReleaseCommand(DeployPlan(stages=[]), app).run_job(run)
 
 
 async def started_job_id(host: FakeHost) -> str:

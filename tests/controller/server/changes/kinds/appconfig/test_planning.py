@@ -71,7 +71,7 @@ def test_invalid_configuration_is_refused_before_the_app_exists(text: str, messa
 
 
 def test_example_in_the_guide_is_valid() -> None:
-    guide = (Path(__file__).parents[5] / "docs/app-configuration.md").read_text()
+    guide = (Path(__file__).parents[6] / "docs/app-configuration.md").read_text()
     example = guide.split("```yaml")[1].split("```")[0].replace("null", "token")
     assert plan(AppSnapshot(app=App(id="", name="shop"), domain="cluster.test"), config(example)).deploys_source
 
@@ -121,24 +121,14 @@ def test_plan_notes_what_it_keeps_or_reuses() -> None:
         resources=[info, replace(info, name="old-db", attachments={"shop": "OLD_URL"})],
     )
     result = plan(snapshot, config("{processes: {web: {}}, resources: {A_URL: {provider: postgres, name: a-db}}}"))
-    assert (result.has_early_changes, result.deploys_source) == (True, False)
+    assert not result.deploys_source
     assert result.notes == [
         "A_URL will be the existing resource a-db with its data, which is used by no app.",
         "Not in the file, and kept: processes.web.volumes./data, env.A",
         "The resource old-db is not in the file, and is kept. To remove it: flynn resource remove old-db",
     ]
     result = plan(snapshot, config("processes: {web: {}}"), prune=PRUNABLE_SECTIONS)
-    assert (result.has_early_changes, result.notes[-1]) == (
-        False,
-        "The volume data will be unmounted. Its data is kept.",
-    )
-    for text, message in (
-        ("resources: {A_URL: {provider: redis, name: a-db}}", "another kind of database"),
-        ("resources: {A_URL: {provider: postgres, name: a-db, is_dedicated: true}}", "another kind of database"),
-        ("processes: {worker: {}}", "no such process type"),
-    ):
-        with pytest.raises(Invalid, match=message):
-            plan(snapshot, config(text))
+    assert result.notes[-1] == "The volume data will be unmounted. Its data is kept."
 
 
 NEW_APP = AppSnapshot(app=App(id="", name="shop"), domain="c.test")
@@ -218,15 +208,7 @@ def test_invalid_change_of_a_deployed_app_is_refused(text: str, message: str) ->
         plan(DEPLOYED_APP, config(text), prune=["env"])
 
 
-def test_plan_reports_early_postponed_and_unfinished_steps() -> None:
-    for text, is_early in (
-        ("processes: {web: {count: 0}}", True),
-        ("processes: {a: {count: 0, command: a}}", False),
-        ("deploy_timeout_s: 1", True),
-        ("deploy_timeout_s: 3600", True),
-        ("sleep_after_s: 1", False),
-    ):
-        assert plan(DEPLOYED_APP, config(text)).has_early_changes == is_early
+def test_plan_reports_postponed_and_unfinished_steps() -> None:
     wanted = config("processes: {web: {autoscale: {min_count: 1, max_count: 2}}}")
     assert not plan(NEW_APP, wanted).target.processes["web"].autoscale
     assert plan(NEW_APP, replace(wanted, source=SourceConfig(image="a"))).target.processes["web"].autoscale
