@@ -139,10 +139,15 @@ async def follow_release(transaction: Transaction, before: App, after: App) -> N
     new = await _readable_release(store, after)
     if new is None or not _changes_schedules(old, new):
         return
-    plan = plan_switch(old, new, await read_schedules(store, after.id))
+    await switch_schedules(transaction, old, new)
+
+
+async def switch_schedules(transaction: Transaction, old: Release | None, new: Release) -> None:
+    """Add to a transaction the writes that replace the schedules of `old` with those of `new`."""
+    plan = plan_switch(old, new, await read_schedules(transaction.store, new.app_id))
     for removed in plan.removed:
-        transaction.delete(tables.SCHEDULES, f"{after.id}/{removed.name}")
-    for name, record in plan.added_records(after.id).items():
+        transaction.delete(tables.SCHEDULES, f"{new.app_id}/{removed.name}")
+    for name, record in plan.added_records(new.app_id).items():
         transaction.add(Put(tables.SCHEDULES.key(name), tables.SCHEDULES.encode(record)))
 
 

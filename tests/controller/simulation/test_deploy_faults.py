@@ -16,13 +16,14 @@ from typing import Any, get_args
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from controller import tables
 from controller.cli.compose.project import LocalProject
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App
 from controller.model.auth import RoleGrant
-from controller.model.builds import NewBuild, SourceRequest
+from controller.model.builds import BuildEvent, BuildOutcome, DeclaredSchedule, NewBuild, SourceRequest
 from controller.model.changes import Change, ChangeOutcome
 from controller.model.compose import ComposeRequest, ResolvedProject
 from controller.model.config_patch import ConfigPatch, VolumeEdit
@@ -36,11 +37,17 @@ from controller.model.endpoints.users import REMOVE_USER
 from controller.model.releases import Artifact, Release
 from controller.model.resources import ImageStatus
 from controller.model.routes import AppProbe, RouteChange, RouteUrl
+from controller.server.changes.engine import records
 from controller.server.changes.engine.steps import DeployStep, plan_lines
+from controller.server.changes.kinds import code
 from controller.server.changes.steps import trial
+from controller.server.changes.steps.declared_cron import with_schedules
+from controller.server.changes.steps.migration import RunReleaseCommand, RunTask
 from controller.server.changes.steps.verification import Verify
+from controller.state.declared_schedules import read_schedules
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
+from discovery.types import Delete
 from hostd.tables import CONTROLLER_LEADER
 from router.types import Route
 from tests.controller.cli.conftest import home as home
@@ -62,6 +69,7 @@ from tests.controller.simulation.deploy_faults import (
     leftovers,
     step_types,
 )
+from tests.controller.simulation.older_changes import update_after
 from tests.support.hints import ends_problem
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
@@ -419,3 +427,84 @@ async def test_undo_keeps_what_an_admin_did_to_a_route_meanwhile(rig: DeployRig,
     await rig.finish(change)
     options = [(route.is_sticky, user_names(route), route.allowed_networks) for route in await find_routes()]
     assert options == ([] if is_removed else [(False, ["staff"], ("192.0.2.0/24",))])
+
+
+async def completed_output(rig: DeployRig, change: Change) -> list[str]:
+    """Check that a change deploys all new code, and return the output of its second attempt."""
+    error = (await rig.finish(change)).error
+    lines = await output_of(rig.client, change)
+    assert error is None, (error, lines)
+    assert {app["code"] for app in (await describe_apps(rig.store, rig.host)).values()} == {f"shop:{rig.version}"}
+    return lines[lines.index("Resuming after an interruption") :]
+
+
+async def test_rollout_of_release_1_1_0_gets_its_scripts_and_schedules_but_no_later_restore_point(
+    rig: DeployRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await deploy_without_fault(rig, push, is_changed=False)
+    built = ScriptedBuilds._built
+
+    async def built_with_schedule(builds: ScriptedBuilds, *args: Any) -> AsyncIterator[BuildEvent]:
+        async for event in built(builds, *args):
+            assert event.outcome
+            assert event.outcome.code
+            schedules = (DeclaredSchedule(command="clean", cron_expression="@yearly"),)
+            yield replace(event, outcome=replace(event.outcome, code=replace(event.outcome.code, schedules=schedules)))
+
+    async def end_old_version(step: Verify) -> dict[str, str]:
+        monkeypatch.setattr(code, "with_schedules", with_schedules)
+        return {}
+
+    monkeypatch.setattr(ScriptedBuilds, "_built", built_with_schedule)
+    monkeypatch.setattr(code, "with_schedules", lambda new, *_: (new, []))
+    update_after(monkeypatch, Verify, end_old_version)
+    lines = await completed_output(rig, await push(rig, is_changed=True))
+
+    assert [line for line in lines if line.startswith("-----> Running")] == [
+        "-----> Running the dokku.postdeploy script..."
+    ]
+    app = await rig.store.app("shop")
+    assert [schedule.args for schedule in await read_schedules(rig.store.raw, app.id)] == [("clean",)]
+    assert len((await tables.RESTORE_POINTS.list(rig.store.raw)).readable) == 1
+
+
+async def test_project_of_release_1_1_0_gets_the_rehearsed_code_and_no_restore_point_after_its_task(
+    rig: DeployRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await deploy_without_fault(rig, project, is_changed=False)
+    rehearsed: dict[str, Release] = {}
+
+    async def like_old_version(step: RunTask) -> dict[str, str]:
+        """Release 1.1.0 recorded no point for a project. It stopped before it had noted the task's success."""
+        await rig.store.raw.txn([], [Delete(tables.RESTORE_POINTS.prefix, is_prefix=True)])
+        await rig.store.change_app(step.app.app.id, lambda app: replace(app, meta=step.app.app.meta))
+        rehearsed.update({app.app.name.removeprefix("shop-"): app.release for app in step.plan.apps})
+        return {"fetched": "{}"} | {f"rehearsed {main}": release.id for main, release in rehearsed.items()}
+
+    update_after(monkeypatch, RunTask, like_old_version)
+    start_count = len(rig.host.starts)
+    lines = await completed_output(rig, await project(rig, is_changed=True))
+
+    assert [line for line in lines if "ehears" in line or "restore point" in line] == []
+    for main, release in rehearsed.items():
+        assert (await rig.client.current_release(f"shop-{main}")).artifact_ids == release.artifact_ids
+    assert [spec.labels.get("app_name") for spec in rig.host.starts[start_count:]].count("shop-migrate") == 1
+
+
+async def test_removal_of_a_change_deletes_the_records_that_release_1_1_0_has_left(rig: DeployRig) -> None:
+    await tables.CHANGE_BUILDS.put(rig.store.raw, "change/source", BuildOutcome())
+    await records.remove_change(rig.store.raw, "change")
+    assert not (await tables.CHANGE_BUILDS.list(rig.store.raw)).readable
+
+
+async def test_configuration_of_release_1_1_0_does_not_repeat_its_release_command(
+    rig: DeployRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await deploy_without_fault(rig, apply, is_changed=False)
+
+    async def add_nothing(step: RunReleaseCommand) -> dict[str, str]:
+        return {}
+
+    update_after(monkeypatch, RunReleaseCommand, add_nothing)
+    lines = await completed_output(rig, await apply(rig, is_changed=True))
+    assert "-----> Running the release command..." not in lines

@@ -315,5 +315,6 @@ def _listed(steps: Sequence[str]) -> tuple[str, ...]:
 
 
 async def remove_change(store: Store, id: str) -> None:
-    """Delete a change that has ended."""
-    await store.txn([], [Delete(tables.CHANGES.key(id)), Delete(tables.CHANGE_EVENTS.key(f"{id}/"), is_prefix=True)])
+    """Delete a change that has ended. If release 1.1.0 has ended it, its undos and builds are still there too."""
+    deletes = [Delete(tables.CHANGES.key(id)), Delete(tables.CHANGE_EVENTS.key(f"{id}/"), is_prefix=True)]
+    await store.txn([], [*deletes, *_working_record_deletes(id)])

@@ -41,6 +41,9 @@ from controller.server.changes.steps.build import BuildCode, find_build
 from controller.server.changes.steps.declared_cron import with_schedules
 from controller.server.changes.steps.plan import AppDeploy, DeployPlan
 from controller.server.changes.steps.secret_key import with_secret_key
+from controller.state.declared_schedules import switch_schedules
+from controller.state.store import require_app
+from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Invalid, Remedy
 
 SOURCE_KEY = "the app's code"
@@ -67,6 +70,7 @@ async def run_code(run: ChangeRun) -> None:
         if request.code:
             async with explaining_failures(run, app_id, request.code.push_command):
                 (app,) = (await deploy(run, make_plan)).apps
+            await add_missing_schedules(run, app)
             outcome = await report_code(run, app)
         else:
             current = await run.api.send(GET_APP(app_id))
@@ -85,7 +89,9 @@ async def add_build(run: ChangeRun, app: AppDeploy, build: NewBuild, settings: N
     code may not run with them.
     """
     outcome = await find_build(run, SOURCE_KEY)
-    if outcome is None and not app.progress.release_id:
+    # Release 1.1.0 does not store the result of a build. Its release stays the target, so that the release command does
+    # not run twice. The source is only built again to learn the scripts and the schedules of its app.json.
+    if outcome is None and (not app.progress.release_id or app.progress.version == 1):
         description = f"pull {build.image_reference}" if build.image_reference else "build the code"
         app.builds = [
             BuildCode(app=app.app, source_key=SOURCE_KEY, build=build, settings=settings, description=description)
@@ -183,6 +189,21 @@ def _then_pushing(error: DeploymentFailed, push_command: str) -> DeploymentFaile
         error.remedies = (*others, replace(last, command=f"{last.command} && {push_command}", request=None))
         error.hint += f" && {push_command}"
     return error
+
+
+async def add_missing_schedules(run: ChangeRun, app: AppDeploy) -> None:
+    """Apply the schedules of app.json if release 1.1.0 has created the deployed release, which cannot list them."""
+    if app.progress.version != 1 or app.code is None or app.app.fork:
+        return
+    declared, warnings = with_schedules(app.release, app.code, app.app)
+    for line in warnings:
+        run.print(line)
+
+    async def write(transaction: Transaction) -> None:
+        await require_app(transaction, app.app.id)
+        await switch_schedules(transaction, None, replace(app.release, schedules=declared.schedules))
+
+    await transact(run.api.store.raw, write)
 
 
 async def report_code(run: ChangeRun, app: AppDeploy) -> BuildOutcome:

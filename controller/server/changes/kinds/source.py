@@ -40,8 +40,9 @@ async def run_source(run: ChangeRun) -> None:
         async with code.explaining_failures(run, app_id):
             (app,) = (await deploy(run, make_plan)).apps
         if app.code:
+            await code.add_missing_schedules(run, app)
             await code.report_code(run, app)
-        elif app.target:  # Release 1.1.0 has built the code, and has not stored its description.
+        elif app.target:  # Release 1.1.0 has built the code, and the second build has skipped its commit.
             await single_app.report_settings(run, app)
 
     await run.perform(run.change.app, [ChangeStep(_DESCRIPTION, carry_out)])

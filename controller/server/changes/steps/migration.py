@@ -48,10 +48,21 @@ class RecordRestorePoint(DeployStep):
         key = f"restore point {self.plan.id}"
         if run.recall(key):  # The data may have been migrated since an earlier attempt recorded the point.
             return
+        if self._is_too_late(run):
+            return
         releases = [app.release for app in self.plan.apps if app.target or app.base]
         for line in await restore_points.record_restore_point(run.api.store, releases):
             run.print(line)
         await run.remember(key, "yes")
+
+    def _is_too_late(self, run: ChangeRun) -> bool:
+        """Return whether release 1.1.0 has begun this change, and has already started a task or a rollout.
+
+        A rollback would choose a point from now, and would then keep the migration that it claims to undo.
+        """
+        task_keys = [_task_key(stage.task, stage.app) for stage in self.plan.stages if stage.task]
+        has_started_task = any(run.recall(key) is not None for key in task_keys)
+        return has_started_task or any(app.was_rolled_out for app in self.plan.apps)
 
 
 @dataclass(frozen=True)
@@ -166,8 +177,8 @@ class RunTask(MigrationStep):
         app_id = self.app.app.id
         run.print("")
         run.print(f"Running {self.task.service}")
-        key = f"job {self.task.service} {self.app.release.id}"
         # The journal has the ID of the task's job. It has an empty string if that job has failed, and this is a retry.
+        key = _task_key(self.task, self.app)
         # If the node of a remembered job is down, the change fails. The job may have run, or may still be running.
         job_id = run.recall(key) or await self._find_or_start(run, is_retry=run.recall(key) is not None)
         await run.remember(key, job_id)
@@ -195,6 +206,11 @@ class RunTask(MigrationStep):
         env = {_TASK_VARIABLE: f"{self.task.process_type} {run.change.id}"}
         new = NewJob(args=(), process_type=self.task.process_type, release_id=release.id, env=env, is_detached=True)
         return (await run.api.send(RUN_JOB(release.app_id, body=new))).id
+
+
+def _task_key(task: ServiceTask, app: AppDeploy) -> str:
+    """Return the journal's entry for the ID of a task's job."""
+    return f"job {task.service} {app.release.id}"
 
 
 def has_task_run(app: App, process_type: str, release_id: str) -> bool:

@@ -120,6 +120,7 @@ async def run_apply(run: ChangeRun) -> None:
     if run.is_resumed:
         await _complete_waits(run, request.config, await read_snapshot(run.api, name))
     if app.code:
+        await code.add_missing_schedules(run, app)
         await code.report_code(run, app)
     else:
         # A release that failed its first deploy stays current, so a repeated command may have nothing to change.

@@ -43,6 +43,7 @@ from controller.model.grants import GrantEdit
 from controller.model.logs import AccessLogSetting
 from controller.model.releases import (
     OWN_KEYS,
+    PLACEHOLDER_PROCESS,
     team_references,
 )
 from controller.model.resources import ApplianceResize, NewAttachment, NewResource, ResourceInfo
@@ -62,7 +63,7 @@ from controller.server.changes.kinds.appconfig.snapshot import (
 from controller.server.changes.steps import operations, settings, volumes
 from controller.server.changes.steps.build import BuildCode
 from controller.server.changes.steps.operations import WITHOUT_SECRETS
-from controller.server.changes.steps.plan import AppDeploy, SettingSteps, read_record
+from controller.server.changes.steps.plan import AppDeploy, SettingSteps
 from controller.server.changes.steps.settings import ChangeSetting, CreateApp, MetaChanges, meta_update, set_meta
 from controller.state import validation
 from controller.state.admission.usage import mount_sizes
@@ -94,18 +95,22 @@ async def load_progress(run: ChangeRun, app: AppDeploy) -> None:
     """Give a planned app its stored base, and the target of an earlier attempt, which then needs no build."""
     if app.settings.creation:
         return
-    record = read_record(run, app.app.id)
-    if record and record.version == 1:
+    stored = await AppDeploy.load(run, app.app.id)
+    if stored.progress.version == 1 and not _may_have_migrated(stored):
         # Release 1.1.0 deployed such an app up to three times in one change, so its record need not be of the target.
         # That release planned the rest again in each attempt, and so do we.
         app.base = await run.api.store.release(app.app.id, app.app.release_id) if app.app.release_id else None
         return
-    stored = await AppDeploy.load(run, app.app.id)
     app.base = stored.base
     app.record = stored.record
     if stored.target:
         app.target = stored.target
         app.builds = ()
+
+
+def _may_have_migrated(app: AppDeploy) -> bool:
+    """Return whether the release command of an app's target may have run. It would run again for another build."""
+    return app.has_release_command and not app.was_rolled_out and PLACEHOLDER_PROCESS not in app.release.processes
 
 
 def after_creation(plan: ConfigPlan, app: App) -> ConfigPlan:

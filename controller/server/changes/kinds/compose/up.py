@@ -10,6 +10,7 @@ import shlex
 from contextlib import suppress
 from functools import partial
 
+import msgspec
 from msgspec.structs import replace
 
 from controller.compose.types import remark_lines
@@ -58,6 +59,8 @@ from discovery.wire.errors import Conflict, Forbidden, Invalid, ServiceError
 from hostd.types.images import ImageDefaults
 
 _CHECKED_KEY = "checked"
+_FETCHED_KEY = "fetched"
+"""Only release 1.1.0 stores this entry of the journal, once it has fetched the images and the rehearsal has passed."""
 
 
 async def prepare_up(request: ComposeRequest, api: CallerApi) -> NewChange:
@@ -113,7 +116,8 @@ async def run_up(sandbox: ComposeSandbox, run: ChangeRun, digest_key: str) -> No
             notice = f"The plan was not applied completely. `{_command(request)}` continues with the rest."
             run.print(notice, is_notice=True)
         raise
-    if request.is_rehearsed and not plan.is_rehearsed and any(app.target for app in plan.apps):
+    was_rehearsed = plan.is_rehearsed or run.recall(_FETCHED_KEY)
+    if request.is_rehearsed and not was_rehearsed and any(app.target for app in plan.apps):
         run.print("The rehearsal was skipped, because no service has got new code")
     await project.check.report(request.project.name)
 
@@ -158,6 +162,9 @@ class _ProjectDeploy:
             record = read_record(run, app.id)
             if record and app.release_id != record.base_id:
                 self._planner.pulled_services.add(main)
+        if fetched := run.recall(_FETCHED_KEY):
+            self._planner.fetched_images = msgspec.json.decode(fetched, type=dict[str, ImageDefaults])
+            self._planner.held_images = msgspec.json.decode(run.recall("held") or "{}", type=dict[str, ProcessImage])
         project = await self._plan_project()
         if not run.recall(_CHECKED_KEY):
             await self._check(project)
@@ -230,12 +237,19 @@ class _ProjectDeploy:
             app.built_artifact_ids = [id for built in self._code.values() for id in built.artifact_ids]
             app.cause = run.change.summary
             await load_progress(run, app)
+            # Release 1.1.0 has rehearsed this release. A new build would be other code, which has not been rehearsed.
+            rehearsed_id = run.recall(f"rehearsed {main}") if run.recall(_FETCHED_KEY) else None
+            if rehearsed_id and plan.deploys_source:
+                app.target = await run.api.store.release(app.app.id, rehearsed_id)
+                app.builds = ()
         if self._request.template and apps:
             first = next(iter(apps.values()))
             first.settings.before_release = [self._template_step(first.app), *first.settings.before_release]
         self.check = ProjectCheck(run, project.translation)
         deploy_plan = await stages.deploy_plan(run.api.store, project, self._request, apps)
         deploy_plan.examine = self.check.examine
+        if run.recall(_FETCHED_KEY):  # The rehearsal has passed, and the real data may have been migrated since.
+            deploy_plan.is_rehearsed = False
         return deploy_plan
 
     def _template_step(self, app: App) -> ChangeSetting:
