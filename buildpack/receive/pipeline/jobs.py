@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from collections.abc import AsyncIterator, Callable
 from typing import TypeVar
 
@@ -117,15 +118,21 @@ class JobRunner:
 async def reconnecting(follow: Callable[[], AsyncIterator[T]]) -> AsyncIterator[T]:
     """Yield from a controller stream, and reconnect whenever it ends.
 
-    Raises `Unavailable` if a reconnect fails and nothing was received for `RECONNECT_TIMEOUT_S`.
+    Raises `Unavailable` once the attempts have failed for `RECONNECT_TIMEOUT_S`. A stream that has stayed open for
+    longer than that was only quiet, as during a long migration, so its end starts a new period.
     """
-    last_item_s = clock.monotonic_s()
+    deadline_s = math.inf
     while True:
+        opened_s = clock.monotonic_s()
         try:
             async for item in follow():
-                last_item_s = clock.monotonic_s()
+                deadline_s = math.inf
                 yield item
         except Unavailable:
-            if clock.monotonic_s() - last_item_s > RECONNECT_TIMEOUT_S:
+            now_s = clock.monotonic_s()
+            was_only_quiet = now_s - opened_s > RECONNECT_TIMEOUT_S
+            if was_only_quiet or deadline_s == math.inf:
+                deadline_s = now_s + RECONNECT_TIMEOUT_S
+            if now_s > deadline_s:
                 raise
         await asyncio.sleep(RETRY_DELAY_S)

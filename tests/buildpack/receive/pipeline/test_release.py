@@ -231,6 +231,17 @@ async def test_stream_is_resumed_until_the_controller_has_been_silent_for_a_minu
     assert clock.monotonic_s() - started_s == pytest.approx(160, abs=1.1)
 
 
+async def test_stream_that_was_only_quiet_is_resumed_after_each_interruption() -> None:
+    async def follow() -> AsyncIterator[str]:
+        if durations_s:
+            await asyncio.sleep(durations_s.pop(0))
+            raise Unavailable("the controller is being replaced")
+        yield "the migration has ended"
+
+    durations_s = [100, 0, 0, 100, 0]
+    assert await anext(reconnecting(follow)) == "the migration has ended"
+
+
 @pytest.mark.parametrize("is_ready", [True, False])
 async def test_push_waits_for_resources_and_reports_each_change_once(report: ProgressLines, is_ready: bool) -> None:
     class SlowResourceClient(ControllerClient):
