@@ -146,7 +146,7 @@ def up(
     team = os.environ.get("FLYNN_TEAM", "")
     request = ComposeRequest(project=project, contexts=contexts, kept_images=kept_images, pulls=pulls, team=team)
     request = replace(request, resource_services=resource_services, unprivileged_services=unprivileged_services)
-    request = replace(request, grants=grants or UNSET)
+    request = replace(request, grants=grants or UNSET, is_rehearsed=is_rehearsed or UNSET)
     plan = session.send(PLAN_PROJECT(body=request), timeout_s=COMPOSE_TIMEOUT_S)
     _print_plan(project.name, plan, is_dry_run=is_dry_run)
     for line in local.describe_outside_sources(project, directories) if plan.lines or is_dry_run else ():
@@ -160,7 +160,7 @@ def up(
     confirmed = None if is_confirmed else plan.keys
     request = replace(request, contexts=contexts, confirmed=confirmed, request_id=new_request_id())
     try:
-        run_change(session, DEPLOY_PROJECT(body=replace(request, is_rehearsed=is_rehearsed or UNSET)))
+        run_change(session, DEPLOY_PROJECT(body=request))
     except ServiceError as error:
         if remedy := _edit_remedy(error, project, to_local(local.inputs.files[-1])):
             error.hint += f"\n{remedy.sentence()}"

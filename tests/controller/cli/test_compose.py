@@ -140,6 +140,7 @@ async def test_rehearsal_precedes_every_change_and_its_image_is_deployed(
     write("app:2")
     host.task_status, (old_job,) = 3, host.up_jobs()
     failure = await flynn("compose", "up", "-y", "--rehearse", code=1)
+    assert ". rehearse the following steps on a fork\n" in failure.out
     assert "the rehearsal failed: migrate exited with status 3" in failure.err
     assert "Changed:" not in failure.err
     assert old_job in host.up_jobs()
