@@ -124,6 +124,7 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "push_kit_release": RowSpec("from `git push` to the first new answer, Django with a recovery kit"),
         "push_kit_cost": RowSpec("the same, compared with a node without a kit"),
         "compose_shared_build": RowSpec("first `flynn compose up` of three services that share one `build`"),
+        "compose_rehearsal": RowSpec("`flynn compose up --rehearse` of one changed line in three such services"),
         "dockerfile_build": RowSpec("first build of a Dockerfile with a 1 GB base and 20 steps"),
         "dockerfile_disk": RowSpec("peak disk space of that build, including the stored layers"),
         "dockerfile_disk_all": RowSpec("the same until the app answers, including the layers unpacked to run it"),
