@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterator
 
 from tests.production.history import (
     APPS,
-    STORES,
     BrokenPromise,
     ProductionHistory,
     RestoredMoment,
@@ -39,9 +38,9 @@ BACKUPS_KEPT_MIN = 24
 def check_step(history: ProductionHistory, state: ShopState) -> Iterator[BrokenPromise]:
     """Judge the last step, which has led to `state`."""
     rewinds = history.steps[-1].rewinds
-    for store in STORES:
+    for store, items in state.items.items():
         rewind = rewinds.get(store, Rewind(state.at, state.at))
-        yield from check_items(history, store, state.items[store], rewind, read_at=state.at)
+        yield from check_items(history, store, items, rewind, read_at=state.at)
     if "page" in rewinds:
         yield from check_restored_page(history, state.page, rewinds["page"])
     else:

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
-from tests.production.history import OperatorCommand
+from tests.production.history import PROJECT, OperatorCommand
 from tests.production.operator import SETTLE_TIMEOUT_S, ClusterOperator
 from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine
@@ -22,6 +22,33 @@ def check_exception_is_shown(operator: ClusterOperator, push: OperatorCommand, e
     """The output of a rejected push quotes the app's own exception."""
     if exception_name not in push.output:
         operator.report("deploy", f"the rejected push does not show the {exception_name}: {push.output[-600:]}")
+
+
+def wait_for_project_versions(operator: ClusterOperator, *, code: int, schema: int) -> None:
+    """All three services of the compose project have the version `code`, and its data has the version `schema`."""
+    expected = {"web": code, "worker": code, "schema": schema}
+
+    def obstacle() -> str:
+        versions = wait_until("the project serves", operator.visitor.read_project_versions)
+        return "" if versions == expected else f"the project has the versions {versions}, instead of {expected}"
+
+    operator.wait("deploy", obstacle, SETTLE_TIMEOUT_S)
+    version = operator.run(f"flynn -a {PROJECT}-migrate run -- cat /app/VERSION 2>/dev/null", PROJECT).output.strip()
+    operator.require(version == str(code), "deploy", f"the migration's app has version {version}, instead of {code}")
+
+
+def wait_for_kept_migration(operator: ClusterOperator, remedy: str | None) -> None:
+    """The project has one problem `migration-kept`, which offers the command `remedy`. With `None`, it has none."""
+
+    def obstacle() -> str:
+        problems = operator.query("flynn problems", PROJECT)
+        if problems is None:
+            return "`flynn problems` has no result"
+        hints = [problem["hint"] for problem in problems if problem["kind"] == "migration-kept"]
+        is_expected = len(hints) == 1 and f"`{remedy}`" in hints[0] if remedy else not hints
+        return "" if is_expected else f"the problems of the kind migration-kept have these hints: {hints}"
+
+    operator.wait("alerts", obstacle, SETTLE_TIMEOUT_S)
 
 
 def check_postgres_has_left(operator: ClusterOperator, node_name: str) -> None:

@@ -9,6 +9,10 @@ from dataclasses import dataclass, field
 APPS = ("shop", "blog")
 STORES = ("orders", "drafts", "uploads")
 """The shop's data in PostgreSQL, in Valkey and on its volume."""
+PROJECT = "tickets"
+"""The name of the compose project, of its team, and of the store of its orders. Not every cluster has it."""
+PROJECT_APP = "tickets-web"
+ALL_APPS = (*APPS, PROJECT_APP)
 
 ShopPage = Mapping[str, str]
 """The `version` (code), `banner` (a variable), `season` (a shared one) and `products` (migrations) on the home page."""

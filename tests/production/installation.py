@@ -8,7 +8,7 @@ import shlex
 import shutil
 from functools import partial
 
-from tests.production.history import APPS
+from tests.production.history import APPS, PROJECT
 from tests.production.operator import ClusterOperator
 from tests.production.shop_repository import commit_all
 from tests.production.visitor import DOMAIN
@@ -86,7 +86,7 @@ def share_variable(operator: ClusterOperator) -> None:
 
 
 def set_up(operator: ClusterOperator, *, is_old: bool) -> None:
-    """Install the nodes, and deploy the shop, its staging app and the other team's blog.
+    """Install the nodes, and deploy the shop, its staging app, a second team's blog and a third team's project.
 
     `is_old` omits what release 0.3.0 lacks: the recovery kit and the shared variable. A single node gets one job of
     each type, and no databases for staging.
@@ -101,7 +101,9 @@ def set_up(operator: ClusterOperator, *, is_old: bool) -> None:
     operator.run(f"flynn alert add chat {site.webhook_url}", node)
     operator.repository.commit()
     commit_all(shutil.copytree(ROOT / "examples/nodejs", operator.home("blog") / "app"))
-    for team in APPS:
+    if operator.has_project:
+        operator.project.write_next_version()
+    for team in (*APPS, PROJECT) if operator.has_project else APPS:
         operator.run(f"flynn team create {team}", node)
         token = operator.run(f"flynn token create {team} --role admin --team {team} --secrets 2>/dev/null", node)
         operator.tokens[team] = token.output.strip()
@@ -114,10 +116,18 @@ def set_up(operator: ClusterOperator, *, is_old: bool) -> None:
         share_variable(operator)
     with operator.threads() as threads:
         blog = threads.submit(operator.run, f"git push flynn main && flynn scale web={web_count}", "blog")
+        project = threads.submit(_deploy_project, operator)
         _deploy_shop(operator, web_count)
         blog.result()
+        project.result()
     for client in (operator.visitor.shop, operator.visitor.blog):
         wait_until(f"{client.host} has its certificate", partial(client.get, "/"), 180)
+
+
+def _deploy_project(operator: ClusterOperator) -> None:
+    if operator.has_project:
+        operator.run("flynn compose up -y", PROJECT)
+        wait_until("the project has its certificate", operator.visitor.read_project_versions, 180)
 
 
 def _deploy_shop(operator: ClusterOperator, web_count: int) -> None:

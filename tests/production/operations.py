@@ -25,7 +25,7 @@ from controller.model.survival import SurvivalReport
 from discovery import clock
 from tests.lab.snapshots import up_jobs
 from tests.production import checks, effects, installation
-from tests.production.history import APPS, STORES, OperatorCommand, Rewind
+from tests.production.history import APPS, PROJECT, PROJECT_APP, STORES, OperatorCommand, Rewind
 from tests.production.infrastructure import OPEN_FIREWALL
 from tests.production.operator import SETTLE_TIMEOUT_S, ClusterOperator
 from tests.production.shop_repository import ShopCommit
@@ -166,6 +166,20 @@ def deploy_blog(operator: ClusterOperator, _: int) -> None:
     operator.run(f"echo {secrets.token_hex(3)} >post.txt && flynn deploy", "blog")
 
 
+@operation(3)
+def compose_up(operator: ClusterOperator, choice: int) -> None:
+    """Deploy the next version of the compose project. An odd choice rehearses it first."""
+    if not operator.has_project:
+        print("     skipped, because this cluster has no compose project")
+        return
+    version = operator.project.write_next_version()
+    is_rehearsed = choice % 2 == 1
+    output = operator.run(f"flynn compose up -y {'--rehearse' if is_rehearsed else ''}", PROJECT).output
+    has_passed = "The rehearsal passed" in output
+    operator.require(has_passed == is_rehearsed, "deploy", f"a rehearsal has passed: {has_passed}")
+    effects.wait_for_project_versions(operator, code=version, schema=version)
+
+
 # Backups, copies and restores
 
 
@@ -177,7 +191,7 @@ def _earlier_time(operator: ClusterOperator, steps_back: int, *, after_at: float
 
 def from_backups(operator: ClusterOperator, at: float, postgres_loss_s: float = 0) -> dict[str, Rewind]:
     snapshot, archive = Rewind(operator.history.last_backup_before(at), at), Rewind(at - postgres_loss_s, at)
-    return {"drafts": snapshot, "uploads": snapshot, "orders": archive, "page": archive}
+    return {"drafts": snapshot, "uploads": snapshot, "orders": archive, PROJECT: archive, "page": archive}
 
 
 def expect_rewind(operator: ClusterOperator, store: str, rewind: Rewind, started_at: float) -> None:
@@ -276,6 +290,33 @@ def undo_rollback(operator: ClusterOperator, _: int) -> None:
     page = next(page for at, page in reversed(operator.history.pages) if at < rolled_back.started_at)
     undone = operator.deploy("flynn release rollback --undo -y", page)
     expect_rewind(operator, "orders", Rewind(rolled_back.started_at, rolled_back.ended_at), undone.started_at)
+
+
+@operation(3)
+def undo_compose_migration(operator: ClusterOperator, _: int) -> None:
+    """Deploy a project that drops the column with its orders and then crashes. Undo that with the printed command."""
+    if not operator.has_project:
+        print("     skipped, because this cluster has no compose project")
+        return
+    old = operator.visitor.read_project_versions()
+    broken_version = operator.project.write_next_version(is_broken=True)
+    operator.begin_fault("a migration drops a column", apps=(PROJECT_APP,))
+    failed = operator.try_run("flynn compose up -y", PROJECT)
+    operator.require(failed.status, "deploy", "the deploy of a crashing service succeeded")
+    remedies = set(re.findall(r"flynn -a \S+ release rollback --with-data", failed.output))
+    operator.require(len(remedies) == 1, "deploy", f"the output offers {remedies}: {failed.output[-600:]}")
+    (remedy,) = remedies
+    effects.wait_for_project_versions(operator, code=old["web"], schema=broken_version)
+    effects.wait_for_kept_migration(operator, remedy)
+
+    undone = operator.run(f"{remedy} -y", PROJECT)
+    effects.wait_for_project_versions(operator, code=old["web"], schema=old["schema"])
+    effects.wait_for_kept_migration(operator, None)
+    (point,) = re.findall(r": from (\S+Z) .* to now", undone.output)
+    point_at = datetime.fromisoformat(point).timestamp()
+    is_during_deploy = failed.started_at < point_at < failed.ended_at
+    operator.require(is_during_deploy, "restore", f"the restore point of {point} is not from the failed deploy")
+    expect_rewind(operator, PROJECT, Rewind(point_at, failed.ended_at), undone.started_at)
 
 
 @operation(1)

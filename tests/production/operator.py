@@ -18,7 +18,10 @@ from typing import Any
 
 from discovery import clock
 from tests.production.history import (
+    ALL_APPS,
     APPS,
+    PROJECT,
+    PROJECT_APP,
     BrokenPromise,
     Interruption,
     OperatorCommand,
@@ -30,6 +33,7 @@ from tests.production.history import (
 )
 from tests.production.infrastructure import Infrastructure
 from tests.production.shop_repository import ShopCheckout
+from tests.production.tickets_checkout import TicketsCheckout
 from tests.production.visitor import Visitor
 from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab.machine import Machine
@@ -55,6 +59,10 @@ class ClusterOperator:
         self.history, self.site, self.lab, self.sources = history, site, site.lab, sources
         self.visitor = Visitor(history, lambda name: site.dns.get(name, "A"), site.ca.root_pem())
         self.repository = ShopCheckout(self.home("shop") / "app")
+        self.project = TicketsCheckout(self.home(PROJECT) / "app")
+        # A single node has no memory to spare, and a release before 1.2 does not deploy a project as one.
+        self.has_project = site.servers.count > 1 and (sources[0] / "controller/server/changes/deploy.py").exists()
+        self.apps = ALL_APPS if self.has_project else APPS
         self.secrets = {"AWS_ACCESS_KEY_ID": site.s3.key, "AWS_SECRET_ACCESS_KEY": site.s3.secret}
         self.tokens: dict[str, str] = {}
         self.failed_node: Machine | None = None
@@ -99,7 +107,8 @@ class ClusterOperator:
         command = self._execute(line, on, stdin, secrets)
         self.history.commands.append(command)
         if announcement := ANNOUNCEMENT.search(command.output):
-            self.history.interruptions.append(Interruption(announcement[0], False, command.started_at))
+            apps = ("shop", PROJECT_APP) if isinstance(on, Machine) else ("shop",)  # They share a PostgreSQL server.
+            self.history.interruptions.append(Interruption(announcement[0], False, command.started_at, apps=apps))
         return command
 
     def run(self, line: str, on: Machine | str = "shop", stdin: str = "", **secrets: str) -> OperatorCommand:
@@ -154,7 +163,7 @@ class ClusterOperator:
         has_fault = self.history.has_fault_in(command.started_at, command.ended_at)
         return command if has_fault else self.require_success(command)
 
-    def begin_fault(self, cause: str, apps: tuple[str, ...] = APPS) -> float:
+    def begin_fault(self, cause: str, apps: tuple[str, ...] = ALL_APPS) -> float:
         """Excuse failed deploys and the visitor's errors in `apps` until the next `settle`, and return the time."""
         self.history.interruptions.append(Interruption(cause, True, now_at := clock.now_s(), apps=apps))
         return now_at
@@ -179,7 +188,9 @@ class ClusterOperator:
         names = [re.sub(r"(?<=-replaced)-\w+$", "", item["name"]) for item in self.query("flynn resource list --all")]
         inventory += [f"database {name} ({names[:index].count(name) + 1})" for index, name in enumerate(names)]
         backup_ids = frozenset(item["id"] for item in self.query("flynn volume backups list uploads")[0]["backups"])
-        return replace(self.read_shop(), inventory=frozenset(inventory), backup_ids=backup_ids)
+        read = self.visitor.read_state_with_tickets if self.has_project else self.visitor.read_state
+        state = wait_until("the visitor reads the apps", read)
+        return replace(state, inventory=frozenset(inventory), backup_ids=backup_ids)
 
     def read_status(self) -> StatusReading:
         apps, findings = self.query("timeout 20 flynn apps", self.node), self.query("hostd doctor", self.node)
@@ -196,8 +207,9 @@ class ClusterOperator:
             self.require(elapsed_s < timeout_s * TIMEOUT_MULTIPLIER, check, f"after {timeout_s:g} s, {reason}")
             time.sleep(min(1 + elapsed_s / 5, 8))  # Reading the status takes CPU time from the cluster.
 
-    def failing_apps(self, since_at: float, apps: Iterable[str] = APPS) -> str:
-        for app in apps:
+    def failing_apps(self, since_at: float, apps: Iterable[str] = ()) -> str:
+        """Describe the first of `apps` that fails. By default, examine all."""
+        for app in apps or self.apps:
             errors = [visit.error for visit in self.history.visits if visit.app == app and visit.started_at > since_at]
             if len(errors) < GOOD_VISIT_COUNT or any(errors[-GOOD_VISIT_COUNT:]):
                 return f"the {app} fails: {max(errors[-GOOD_VISIT_COUNT:], default='') or 'too few responses'}"
@@ -216,22 +228,29 @@ class ClusterOperator:
         """Wait until the visitor and the platform agree that everything works. This ends all interruptions."""
         since_at = clock.now_s()
         last_order = max((order.item for order in self.history.writes("orders")), default="")
+        last_ticket = max((order.item for order in self.history.writes(PROJECT)), default="")
         interruptions = self.history.interruptions_in(since_at, since_at)
+
+        def has_printed_new_ticket() -> bool:
+            """It is never printed if the worker has another copy of the database than the web service."""
+            return any(is_printed for item, is_printed in self.visitor.read_tickets().items() if item > last_ticket)
 
         def obstacle() -> str:
             try:
                 reason = self.failing_apps(since_at)
                 if not reason and self.visitor.read_state().last_printed <= last_order:
                     reason = "no new order is printed"
+                if not reason and self.has_project and not has_printed_new_ticket():
+                    reason = "no new ticket is printed"
             except (OSError, AssertionError) as error:
-                reason = f"the shop fails: {error}"
+                reason = f"an app fails: {error}"
             if reason and clock.now_s() < since_at + 15:
                 return reason
             status = self.read_status()
             if not reason and any(item.is_fault for item in interruptions):  # A fault can hit a backup or its test.
                 self.follow_remedies(status, "backups create|backups verify")
             reasons = [reason, *(f"{finding['kind']}: {finding['message']}" for finding in status.findings)]
-            reasons += [f"the {app} is not listed as up" for app in APPS if status.app_states.get(app) != "up"]
+            reasons += [f"the {app} is not listed as up" for app in self.apps if status.app_states.get(app) != "up"]
             return "; ".join(filter(None, reasons))
 
         self.wait("recovery", obstacle, RECOVERY_TIMEOUT_S if interruptions else SETTLE_TIMEOUT_S)

@@ -196,7 +196,7 @@ def production_cluster(
         try:
             is_old = releases[0] == "0.3.0"
             installation.set_up(operator, is_old=is_old)
-            with operator.visitor.visiting():
+            with operator.visitor.visiting(has_project=operator.has_project):
                 if is_old:
                     _update_to_first_stable_release(operator)
                 back_up(operator, 0)

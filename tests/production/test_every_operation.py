@@ -27,6 +27,7 @@ DEPLOY_STEPS = (
     "promote+back_up",
     "roll_back",
     "restart",
+    "compose_up:1",
 )
 RESTORE_STEPS = (
     "fork",
@@ -39,6 +40,8 @@ RESTORE_STEPS = (
     "fork_earlier:3",
     "switch_database",
     "import_orders",
+    "undo_compose_migration",
+    "compose_up",
 )
 ADMINISTRATION_STEPS = (
     "rotate_password",

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from discovery import clock
-from tests.production.history import APPS, STORES, ProductionHistory
+from tests.production.history import ALL_APPS, PROJECT, STORES, ProductionHistory
 from vagrant.lab.machine import Machine
 
 EVENT_COUNT_MAX = 40
@@ -31,7 +31,7 @@ def _events(history: ProductionHistory) -> Iterator[tuple[float, str]]:
     for _, (reading, *_) in itertools.groupby(history.readings, lambda item: (item.app_states, item.findings)):
         details = "".join(f"\n{' ' * 12}{item['message']} {item['hint']}" for item in reading.findings)
         yield reading.at, f"apps: {reading.app_states}, doctor: {[item['kind'] for item in reading.findings]}{details}"
-    for app in APPS:
+    for app in ALL_APPS:
         for has_failed, group in itertools.groupby(
             (v for v in history.visits if v.app == app), lambda v: bool(v.error)
         ):
@@ -61,7 +61,7 @@ def longest_interruption_s(history: ProductionHistory, app: str, since_at: float
 
 def describe_run(history: ProductionHistory) -> str:
     error_count = sum(bool(visit.error) for visit in history.visits)
-    write_count = sum(visit.action in STORES and not visit.error for visit in history.visits)
+    write_count = sum(visit.action in (*STORES, PROJECT) and not visit.error for visit in history.visits)
     return (
         f"{len(history.steps) - 1} steps passed in {(clock.now_s() - history.steps[0].started_at) / 60:.1f} min: "
         f"{len(history.visits)} visits, {write_count} acknowledged writes, {error_count} excused errors"

@@ -1,4 +1,4 @@
-"""A customer outside the cluster, who uses both apps over HTTPS all the time and records the results."""
+"""A customer outside the cluster, who uses the apps over HTTPS all the time and records the results."""
 
 from __future__ import annotations
 
@@ -24,11 +24,12 @@ from pathlib import Path
 from urllib3 import encode_multipart_formdata
 
 from discovery import clock
-from tests.production.history import STORES, ProductionHistory, ShopPage, ShopState, Visit
+from tests.production.history import PROJECT, PROJECT_APP, STORES, ProductionHistory, ShopPage, ShopState, Visit
 
 DOMAIN = "apps.example.test"
 CONNECT_TIMEOUT_S, RESPONSE_TIMEOUT_S = 2, 20
 SHOP_PAUSE_S, BLOG_PAUSE_S = 0.4, 0.5
+PROJECT_PAUSE_S = 0.5
 ROUNDS_PER_SIGN_IN = 20
 """Hashing a password costs the shop more CPU time than this many rounds."""
 
@@ -60,6 +61,9 @@ class WebClient:
         body, content_type = encode_multipart_formdata({"csrfmiddlewaretoken": self.cookies["csrftoken"], **fields})
         headers = {"Content-Type": content_type, "Origin": f"https://{self.host}"}
         self._send("POST", path, body, headers, expected=f"302 {redirect}")
+
+    def submit(self, path: str) -> None:
+        self._send("POST", path, b"", {}, expected="200")
 
     def _send(self, method: str, path: str, body: bytes | None, headers: dict[str, str], *, expected: str) -> str:
         cookie = "; ".join(f"{name}={value}" for name, value in self.cookies.items())
@@ -134,19 +138,23 @@ class Visitor:
     def __init__(self, history: ProductionHistory, resolve: Callable[[str], list[str]], root_pem: str) -> None:
         tls = ssl.create_default_context(cadata=root_pem)
         self.shop, self.blog = WebClient(f"shop.{DOMAIN}", resolve, tls), WebClient(f"blog.{DOMAIN}", resolve, tls)
+        self.project = WebClient(f"{PROJECT_APP}.{DOMAIN}", resolve, tls)
         self._history = history
         self._password = secrets.token_urlsafe()
         self._write_lock = threading.Lock()
+        self._ticket_lock = threading.Lock()
         self._stop = threading.Event()
 
     @contextmanager
-    def visiting(self) -> Iterator[None]:
+    def visiting(self, *, has_project: bool) -> Iterator[None]:
         """Create an account, and use the apps until the block ends."""
         self.shop.get("/signup/")
         self.shop.post("/signup/", "/login/", username="ada", password1=self._password, password2=self._password)
         self._sign_in(self.shop)
         with ThreadPoolExecutor() as threads:
             loops = [threads.submit(self._use_shop), threads.submit(self._read_blog)]
+            if has_project:
+                loops.append(threads.submit(self._order_tickets))
             try:
                 yield
             finally:
@@ -158,6 +166,21 @@ class Visitor:
         """Read the shop between two writes."""
         with self._write_lock:
             return read_state(self.shop)
+
+    def read_state_with_tickets(self) -> ShopState:
+        """Read the shop and the compose project, both between two writes."""
+        with self._ticket_lock:
+            seats = frozenset(self.read_tickets())
+            state = self.read_state()
+        return replace(state, items={**state.items, PROJECT: seats})
+
+    def read_tickets(self) -> dict[str, bool]:
+        """Return each order of the compose project, and whether its worker has printed it."""
+        return dict(json.loads(self.project.get("/cgi-bin/api/tickets")))
+
+    def read_project_versions(self) -> dict[str, int]:
+        """Return the versions of `web`, of the last `worker` that wrote to web's database, and of its `schema`."""
+        return dict(json.loads(self.project.get("/cgi-bin/api/versions")))
 
     def _use_shop(self) -> None:
         def view_page() -> None:
@@ -182,12 +205,22 @@ class Visitor:
         while not self._stop.wait(BLOG_PAUSE_S):
             self._record("blog", "page", view_page)
 
+    def _order_tickets(self) -> None:
+        for number in itertools.count(1):
+            item = f"{number:06}"
+            order = partial(self.project.submit, f"/cgi-bin/api/order?{item}")
+            for name, action in (("page", self.read_project_versions), (PROJECT, order)):
+                if self._stop.wait(PROJECT_PAUSE_S):
+                    return
+                with self._ticket_lock:
+                    self._record(PROJECT_APP, name, action, item)
+
     def _sign_in(self, client: WebClient) -> None:
         client.get("/login/")
         client.get("/static/shop/style.css")
         client.post("/login/", username="ada", password=self._password)
 
-    def _record(self, app: str, name: str, action: Callable[[], None], item: str = "") -> None:
+    def _record(self, app: str, name: str, action: Callable[[], object], item: str = "") -> None:
         started_at, message, neighbours, is_reset = clock.now_s(), "", _neighbours(), False
         try:
             action()
