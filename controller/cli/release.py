@@ -201,7 +201,7 @@ def _roll_back_with_data(session: Session, new: NewDataRollback, *, is_dry_run: 
 def _print_app_rewind(session: Session, rewind: AppRewind) -> None:
     if not rewind.release_id:
         print(f"{rewind.name} runs no code, and is switched to the restored data")
-    elif rewind.keeps_code:
+    elif rewind.keeps_code or rewind.release_id == rewind.base_id:
         warning = ". Its own later migration is undone too, so its code may fail" if rewind.loses_migration else ""
         print(f"{rewind.name} keeps v{rewind.number}, and restarts on the restored data{warning}")
     else:

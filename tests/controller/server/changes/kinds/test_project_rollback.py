@@ -137,6 +137,7 @@ async def test_hint_of_a_kept_migration_rolls_back_the_project(project: Project,
     output = await operator.flynn("-a", "worker", "release", "rollback", "--with-data", "--dry-run")
     for line in ("migrate returns from v3 to v1", "reports keeps v1, and restarts", "the volume data of mongo"):
         assert line in output
+    assert "worker keeps v1, and restarts" in output  # The deploy failed before its rollout.
     await operator.follow_hint("migration-kept", "--with-data", "-y")
     changed = {
         app.name for app in await project.store.apps() if app.release_id != old_ids.get(app.name, app.release_id)
