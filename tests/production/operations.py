@@ -23,6 +23,7 @@ import msgspec
 from controller.model.resources import VALKEY_LOSS_MAX_S
 from controller.model.survival import SurvivalReport
 from discovery import clock
+from hostd import cluster_version
 from tests.lab.snapshots import up_jobs
 from tests.production import checks, effects, installation
 from tests.production.history import APPS, PROJECT, PROJECT_APP, STORES, OperatorCommand, Rewind
@@ -396,7 +397,9 @@ def finish_update(operator: ClusterOperator, started_at: float) -> None:
 
     operator.wait("update", obstacle)
     if installation.has_failover(operator):
-        wait_until("the update is complete", lambda: "version is 3" in operator.node.run("hostd", "update"), 300)
+        is_1_2 = "RELEASE_1_2" in (operator.sources[0] / "hostd/cluster_version.py").read_text()
+        line = f"version is {cluster_version.RELEASE_1_2 if is_1_2 else cluster_version.RELEASE_1_1}"
+        wait_until("the update is complete", lambda: line in operator.node.run("hostd", "update"), 300)
         installation.publish_addresses(operator)
         operator.run("flynn restart worker")  # As docs/releases.md says: a job keeps the init that started it.
 
