@@ -174,11 +174,11 @@ class ComposePlan(Struct, frozen=True, kw_only=True):
     uploads: tuple[str, ...] = ()
     keys: tuple[str, ...] = ()
     denial: ErrorBody | None = None
-    steps: tuple[str, ...] = ()
+    steps: tuple[str, ...] | UnsetType = UNSET
 
     def step_lines(self) -> list[str]:
         """Return the steps as a numbered list with a heading, or nothing if there are none."""
-        numbered = [f"  {number}. {step}" for number, step in enumerate(self.steps, 1)]
+        numbered = [f"  {number}. {step}" for number, step in enumerate(self.steps or (), 1)]
         return ["Steps:", *numbered] if numbered else []
 
 

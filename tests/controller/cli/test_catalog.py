@@ -237,7 +237,7 @@ async def test_failed_service_gets_an_override_that_fixes_it(
     url = served_catalog.publish_coolify("notes", "services: {helper: {image: 'notes:1', entrypoint: [exit]}}")
     install = ("catalog", "install", "notes", "-y", "--catalog", url)
     failure = await flynn(*install, code=1)
-    edit = failure.err.partition("--override FILE, and add this to that file: ")[2]
+    edit = failure.err.partition("Merge this into the compose file: ")[2].partition("\n")[0]
     assert edit, failure.err
     Path("override.yaml").write_text(edit)
     assert "notes-helper|completed" in rows((await flynn(*install, "--override", "override.yaml")).out)

@@ -40,7 +40,7 @@ volumes: {data: {}}
 """
 UNACCEPTED_STEPS = ["read 1", "read 2", "upload 1"]
 """The client has the project resolved and planned, and uploads its context. A number counts the steps of one name."""
-CHANGE_STEPS = ["read 3", "pull 1", "build 1", "read 4", "start queue 1", "task 1", "start api 1", "read 5"]
+CHANGE_STEPS = ["read 3", "pull 1", "build 1", "read 4", "start queue 1", "task 1", "start api 1"]
 TIMEOUT_S = 120
 
 

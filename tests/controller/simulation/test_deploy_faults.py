@@ -303,8 +303,8 @@ async def test_plan_shows_the_steps_that_run_and_one_image_serves_all(rig: Deplo
     plan = await rig.client.send(PLAN_PROJECT(body=request))
     rig.faults.arm(None)
     assert (await rig.finish(await rig.client.send(DEPLOY_PROJECT(body=request)))).error is None
-    assert list(plan.steps) == plan_lines(rig.faults.described())
-    assert [step for step in plan.steps if step.startswith(("pull", "record")) or step.endswith("once")] == [
+    assert list(plan.steps or ()) == plan_lines(rig.faults.described())
+    assert [step for step in plan.steps or () if step.startswith(("pull", "record")) or step.endswith("once")] == [
         "pull shop:2",
         "record a restore point of the databases",
         "shop-migrate: run migrate once",

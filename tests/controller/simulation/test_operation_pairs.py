@@ -204,7 +204,8 @@ async def cluster(
     await store.create_release(Release(id="platform", app_id="platform", number=0, artifact_ids=("platform",)))
     await InventoryStore(store.raw).set_image("postgres", ImageStatus(artifact_id="platform"))
     monkeypatch.chdir(tmp_path)
-    Path("compose.yaml").write_text("name: project-name\nservices: {web: {image: 'shop:0', ports: ['80:80']}}")
+    web = "{image: 'shop:0', entrypoint: [serve], ports: ['80:80']}"
+    Path("compose.yaml").write_text(f"name: project-name\nservices: {{web: {web}}}")
     project = (await client.send(RESOLVE_PROJECT(body=LocalProject().inputs))).project
     probes.answers = [AppProbe(url=RouteUrl(route_id="", url="http://shop.test"), path="/", status=200)]
     monkeypatch.setattr(trial, "probe_release", probes)

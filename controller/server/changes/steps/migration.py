@@ -177,8 +177,8 @@ class RunTask(MigrationStep):
         app_id = self.app.app.id
         run.print("")
         run.print(f"Running {self.task.service}")
-        # The journal has the ID of the task's job. It has an empty string if that job has failed, and this is a retry.
         key = _task_key(self.task, self.app)
+        # The journal has the ID of the task's job. It has an empty string if that job has failed, and this is a retry.
         # If the node of a remembered job is down, the change fails. The job may have run, or may still be running.
         job_id = run.recall(key) or await self._find_or_start(run, is_retry=run.recall(key) is not None)
         await run.remember(key, job_id)
