@@ -88,7 +88,8 @@ class ComposeHost(FakeHost):
             self.tasks.append(self.up_types())
             self.write_log(spec.id, "migrating")
             await self.on_step("task")
-            if self.on_migration and (spec.labels.get("purpose") == "release" or "-load-" in spec.id):
+            is_migration = spec.labels.get("purpose") == "release" or "FLYNN_COMPOSE_TASK" in spec.env
+            if self.on_migration and (is_migration or "-load-" in spec.id):
                 await self.on_migration(spec)
             self.end(spec.id, status="crashed" if self.task_status else "done", exit_status=self.task_status)
 

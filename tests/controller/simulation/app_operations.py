@@ -223,7 +223,7 @@ OPERATIONS = {
     "import": AppOperation(_import_dump, "run_resource_job", migrates=True, needs_database=True),
     "restart": _request("restart_jobs", lambda user: RESTART_JOBS(user.app.id, body=NewRestart())),
     "rename": _request("rename_app", lambda user: RENAME_APP(user.app.id, body=AppRename(name=next(_UNIQUE_NAMES)))),
-    "delete": _request("delete_app", lambda user: DELETE_APP(user.app.id)),
+    "delete": _request("delete_app", lambda user: DELETE_APP(user.app.id, query={"volumes": ""})),
     "api-deployment": _request(
         "create_deployment",
         lambda user: CREATE_DEPLOYMENT(user.app.id, body=NewDeployment(release_id=user.first_release_id)),

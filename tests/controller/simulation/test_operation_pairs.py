@@ -58,6 +58,15 @@ from tests.controller.simulation.app_operations import (
 from tests.support.memory_store import MemoryDiscovery
 
 MIGRATION_S = 10.0
+COMPOSE_FILE = """
+name: project-name
+x-app: &app {image: 'shop:0', entrypoint: [serve], volumes: [shared:/shared]}
+services:
+  migrate: *app
+  web: {<<: *app, ports: ['80:80'], depends_on: {migrate: {condition: service_completed_successfully}}}
+volumes: {shared: {}}
+"""
+"""The two services share a volume, so they are one app."""
 
 
 class MigrationMonitor:
@@ -204,8 +213,7 @@ async def cluster(
     await store.create_release(Release(id="platform", app_id="platform", number=0, artifact_ids=("platform",)))
     await InventoryStore(store.raw).set_image("postgres", ImageStatus(artifact_id="platform"))
     monkeypatch.chdir(tmp_path)
-    web = "{image: 'shop:0', entrypoint: [serve], ports: ['80:80']}"
-    Path("compose.yaml").write_text(f"name: project-name\nservices: {{web: {web}}}")
+    Path("compose.yaml").write_text(COMPOSE_FILE)
     project = (await client.send(RESOLVE_PROJECT(body=LocalProject().inputs))).project
     probes.answers = [AppProbe(url=RouteUrl(route_id="", url="http://shop.test"), path="/", status=200)]
     monkeypatch.setattr(trial, "probe_release", probes)
