@@ -33,6 +33,8 @@ PAGE_AGE_MAX_S = 3
 """During a rollout, two releases answer in turn."""
 BACKUPS_KEPT_MIN = 24
 """Beyond this number, a volume's backups may expire."""
+FAILED_DEPLOY_KINDS = ("deploy-failed", "migration-kept")
+"""The problems that a failed deploy causes although the app keeps serving. They last until the next deploy."""
 
 
 def check_step(history: ProductionHistory, state: ShopState) -> Iterator[BrokenPromise]:
@@ -203,12 +205,13 @@ def check_alerts(history: ProductionHistory, now_at: float) -> Iterator[BrokenPr
             has_failure = any(command.status and command.ended_at > since_at for command in history.commands)
             if history.restored_at > since_at:  # A restored cluster finds the failed deploy in its records.
                 has_failure |= any(command.status for step in history.steps for command, _ in step.deploys)
-            if not (has_failure if alert.kind == "deploy-failed" else _has_trouble(history, since_at, alert.at)):
+            is_about_deploy = alert.kind in FAILED_DEPLOY_KINDS
+            if not (has_failure if is_about_deploy else _has_trouble(history, since_at, alert.at)):
                 yield BrokenPromise("alerts", f"false alarm: {alert.text}")
     quiet_since_at = now_at - ALERT_END_DELAY_MAX_S
     for alert in history.open_alerts(now_at):
         is_overdue = alert.at < quiet_since_at and not history.interruptions_in(quiet_since_at, now_at)
-        if is_overdue and alert.kind != "deploy-failed":  # That one lasts until the next deploy.
+        if is_overdue and alert.kind not in FAILED_DEPLOY_KINDS:
             yield BrokenPromise("alerts", f"an alert has not ended: {alert.text}")
 
 
