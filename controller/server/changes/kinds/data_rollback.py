@@ -54,8 +54,8 @@ async def prepare_rollback(rollbacks: DataRollbacks, app: App, new: NewDataRollb
             f"the rollback also affects {join_first(unknown_names, _NAMES_MAX)}, which the request has not confirmed",
             hint="repeat the command to see the whole plan; a `flynn` before 1.2 cannot show it, so update that first",
         )
-    # Whoever can see a change's app can read its output, which here has the names and the logs of other apps. Without
-    # an app, only its submitter and the roles on the whole cluster can read it.
+    # Every viewer of a change's app can read its output, which here has the names and the logs of other apps. This
+    # change therefore has no app, so that only its submitter and the roles on the whole cluster can read it.
     summary = f"roll back {len(plan.app_ids)} apps with data"
     return NewChange(summary=summary, input=plan, queues=tuple(plan.app_ids))
 

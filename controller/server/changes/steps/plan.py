@@ -159,7 +159,8 @@ class AppDeploy:
     @property
     def is_restart(self) -> bool:
         """Whether the target only picks up resources and shared variables. A return to the base would get them too."""
-        new, old = self.target, self.base
+        new = self.target
+        old = self.base
         if new is None or old is None or self.progress.has_new_links:
             return False
         return (new.artifact_ids, new.env, new.processes) == (old.artifact_ids, old.env, old.processes)

@@ -265,7 +265,8 @@ class _Trial:
 
     async def _observe(self, app: App) -> None:
         for resource in await self._run.api.send(LIST_APP_RESOURCES(app.id)):
-            variable, report = resource.attachments.get(app.name), self._report
+            variable = resource.attachments.get(app.name)
+            report = self._report
             if variable is None or resource.name in self._observers:
                 continue
             if find_provider(resource.provider).can_observe:
@@ -319,7 +320,8 @@ class _LockObserver:
     async def start(cls, api: CallerApi, app: App, resource: str) -> _LockObserver:
         """Return once it has taken its first sample. Raises `ServiceError`."""
         job = await api.send(RUN_RESOURCE_JOB(app.id, resource, body=NewResourceJob(operation="observe")))
-        observer, deadline_s = cls(api, app.id, job.id), clock.monotonic_s() + OBSERVER_START_TIMEOUT_S
+        observer = cls(api, app.id, job.id)
+        deadline_s = clock.monotonic_s() + OBSERVER_START_TIMEOUT_S
         while OBSERVER_READY not in (lines := await observer._lines()):
             job = await api.send(GET_JOB(app.id, job.id))
             if job.ended_at or clock.monotonic_s() > deadline_s:

@@ -415,7 +415,8 @@ def _background_steps(plan: ConfigPlan) -> Iterator[ChangeSetting]:
 
 
 def _review_steps(plan: ConfigPlan) -> Iterator[ChangeSetting]:
-    app, review = plan.snapshot.app, plan.target.review_apps
+    app = plan.snapshot.app
+    review = plan.target.review_apps
     if review is None or review == plan.current.review_apps:
         return
     template_id = next((id for id, name in plan.snapshot.app_names.items() if name == review.template), "")

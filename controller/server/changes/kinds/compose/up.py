@@ -73,7 +73,9 @@ async def prepare_up(request: ComposeRequest, api: CallerApi) -> NewChange:
 
 async def check_project(api: CallerApi, plan: ProjectPlan, request: ComposeRequest) -> None:
     """Raise the error of the first step that would be refused. Changes nothing."""
-    steps, tasks, forecast = plan.translation.steps, plan.tasks(), PlanForecast()
+    steps = plan.translation.steps
+    tasks = plan.tasks()
+    forecast = PlanForecast()
     checked: dict[str, ConfigPlan] = {}
     for index, step in enumerate(steps):  # In the order of starting, as a service may use what an earlier one frees.
         main = step.main_service
@@ -81,7 +83,8 @@ async def check_project(api: CallerApi, plan: ProjectPlan, request: ComposeReque
             new_app = stages.new_app(request, plan.apps[main].target.name, main)
             unfetched = dataclasses.replace(plan.apps[main], target=without_pending_images(plan.apps[main].target))
             checked[main] = await check_steps(api, unfetched, forecast, new_app)
-        item, app = checked[main], checked[main].snapshot.app
+        item = checked[main]
+        app = item.snapshot.app
         if request.template and not await api.can(Permission.SECRET_READ, app):
             hint = "an admin can grant it with `flynn user grant`"
             raise Forbidden(f"installing a template needs access to the secrets of {app.name}", hint=hint)
