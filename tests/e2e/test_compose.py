@@ -321,5 +321,8 @@ def test_ports_get_names_and_paths_until_the_label_drops_them(project: ComposeDi
     project.sandbox.run("flynn", "-a", "shop-front", "route", "add", "http", "manual.example.test")
     assert "No changes" in project.compose("up", MORE=",9001=console")
     assert re.search(r"shop-front\b.* http://shop-closed\.", project.fail(MORE=",9002=closed"))
+    assert project.get("console") == "console\n", "the failed deploy is undone with its routes"
+    assert project.sandbox.http_status("shop-closed.localhost") == 404
+    project.compose("up", MORE="")
     assert project.sandbox.http_status("shop-console.localhost") == 404
     assert project.sandbox.curl("manual.example.test").out == "tiny\n"

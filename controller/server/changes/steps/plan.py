@@ -210,6 +210,7 @@ class Stage:
     """What happens to one service, in the order of these fields. Several services of a project can share an app.
 
     Attributes:
+        service: Its name in the compose file. A single app has none.
         heading: A line to print before the rollout.
         stopped_types: The process types that stop first.
         task: The task to run with the app's target release.
@@ -220,6 +221,7 @@ class Stage:
     """
 
     app: AppDeploy
+    service: str = ""
     heading: str = ""
     stopped_types: Sequence[str] = ()
     task: ServiceTask | None = None

@@ -17,7 +17,7 @@ _RETRY_DELAY_S = 5.0
 
 def retrying(stage: Stage, step: DeployStep) -> DeployStep:
     """Return the step itself, or a step that retries it if the stage asks for that."""
-    return RetriedStep(step) if stage.is_retried else step
+    return RetriedStep(step, stage.service) if stage.is_retried else step
 
 
 @dataclass(frozen=True)
@@ -28,6 +28,7 @@ class RetriedStep(DeployStep):
     """
 
     step: DeployStep
+    service: str
 
     @property
     def app_name(self) -> str:
@@ -49,5 +50,5 @@ class RetriedStep(DeployStep):
                 if clock.monotonic_s() > deadline_s:
                     raise
                 run.print(error.message, is_notice=True)
-                run.print(f"Retrying {self.app_name}, as the other services may not be ready", is_notice=True)
+                run.print(f"Retrying {self.service}, as the other services may not be ready", is_notice=True)
             await asyncio.sleep(_RETRY_DELAY_S)

@@ -124,6 +124,7 @@ def _stages(project: ProjectPlan, apps: Mapping[str, AppDeploy]) -> Iterator[Sta
 
         yield Stage(
             app=app,
+            service=service.service,
             heading=f"{'Preparing' if service.runs_once else 'Starting'} {service.service} (app {app.app.name})",
             stopped_types=stopped_types if service == siblings[0] else (),
             task=task,
