@@ -69,6 +69,11 @@ def creator_id(run: ChangeRun) -> str:
     return run.derived_id("creator")
 
 
+def is_created_by(run: ChangeRun, app: App) -> bool:
+    """Return whether this change has created an app."""
+    return app.meta.get(CREATOR_META_KEY) == creator_id(run)
+
+
 class DeleteNewApp(Undo, frozen=True, kw_only=True):
     """Delete an app that the change has created, unless it has been deployed or may have data."""
 
@@ -77,7 +82,7 @@ class DeleteNewApp(Undo, frozen=True, kw_only=True):
     async def run(self, run: ChangeRun) -> UndoResult | None:
         store = run.api.store
         app = await run.api.send(GET_APP(self.name))
-        if app.meta.get(CREATOR_META_KEY) != creator_id(run):  # Another team took the name before the step ran.
+        if not is_created_by(run, app):  # Another team took the name before the step ran.
             return None
         has_volumes = any(volume.name != BUILD_CACHE_VOLUME for volume in (await store.volumes(app.id)).values())
         if app.release_id or has_volumes or await store.resource_env(app.id):
@@ -158,15 +163,10 @@ class WithdrawGrants(Undo, frozen=True, kw_only=True):
 
     async def run(self, run: ChangeRun) -> None:
         app = await run.api.send(GET_APP(self.app_id))
-        if is_kept_new_app(run, app):
+        if is_created_by(run, app) and app.release_id:  # A new app that was deployed stays, and needs its grants.
             return
         if names := tuple(name for name in self.names if name in (app.grants or ())):
             await run.api.send(EDIT_GRANTS(self.app_id, body=GrantEdit(remove=names)))
-
-
-def is_kept_new_app(run: ChangeRun, app: App) -> bool:
-    """Return whether this change has created and deployed an app. It has no earlier settings to return to."""
-    return app.meta.get(CREATOR_META_KEY) == creator_id(run) and bool(app.release_id)
 
 
 class RestoreAutoscaleRule(Undo, frozen=True, kw_only=True):
@@ -214,7 +214,7 @@ class RestoreRoute(Undo, frozen=True, kw_only=True):
     async def run(self, run: ChangeRun) -> None:
         store = run.api.store
         routes = Routes(store.raw)
-        if (await run.api.send(GET_APP(self.app_id))).meta.get(CREATOR_META_KEY) == creator_id(run):
+        if is_created_by(run, await run.api.send(GET_APP(self.app_id))):
             return  # This is the default route of a new app, which must not become public.
 
         async def add(transaction: Transaction) -> None:
@@ -240,7 +240,7 @@ class RestoreRouteOptions(Undo, frozen=True, kw_only=True):
 
     async def run(self, run: ChangeRun) -> None:
         store = run.api.store
-        if (await run.api.send(GET_APP(self.app_id))).meta.get(CREATOR_META_KEY) == creator_id(run):
+        if is_created_by(run, await run.api.send(GET_APP(self.app_id))):
             return  # This is the default route of a new app, which must not lose its restrictions.
 
         def restore(current: Route) -> Route:
