@@ -20,7 +20,7 @@ from controller.server.changes.engine.records import NewChange
 from controller.server.changes.engine.run import ChangeRun
 from controller.server.changes.engine.steps import expect_steps
 from controller.server.changes.kinds import code, single_app
-from controller.server.changes.kinds.appconfig.diff import for_app, route_label
+from controller.server.changes.kinds.appconfig.diff import DEFAULT_ROUTE_SECTION, for_app, route_label
 from controller.server.changes.kinds.appconfig.planning import ConfigPlan
 from controller.server.changes.kinds.appconfig.reading import find_app, plan_config, read_snapshot
 from controller.server.changes.kinds.appconfig.snapshot import AppSnapshot, current_config, target_release
@@ -37,6 +37,7 @@ from controller.server.changes.steps import operations
 from controller.server.changes.steps.build import find_build
 from controller.server.changes.steps.plan import DeployPlan, Stage
 from controller.server.changes.steps.rehearsal import wants_rehearsal
+from controller.server.changes.steps.settings import is_created_by
 from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.usage import Amounts
 from controller.state.grants import held_grants
@@ -48,10 +49,16 @@ CREATION_KEY = "+ app"
 _CHECKED_KEY = "checked"
 
 
-async def plan_request(api: CallerApi, request: ApplyRequest) -> ConfigPlan:
-    """Return the plan of a request. Raises `Invalid`."""
+async def plan_request(api: CallerApi, request: ApplyRequest, *, is_new_app: bool = False) -> ConfigPlan:
+    """Return the plan of a request. Raises `Invalid`.
+
+    `is_new_app` says that the request's own change has created the app. Every app is created with a public default
+    route. The plan that the user has seen has that route only if the file asks for it, so it is not kept otherwise.
+    """
     config = await _named_config(api, request)
-    prune = PRUNABLE_SECTIONS if request.prunes else ()
+    prune = list(PRUNABLE_SECTIONS) if request.prunes else []
+    if is_new_app:
+        prune.append(DEFAULT_ROUTE_SECTION)
     return await plan_config(api, config, prune, source_digest=request.source_digest, grants=request.grants or ())
 
 
@@ -137,7 +144,7 @@ async def _plan_attempt(run: ChangeRun, request: ApplyRequest) -> ConfigPlan:
         await locks.wait_until_idle(run, app.id)
     if run.change.app_id not in ("", app and app.id):  # It must not create a deleted or renamed app again.
         raise _outdated(run.change.app)
-    plan = await plan_request(api, request)
+    plan = await _current_plan(run, request)
     if not run.change.app_id:
         await check_not_taken(api, plan.snapshot.app, request.team)
     if not run.recall(_CHECKED_KEY):
@@ -151,13 +158,18 @@ async def _plan_attempt(run: ChangeRun, request: ApplyRequest) -> ConfigPlan:
 
 async def _plan_again(run: ChangeRun, request: ApplyRequest) -> ConfigPlan:
     """Plan an app that this attempt has created or built. A build takes long enough for an app to be deleted."""
-    plan = await plan_request(run.api, request)
+    plan = await _current_plan(run, request)
     app = plan.snapshot.app
     if not app.id or run.change.app_id not in ("", app.id) or _prunes_unconfirmed(request, plan):
         raise _outdated(plan.target.name)
     if not run.change.app_id:
         await check_not_taken(run.api, app, request.team)
     return plan
+
+
+async def _current_plan(run: ChangeRun, request: ApplyRequest) -> ConfigPlan:
+    app = await find_app(run.api, request.app or request.config.name)
+    return await plan_request(run.api, request, is_new_app=app is not None and is_created_by(run, app))
 
 
 async def _deploy_plan(run: ChangeRun, request: ApplyRequest, plan: ConfigPlan) -> DeployPlan:

@@ -27,6 +27,8 @@ from hostd.types.network import Port
 from hostd.types.volumes import VolumeMount
 
 T = TypeVar("T")
+DEFAULT_ROUTE_SECTION = "default route"
+"""Among the sections to prune, this stands for only one of the routes."""
 _PUBLIC_VARIABLES = ("PORT", "APP_BASE", "APP_JSON_PATH", "DOCKERFILE_PATH", "DOCKERFILE_CONTEXT", "DOCKERFILE_TARGET")
 _KEY_FIELDS = {"routes": ("kind", "domain", "path", "port"), "links": ("hostname", "port"), "cron": ("name",)}
 _SECRET_LENGTH_MIN = 6
@@ -93,6 +95,8 @@ def resolve(current: AppConfig, wanted: AppConfig, prune: Collection[str] = ()) 
     }
     routes = tuple(_resolve_routes(current, wanted, prunes="routes" in prune))
     old_lists, new_lists = _keyed_lists(current), _keyed_lists(replace(wanted, routes=routes))
+    if DEFAULT_ROUTE_SECTION in prune:
+        old_lists["routes"].pop(route_label(NewRoute()), None)
     return replace(
         replace(current, **_given_fields(wanted)),
         env=_resolve_env(current.env, wanted.env, prunes="env" in prune),

@@ -16,7 +16,7 @@ from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, Invalid
 from hostd.tables import CLUSTER_VERSION
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import new_release, running_app
+from tests.controller.conftest import DOMAIN, new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.server.changes.helpers import apply_request, error_code_of, outcome_of
 from tests.controller.web.support import act_as_server
@@ -101,3 +101,18 @@ async def test_stop_signal_is_checked_and_waits_for_the_cluster_version(
     await store.raw.delete(CLUSTER_VERSION.key())
     with pytest.raises(Conflict, match="until every node is updated"):
         await new_release(client, app, processes={"web": ProcessType(stop_signal="INT")})
+
+
+@pytest.mark.parametrize(
+    ("settings", "domains"),
+    [
+        ({"routes": [{"domain": "a.test"}]}, ["a.test"]),
+        ({"processes": {"server": {"command": ["serve"]}}}, []),
+        ({}, [f"example.{DOMAIN}"]),
+    ],
+)
+async def test_new_app_gets_its_default_route_only_if_its_plan_has_it(
+    client: FullControllerClient, settings: dict[str, object], domains: list[str]
+) -> None:
+    assert await apply(client, "example", **settings) is None
+    assert [route.domain for route in await client.routes("example")] == domains
