@@ -36,8 +36,8 @@ def test_dropped_column_returns_although_the_controller_is_killed(sandbox: Sandb
     unconfirmed = sandbox.try_run("flynn", "release", "rollback", "--with-data", cwd=shop.directory)
     assert unconfirmed.status
     assert re.search(r"These writes will be lost:\n  shop-postgres: from .* to now", unconfirmed.out), unconfirmed.text
-    output = shop.roll_back("Restoring ", "Switched to ")
-    assert output.count("Resuming after an interruption") == 2
+    # A change is given up after two deaths, so each of this test's two rollbacks gets one.
+    assert shop.roll_back("Restoring ").count("Resuming after an interruption") == 1
     assert shop.page() == old_page(5001)
     for page in ("new [[[5002]], [[5002]]]", old_page(5001)):
         shop.flynn("release", "rollback", "--undo", "-y")
@@ -46,5 +46,5 @@ def test_dropped_column_returns_although_the_controller_is_killed(sandbox: Sandb
     shop.wait_for_backups()
     shop.push("broken", NEW_QUERY, "DELETE FROM t WHERE id > 10", status=1)
     assert shop.page() != old_page(5001)
-    shop.roll_back()
+    assert shop.roll_back("Switched to ").count("Resuming after an interruption") == 1
     assert shop.page() == old_page(5001)
