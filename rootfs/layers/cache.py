@@ -51,6 +51,8 @@ class LayerCache:
         self._locks: dict[str, asyncio.Lock] = {}
         self._threads = ThreadPoolExecutor(max_workers=3, thread_name_prefix="layers")
         self._sync_lock = threading.Lock()
+        # A layer may be removed while a thread syncs it. That thread must not write the layer's marker again.
+        self._marker_lock = threading.Lock()
         self._last_touch_s: dict[str, float] = {}
 
     def open(self) -> None:
@@ -157,8 +159,9 @@ class LayerCache:
         try:
             syscalls.syncfs(str(self.path))  # one call for thousands of files
             for name in unsynced_names:
-                if name in self._ready_names:
-                    self._write_marker(name, _SYNCED_MARKER)
+                with self._marker_lock:
+                    if name in self._ready_names:
+                        self._write_marker(name, _SYNCED_MARKER)
         except OSError as error:
             _log.warning("failed to sync layers to disk, will retry after the next unpack: %s", error)
 
@@ -182,9 +185,10 @@ class LayerCache:
             except OSError as error:
                 _log.warning("failed to remove layer %s, which stays in the cache: %s", name, error)
                 continue
-            self._ready_names.discard(name)
+            with self._marker_lock:
+                self._ready_names.discard(name)
+                (self.path / f"{name}.ready").unlink(missing_ok=True)
             self._last_touch_s.pop(name, None)
-            (self.path / f"{name}.ready").unlink(missing_ok=True)
         for path in trash_dirs:
             await asyncio.get_running_loop().run_in_executor(self._threads, remove_tree, path, log_removal_failure)
         return len(trash_dirs)

@@ -4,6 +4,7 @@ import asyncio
 import errno
 import os
 import tarfile
+import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -249,3 +250,26 @@ async def test_layer_that_cannot_be_removed_affects_no_other(
         (layers.path_of(stuck) / "leftover").touch()
         path = await restarted.ensure(stuck, blob_getter(blobs[stuck])[0])
         assert (path / "leftover").exists() == has_marker  # A directory without a marker may be incomplete.
+
+
+async def test_sync_does_not_bring_back_the_marker_of_a_removed_layer(
+    layers: LayerCache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_writing = threading.Event()
+    is_removed = threading.Event()
+    write_marker = layers._write_marker
+
+    def write_late(name: str, content: str) -> None:
+        if content == "synced":
+            is_writing.set()
+            is_removed.wait(0.5)  # This times out if the removal waits for the write, as it should.
+        write_marker(name, content)
+
+    monkeypatch.setattr(layers, "_write_marker", write_late)
+    path, digest = save_blob(tmp_path, tar_of(file("x", b"hello")))
+    await layers.ensure(digest, blob_getter(path)[0])
+    assert await asyncio.to_thread(is_writing.wait, 240)
+    await layers.remove_unused(())
+    is_removed.set()
+    layers.close()
+    assert cache_entry_names(layers) == []
