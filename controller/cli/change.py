@@ -157,7 +157,8 @@ def follow(session: Session, change_id: str) -> None:
 def cancel(session: Session, change_id: str) -> None:
     """Stop a change, and show what it has changed.
 
-    Completed steps are not undone. A build is stopped, but a deployment that has started continues.
+    A deploy that is not verified yet is undone, unless it is the app's first. A migration that has started continues,
+    and its changes to the data stay. The completed steps of other changes stay too.
     """
     session.send(CANCEL_CHANGE(change_id))
     try:

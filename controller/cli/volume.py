@@ -146,8 +146,8 @@ def retained(session: Session, is_json: bool) -> None:
         job_ids = [record.job_id for record in records if record.summary.gap == gap]
         print(f"Some files of {', '.join(job_ids)} are missing, because {gap}.")
     if records:
-        print("To download one: flynn cp JOB:PATH .")
-        print("To give it back to the app: flynn volume keep --from JOB PATH")
+        print(f"To download one: flynn -a {session.app} cp JOB:PATH .")
+        print(f"To give it back to the app: flynn -a {session.app} volume keep --from JOB PATH")
 
 
 @group.command("remove", example="flynn volume remove data")

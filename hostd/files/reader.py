@@ -21,7 +21,7 @@ import sys
 from contextlib import suppress
 from typing import Any
 
-from hostd.files.scan import UpperScan, find_written
+from hostd.files.scan import UpperScan, find_code, find_written
 from hostd.files.walk import ENTRIES_MAX, BoundedWalk, UpperDirectory
 
 EXIT_NOTHING_FOUND = 3
@@ -67,8 +67,12 @@ def _scan(task: dict[str, Any]) -> int:
     root = _open_root(task)
     walk = BoundedWalk(task["timeout_s"])
     if task["watched_paths"]:
+        if task["share"]:  # The first process does all of this work.
+            return EXIT_NOTHING_FOUND
         written_paths = find_written(root, walk, task["watched_paths"])
-        json.dump({"written_paths": written_paths, "gap": walk.gap}, sys.stdout)
+        code = find_code(root, walk, written_paths)
+        summary = {"written_paths": written_paths, "code": _group(code.count, code.paths(EXAMPLES_MAX))}
+        json.dump(summary | {"gap": walk.gap}, sys.stdout)
         return 0
     scan = UpperScan(task["ignored_paths"], task["share"], task["share_count"])
     scan.run(root, walk)

@@ -171,6 +171,16 @@ def find_written(root: UpperDirectory, walk: BoundedWalk, paths: Collection[str]
     return [path for path in paths if _has_written(root, walk, path)]
 
 
+def find_code(root: UpperDirectory, walk: BoundedWalk, paths: Collection[str]) -> FoundFiles:
+    """Return the code that the job has written in those of the paths that are directories."""
+    scan = UpperScan(ignored_paths=())
+    for path in paths:
+        if tree := root.open_below(path):
+            with tree:
+                scan.run(tree, walk)
+    return scan.code
+
+
 def _has_written(root: UpperDirectory, walk: BoundedWalk, path: str) -> bool:
     if tree := root.open_below(path):
         with tree:

@@ -50,7 +50,7 @@ class FileScan(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         ignored_paths: Files and directories to leave out.
-        watched_paths: If there are any, the summary only reports which of them the job has written to.
+        watched_paths: If there are any, the summary only has those that the job has written to, and their `code`.
         is_advice: The result decides nothing, so hostd may repeat a recent one.
     """
 

@@ -71,6 +71,7 @@ from hostd.files.retained import has_retained_files
 from hostd.node.ca import ensure_node_certificates
 from hostd.types.cluster import ClusterReport, HostStatus, Node, NodeReport
 from hostd.types.conditions import Condition
+from hostd.types.file_names import is_code_path
 from hostd.types.files import FileGroup, FileScan, FileSelection, FileSummary, RetainedFiles
 from hostd.types.images import HostImage, LayerList, LayerRef
 from hostd.types.jobs import (
@@ -114,7 +115,7 @@ class FakeHost:
         self.stops: list[str] = []
         self.attach_delay_s = 0.0
         self.written_files: dict[str, set[str]] = {}
-        """By job ID, the paths of its databases and upload directories. The fake knows no other files."""
+        """By job ID, the paths of its databases and upload directories, and of code within those."""
         self.scan_gap = ""
         self.paused_job_ids: set[str] = set()
         self.exported_job_ids: set[str] = set()
@@ -529,7 +530,9 @@ class FakeHost:
         written = self.written_files.get(self._running_job_id(request), ())
         if watched := request.body.watched_paths:
             written_paths = tuple(path for path in watched if any(is_below(file, [path]) for file in written))
-            return FileSummary(written_paths=written_paths, gap=self.scan_gap)
+            code_paths = tuple(file for file in written if is_below(file, watched) and is_code_path(file))
+            code = FileGroup(count=len(code_paths), paths=code_paths)
+            return FileSummary(written_paths=written_paths, code=code, gap=self.scan_gap)
         paths = sorted(path for path in written if not is_below(path, request.body.ignored_paths))
         return FileSummary(data=FileGroup(count=len(paths), paths=tuple(paths[:16])), gap=self.scan_gap)
 

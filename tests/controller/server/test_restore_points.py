@@ -6,6 +6,7 @@ import asyncio
 
 from controller import tables
 from controller.model.apps import NewApp
+from controller.model.endpoints.releases import KEEP_MIGRATED_DATA
 from controller.model.restore_points import RestorePoint, completed_points
 from controller.server.restore_points import end_kept_migration, record_restore_point, report_kept_migration
 from tests.controller.cli.conftest import home as home
@@ -71,6 +72,12 @@ async def test_migration_without_a_point_is_reported_and_can_be_accepted(project
     (problem,) = await operator.wait_for("migration-kept")
     assert "--with-data" not in problem.hint
     await operator.follow_hint("migration-kept", "keep-data")
+
+
+async def test_migration_can_be_accepted_through_any_app_of_its_deploy(project: Project) -> None:
+    await project.fail_deploy()
+    await project.shop.client.send(KEEP_MIGRATED_DATA("worker"))
+    assert not (await tables.KEPT_MIGRATIONS.list(project.store.raw)).names()
 
 
 async def test_apps_without_data_get_no_point_and_no_problem(project: Project) -> None:

@@ -114,6 +114,14 @@ def test_database_of_the_image_counts_if_only_its_log_has_changed(upper: Path) -
         assert scan(upper, ignored_paths=["/a.db"]) == FileSummary()
 
 
+def test_code_in_a_watched_directory_is_reported(upper: Path) -> None:
+    for path in ("/app/uploads/a.png", "/app/uploads/deep/marker.php", "/app/other.php"):
+        write(upper, path)
+    write(upper, "/app/cgi-bin/marker", b"#!/bin/sh").chmod(0o755)
+    code = scan(upper, watched_paths=["/app/uploads/", "/app/cgi-bin"]).code
+    assert code.paths == ("/app/cgi-bin/marker", "/app/uploads/deep/marker.php")
+
+
 def test_links_and_special_files_are_not_followed_or_opened(upper: Path, tmp_path: Path) -> None:
     outside = write_database(tmp_path, "/host/uploads/secret.db")
     (upper / "file.db").symlink_to(outside)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from functools import partial
 
-from controller import tables
 from controller.model.changes import Change
 from controller.model.endpoints.releases import KEEP_MIGRATED_DATA, PLAN_DATA_ROLLBACK, ROLL_BACK_DATA
 from controller.model.restore_points import DATA_ROLLBACK_KIND, DataRollbackPlan, NewDataRollback
 from controller.server.api.endpoints.changes import submit
 from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.restore_points import end_kept_migration
 
 endpoints = EndpointGroup()
 
@@ -36,5 +36,5 @@ async def roll_back_data(request: ApiRequest[NewDataRollback]) -> Change:
 
 @endpoints.add(KEEP_MIGRATED_DATA)
 async def keep_migrated_data(request: ApiRequest[None]) -> None:
-    """End an app's problem `migration-kept`, if it has one. Its data and its restore points stay as they are."""
-    await tables.KEPT_MIGRATIONS.delete(request.backend.store.raw, request.app.id)
+    """End the problem `migration-kept` that concerns an app, if any. The data and the restore points stay."""
+    await end_kept_migration(request.backend.store, [request.app.id])

@@ -24,6 +24,7 @@ from controller.server.changes.engine.records import NewChange
 from controller.server.changes.engine.run import ChangeRun, ChangeStep
 from controller.server.changes.steps import operations
 from controller.server.data_rollbacks import DataRollbacks
+from controller.server.restore_points import kept_migrations_of
 from controller.state import stopped_apps
 from discovery.text import join_first
 from discovery.wire.errors import Conflict, Forbidden, ServiceError
@@ -110,6 +111,11 @@ async def run_rollback(rollbacks: DataRollbacks, run: ChangeRun) -> None:
     await _check_result(run, plan, release_ids)
     result = f"{len(plan.app_ids)} apps" if plan.other_apps else f"to v{plan.number}"
     run.print(f"Rolled back {result} with data")
+    # A rollback goes back only one deploy by default, because every further one loses more writes.
+    if not plan.is_undo and await kept_migrations_of(run.api.store.raw, plan.app_ids):
+        command = f"flynn -a {name} release rollback --with-data"
+        notice = f"An earlier failed deploy has also migrated this data. To undo that too, run `{command}` again."
+        run.print(notice, is_notice=True)
 
 
 async def _read_plan(run: ChangeRun) -> DataRollbackPlan:

@@ -254,6 +254,8 @@ def _check_kept_paths(edit: VolumeEdit, old_paths: list[str]) -> None:
 def _with_volume(app: App, release: NewRelease, edit: VolumeEdit) -> NewRelease:
     size_bytes = edit.size_bytes or max((item.size_bytes for item in _mounts_of(app, release, edit.name)), default=0)
     old_paths = [path for item in _mounts_of(app, release, edit.name) for path in item.kept_paths or ()]
+    if edit.source_job_id and not release.artifact_ids:
+        raise Invalid(f"{app.name} has no code, so it has no ended jobs", hint="select the job's app with -a")
     _check_kept_paths(edit, old_paths)
     kept_paths = tuple(dict.fromkeys([*old_paths, *edit.kept_paths])) if edit.kept_paths else UNSET
     mount = VolumeMount(name=edit.name, path=edit.path, size_bytes=size_bytes, kept_paths=kept_paths)

@@ -213,6 +213,8 @@ async def find_holders(run: ChangeRun, base: Release, release: Release) -> dict[
         if summary.gap:
             hint = "name only the file or directory that holds the data"
             raise ChangeFailed(f"cannot examine the files of {job.spec.id}, because {summary.gap}", hint=hint)
+        if summary.code.count:
+            raise _contains_code(_describe(summary.code), "remove it with `flynn exec`, or keep only the data files")
         for path in summary.written_paths:
             if path in holders:
                 raise ChangeFailed(
@@ -221,6 +223,12 @@ async def find_holders(run: ChangeRun, base: Release, release: Release) -> dict[
                 )
             holders[path] = FileHolder(job_id=job.spec.id, host_id=job.host_id, process_type=type, user=job.spec.user)
     return holders
+
+
+def _contains_code(paths: str, advice: str) -> ChangeFailed:
+    """A volume would carry an intruder's script through every later deploy."""
+    message = f"the files to keep include code, which a deploy must be able to replace: {paths}"
+    return ChangeFailed(message, hint=f"{advice}. If you did not expect this code, it may be a sign of a break-in")
 
 
 async def _retained_holders(
@@ -232,6 +240,9 @@ async def _retained_holders(
     if record is None:
         message = f"no reachable node has files of a job {job_id!r} of the app's process types"
         raise ChangeFailed(message, hint="`flynn volume retained` lists the jobs")
+    for directory in filter(job_files.is_plain, record.summary.code_directories):
+        if job_files.is_below(directory, kept[record.process_type]):
+            raise _contains_code(directory, "download it with `flynn cp`, and upload only its data files")
     holder = FileHolder(
         job_id=job_id, host_id=record.host_id, process_type=record.process_type, user=record.user, has_ended=True
     )

@@ -33,7 +33,7 @@ from tests.controller.conftest import new_release
 from tests.controller.loops.alerts.conftest import Operator
 from tests.controller.loops.alerts.conftest import operator as operator
 from tests.controller.loops.databases.support import servers as servers
-from tests.controller.server.changes.helpers import outcome_of
+from tests.controller.server.changes.helpers import outcome_of, output_of
 from tests.controller.server.changes.rollback_support import Project
 from tests.controller.server.changes.rollback_support import project as project
 from tests.controller.server.changes.rollback_support import shop as shop
@@ -153,7 +153,9 @@ async def test_problem_lasts_until_the_first_of_two_failed_migrations_is_undone(
     assert (await plan_for(project, "migrate")).earlier_numbers == (2,)
     call = ROLL_BACK_DATA(project.shop.app.id, body=msgspec.convert(remedy.request.body, NewDataRollback))
     assert (remedy.request.method, remedy.request.path) == (call.method, call.path)
-    await succeeds(project, await project.shop.client.send(call))
+    first_rollback = await project.shop.client.send(call)
+    await succeeds(project, first_rollback)
+    assert "rollback --with-data` again" in (await output_of(project.shop.client, first_rollback))[-1]
     assert (await tables.KEPT_MIGRATIONS.list(project.store.raw)).names()
     await succeeds(project, await roll_back(project, "shop"))
     assert project.shop.restored_lsns["shared"] == 1

@@ -285,3 +285,16 @@ async def test_bug_in_one_undo_does_not_leave_the_job_paused(
     error = await shop.error_of(keep("/app/notes.db"))
     assert (error and error.code, shop.host.paused_job_ids) == ("undo_failed", set())
     assert "an injected bug" in caplog.text
+
+
+async def test_directory_with_code_cannot_be_kept(shop: AppWithData) -> None:
+    job_id = shop.write("/app/uploads/", "/app/uploads/marker.php")
+    error = await shop.error_of(keep("/app/uploads/"))
+    assert error is not None
+    assert ("/app/uploads/marker.php" in error.message, shop.job.spec.id) == (True, job_id)
+
+
+async def test_retained_files_cannot_be_given_to_an_app_without_code(shop: AppWithData) -> None:
+    await shop.client.create_app(NewApp(name="empty"))
+    with pytest.raises(Invalid, match="no code"):
+        await shop.client.send(PATCH_CONFIG("empty", body=keep("/app/notes.db", source_job_id="any")))
