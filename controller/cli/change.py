@@ -170,3 +170,5 @@ def cancel(session: Session, change_id: str) -> None:
         state = "failed" if outcome.error else "succeeded"
         raise CommandFailed(f"change {change_id} has already {state}", f"see `flynn change follow {change_id}`")
     print(f"Cancelled change {change_id}", *outcome.report(), sep="\n")
+    if outcome.error.remedies:  # The hint then says what was not undone, such as a migration.
+        print(outcome.error.hint)

@@ -57,6 +57,9 @@ class UpperArchiver:
             with parent:
                 self._add_with_journals(parent, name)
 
+    def is_empty(self) -> bool:
+        return not self._added_paths
+
     def _add_directory(self, directory: UpperDirectory) -> None:
         if directory.path not in self._added_paths and self._has_room(0):
             self._added_paths.add(directory.path)

@@ -61,6 +61,7 @@ def run_scan(task: Mapping[str, object], upper_fd: int, timeout_s: float, share_
         code_directories=summaries[0].code_directories,  # Only the first share examines upload directories.
         others=_added([summary.others for summary in summaries], EXAMPLES_MAX),
         written_paths=summaries[0].written_paths,
+        written_bytes=summaries[0].written_bytes,
         gap=next((summary.gap for summary in summaries if summary.gap), ""),
     )
 

@@ -69,10 +69,15 @@ def _scan(task: dict[str, Any]) -> int:
     if task["watched_paths"]:
         if task["share"]:  # The first process does all of this work.
             return EXIT_NOTHING_FOUND
-        written_paths = find_written(root, walk, task["watched_paths"])
-        code = find_code(root, walk, written_paths)
-        summary = {"written_paths": written_paths, "code": _group(code.count, code.paths(EXAMPLES_MAX))}
-        json.dump(summary | {"gap": walk.gap}, sys.stdout)
+        sizes_bytes = find_written(root, walk, task["watched_paths"])
+        code = find_code(root, walk, sizes_bytes)
+        summary = {
+            "written_paths": list(sizes_bytes),
+            "written_bytes": sum(sizes_bytes.values()),
+            "code": _group(code.count, code.paths(EXAMPLES_MAX)),
+            "gap": walk.gap,
+        }
+        json.dump(summary, sys.stdout)
         return 0
     scan = UpperScan(task["ignored_paths"], task["share"], task["share_count"])
     scan.run(root, walk)
@@ -100,6 +105,8 @@ def _retain(task: dict[str, Any]) -> int:
                 archiver.add(path)
             if len(paths) < group.count:
                 copy_walk.gap = copy_walk.gap or f"only {_RETAINED_PATHS_MAX} files outside upload directories are kept"
+    if archiver.is_empty():  # There was no room. A record would list files that cannot be fetched.
+        sys.exit(copy_walk.gap or EXIT_NOTHING_FOUND)
     _print_summary(scan, scan_walk.gap or copy_walk.gap)
     return 0
 

@@ -161,10 +161,11 @@ class RetainedFileStore:
             "action": "retain",
             "layer_paths": upper.layer_paths,
             "archive_path": str(archive_path),
-            "max_bytes": min(self._config.retained_files_bytes, self._spare_bytes()),
+            "max_bytes": min(self._config.retained_files_bytes, self.spare_bytes()),
         }
         summary = run_reader(task, upper.fd, _COPY_TIMEOUT_S)
         if summary is None:
+            archive_path.unlink(missing_ok=True)
             return
         sync_path(archive_path)
         record = replace(record, summary=summary, size_bytes=archive_path.stat().st_size)
@@ -172,7 +173,7 @@ class RetainedFileStore:
         self._records[record.job_id] = record
         self.remove(surplus(self.records(), self._config.retained_files_bytes))
 
-    def _spare_bytes(self) -> int:
+    def spare_bytes(self) -> int:
         """Return how much can be written before the garbage collector would have to free the disk again."""
         stats = os.statvfs(self.path)
         used_blocks = stats.f_blocks - stats.f_bfree

@@ -166,9 +166,10 @@ def _is_program(directory: UpperDirectory, name: str) -> bool:
     return directory.read_start(name, _HEADER_BYTES).startswith((b"#!", b"\x7fELF"))
 
 
-def find_written(root: UpperDirectory, walk: BoundedWalk, paths: Collection[str]) -> list[str]:
-    """Return those of the paths at or below which the job has written a file."""
-    return [path for path in paths if _has_written(root, walk, path)]
+def find_written(root: UpperDirectory, walk: BoundedWalk, paths: Collection[str]) -> dict[str, int]:
+    """Return those of the paths at or below which the job has written a file, each with the size of these in bytes."""
+    sizes_bytes = {path: _written_bytes(root, walk, path) for path in paths}
+    return {path: size_bytes for path, size_bytes in sizes_bytes.items() if size_bytes}
 
 
 def find_code(root: UpperDirectory, walk: BoundedWalk, paths: Collection[str]) -> FoundFiles:
@@ -181,13 +182,16 @@ def find_code(root: UpperDirectory, walk: BoundedWalk, paths: Collection[str]) -
     return scan.code
 
 
-def _has_written(root: UpperDirectory, walk: BoundedWalk, path: str) -> bool:
+def _written_bytes(root: UpperDirectory, walk: BoundedWalk, path: str) -> int:
+    def size_of(directory: UpperDirectory, names: Iterable[str]) -> int:
+        return sum(status.st_size for _, status in directory.written_files(names))
+
     if tree := root.open_below(path):
         with tree:
-            return any(any(directory.written_files(names)) for directory, names in walk.batches(tree))
+            return sum(size_of(directory, names) for directory, names in walk.batches(tree))
     parent_path, _, name = path.removesuffix("/").rpartition("/")
     parent = root.open_below(parent_path)
     if parent is None:
-        return False
+        return 0
     with parent:
-        return any(parent.written_files(name + suffix for suffix in ("", *JOURNAL_SUFFIXES)))
+        return size_of(parent, (name + suffix for suffix in ("", *JOURNAL_SUFFIXES)))

@@ -84,7 +84,8 @@ class JobFileService:
             team_lock = self._team_locks.setdefault(spec.labels.get(TEAM_LABEL, ""), asyncio.Lock())
             async with team_lock, self._scan_slots:
                 started_s = clock.monotonic_s()
-                latest.summary = await run_to_completion(_scan_and_close, self._open_upper(spec), request)
+                summary = await run_to_completion(_scan_and_close, self._open_upper(spec), request)
+            latest.summary = replace(summary, can_retain=self.retained.spare_bytes() > 0)
             latest.started_s = started_s
             latest.advice_until_s = started_s + _ADVICE_AGE_FACTOR * (clock.monotonic_s() - started_s)
             return latest.summary

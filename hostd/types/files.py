@@ -32,8 +32,10 @@ class FileSummary(msgspec.Struct, frozen=True, kw_only=True):
         code_directories: The upload directories in `data` that also contain code.
         others: The remaining files, except for logs, caches and temporary files.
         written_paths: Those of `FileScan.watched_paths` at or below which the job has written a file.
+        written_bytes: The size of the files at and below `written_paths`.
         gap: Why some files were not examined, or an empty string if all were. Any of those may be a database.
         has_shell: False if there is `data`, and the job's image has no /bin/sh.
+        can_retain: False if the node's disk is too full to retain any of these files when the job ends.
     """
 
     data: FileGroup = FileGroup()
@@ -41,8 +43,10 @@ class FileSummary(msgspec.Struct, frozen=True, kw_only=True):
     code_directories: tuple[str, ...] = ()
     others: FileGroup = FileGroup()
     written_paths: tuple[str, ...] = ()
+    written_bytes: int = 0
     gap: str = ""
     has_shell: bool = True
+    can_retain: bool = True
 
 
 class FileScan(msgspec.Struct, frozen=True, kw_only=True):

@@ -534,7 +534,11 @@ class FakeHost:
             code = FileGroup(count=len(code_paths), paths=code_paths)
             return FileSummary(written_paths=written_paths, code=code, gap=self.scan_gap)
         paths = sorted(path for path in written if not is_below(path, request.body.ignored_paths))
-        return FileSummary(data=FileGroup(count=len(paths), paths=tuple(paths[:16])), gap=self.scan_gap)
+        return FileSummary(
+            data=FileGroup(count=len(paths), paths=tuple(paths[:16])),
+            gap=self.scan_gap,
+            can_retain=not self.is_disk_full,
+        )
 
     async def export_files(self, request: RequestContext) -> Response:
         written = self.written_files.get(self._running_job_id(request), ())

@@ -122,6 +122,12 @@ def test_code_in_a_watched_directory_is_reported(upper: Path) -> None:
     assert code.paths == ("/app/cgi-bin/marker", "/app/uploads/deep/marker.php")
 
 
+def test_watched_paths_are_measured_with_their_journals(upper: Path) -> None:
+    for path in ("/a.db", "/a.db-wal", "/uploads/deep/a.png", "/other"):
+        write(upper, path, bytes(100))
+    assert scan(upper, watched_paths=["/a.db", "/uploads/"]).written_bytes == 300
+
+
 def test_links_and_special_files_are_not_followed_or_opened(upper: Path, tmp_path: Path) -> None:
     outside = write_database(tmp_path, "/host/uploads/secret.db")
     (upper / "file.db").symlink_to(outside)

@@ -106,6 +106,13 @@ async def test_team_displaces_only_its_own_files(node: RetainingNode) -> None:
     assert sorted(path.name for path in node.store.path.glob("*.tar")) == ["blue.tar", "new.tar"]
 
 
+async def test_full_disk_leaves_no_record_of_files_that_are_missing(node: RetainingNode) -> None:
+    node.reopen(gc_disk_high_percent=0)
+    write_database(node.upper("web"), "/a.db")
+    assert await node.end("web") == []
+    assert not list(node.store.path.iterdir())
+
+
 async def test_other_files_do_not_displace_a_database(node: RetainingNode) -> None:
     node.reopen(retained_files_bytes=MIB)
     os.truncate(write_database(node.upper("db"), "/a.db"), 600 * 1024)

@@ -24,11 +24,13 @@ from controller.server import job_files
 from controller.server.changes.engine.run import ChangeRun
 from controller.state.fleet.kept_paths import COPY_PURPOSE
 from discovery.kit.stored_task import Attempt
+from discovery.text import format_bytes
 from discovery.wire.errors import Remedy, RemedyRequest, ServiceError, Unavailable
 from hostd.client import HostClient
 from hostd.errors import JobNotFound, JobNotRunning
 from hostd.types.files import FileGroup, FileScan, FileSelection, FileSummary
 from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
+from hostd.types.limits import MIB
 from hostd.types.volumes import VolumeMount
 
 COPY_TIMEOUT_S = 1800.0
@@ -37,6 +39,10 @@ SOURCE_JOB_KEY = "files from"
 KEEP_PURPOSE = "fix it"
 DISCARD_PURPOSE = "discard the files this once"
 """The purposes of the two remedies for a refused deploy."""
+SPARE_DISK_BYTES = 512 * MIB
+"""What a copy must leave free. On a full disk the store stops, and nothing could then end the pause of the job."""
+_NOT_RETAINED = "The node's disk is too full to retain them, so discarded files are lost for good"
+_REPORT_TIMEOUT_S = 10.0
 _INSPECTED_JOBS_MAX = 16
 _SHOWN_PATHS_MAX = 8
 
@@ -49,6 +55,7 @@ class FileHolder:
     host_id: str
     process_type: str
     user: str
+    size_bytes: int
     has_ended: bool = False
 
 
@@ -91,7 +98,8 @@ async def check(
     def notify(text: str) -> None:
         run.print(f" !     {text}", is_notice=True)
 
-    retained = f"`flynn -a {app.name} volume retained` lists the files of ended jobs"
+    can_retain = all(summary.can_retain for summary in summaries)
+    retained = f"`flynn -a {app.name} volume retained` lists the files of ended jobs" if can_retain else _NOT_RETAINED
     for gap in sorted(gaps):
         notify(f"It is unknown whether {app.name} has data outside a volume, because {gap}.")
     if code.count:
@@ -110,6 +118,8 @@ async def check(
     code_directories = tuple(path for summary in summaries for path in summary.code_directories)
     merged = FileSummary(data=data, code_directories=code_directories, has_shell=has_shell)
     hint, remedies = _ways_out(app, release, merged, links)
+    if not can_retain:
+        hint = f"{_NOT_RETAINED}; download them first with `flynn cp`.\n{hint}"
     if is_only_release:
         remedies.insert(0, _discard_remedy(app, base, release))
     message = f"{subject}. This deploy would lose that data, so the current release keeps running"
@@ -162,7 +172,8 @@ def _ways_out(
         add_volume = "in the compose file" if is_compose_app else "with `flynn volume add`"
         lines.append(
             f"To keep it, mount a volume at its directory {add_volume}, and deploy that with --discard-files. The "
-            f"volume starts without the data. `{flynn} volume retained` then shows how to download it."
+            f"volume starts without the data. `{flynn} volume retained` then shows how to download it, "
+            "and `flynn cp` uploads it again."
         )
     elif data.count > len(data.paths):
         lines.append(f"To keep all of it, name the directories that hold it: {flynn} volume keep DIRECTORY/")
@@ -221,7 +232,13 @@ async def find_holders(run: ChangeRun, base: Release, release: Release) -> dict[
                     f"the jobs {holders[path].job_id} and {job.spec.id} each have their own {path}",
                     hint="save both with `flynn cp`, and scale the app down to the one job whose data it should keep",
                 )
-            holders[path] = FileHolder(job_id=job.spec.id, host_id=job.host_id, process_type=type, user=job.spec.user)
+            holders[path] = FileHolder(
+                job_id=job.spec.id,
+                host_id=job.host_id,
+                process_type=type,
+                user=job.spec.user,
+                size_bytes=summary.written_bytes,
+            )
     return holders
 
 
@@ -244,7 +261,12 @@ async def _retained_holders(
         if job_files.is_below(directory, kept[record.process_type]):
             raise _contains_code(directory, "download it with `flynn cp`, and upload only its data files")
     holder = FileHolder(
-        job_id=job_id, host_id=record.host_id, process_type=record.process_type, user=record.user, has_ended=True
+        job_id=job_id,
+        host_id=record.host_id,
+        process_type=record.process_type,
+        user=record.user,
+        size_bytes=record.size_bytes,
+        has_ended=True,
     )
     return dict.fromkeys(kept[record.process_type], holder)
 
@@ -298,6 +320,7 @@ async def _copy(
     hosts = run.api.forks.hosts
     new = NewJob(args=("tar",), release_id=release.id, volumes=(replace(mount, kept_paths=UNSET),), has_log=False)
     host_id, spec = await jobs.place(app, new, name="keep")
+    await _check_space(job_files.host_by_id(hosts, host_id).client, host_id, holder.size_bytes)
     args = job_files.receive_args(mount.path, paths)
     spec = replace(spec, args=args, user=holder.user, labels=spec.labels | {"purpose": COPY_PURPOSE})
     await jobs.track(app, Attempt(spec.id, host_id), timeout_s=COPY_TIMEOUT_S, is_migration=False)
@@ -318,6 +341,17 @@ async def _copy(
     finally:
         with suppress(ServiceError):
             await jobs.stop(app, spec.id)
+
+
+async def _check_space(client: HostClient, host_id: str, size_bytes: int) -> None:
+    """Raise `ChangeFailed` unless the node of the volume has room for a copy."""
+    needed_bytes = size_bytes + SPARE_DISK_BYTES
+    free_bytes = (await client.report(timeout_s=_REPORT_TIMEOUT_S)).disk_free_bytes
+    if free_bytes < needed_bytes:
+        raise ChangeFailed(
+            f"the copy needs {format_bytes(needed_bytes)} free on node {host_id}, which has {format_bytes(free_bytes)}",
+            hint="free some space on that node, and repeat the command. The app's files are unchanged",
+        )
 
 
 async def resume(run: ChangeRun, job_ids: Iterable[str]) -> None:

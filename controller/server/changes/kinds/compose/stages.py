@@ -56,12 +56,15 @@ def _build(app: App, name: str, config: AppConfig, request: ComposeRequest) -> B
     env = {key: value for key, value in config.env.items() if value is not None}
     # The builder refuses code that has nothing to run, unless the settings have a process type with a command.
     processes = {PLACEHOLDER_PROCESS: ProcessType(command=("true",))}
+    # Two services can build different Dockerfiles in one directory, so a build also names its service.
+    source = config.source
+    description = f"pull {source.image}" if source.image else f"build {source.directory} for {name}"
     return BuildCode(
         app=app,
         source_key=source_key(config),
         build=config_steps.new_build(config.source, context_of(request, config).upload_id),
         settings=NewRelease(artifact_ids=(), env=env, processes=processes),
-        description=f"pull {config.source.image}" if config.source.image else f"build {config.source.directory}",
+        description=description,
         heading=f"Fetching {name}",
     )
 

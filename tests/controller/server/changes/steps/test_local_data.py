@@ -298,3 +298,13 @@ async def test_retained_files_cannot_be_given_to_an_app_without_code(shop: AppWi
     await shop.client.create_app(NewApp(name="empty"))
     with pytest.raises(Invalid, match="no code"):
         await shop.client.send(PATCH_CONFIG("empty", body=keep("/app/notes.db", source_job_id="any")))
+
+
+async def test_full_disk_refuses_the_copy_and_promises_no_retained_files(shop: AppWithData) -> None:
+    job_id = shop.write("/app/notes.db")
+    shop.host.is_disk_full = True
+    assert "lost for good" in (await shop.refusal()).hint
+    error = await shop.error_of(keep("/app/notes.db"))
+    assert error is not None
+    assert "the copy needs" in error.message
+    assert (shop.job.spec.id, shop.host.exported_job_ids, shop.host.paused_job_ids) == (job_id, set(), set())
