@@ -136,6 +136,8 @@ def _deploy_shop(operator: ClusterOperator, web_count: int) -> None:
         line = f"flynn -a {app} env set SECRET_KEY=$KEY ALLOWED_HOSTS=.{DOMAIN}"
         operator.run(line, KEY=secrets.token_hex(32))
     operator.run("git push flynn main")
-    operator.run("flynn volume add uploads:/data --type web --size 1G")
     operator.run(f"flynn scale web={web_count} worker=1")
     operator.run("flynn cron add report '* * * * *' -- python manage.py report_sales")
+    # The kit soon drops most of its versions, but keeps the one after each deploy. The setup therefore ends with a
+    # deploy, so that a restore to its end also has the counts and the schedule.
+    operator.run("flynn volume add uploads:/data --type web --size 1G")
