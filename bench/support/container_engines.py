@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench.measure import pss_mib
+from vagrant.lab.docker_reference import remove_cgroups
 
 START_TIMEOUT_S = 60.0
 COMMAND_TIMEOUT_S = 120.0
@@ -104,19 +105,6 @@ class EngineNamespaces:
         if self._wrapper_process.poll() is None:
             self._wrapper_process.kill()  # --kill-child kills PID 1 of the namespace, and the kernel kills the rest
         self._wrapper_process.wait(COMMAND_TIMEOUT_S)
-
-
-def remove_cgroups(name: str) -> None:
-    """Remove an engine's cgroup tree from every hierarchy. Its processes must already have been killed."""
-    deadline_s = time.monotonic() + 20
-    while roots := [path for pattern in (name, f"*/{name}") for path in Path("/sys/fs/cgroup").glob(pattern)]:
-        for root in roots:
-            for path, _, _ in os.walk(root, topdown=False):
-                with contextlib.suppress(OSError):  # the kernel has not released the last process yet
-                    Path(path).rmdir()
-        if time.monotonic() > deadline_s:
-            return  # the runner reports the leak
-        time.sleep(0.02)
 
 
 class ContainerEngine:
