@@ -57,10 +57,11 @@ from buildpack.builder import (
     transfer,
 )
 from buildpack.builder.dependencies import DependencyLayers
-from buildpack.builder.errors import BuildError, BuildRemedy, DependenciesChanged, ImagesRequired
+from buildpack.builder.errors import BuildError, BuildRemedy, DependenciesChanged, DiagnosedBuildError, ImagesRequired
 from buildpack.builder.inputs import InstallInputs
 from buildpack.builder.memory import BuildMemory
 from buildpack.builder.packs import ruby, static
+from buildpack.builder.packs.docker import build_context
 from discovery.text import format_bytes_short
 
 _STACK_MARKER = ".stack"
@@ -153,6 +154,7 @@ def tool_environment(task: BuildTask, job_environment: Mapping[str, str]) -> dic
         "APP_DIR": str(task.app_dir),
         "STACK": HEROKU_STACK,
         "SOURCE_VERSION": task.version,
+        "SOURCE_COMMIT": task.version,  # Coolify's name for it
         "REQUEST_ID": task.version,
         "TMPDIR": str(task.work_dir),
         # Without an askpass program, git's error message prints the URL's user name, which may be a token.
@@ -175,8 +177,13 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
     dependencies = DependencyLayers(root_ctx, mounted, task.unpacked_max_bytes)
     # Detection, `.slugignore` and the key must see only the source, and not the mounted layers.
     staged = replace(task, root_dir=task.work_dir / "source") if mounted else task
-    source_fields: dict[str, object] = {**fetch_source(staged, environment)}
+    lfs_pointers = fetch_source(staged, environment)
     detection = chain.choose_builder(staged.app_context(environment), task.work_dir, task.buildpacks)
+    source_fields: dict[str, object] = {
+        "paths": remove_other_apps(staged, detection.pack),
+        "lfs_digests": sorted({f"sha256:{sha256}" for sha256, _ in lfs_pointers.values()}),
+    }
+    source.fetch_lfs_objects(lfs_pointers, task.blobstore_urls, task.lfs_ticket)
     procfile_types = declared_types(staged)
     if detection.pack.name != "dockerfile":
         overrides.write_files(staged.app_dir, task.app_environment, procfile_types)
@@ -302,8 +309,8 @@ def _compiler_inputs(task: BuildTask) -> InstallInputs:
     return InstallInputs(facts=[platform.machine(), variables, *debian.read_aptfile(task.app_dir)])
 
 
-def fetch_source(task: BuildTask, environment: Mapping[str, str]) -> dict[str, list[str]]:
-    """Fetch the source and apply `.slugignore`. Return the `lfs_digests` and `paths` fields of the `BuildResult`."""
+def fetch_source(task: BuildTask, environment: Mapping[str, str]) -> dict[Path, tuple[str, int]]:
+    """Fetch the source and apply `.slugignore`. Return its Git LFS pointers, whose objects are still missing."""
     source.unpack(task.source_url, task.root_dir)
     source.fetch_submodules(
         task.submodules, context.BuildContext(task.root_dir, task.cache_dir, task.app_environment, environment)
@@ -312,12 +319,21 @@ def fetch_source(task: BuildTask, environment: Mapping[str, str]) -> dict[str, l
     patterns = task.app_environment.get("SLUGIGNORE", "").split()
     if not task.is_compose_service:
         source.apply_slugignore(task.root_dir, () if task.subdirectory else patterns)
-    paths: list[str] = []
     if task.subdirectory:
-        paths = source.select_subdirectory(task.root_dir, task.subdirectory)
+        source.check_subdirectory(task.root_dir, task.subdirectory)
         source.apply_slugignore(task.app_dir, patterns)
-    source.fetch_lfs_objects(pointers, task.blobstore_urls, task.lfs_ticket)
-    return {"lfs_digests": sorted({f"sha256:{sha256}" for sha256, _ in pointers.values()}), "paths": paths}
+    return pointers
+
+
+def remove_other_apps(task: BuildTask, pack: detect.Buildpack) -> list[str]:
+    """Remove what an app in a subdirectory does not need. Return the `paths` field of the `BuildResult`."""
+    if not task.subdirectory:
+        return []
+    needs_repository = False
+    if pack == detect.Buildpack("dockerfile"):
+        location = build_context.locate(task.app_dir, task.subdirectory, task.app_environment)
+        needs_repository = not location.context_dir.is_relative_to(task.app_dir.resolve())
+    return source.select_subdirectory(task.root_dir, task.subdirectory, needs_repository=needs_repository)
 
 
 def declared_types(task: BuildTask) -> dict[str, str]:
@@ -544,7 +560,11 @@ def main() -> int:
             output.step("The dependencies have changed")
             upload_result(task, "", {}, {"has_stale_dependencies": True})
     except BuildError as error:
-        cause = diagnosis.recognize(output.failure_lines, BuildMemory.read(os.environ))
+        variables = json.loads(os.environ.get("APP_ENV", "{}"))
+        is_diagnosed = isinstance(error, DiagnosedBuildError) and not diagnosis.has_oom_kill()
+        cause = (
+            "" if is_diagnosed else diagnosis.recognize(output.failure_lines, BuildMemory.read(os.environ), variables)
+        )
         lines = [cause] if cause else [diagnosis.error_line(output.failure_lines), error.hint]
         output.print_error(BuildError(error.message, "\n".join(filter(None, lines))))
         return 1

@@ -140,6 +140,16 @@ def ignore_command(variables: Mapping[str, str], *names: str) -> str:
     return set_command("SLUGIGNORE", " ".join([*variables.get("SLUGIGNORE", "").split(), *(f"/{n}" for n in names)]))
 
 
+def listed_arguments(variables: Mapping[str, str]) -> list[str]:
+    """Return the names in `DOCKERFILE_ARGS`. A Dockerfile's steps get these variables without an ARG."""
+    return variables.get("DOCKERFILE_ARGS", "").replace(",", " ").split()
+
+
+def argument_setting(variables: Mapping[str, str], *names: str) -> str:
+    """Return the argument of `flynn env set` that adds names to `DOCKERFILE_ARGS`."""
+    return "DOCKERFILE_ARGS=" + shlex.quote(" ".join(dict.fromkeys([*listed_arguments(variables), *names])))
+
+
 def default_dockerfile(directory: Path) -> Path:
     """Return the file that `docker build` reads by default, which need not exist."""
     files = (directory / "Dockerfile", directory / "dockerfile")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import textwrap
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from buildpack.builder import context
@@ -90,13 +90,24 @@ def has_oom_kill() -> bool:
     return any(re.search(r"(?m)^oom_kill [1-9]", context.read_optional(file)) for file in _OOM_COUNTER_FILES)
 
 
-def recognize(lines: Iterable[str], memory: BuildMemory) -> str:
-    """Return the cause and remedy for a failed program's last lines of output, or an empty string."""
+def recognize(lines: Iterable[str], memory: BuildMemory, variables: Mapping[str, str] = {}) -> str:
+    """Return the cause and remedy for a failed program's last lines of output, or an empty string.
+
+    `variables` are those of the app.
+    """
     text = "".join(lines)
     if memory.memory_bytes and (_HEAP_EXHAUSTED.search(text) or has_oom_kill()):
         return memory.describe_exhaustion()
     is_dockerfile = "building at STEP" in text
-    argument_note = "\nThe Dockerfile must also declare that variable with ARG." if is_dockerfile else ""
+
+    def reaching_the_build(command: str, name: str) -> str:
+        """Complete a command that gives the app a variable. A Dockerfile's steps do not get every variable."""
+        if not is_dockerfile:
+            return command
+        if context.COMPOSE_ARGS_VARIABLE in variables:
+            return f"The build needs {name}. Add it to build.args in the compose file, and declare it with ARG."
+        return f"{command} && flynn env set {context.argument_setting(variables, name)}"
+
     for pattern, series in _NEWEST_PYTHONS_BY_PATTERN.items():
         if re.search(pattern, text):
             remedy = "change the base image" if is_dockerfile else f"run: flynn env set BUILD_PYTHON_VERSION={series}"
@@ -106,15 +117,16 @@ def recognize(lines: Iterable[str], memory: BuildMemory) -> str:
             return hint
     for pattern, hint in _VARIABLE_HINTS_BY_PATTERN.items():
         if re.search(pattern, text):
-            return hint + argument_note
+            return reaching_the_build(hint, hint.rpartition("flynn env set ")[2].partition("=")[0])
     if match := _MISSING_RESOURCE_VARIABLE.search(text):
         name = match[1] or match[2]
-        provider = "valkey" if name == "REDIS_URL" else "postgres"
-        return f"The build needs {name}. If the app has no such database yet: flynn resource add {provider}"
+        provider = "redis" if name == "REDIS_URL" else "postgres"
+        hint = f"The build needs {name}. If the app has no such database yet: flynn resource add {provider}"
+        return reaching_the_build(hint, name)
     if match := _MISSING_VARIABLE.search(text):
         name = "".join(match.groups(""))
         value = "$(openssl rand -hex 32)" if name in ("SECRET_KEY", "DJANGO_SECRET_KEY") else "VALUE"
-        return f"The build needs the variable {name}: flynn env set {name}={value}{argument_note}"
+        return reaching_the_build(f"The build needs the variable {name}: flynn env set {name}={value}", name)
     for line in text.splitlines():
         if _NETWORK_ERROR.search(line) and not _LOOPBACK.search(line):
             excerpt = textwrap.shorten(line, 400, break_on_hyphens=False)  # Half of a secret could not be masked.

@@ -29,6 +29,10 @@ class BuildError(Exception):
         self.remedy = remedy
 
 
+class DiagnosedBuildError(BuildError):
+    """A failure whose cause the buildpack knows better than the general rules of `buildpack.builder.diagnosis`."""
+
+
 class ImagesRequired(Exception):
     """The build can continue only after a pull job has downloaded these images with the cluster's logins."""
 

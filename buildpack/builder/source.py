@@ -126,11 +126,8 @@ def app_subdirectory(app_environment: Mapping[str, str]) -> str:
     return "" if subdirectory == "." else subdirectory
 
 
-def select_subdirectory(root: Path, subdirectory: str) -> list[str]:
-    """Remove everything outside the app's subdirectory, unless it belongs to a workspace.
-
-    `.hostd` stays at the root. Return git pathspecs for the files that affect the build. Raises `BuildError`.
-    """
+def check_subdirectory(root: Path, subdirectory: str) -> None:
+    """Raise `BuildError` unless `APP_BASE` names a directory of the repository that can hold an app."""
     app = root / subdirectory
     if not app.is_dir() or app.resolve() != root.resolve() / subdirectory or os.path.lexists(app / ".hostd"):
         raise BuildError(
@@ -138,7 +135,17 @@ def select_subdirectory(root: Path, subdirectory: str) -> list[str]:
             "Example: flynn env set APP_BASE=backend",
         )
     output.step(f"Building subdirectory {subdirectory}")
-    if workspace.root_of(app):
+
+
+def select_subdirectory(root: Path, subdirectory: str, *, needs_repository: bool = False) -> list[str]:
+    """Remove everything outside the app's subdirectory, unless it belongs to a workspace or `needs_repository`.
+
+    `.hostd` stays at the root. Return git pathspecs for the files that affect the build.
+    """
+    app = root / subdirectory
+    if needs_repository:
+        retained_dir, pathspecs = root, ["."]
+    elif workspace.root_of(app):
         exclusions = [f":(exclude,literal){path.relative_to(root)}" for path in workspace.unrelated_members(root, app)]
         retained_dir, pathspecs = root, [".", *exclusions]
     else:

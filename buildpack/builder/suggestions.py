@@ -9,6 +9,7 @@ from pathlib import Path
 from buildpack.builder import context
 from buildpack.builder.context import set_command
 from buildpack.builder.packs import pythondeps
+from buildpack.builder.packs.docker import build_context
 from buildpack.builder.packs.node import workspace
 
 _DIRECTORIES_MAX = 5000
@@ -57,6 +58,18 @@ def in_subdirectories(app: Path, base: str) -> list[str]:
         if script_ranks:  # A package without such a script is a library.
             found.append(((name == "index.html", script_ranks[0], "docs" in path.parts, len(path.parts)), path, name))
     return [
-        f"To deploy {path}, which has {name}: {set_command('APP_BASE', str(base / path))}"
+        f"To deploy {path}, which has {name}: {_selecting_command(app, base, path / name)}"
         for _, path, name in sorted(found)[:_SUGGESTIONS_MAX]
     ]
+
+
+def _selecting_command(app: Path, base: str, file: Path) -> str:
+    """Return the command that deploys the directory of `file`, which is relative to `app`.
+
+    The build finds a Dockerfile's context by the files that it copies. If it names none, as with `COPY . .`, a member
+    of a workspace most likely wants the workspace's root, where the lock file is.
+    """
+    if file.name == "Dockerfile" and workspace.root_of(app / file.parent):
+        if not build_context.copied_paths(context.read_optional(app / file)):
+            return set_command("DOCKERFILE_PATH", str(file))
+    return set_command("APP_BASE", str(base / file.parent))

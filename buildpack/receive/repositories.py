@@ -68,6 +68,8 @@ _LOW_MEMORY_CONFIG = {
     "pack.threads": "1",
 }
 """Settings that keep git below `GIT_MEMORY_MAX_BYTES` on ordinary repositories (git-config(1))."""
+_GIT_CONFIG = {**_LOW_MEMORY_CONFIG, "tar.umask": "022"}
+"""The umask gives an archive the modes of a checkout. By default its files are group-writable, which cron refuses."""
 
 
 def git_environment() -> dict[str, str]:
@@ -80,9 +82,9 @@ def git_environment() -> dict[str, str]:
         "GIT_CONFIG_GLOBAL": "/dev/null",
         "GIT_TERMINAL_PROMPT": "0",
         "GIT_NO_REPLACE_OBJECTS": "1",  # a pushed refs/replace/ must not change a commit after it was checked
-        "GIT_CONFIG_COUNT": str(len(_LOW_MEMORY_CONFIG)),
-        **{f"GIT_CONFIG_KEY_{n}": name for n, name in enumerate(_LOW_MEMORY_CONFIG)},
-        **{f"GIT_CONFIG_VALUE_{n}": value for n, value in enumerate(_LOW_MEMORY_CONFIG.values())},
+        "GIT_CONFIG_COUNT": str(len(_GIT_CONFIG)),
+        **{f"GIT_CONFIG_KEY_{n}": name for n, name in enumerate(_GIT_CONFIG)},
+        **{f"GIT_CONFIG_VALUE_{n}": value for n, value in enumerate(_GIT_CONFIG.values())},
     }
 
 

@@ -29,6 +29,8 @@ BUILD_MEMORY_META_KEY = "build.memory_bytes"
 """Metadata key of an app: the memory limit of its builds. Without it, the limit depends on the node."""
 COMPOSE_ARGS_VARIABLE = "DOCKERFILE_COMPOSE_ARGS"
 """An app variable with a compose service's build arguments, as a JSON object. Jobs do not receive it."""
+PUBLIC_VARIABLE = re.compile(r"(?:(?:NEXT_|NUXT_|EXPO_)?PUBLIC|VITE|(?:REACT|VUE|NG)_APP|GATSBY)_\w+", re.ASCII)
+"""The names of variables that a framework compiles into the code for browsers. A Dockerfile gets them without ARG."""
 IMAGE_PORT_LABEL = "flynn.own-port"
 """An image's label with its own `PORT`. If that is empty, the builder may have set `PORT` to an exposed port."""
 PULL_COMMAND = ("/usr/bin/python3", "-P", *python_arguments("pull"))

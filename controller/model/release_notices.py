@@ -7,6 +7,7 @@ import re
 import shlex
 from collections.abc import Mapping
 
+from controller.model.builds import PUBLIC_VARIABLE
 from controller.model.releases import RELEASE_PROCESS, Release
 from controller.model.survey import covering_mounts, survey_of
 from hostd.types.images import ImageDefaults
@@ -14,7 +15,7 @@ from hostd.types.images import ImageDefaults
 _VOLUME_WARNINGS_MAX = 20
 _BUILD_VARIABLE = re.compile(
     r"PROCFILE_(?:WEB|RELEASE)|BUILD_(?:NODE|PYTHON)_VERSION|BUILDPACK_URL|APP_BASE|APTFILE_PACKAGES|SLUGIGNORE"
-    r"|STATICFILE_ROOT|DOCKERFILE_(?:PATH|CONTEXT|TARGET)|(?:NEXT_PUBLIC|VITE|REACT_APP)_\w+"
+    r"|STATICFILE_ROOT|DOCKERFILE_(?:PATH|CONTEXT|TARGET|ARGS)"
 )
 _FOREIGN_VARIABLE = re.compile(r"(?:DOKKU|NIXPACKS|RAILPACK|PROCFILE)_\w+|(?:NODE|PYTHON)_VERSION")
 _LOCAL_DATABASE_URL = re.compile(
@@ -22,13 +23,15 @@ _LOCAL_DATABASE_URL = re.compile(
 )
 
 
-def variable_notices(app_name: str, variables: Mapping[str, str]) -> list[str]:
+def variable_notices(app_name: str, variables: Mapping[str, str], *, is_compose_service: bool = False) -> list[str]:
     """Return a line for each kind of variable that was just set, and has no effect yet, none at all, or cannot work."""
     for_builds = [name for name in variables if _BUILD_VARIABLE.fullmatch(name)]
+    public = [name for name in variables if PUBLIC_VARIABLE.fullmatch(name)]
     foreign = [name for name in variables if _FOREIGN_VARIABLE.fullmatch(name) and name not in for_builds]
     local_urls = [name for name, value in variables.items() if _LOCAL_DATABASE_URL.match(value)]
     notices = (
-        (for_builds, "Applied from the next build on: {}"),
+        (for_builds if is_compose_service else for_builds + public, "Applied from the next build on: {}"),
+        (public if is_compose_service else [], "Note: a build gets {} only from build.args in the compose file."),
         (foreign, "Warning: hostd ignores {}. docs/builds.md lists its build settings."),
         (
             local_urls,

@@ -1,7 +1,11 @@
 """Dockerfile buildpack: build the app's image with buildah, which needs no daemon.
 
-The steps run in a chroot on an overlay inside the build job (`JobSpec.can_mount_overlay`). The app's variables
-`DOCKERFILE_PATH` and `DOCKERFILE_CONTEXT` are relative to its directory, and `DOCKERFILE_TARGET` names a stage.
+Docker is the reference. The modules in `docker/` prepare buildah's input so that it builds the image that Docker would,
+and name the differences that remain. The steps run in a chroot on an overlay inside the build job
+(`JobSpec.can_mount_overlay`).
+
+The app's variables `DOCKERFILE_PATH` and `DOCKERFILE_CONTEXT` are relative to its directory. `DOCKERFILE_TARGET` names
+a stage, and `DOCKERFILE_ARGS` lists variables that the build gets without an ARG.
 
 Source: buildah-build(1).
 """
@@ -9,18 +13,26 @@ Source: buildah-build(1).
 from __future__ import annotations
 
 import json
-import re
-import shutil
-import subprocess
-from collections.abc import Mapping
-from contextlib import closing, suppress
+import os
+from collections.abc import Callable, Mapping
+from contextlib import closing
 from pathlib import Path
 
-from buildpack.builder import context, image, output, survey
-from buildpack.builder.errors import BuildError
-from buildpack.builder.packs.docker import leniency, private_images, syntax
+from buildpack.builder import context, image, output, source, survey
+from buildpack.builder.packs.docker import (
+    advice,
+    arguments,
+    build_context,
+    configuration,
+    differences,
+    leftovers,
+    leniency,
+    private_images,
+    syntax,
+    translation,
+)
 from buildpack.builder.packs.docker.buildah import Buildah, open_buildah
-from buildpack.builder.packs.docker.storage import BuildahStorage, LayerPublisher
+from buildpack.builder.packs.docker.storage import STEP_RESULT, BuildahStorage, LayerPublisher
 
 BUILD_OPTIONS = (
     "--isolation=chroot",
@@ -29,20 +41,8 @@ BUILD_OPTIONS = (
     "--format=docker",  # the OCI format drops SHELL and HEALTHCHECK
     "--pull=newer",  # falls back to the cached image if the registry is unreachable
 )
-_HINTS_BY_PATTERN = {
-    r"(manifest unknown|name unknown)": "The registry has no such image. Check its name and tag.",
-    r"(unauthorized|authentication required|access to the resource is denied)": (
-        "The image does not exist, or it is private. For a private image: flynn registry login HOST"
-    ),
-    r"toomanyrequests": "The registry limits downloads. To use a mirror: flynn registry mirror HOST",
-    r"pinging container registry": "The registry is unreachable. To use a mirror: flynn registry mirror HOST",
-    r"target .* was not found": "Set DOCKERFILE_TARGET to the name of a stage, or unset it.",
-    r"copier: stat: .* no such file": (
-        "That file is missing. Builds get only committed files, without .git and what .dockerignore lists."
-    ),
-}
 _TAG = "localhost/built-app:latest"
-_FAILURE_LINE_COUNT = 30
+_FAILURE_LINE_COUNT = 80
 
 
 def detect(app: Path) -> str | None:
@@ -53,40 +53,40 @@ def detect(app: Path) -> str | None:
 def compile(ctx: context.BuildContext) -> None:
     """Build the image, upload its layers, and describe it in `context.IMAGE_RESULT_FILE`. Raises `BuildError`."""
     work_dir = Path(ctx.environment["TMPDIR"])
-    file, context_dir = locate(ctx.app, ctx.app_environment)
-    text = file.read_text("utf-8-sig", "replace")
-    variables = {"SOURCE_VERSION": ctx.environment.get("SOURCE_VERSION", ""), **_arguments(ctx.app_environment)}
-    translated = syntax.translate(text, variables)
-    pulled_images = private_images.find(translated, ctx.cache.parent)
-    options = _write_inputs(translated, file, context_dir, work_dir)
-    if target := ctx.app_environment.get("DOCKERFILE_TARGET"):
-        options.append(f"--target={target}")
+    context_dir = work_dir / "context"
+    location = build_context.locate(ctx.app, source.app_subdirectory(ctx.app_environment), ctx.app_environment)
+    text = location.read_text()
+    variables = arguments.available_variables(ctx)
+    dockerfile = syntax.read(text, variables)
+    target = dockerfile.target_stage(ctx.app_environment.get("DOCKERFILE_TARGET", ""))
+    stages = dockerfile.needed_stages(target)
+    pulled_images = private_images.find(dockerfile, stages, ctx.cache.parent)
+
+    _announce(location, ctx, variables)
+    differences.warn_of_attributes(location.context_dir, build_context.prepare(location, context_dir))
+    differences.warn_of_instructions(text, [step for stage in stages for step in stage.steps])
+    arguments.declare_implicit(stages, variables, context_dir)
+    translated = translation.translate(dockerfile, target, variables, context_dir)
+
     with open_buildah(ctx, work_dir) as buildah, closing(LayerPublisher(buildah.root, work_dir)) as publisher:
-        context.write(work_dir / "Dockerfile", private_images.load(translated, pulled_images, buildah))
-        output.step(f"Building {file.relative_to(ctx.app.resolve())}" + (f", stage {target}" if target else ""))
-        log = _build(buildah, work_dir / "Dockerfile", options, translated.arguments, context_dir, publisher)
+        builder = _StageBuilder(buildah, translated, context_dir, ctx.app_environment)
+        builder.replace_images(private_images.load(pulled_images, buildah))
+        for stage in translated.mounted_stages:
+            builder.replace_images({translation.mounted_stage_alias(stage): builder.build(stage)})
+        image_id = builder.build(target, publisher.observe)
+
         storage = BuildahStorage(buildah.root)
-        image_id = storage.find_image(_TAG)  # --iidfile would remove the IDs from the log, and pruning needs them
-        layer_ids = storage.layer_ids(image_id)
-        defaults = image.image_defaults(storage.config(image_id), [*map(storage.layer_dir, layer_ids)], text)
-        findings = survey.survey_image(map(storage.layer_dir, layer_ids), str(defaults["working_dir"]), context_dir)
+        differences.warn_of_results(storage, storage.results_in(builder.log), translated.instructions)
+        own_steps = [step for stage in dockerfile.ancestry(target) for step in stage.steps]
+        config = configuration.corrected(storage.config(image_id), own_steps)
+        layer_dirs = [storage.layer_dir(layer_id) for layer_id in storage.layer_ids(image_id)]
+        defaults = image.image_defaults(config, layer_dirs, text)
+        findings = survey.survey_image(layer_dirs, str(defaults["working_dir"]), context_dir)
         layers = publisher.finish(_TAG)
-        if unused_images := storage.unused_images(log):
+        if unused_images := storage.unused_images(builder.log):
             buildah.try_run("rmi", "--force", *unused_images)
-    context.write(
-        ctx.app / context.IMAGE_RESULT_FILE, json.dumps({"layers": layers, "image": defaults, "survey": findings})
-    )
-
-
-def _arguments(variables: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the values that the Dockerfile can ask for: a compose service's `args`, or else the app's variables."""
-    if context.COMPOSE_ARGS_VARIABLE not in variables:
-        return variables
-    with suppress(ValueError):
-        arguments = json.loads(variables[context.COMPOSE_ARGS_VARIABLE])
-        if isinstance(arguments, dict) and all(isinstance(value, str) for value in arguments.values()):
-            return arguments
-    raise BuildError(f"{context.COMPOSE_ARGS_VARIABLE} is not a JSON object of strings", "Reset it: flynn compose up")
+    result = {"layers": layers, "image": defaults, "survey": findings}
+    context.write(ctx.app / context.IMAGE_RESULT_FILE, json.dumps(result))
 
 
 def release(app: Path) -> Mapping[str, str]:
@@ -94,66 +94,91 @@ def release(app: Path) -> Mapping[str, str]:
     return image.default_processes(json.loads((app / context.IMAGE_RESULT_FILE).read_bytes())["image"])
 
 
-def locate(app: Path, variables: Mapping[str, str]) -> tuple[Path, Path]:
-    """Return the Dockerfile and the context directory, with the defaults of `docker build`. Raises `BuildError`."""
-
-    def resolve(variable: str, default: str, kind: str) -> Path:
-        name = variables.get(variable) or default
-        path = (app / name.lstrip("/")).resolve()
-        if kind == "file" and path.name == "Dockerfile":
-            path = context.default_dockerfile(path.parent).resolve()
-        if not path.is_relative_to(app.resolve()) or not (path.is_file() if kind == "file" else path.is_dir()):
-            raise BuildError(
-                f"{variable}: the app has no {kind} {name!r}",
-                f"Use a path relative to the app's directory: flynn env set {variable}=PATH",
-            )
-        return path
-
-    context_dir = resolve("DOCKERFILE_CONTEXT", ".", "directory")
-    return resolve("DOCKERFILE_PATH", str(context_dir.relative_to(app.resolve()) / "Dockerfile"), "file"), context_dir
+def _announce(
+    location: build_context.DockerfileLocation, ctx: context.BuildContext, variables: Mapping[str, str]
+) -> None:
+    app = ctx.app.resolve()
+    target = ctx.app_environment.get("DOCKERFILE_TARGET")
+    output.step(f"Building {location.file.relative_to(app)}" + (f", stage {target}" if target else ""))
+    if location.is_guessed:
+        directory = os.path.relpath(location.context_dir, app)
+        output.detail(f"Using {directory} as the context, because it has the files that the Dockerfile copies")
+    if names := arguments.implicit_names(variables):
+        output.detail(f"Every step gets these variables: {' '.join(names)}")
 
 
-def _write_inputs(translated: syntax.TranslatedDockerfile, file: Path, context_dir: Path, work_dir: Path) -> list[str]:
-    """Write the Dockerfile's secrets and extra contexts to `work_dir`, and return the options for them."""
-    options = [f"--file={work_dir}/Dockerfile", *(f"--build-arg={name}" for name in translated.arguments)]
-    if (ignore_file := file.with_name(f"{file.name}.dockerignore")).is_file():
-        context.write(context_dir / ".dockerignore", context.read_optional(ignore_file))
-    for index, (name, value) in enumerate(translated.secrets.items()):
-        context.write(work_dir / f"secret-{index}", value)
-        options.append(f"--secret=id={name},src={work_dir}/secret-{index}")
-    for name, mode in translated.modes_by_context.items():
-        shutil.copytree(context_dir, work_dir / name, symlinks=True)
-        subprocess.run(["chmod", "-R", "--", mode, work_dir / name], umask=0, check=True)
-        options.append(f"--build-context={name}={work_dir / name}")
-    return options
+class _StageBuilder:
+    """Runs buildah on a translated Dockerfile. `log` has the output of the builds that have succeeded."""
 
+    def __init__(
+        self,
+        buildah: Buildah,
+        translated: translation.TranslatedDockerfile,
+        context_dir: Path,
+        app_variables: Mapping[str, str],
+    ) -> None:
+        self.log = ""
+        self._buildah = buildah
+        self._translated = translated
+        self._context_dir = context_dir
+        self._app_variables = app_variables
+        self._file = context_dir.with_name("Dockerfile")
+        context.write(self._file, translated.text)
 
-def _build(
-    buildah: Buildah,
-    file: Path,
-    options: list[str],
-    arguments: Mapping[str, str],
-    context_dir: Path,
-    publisher: LayerPublisher,
-) -> str:
-    """Run the steps and return their output. `arguments` are passed in the environment, where `ps` omits them."""
-    lines: list[str] = []
-    command = [*buildah.command, "build", *BUILD_OPTIONS, *options, f"--tag={_TAG}", "."]
-    environment = {**buildah.environment, **arguments, "TMPDIR": buildah.environment["TMPDIR"]}
-    while output.run(
-        command, cwd=context_dir, environment=environment, captured_lines=lines, on_line=publisher.observe
-    ):
-        log_end = "".join(lines[-_FAILURE_LINE_COUNT:])
-        if (repaired := leniency.repair(context.read_optional(file), log_end)) is None:
-            raise BuildError("Failed to build the Dockerfile", failure_hint(log_end))
-        context.write(file, repaired)
-        lines.clear()
-    return "".join(lines)
+    def replace_images(self, ids_by_name: Mapping[str, str]) -> None:
+        """Use images that are in buildah's storage instead of the named ones."""
+        text = private_images.replace_images(self._file.read_text(), self._translated.arguments, ids_by_name)
+        context.write(self._file, text)
 
+    def build(self, stage: syntax.Stage, on_line: Callable[[str], None] | None = None) -> str:
+        """Build a stage as `_TAG`, and return its image's ID. Raises `BuildError`."""
 
-def failure_hint(log: str) -> str:
-    """Return a hint for the end of a failed build's output, or an empty string if the cause is not recognized."""
-    error = log.rpartition("Error: ")[2]  # buildah's own message comes last
-    if error.startswith('building at STEP "RUN'):
-        return ""
-    return next((hint for pattern, hint in _HINTS_BY_PATTERN.items() if re.search(pattern, error)), "")
+        def observe(line: str) -> None:
+            if STEP_RESULT.match(line):
+                leftovers.end_leftover_processes()
+            if on_line:
+                on_line(line)
+
+        lines: list[str] = []
+        command = [
+            *self._buildah.command,
+            "build",
+            *BUILD_OPTIONS,
+            *self._write_inputs(),
+            f"--target={stage.name}",
+            ".",
+        ]
+        environment = {**self._translated.arguments, **self._buildah.environment}
+        while output.run(
+            command, cwd=self._context_dir, environment=environment, captured_lines=lines, on_line=observe
+        ):
+            log_end = "".join(lines[-_FAILURE_LINE_COUNT:])
+            repaired = leniency.repair(self._file.read_text(), log_end)
+            if repaired is None:
+                raise advice.explain_failure(log_end, self._withheld_names(), self._app_variables)
+            context.write(self._file, repaired)
+            lines.clear()
+        self.log += "".join(lines)
+        # The option --iidfile would remove the IDs from the log, which says which images the cache must keep.
+        return BuildahStorage(self._buildah.root).find_image(_TAG)
+
+    def _write_inputs(self) -> list[str]:
+        """Write the files that buildah reads besides the context, and return the options of the build."""
+        work_dir = self._context_dir.parent
+        context.write(work_dir / "ignore-nothing", "")  # The context already lacks the ignored files.
+        options = [f"--file={self._file}", f"--ignorefile={work_dir}/ignore-nothing", f"--tag={_TAG}"]
+        for name, value in self._translated.arguments.items():
+            # buildah reads a value from its environment, where `ps` does not show it. That is impossible only for the
+            # few names that it needs for itself, such as TMPDIR.
+            has_other_value = self._buildah.environment.get(name, value) != value
+            options.append(f"--build-arg={name}={value}" if has_other_value else f"--build-arg={name}")
+        for index, (name, value) in enumerate(self._translated.secrets.items()):
+            context.write(work_dir / f"secret-{index}", value)
+            options.append(f"--secret=id={name},src={work_dir}/secret-{index}")
+        return options + [f"--build-context={name}={path}" for name, path in self._translated.contexts.items()]
+
+    def _withheld_names(self) -> set[str]:
+        """Return the app's variables that the build gets neither as an argument nor as a secret."""
+        secret_mounts = " ".join(flag for step in self._translated.instructions for flag in step.flags).upper()
+        names = self._app_variables.keys() - self._translated.arguments.keys()
+        return {name for name in names if f"ID={name.upper()}" not in secret_mounts.replace("-", "_")}

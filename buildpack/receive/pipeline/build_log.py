@@ -19,7 +19,7 @@ _HELD_LINES_MAX, _ERROR_LINES_MAX = 200, 20
 _TOOL_PREFIX = "     | "  # as in `buildpack.builder.output`
 _NOISE = re.compile(r"""\s*\|(?: --> [0-9a-f]{12}| npm warn Unknown env config .*)?""")
 """An empty line, the ID that buildah prints after each step, or a complaint of npm about a variable for node-gyp."""
-_SUGGESTED_COMMAND = re.compile(r"^(?!> ).*: flynn (?:env set|limit set|resource add) ")  # not in quoted output
+_SUGGESTED_COMMAND = re.compile(r"^(?!> ).*: flynn (?:env (?:un)?set|limit set|resource add) ")  # not in quoted output
 
 
 class BuildLogRelay:

@@ -132,8 +132,8 @@ def test_compose_build_uses_only_its_arguments(run_job: RunJob, tools: FakeBuild
 def test_dockerfile_build_publishes_only_new_layers(
     run_job: RunJob, tools: FakeBuildTools, blob_server: MemoryBlobServer, job_environment: dict[str, str]
 ) -> None:
-    text = "FROM x\nARG A SOURCE_VERSION\nRUN --mount=type=secret,id=B b\nCOPY --chmod=g+w . .\nEXPOSE 8080\n"
-    files = {"Dockerfile": text, "Dockerfile.dockerignore": "logs", "Aptfile": "ignored"}
+    text = "FROM x AS final\nARG A SOURCE_VERSION\nRUN --mount=type=secret,id=B b\nCOPY --chmod=g+w . .\nEXPOSE 8080\n"
+    files = {"Dockerfile": text, "Dockerfile.dockerignore": "logs", "Aptfile": "ignored", "logs": ""}
     result = run_job(files, A="argument", B="secret", C="private", DOCKERFILE_TARGET="final")
     assert result
     assert (result.buildpack, result.processes, result.digest) == ("Dockerfile", {"web": ""}, "")
@@ -154,10 +154,10 @@ def test_dockerfile_build_publishes_only_new_layers(
     (work_dir,) = tools.root.glob("build-*")
     options = set(build.replace(f"/{work_dir.name}", "").split())
     assert options >= {"--file=/Dockerfile", "--build-arg=A", "--secret=id=B,src=/secret-0", "--target=final"}
-    assert options >= {"--isolation=chroot", "--layers", "--build-context=chmod-672b77=/chmod-672b77"}
+    assert options >= {"--isolation=chroot", "--layers", "--build-context=chmod-672b77=/context-chmod-672b77"}
     assert (work_dir / "secret-0").read_text() == "secret"
-    assert (work_dir / "chmod-672b77/Aptfile").stat().st_mode & 0o020
-    assert (tools.root / "build/.dockerignore").read_text() == "logs"
+    assert (work_dir / "context-chmod-672b77/files/Aptfile").stat().st_mode & 0o020
+    assert not (work_dir / "context/logs").exists()
     assert not (tools.root / "cache/dockerfile/layers/unsynced").exists()
 
     job_environment["KNOWN_LAYERS"] = result.layers[0].digest
@@ -172,11 +172,11 @@ def test_failed_dockerfile_build_got_only_declared_variables(
     run_job: RunJob, tools: FakeBuildTools, capsys: pytest.CaptureFixture[str]
 ) -> None:
     tools.add("buildah", "echo 'Error: manifest unknown'; exit 125")
-    assert run_job({"Dockerfile": "ARG A SOURCE_VERSION TMPDIR"}, A="1", B="2", TMPDIR="/elsewhere") is None
+    assert run_job({"Dockerfile": "FROM x\nARG A SOURCE_VERSION TMPDIR"}, A="1", B="2", TMPDIR="/elsewhere") is None
     assert "> Error: manifest unknown\n !     The registry has no such image" in capsys.readouterr().out
     variables = tools.environment("buildah")
     assert [variables.get(name) for name in ("A", "B", "SOURCE_VERSION", "RESULT_URL")] == ["1", None, "abc", None]
-    assert (variables["TMPDIR"], variables["PWD"]) == ("/cache/dockerfile/layers/tmp", "/build")
+    assert variables["TMPDIR"] == "/cache/dockerfile/layers/tmp"
 
 
 @pytest.mark.parametrize("event", ["killed", "rebooted", "full", "unusable", "corrupt"])
@@ -184,12 +184,12 @@ def test_layer_cache_survives_only_a_killed_build(
     run_job: RunJob, tools: FakeBuildTools, disk: SimpleNamespace, event: str
 ) -> None:
     cache = tools.root / "cache/dockerfile/layers"
-    assert run_job({"Dockerfile": ""})
+    assert run_job({"Dockerfile": "FROM x"})
     for name in ("buildah-cache-0", "leftover"):
         (cache / "tmp" / name).touch()
     if event in ("killed", "unusable"):
         tools.add("sync", "exit 1", is_recorded=False)  # The marker remains, as it does after a kill.
-        assert run_job({"Dockerfile": ""})
+        assert run_job({"Dockerfile": "FROM x"})
         tools.add("buildah", '[ "$1" != rm ]' if event == "unusable" else "")
     elif event == "rebooted":
         (cache / "unsynced").write_text("another boot")
@@ -197,8 +197,8 @@ def test_layer_cache_survives_only_a_killed_build(
         disk.used += 1
     else:
         (cache / "store/overlay/upper/diff/server").write_text("garbage")
-        assert run_job({"Dockerfile": ""}) is None
-    assert run_job({"Dockerfile": ""})
+        assert run_job({"Dockerfile": "FROM x"}) is None
+    assert run_job({"Dockerfile": "FROM x"})
     assert [path.name for path in (cache / "tmp").iterdir()] == (["buildah-cache-0"] if event == "killed" else [])
 
 

@@ -206,7 +206,7 @@ def test_slugignore_skips_blank_lines_and_comments_and_does_not_follow_a_link(to
     assert {path.name for path in app.rglob("*")} == {".slugignore", "#a", "d", "kept"}
     (app / "d/.hostd").symlink_to("missing")
     with pytest.raises(BuildError, match="APP_BASE"):
-        source.select_subdirectory(app, "d")
+        source.check_subdirectory(app, "d")
 
 
 def test_new_cache_volume_is_not_cleared_and_a_link_is_not_followed(tmp_path: Path) -> None:

@@ -102,7 +102,7 @@ def test_oom_kill_under_a_known_limit_takes_precedence(
 def test_dockerfile_gets_no_variable_that_would_not_reach_it() -> None:
     step = 'Error: building at STEP "RUN make": exit status 1\n'
     assert diagnosis.recognize(["No module named 'distutils'\n", step], BuildMemory()).endswith("change the base image")
-    assert diagnosis.recognize(["ERR_OSSL_EVP_UNSUPPORTED\n", step], BuildMemory()).endswith("with ARG.")
+    assert diagnosis.recognize(["ERR_OSSL_EVP_UNSUPPORTED\n", step], BuildMemory()).endswith("ARGS=NODE_OPTIONS")
 
 
 @pytest.mark.parametrize(

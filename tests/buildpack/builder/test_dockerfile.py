@@ -1,94 +1,192 @@
-"""The translation of BuildKit's syntax, the location of the Dockerfile, and the hints for failed builds."""
+"""The parts of a Dockerfile build that need no buildah. tests/dockerfiles compares whole builds with Docker."""
 
 from __future__ import annotations
 
-import json
 import subprocess
 from pathlib import Path
 
 import pytest
 
+from buildpack.builder import suggestions
 from buildpack.builder.errors import BuildError
-from buildpack.builder.packs import dockerfile
-from buildpack.builder.packs.docker.private_images import replace_images
+from buildpack.builder.packs.docker import advice, arguments, build_context, private_images, syntax, translation
 from buildpack.builder.packs.docker.storage import LastStageTracker
-from buildpack.builder.packs.docker.syntax import parse, translate
+from controller.model.builds import PUBLIC_VARIABLE
 
 
-def test_dockerfile_gets_only_variables_that_it_declares() -> None:
-    text = 'arg A\nARG B="1 F" \\\n C\nRUN --mount=type=secret,id=D --mount=id=e,type=secret cat $F\n# ARG F\n'
-    result = translate(text, dict.fromkeys("ACDEF", "value"))
-    assert (set(result.arguments), set(result.secrets)) == ({"A", "C"}, {"D", "e"})
+@pytest.fixture
+def context_dir(tmp_path: Path) -> Path:
+    (tmp_path / "context").mkdir()
+    return tmp_path / "context"
+
+
+def translate(steps: str, variables: dict[str, str], context_dir: Path) -> translation.TranslatedDockerfile:
+    dockerfile = syntax.read(f"FROM a\n{steps}", variables)
+    target = dockerfile.target_stage("")
+    arguments.declare_implicit(dockerfile.needed_stages(target), variables, context_dir)
+    return translation.translate(dockerfile, target, variables, context_dir)
+
+
+def create_files(root: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+
+
+def test_dockerfile_gets_only_declared_listed_and_public_variables(context_dir: Path) -> None:
+    steps = 'arg A\nARG B="1 F" \\\n C\nRUN --mount=type=secret,id=D --mount=id=e,type=secret cat $F\n# ARG F\n'
+    variables = dict.fromkeys([*"ACDEFG", "VITE_URL", "VITE", "MY_PUBLIC_KEY"], "value") | {"DOCKERFILE_ARGS": "G,H"}
+    result = translate(steps, variables, context_dir)
+    assert set(result.arguments) == {"A", "C", "G", "VITE_URL"}
+    assert set(result.secrets) == {"D", "e"}
+    assert "value" not in result.text
+
+
+def test_builder_and_controller_agree_on_public_variables() -> None:
+    assert arguments.PUBLIC_VARIABLE == PUBLIC_VARIABLE
 
 
 @pytest.mark.parametrize(
-    "text",
+    ("steps", "expected"),
     [
-        "# syntax=docker/dockerfile:1\n\nFROM a\nRUN a \\\n# comment\n\n  COPY --link\n",
-        "# escape=`\nRUN a `\n COPY --link a b\n",
-        "RUN cat <<-A <<'B'\nCOPY --link a b\n\tA\nCOPY --link a b\nB\n",
+        ("COPY lock /\nRUN install\nCOPY . /\nRUN build\n", "COPY lock /\nRUN install\nCOPY . /\n@\nRUN build\n"),
+        ("RUN install\nRUN --mount=type=bind build\n", "RUN install\n@\nRUN --mount=type=bind build\n"),
+        ("RUN install\nRUN echo $SOURCE_COMMIT\n", "RUN install\n@\nRUN echo $SOURCE_COMMIT\n"),
+        ("COPY lock README.md /\nRUN install\nCOPY src /\n", "COPY lock README.md /\nRUN install\nCOPY src /\n"),
+        ("COPY src /\nFROM b\nCOPY --from=0 / /\nRUN build\n", "COPY src /\nFROM b\nCOPY --from=0 / /\n@\nRUN build\n"),
+        ("COPY . /\nRUN install\nARG SOURCE_COMMIT\n", "COPY . /\nRUN install\n@\n"),
+    ],
+)
+def test_commit_is_declared_as_late_as_possible(context_dir: Path, steps: str, expected: str) -> None:
+    create_files(context_dir, {"lock": "", "README.md": "SOURCE_COMMIT", "src/build.js": "process.env.SOURCE_COMMIT"})
+    text = translate(steps, {"SOURCE_COMMIT": "abc"}, context_dir).text
+    assert text == "FROM a\n" + expected.replace("@", "ARG SOURCE_COMMIT")
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "RUN a \\\n# comment\n\n  COPY --link\n",
+        "RUN cat <<-A <<'B'\nCOPY --link a b\nA\nCOPY --link a b\nB\n",
         "COPY --chmod=$MODE a b\nCOPY --chmod=0644 a b\nRUN --mount=type=cache,target=/a b\n",
+        "WORKDIR /a\nARG V\nRUN echo $V\n",
     ],
 )
-def test_supported_syntax_is_unchanged(text: str) -> None:
-    assert translate(text, {}).text == text
+def test_supported_syntax_is_unchanged(context_dir: Path, steps: str) -> None:
+    assert translate(steps, {}, context_dir).text == f"FROM a\n{steps}"
 
 
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("copy --link \\\n --chmod=a+x a b", "COPY --chmod=755 a b"),
-        ('RUN echo "a <<B"\nADD --link=true a b', 'RUN echo "a <<B"\nADD a b'),
-        ("COPY --chmod=u+x <<E /a\ntext\nE", "COPY --chmod=744 <<E /a\ntext\nE"),
-        ("RUN --mount=target=. make", "RUN --mount=target=.,type=bind make"),
-        ("RUN --mount=type=secret,env=UNSET make", "RUN make"),
-    ],
-)
-def test_unsupported_syntax_is_rewritten(text: str, expected: str) -> None:
-    assert translate(text, {}).text == f"{expected}\n"
-
-
-@pytest.mark.parametrize("command", ["printenv KEY", '["printenv", "KEY"]', "<<E\n#!/bin/sh\nprintenv KEY\nE"])
-def test_secret_variable_keeps_its_bytes_and_is_not_traced(tmp_path: Path, command: str) -> None:
+@pytest.mark.parametrize("command", ["printenv KEY", '["printenv", "KEY"]', "<<E\nprintenv KEY\nE"])
+def test_secret_variable_keeps_its_bytes_and_is_not_traced(context_dir: Path, command: str) -> None:
     value = "it's $(sesame)\n\n"
-    result = translate(f"RUN --mount=type=secret,env=KEY {command}", {"KEY": value})
-    for name, content in result.secrets.items():
-        (tmp_path / name).write_text(content)
-    script = result.text.split(" ", 2)[2].replace("/run/secrets", str(tmp_path))
-    arguments = json.loads(script) if script.startswith("[") else ["sh", "-xc", script]
-    process = subprocess.run(arguments, capture_output=True, text=True, check=True)
+    result = translate(f"RUN --mount=type=secret,env=KEY {command}", {"KEY": value}, context_dir)
+    create_files(context_dir, result.secrets)
+    run = result.instructions[-1]
+    words = run.json_arguments() or ["sh", "-xc", run.heredocs[0].body if run.heredocs else run.arguments]
+    words = [word.replace("/run/secrets", str(context_dir)) for word in words]
+    process = subprocess.run(words, capture_output=True, text=True, check=True)
     assert process.stdout == f"{value}\n"
     assert "sesame" not in process.stderr + result.text
 
 
+def test_secret_can_be_both_a_file_and_a_variable(context_dir: Path) -> None:
+    result = translate("RUN --mount=type=secret,id=k,target=/a,env=V a", {"k": "exact", "K": "other"}, context_dir)
+    assert result.secrets == {"k": "exact", "k.V.sh": "export V=exact\n"}
+
+
+def test_secret_without_an_id_is_named_after_its_target(context_dir: Path) -> None:
+    result = translate("RUN --mount=type=secret,dst=/x/my-key,required a", {"MY_KEY": ""}, context_dir)
+    assert result.secrets == {"my-key": ""}
+
+
 @pytest.mark.parametrize(
-    ("text", "message"),
+    ("steps", "message"),
     [
         ("RUN --mount=type=secret,id=key,required a", "requires the secret key"),
         ("RUN --mount=type=secret,env=a;b a", "not a valid variable name"),
         ("COPY --chmod=--help a b", "not a valid mode"),
-        ("COPY --from=a --chmod=g+w a b", "only in a COPY from the build context"),
+        ("ADD --chmod=g+w a b", "Cannot build ADD"),
     ],
 )
-def test_untranslatable_syntax_is_refused(text: str, message: str) -> None:
+def test_untranslatable_syntax_is_refused(context_dir: Path, steps: str, message: str) -> None:
     with pytest.raises(BuildError, match=message):
-        translate(text, {})
+        translate(steps, {}, context_dir)
 
 
-def test_dockerfile_defaults_to_its_context_and_stays_in_the_app(tmp_path: Path) -> None:
-    (tmp_path / "api").mkdir()
-    (tmp_path / "api/Dockerfile").touch()
+def test_indented_marker_ends_a_heredoc_only_after_a_dash() -> None:
+    steps = syntax.parse("RUN <<A\n\tA\nA\nRUN <<-A\n\tA\nUSER a")
+    assert [[heredoc.body for heredoc in step.heredocs] for step in steps] == [["\tA\n"], [""], []]
+
+
+@pytest.mark.parametrize(
+    ("variable", "value"),
+    [("DOCKERFILE_PATH", "link/passwd"), ("DOCKERFILE_PATH", "api"), ("DOCKERFILE_CONTEXT", "..")],
+)
+def test_dockerfile_and_context_stay_in_the_app(tmp_path: Path, variable: str, value: str) -> None:
+    create_files(tmp_path, {"api/Dockerfile": ""})
     (tmp_path / "link").symlink_to("/etc")
-    assert dockerfile.locate(tmp_path, {"DOCKERFILE_CONTEXT": "api"}) == (tmp_path / "api/Dockerfile", tmp_path / "api")
-    assert dockerfile.locate(tmp_path, {"DOCKERFILE_PATH": "api/Dockerfile"}) == (tmp_path / "api/Dockerfile", tmp_path)
-    for name, value in (("DOCKERFILE_PATH", "link/passwd"), ("DOCKERFILE_PATH", "api"), ("DOCKERFILE_CONTEXT", "..")):
-        with pytest.raises(BuildError, match=name):
-            dockerfile.locate(tmp_path, {name: value})
+    with pytest.raises(BuildError, match=variable):
+        build_context.locate(tmp_path, "", {variable: value})
+
+
+@pytest.mark.parametrize(
+    ("subdirectory", "steps", "expected"),
+    [
+        ("", "COPY . .", "."),
+        ("", "COPY package.json .", "."),
+        ("", "COPY package.json server.js ./", "apps/api"),
+        ("", "RUN --mount=source=server.js,target=/a b", "apps/api"),
+        ("", "COPY api/server.js .", "apps"),
+        ("apps/api", "COPY . .", "apps/api"),
+        ("apps/api", "COPY package*.json yarn.loc[k] ./", "apps/api"),
+        ("apps/api", "COPY --from=a yarn.lock .", "apps/api"),
+        ("apps/api", "COPY package.json /yarn.lock ./", "."),
+    ],
+)
+def test_context_is_the_directory_with_the_copied_files(
+    tmp_path: Path, subdirectory: str, steps: str, expected: str
+) -> None:
+    files = ("package.json", "yarn.lock", "apps/api/package.json", "apps/api/server.js")
+    create_files(tmp_path, dict.fromkeys(files, "") | {"apps/api/Dockerfile": f"FROM a\n{steps}"})
+    variables = {} if subdirectory else {"DOCKERFILE_PATH": "apps/api/Dockerfile"}
+    assert build_context.locate(tmp_path / subdirectory, subdirectory, variables).context_dir == tmp_path / expected
+
+
+def test_context_is_never_above_the_repository(tmp_path: Path) -> None:
+    create_files(tmp_path, {"outside": "", "repository/api/Dockerfile": "FROM a\nCOPY outside ../../outside /"})
+    app = tmp_path / "repository/api"
+    assert build_context.locate(app, "api", {}).context_dir == app
+
+
+def test_member_of_a_workspace_that_copies_everything_is_built_from_the_root(tmp_path: Path) -> None:
+    files = {"package.json": '{"workspaces": ["*"]}', "yarn.lock": "", "api/package.json": "{}"}
+    create_files(tmp_path, files | {"api/Dockerfile": "FROM a\nCOPY . ."})
+    assert suggestions.in_subdirectories(tmp_path, "")[0].endswith("DOCKERFILE_PATH=api/Dockerfile")
 
 
 def test_failed_step_gets_no_registry_hint() -> None:
     log = 'Error: 401 Unauthorized\nError: building at STEP "RUN login || echo unauthorized": exit status 1\n'
-    assert not dockerfile.failure_hint(log)
+    assert not advice.explain_failure(log, (), {}).hint
+
+
+def test_only_variables_in_the_failed_step_are_named() -> None:
+    log = (
+        'STEP 1/2: RUN a\nOLD\nSTEP 2/2: RUN b\nKEY_ID, TOKEN missing\nError: building at STEP "RUN b": exit status 1\n'
+    )
+    error = advice.explain_failure(log, {"OLD", "KEY", "TOKEN"}, {"DOCKERFILE_ARGS": "LISTED"})
+    assert error.hint.endswith("flynn env set DOCKERFILE_ARGS='LISTED TOKEN'")
+
+
+def test_image_names_use_only_the_arguments_before_the_first_stage() -> None:
+    text = "ARG TARGETOS A=1 B=$A\nFROM a:${A:+$TARGETOS}${C:+no} AS x\nARG B=2\nFROM X\nFROM\nFROM b:${B:-no}"
+    dockerfile = syntax.read(text, {})
+    assert private_images.image_names(dockerfile, dockerfile.stages) == {"a:linux", "b:1"}
+
+
+def test_image_is_replaced_wherever_its_name_is_not_a_stage() -> None:
+    text = "FROM\ta AS b\nCOPY --from=a x y\nFROM b\nRUN --mount=from=a,target=/x c\n"
+    expected = "FROM 1 AS b\nCOPY --from=1 x y\nFROM b\nRUN --mount=from=1,target=/x c\n"
+    assert private_images.replace_images(text, {}, {"a": "1", "b": "2"}) == expected
 
 
 def test_results_of_interleaved_stages_are_not_taken_for_the_last_stage() -> None:
@@ -109,50 +207,6 @@ def test_results_of_interleaved_stages_are_not_taken_for_the_last_stage() -> Non
 """
     assert list(filter(None, map(LastStageTracker().parse, log.splitlines()))) == ["a" * 12, "c" * 12]
     assert list(map(LastStageTracker().parse, ["STEP 2/2: RUN make", "--> " + "d" * 12])) == ["", "d" * 12]
-
-
-SECRET_RUN = "RUN --mount=type=secret,id=K.K.sh,mode=0444"
-SECRET_PRELUDE = "{ . /run/secrets/K.K.sh; } 2>/dev/null; "
-
-
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("RUN --network=none a", "RUN --network=none a"),
-        ("RUN --mount=type=secret,id=unset,required=false a", "RUN a"),
-        ("RUN --mount=type=secret,dst=/x/my-key,required a", "RUN --mount=type=secret,target=/x/my-key,id=my-key a"),
-        ("RUN --mount=type=secret,env=K <<E\na\nE", f"{SECRET_RUN} <<E\n{SECRET_PRELUDE}\na\nE"),
-        ('RUN --mount=type=secret,env=K [ "a" = "b" ]', f'{SECRET_RUN} {SECRET_PRELUDE}[ "a" = "b" ]'),
-        ("RUN --mount=type=secret,env=K true", f"{SECRET_RUN} {SECRET_PRELUDE}true"),
-        ("COPY --chown=a --chmod=+w a b", "COPY --chown=a --from=chmod-2b77 a b"),
-        ("COPY --chmod=+w <<E a\nE", "COPY --chmod=666 <<E a\nE"),
-        ("# a \\\nLABEL <<E\nADD --link a \\\n\n# b\n c", "# a \\\nLABEL <<E\nADD a  c"),
-    ],
-)
-def test_each_form_of_an_instruction_keeps_its_meaning(text: str, expected: str) -> None:
-    assert translate(text, {"K": "1", "MY_KEY": ""}).text == f"{expected}\n"
-
-
-def test_secret_can_be_both_a_file_and_a_variable() -> None:
-    result = translate("RUN --mount=type=secret,id=k,target=/a,env=V a", {"k": "exact", "K": "other"})
-    assert result.secrets == {"k": "exact", "k.V.sh": "export V=exact\n"}
-
-
-def test_indented_marker_ends_a_heredoc_only_after_a_dash() -> None:
-    assert [step.heredocs for step in parse("RUN <<A\n\tA\nA\nRUN <<-A\n\tA\nUSER a")] == ["\tA\nA\n", "\tA\n", ""]
-
-
-def test_add_with_a_relative_mode_is_refused_with_an_octal_one() -> None:
-    with pytest.raises(BuildError) as caught:
-        translate("ADD --chmod=g+w a b", {})
-    assert "--chmod=775" in caught.value.hint
-
-
-def test_image_names_use_only_the_arguments_before_the_first_stage() -> None:
-    names: list[str] = []
-    text = "ARG TARGETOS A=1 B=$A\nFROM a:${A:+$TARGETOS}${C:+no} AS x\nARG B=2\nFROM X\nFROM\nFROM b:${B:-no}"
-    replace_images(text, {}, names.append)
-    assert names == ["a:linux", "b:1"]
 
 
 def test_only_the_first_result_of_a_step_after_from_is_certain() -> None:

@@ -79,7 +79,7 @@ def test_invalid_app_base_is_refused(tmp_path: Path, directory: str) -> None:
     _create_files(tmp_path, "file", "real/file")
     (tmp_path / "link").symlink_to("real")
     with pytest.raises(BuildError, match="APP_BASE"):
-        source.select_subdirectory(tmp_path, directory)
+        source.check_subdirectory(tmp_path, directory)
 
 
 async def test_unchanged_source_is_rebuilt_only_with_rebuild_option(server: GitTestServer) -> None:

@@ -9,7 +9,6 @@ Source: BuildKit's `readUser` and its `AllowEmptyWildcard` option.
 from __future__ import annotations
 
 import re
-from dataclasses import replace
 
 from buildpack.builder import output
 from buildpack.builder.packs.docker import syntax
@@ -36,8 +35,9 @@ def repair(dockerfile: str, log: str) -> str | None:
     index = indexes[number - 1]
     if (text := _rewrite(instructions[index], error)) is None:
         return None
-    instructions[index] = replace(instructions[index], source=text)
-    return "".join(instruction.source for instruction in instructions)
+    texts = [instruction.text for instruction in instructions]
+    texts[index] = text
+    return "".join(texts)
 
 
 def _rewrite(failed: syntax.Instruction, error: str) -> str | None:
@@ -55,5 +55,5 @@ def _rewrite(failed: syntax.Instruction, error: str) -> str | None:
         flags = tuple(f"--chown={owner}" if flag.startswith("--chown=") else flag for flag in failed.flags)
         if flags != failed.flags:
             output.warn(f"The image has no {kind} {name}. Continuing with --chown={owner}, as Docker does")
-            return f"{' '.join((failed.keyword, *flags, failed.arguments))}\n{failed.heredocs}"
+            return failed.changed(flags=flags).text
     return None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-from collections.abc import Callable, Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from buildpack.builder import registries
@@ -17,55 +17,41 @@ from buildpack.builder.errors import BuildError, ImagesRequired
 from buildpack.builder.packs.docker import syntax
 from buildpack.builder.packs.docker.buildah import Buildah
 
-_VARIABLE = re.compile(r"\$(\w+)|\$\{(\w+)(?::?([-+])([^}]*))?\}")
-_FROM_FLAG = re.compile(r"(--from=|--mount=(?:.*,)?from=)([^,]+)(.*)")
-_PLATFORM_ARGUMENTS = {
-    f"{side}{name}": value
-    for side in ("BUILD", "TARGET")
-    for name, value in (("OS", "linux"), ("ARCH", registries.ARCHITECTURE))
-}
+_ORIGIN_FLAG = re.compile(r"(--from=|--mount=(?:.*,)?from=)([^,]+)(.*)")
 
 
-def replace_images(dockerfile: str, arguments: Mapping[str, str], replacement: Callable[[str], str | None]) -> str:
-    """Call `replacement` for each image in a FROM or a `from=`, and put its result, if any, in the image's place."""
-    variables, stages, text, has_stage = dict(_PLATFORM_ARGUMENTS), {"scratch"}, "", False
+def replace_images(text: str, arguments: Mapping[str, str], ids_by_name: Mapping[str, str]) -> str:
+    """Return a Dockerfile in which each FROM and `from=` that names one of the images has its ID instead."""
+    dockerfile = syntax.read(text, arguments)
 
-    def replace_word(word: str) -> str:
-        name = _expand(word, variables)
-        return word if name.lower() in stages or name.isdecimal() else replacement(name) or word
+    def replace_name(word: str, stage: syntax.Stage) -> str:
+        name = syntax.expand(word, dockerfile.global_arguments)
+        return word if dockerfile.find_stage(name, before=stage.index) else ids_by_name.get(name, word)
 
-    for instruction in syntax.parse(dockerfile):
-        rest, words = instruction.arguments, instruction.arguments.split()
-        if instruction.keyword == "ARG" and not has_stage:
-            for name, _, default in (word.partition("=") for word in words):
-                variables[name] = arguments.get(name, _expand(default, variables) or variables.get(name, ""))
-        elif instruction.keyword == "FROM" and words:
-            rest, has_stage = replace_word(words[0]) + rest.removeprefix(words[0]), True
-            stages.update(word.lower() for word in words[2:3])
-        flags = tuple(
-            match[1] + replace_word(match[2]) + match[3] if (match := _FROM_FLAG.fullmatch(flag)) else flag
-            for flag in instruction.flags
-        )
-        if (flags, rest) == (instruction.flags, instruction.arguments):
-            text += instruction.source
-        else:
-            text += f"{' '.join((instruction.keyword, *flags, rest))}\n{instruction.heredocs}"
-    return text
+    def replace_flag(flag: str, stage: syntax.Stage) -> str:
+        match = _ORIGIN_FLAG.fullmatch(flag)
+        return match[1] + replace_name(match[2], stage) + match[3] if match else flag
+
+    instructions = list(dockerfile.preamble)
+    for stage in dockerfile.stages:
+        base, *rest = stage.start.arguments.split() or [""]
+        instructions.append(stage.start.changed(arguments=" ".join([replace_name(base, stage), *rest])))
+        instructions += [step.changed(flags=[replace_flag(flag, stage) for flag in step.flags]) for step in stage.steps]
+    return "".join(instruction.text for instruction in instructions)
 
 
-def _expand(word: str, variables: Mapping[str, str]) -> str:
-    def value_of(match: re.Match[str]) -> str:
-        value, alternative = variables.get(match[1] or match[2], ""), _expand(match[4] or "", variables)
-        return (value and alternative) if match[3] == "+" else value or alternative
+def image_names(dockerfile: syntax.Dockerfile, stages: Iterable[syntax.Stage]) -> set[str]:
+    """Return the images that some stages start from or read."""
+    names = set()
+    for stage in stages:
+        origins = [syntax.expand(word, dockerfile.global_arguments) for step in stage.steps for word in step.origins()]
+        names |= {name for name in (stage.base, *origins) if not dockerfile.find_stage(name, before=stage.index)}
+    return names - {"", "scratch"}
 
-    return _VARIABLE.sub(value_of, re.sub("[\"']", "", word))
 
-
-def find(dockerfile: syntax.TranslatedDockerfile, cache_dir: Path) -> dict[str, Path]:
+def find(dockerfile: syntax.Dockerfile, stages: Iterable[syntax.Stage], cache_dir: Path) -> dict[str, Path]:
     """Return the directory of each image that needs a login. Raises `ImagesRequired` before they were pulled."""
-    names: set[str] = set()
-    replace_images(dockerfile.text, dockerfile.arguments, names.add)
-    references = sorted(filter(registries.has_login, names - dockerfile.modes_by_context.keys()))
+    references = sorted(filter(registries.has_login, image_names(dockerfile, stages)))
     if references and "HAS_PULLED_IMAGES" not in os.environ:
         raise ImagesRequired(references)
     directories = {}
@@ -76,8 +62,8 @@ def find(dockerfile: syntax.TranslatedDockerfile, cache_dir: Path) -> dict[str, 
     return directories
 
 
-def load(dockerfile: syntax.TranslatedDockerfile, directories: Mapping[str, Path], buildah: Buildah) -> str:
-    """Add the images to buildah's storage, and return the Dockerfile with their IDs. Raises `BuildError`."""
+def load(directories: Mapping[str, Path], buildah: Buildah) -> dict[str, str]:
+    """Add the images to buildah's storage, and return their IDs by reference. Raises `BuildError`."""
     ids = {}
     for reference, directory in directories.items():
         command = [*buildah.command, "pull", "--quiet", f"dir:{directory}"]
@@ -86,4 +72,4 @@ def load(dockerfile: syntax.TranslatedDockerfile, directories: Mapping[str, Path
             directory.rename(directory.with_name("damaged"))  # The next pull job removes it.
             raise BuildError(f"Failed to unpack {reference}: {result.stderr.strip()[-500:]}")
         ids[reference] = result.stdout.strip()
-    return replace_images(dockerfile.text, dockerfile.arguments, ids.get)
+    return ids

@@ -29,7 +29,7 @@ from buildpack.builder.errors import BuildError
 _CHUNK_BYTES = 1024**2
 _FILE_ENTRY = 1
 _STEP_START = re.compile(r"(?:\[(?P<stage>\d+)/(?P<stage_count>\d+)\] )?STEP [\d/]+: (?P<instruction>.*)")
-_STEP_RESULT = re.compile(r"--> ([0-9a-f]{12})$")
+STEP_RESULT = re.compile(r"--> ([0-9a-f]{12})$")
 
 
 class LayerCacheDamaged(BuildError):
@@ -69,8 +69,20 @@ class BuildahStorage:
 
     def config(self, image_id: str) -> dict[str, Any]:
         """Return the `config` object of an image's configuration."""
+        return self._read_configuration(image_id).get("config") or {}
+
+    def history(self, image_id: str) -> list[str]:
+        """Return buildah's description of each step that has led to an image, oldest first."""
+        return [entry.get("created_by", "") for entry in self._read_configuration(image_id).get("history") or ()]
+
+    def _read_configuration(self, image_id: str) -> dict[str, Any]:
         name = "=" + base64.b64encode(f"sha256:{image_id}".encode()).decode()
-        return json.loads((self._root / "overlay-images" / image_id / name).read_bytes()).get("config") or {}
+        configuration: dict[str, Any] = json.loads((self._root / "overlay-images" / image_id / name).read_bytes())
+        return configuration
+
+    def results_in(self, build_log: str) -> list[str]:
+        """Return the images that the steps of a build have produced, or have taken from the cache."""
+        return [id for id in self._images if f"--> {id[:12]}" in build_log]
 
     def unused_images(self, build_log: str) -> list[str]:
         """Return the images that a build neither mentioned in its log nor used as a base, newest first."""
@@ -127,7 +139,7 @@ class LastStageTracker:
         if step := _STEP_START.match(line):
             may_wait = step["instruction"].startswith("FROM ") or "from=" in step["instruction"].lower()
             self._expects_result = step["stage"] == step["stage_count"] and not may_wait
-        elif self._expects_result and (result := _STEP_RESULT.match(line)):
+        elif self._expects_result and (result := STEP_RESULT.match(line)):
             self._expects_result = False
             return result[1]
         return ""

@@ -1,13 +1,6 @@
-"""Rewrite the BuildKit syntax that buildah 1.43 rejects, and select the variables that a Dockerfile asks for.
+"""Split a Dockerfile into instructions and stages.
 
-- A secret mount without `id` is named after its target or its variable.
-- A secret mount with `env` becomes a mounted shell script that exports the variable.
-- A symbolic `--chmod` becomes an octal mode, or a `COPY` from a copy of the context that already has the modes.
-- A bind mount gets an explicit type. Otherwise buildah reuses the step after the files have changed.
-- A reference to a stage is spelled like its name, because BuildKit ignores the case.
-- `--link` is dropped. It is a hint for BuildKit's cache.
-
-All other instructions are passed on unchanged.
+This is only as much of the language as hostd needs to prepare buildah's input. buildah still interprets the result.
 
 Source: Docker's Dockerfile reference.
 """
@@ -15,186 +8,253 @@ Source: Docker's Dockerfile reference.
 from __future__ import annotations
 
 import json
-import posixpath
 import re
-import shlex
-import stat
-import subprocess
-import tempfile
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
-from pathlib import Path
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 
+from buildpack.builder import registries
 from buildpack.builder.errors import BuildError
 
 _QUOTED = r"""(?:"(?:\\.|[^"\\])*"|'[^']*')"""
-_WORD = re.compile(rf"(?:{_QUOTED}|\\.|\S)+")
-_HEREDOC = re.compile(r"""\d*<<(-?)(["']?)([^<"']+)\2""")
-_ESCAPE_DIRECTIVE = re.compile(r"(?:#.*=.*\n)*#\s*escape\s*=\s*`", re.IGNORECASE)
-_VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+WORD = re.compile(rf"(?:{_QUOTED}|\\.|\S)+")
+_HEREDOC_MARKER = re.compile(r"""\d*<<(?P<dash>-?)(?P<quote>["']?)(?P<name>[^<"']+)(?P=quote)""")
+BACKTICK_DIRECTIVE = re.compile(r"(?:#.*=.*\n)*#\s*escape\s*=\s*`", re.IGNORECASE)
+_VARIABLE = re.compile(r"\$(\w+)|\$\{(\w+)(?::?([-+])([^}]*))?\}")
+_MOUNT_OPTION_ALIASES = {"dst": "target", "destination": "target", "src": "source", "ro": "readonly", "readwrite": "rw"}
+_REMOTE_SOURCE = re.compile(r"\w+://|git@")
+_PLATFORM_ARGUMENTS = {
+    f"{side}{name}": value
+    for side in ("BUILD", "TARGET")
+    for name, value in (("OS", "linux"), ("ARCH", registries.ARCHITECTURE))
+}
+
+
+@dataclass(frozen=True)
+class Heredoc:
+    """The lines that follow an instruction. `body` has them as they were written, and `end` is the closing line."""
+
+    body: str
+    end: str
+    is_quoted: bool
+    strips_tabs: bool
 
 
 @dataclass(frozen=True)
 class Instruction:
-    """One instruction, or a comment. `heredocs` are the lines that follow it, and `source` is its original text."""
+    """One instruction. A comment or an empty line has an empty `keyword`.
+
+    `source` is the original text. It is empty if hostd has added or changed the instruction.
+    """
 
     keyword: str
-    flags: tuple[str, ...]
     arguments: str
-    heredocs: str
-    source: str
+    flags: tuple[str, ...] = ()
+    heredocs: tuple[Heredoc, ...] = ()
+    source: str = ""
+
+    @property
+    def line(self) -> str:
+        """The instruction on one line, without its heredocs."""
+        return " ".join((self.keyword, *self.flags, self.arguments))
+
+    @property
+    def text(self) -> str:
+        """The whole instruction, as it belongs in a Dockerfile."""
+        return self.source or self.line + "\n" + "".join(heredoc.body + heredoc.end for heredoc in self.heredocs)
+
+    def changed(
+        self,
+        *,
+        keyword: str | None = None,
+        arguments: str | None = None,
+        flags: Sequence[str] | None = None,
+        heredocs: Sequence[Heredoc] | None = None,
+    ) -> Instruction:
+        """Return the instruction with other parts. It keeps its original text if they are the same as before."""
+        new = replace(
+            self,
+            keyword=self.keyword if keyword is None else keyword,
+            arguments=self.arguments if arguments is None else arguments,
+            flags=self.flags if flags is None else tuple(flags),
+            heredocs=self.heredocs if heredocs is None else tuple(heredocs),
+        )
+        return self if new == self else replace(new, source="")
+
+    def values_of(self, flag_name: str) -> list[str]:
+        """Return the values of a flag such as `--chmod`, without quotes. A flag without a value has an empty one."""
+        parts = (_unquote(flag).partition("=") for flag in self.flags)
+        return [value for name, _, value in parts if name == flag_name]
+
+    def flags_except(self, *flag_names: str) -> list[str]:
+        """Return the flags that have another name."""
+        return [flag for flag in self.flags if flag.partition("=")[0] not in flag_names]
+
+    def json_arguments(self) -> list[str] | None:
+        """Return the arguments if they are a JSON array of strings, which Docker calls the exec form."""
+        try:
+            words = json.loads(self.arguments)
+        except ValueError:
+            return None
+        return words if isinstance(words, list) and all(isinstance(word, str) for word in words) else None
+
+    def words(self) -> list[str]:
+        """Return the arguments as a list, whichever form they have. Variables and quotes stay as they are."""
+        return self.json_arguments() or WORD.findall(self.arguments)
+
+    def mounts(self) -> list[dict[str, str]]:
+        """Return the options of each `--mount`, by their standard names. Each has a `type`."""
+        mounts = []
+        for value in self.values_of("--mount"):
+            options = (option.partition("=") for option in value.split(","))
+            mounts.append({"type": "bind"} | {_MOUNT_OPTION_ALIASES.get(key, key): text for key, _, text in options})
+        return mounts
+
+    def local_sources(self) -> list[str]:
+        """Return the sources of a COPY or ADD that are neither URLs nor heredocs."""
+        if self.keyword not in ("COPY", "ADD"):
+            return []
+        sources = [word for word in self.words()[:-1] if not _HEREDOC_MARKER.fullmatch(word)]
+        return [_unquote(source) for source in sources if not _REMOTE_SOURCE.match(source)]
+
+    def context_paths(self) -> list[str]:
+        """Return the paths and patterns that the instruction reads from the build context."""
+        mounts = [mount for mount in self.mounts() if mount["type"] == "bind" and "from" not in mount]
+        copied_paths = [] if self.values_of("--from") else self.local_sources()
+        return copied_paths + [mount.get("source", ".") for mount in mounts]
+
+    def origins(self) -> list[str]:
+        """Return the stages and images that the instruction reads files from."""
+        return self.values_of("--from") + [mount["from"] for mount in self.mounts() if "from" in mount]
 
 
-@dataclass
-class TranslatedDockerfile:
-    """A Dockerfile for buildah, the values of its arguments and secrets, and the mode of each extra context."""
+@dataclass(frozen=True)
+class Stage:
+    """A FROM and the `steps` after it. A stage without `AS` has its index as its `name`.
 
-    text: str = ""
-    arguments: dict[str, str] = field(default_factory=dict)
-    secrets: dict[str, str] = field(default_factory=dict)
-    modes_by_context: dict[str, str] = field(default_factory=dict)
+    `base` is the name of the image or stage that it starts from, with the variables expanded.
+    """
+
+    index: int
+    name: str
+    base: str
+    start: Instruction
+    steps: list[Instruction]
 
 
-def translate(dockerfile: str, variables: Mapping[str, str]) -> TranslatedDockerfile:
-    """Translate a Dockerfile. It gets only the `variables` that it names as an ARG or a secret. Raises `BuildError`."""
-    result, stages = TranslatedDockerfile(), dict[str, str]()
-    for original in parse(dockerfile):
-        new = _respell_stages(original, stages)
-        if original.keyword == "ARG":
-            names = [word.partition("=")[0] for word in _WORD.findall(original.arguments)]
-            result.arguments |= {name: variables[name] for name in names if name in variables}
-        elif original.keyword == "RUN":
-            new = _translate_run(new, variables, result.secrets)
-        elif original.keyword in ("COPY", "ADD"):
-            new = _translate_copy(new, result.modes_by_context)
-        line = " ".join((new.keyword, *new.flags, new.arguments))
-        result.text += original.source if new == original else f"{line}\n{new.heredocs}"
-    return result
+@dataclass(frozen=True)
+class Dockerfile:
+    """The stages of a Dockerfile. The `preamble` has its directives and global arguments."""
+
+    preamble: list[Instruction]
+    stages: list[Stage]
+    global_arguments: Mapping[str, str]
+
+    def find_stage(self, reference: str, *, before: int) -> Stage | None:
+        """Return the stage with this name or index among the first `before`. As in Docker, case does not matter."""
+        candidates = reversed(self.stages[:before])
+        return next(
+            (stage for stage in candidates if reference.lower() in (stage.name.lower(), str(stage.index))), None
+        )
+
+    def target_stage(self, name: str) -> Stage:
+        """Return the stage with this name, or the last one if it is empty. Raises `BuildError`."""
+        if not self.stages:
+            raise BuildError("The Dockerfile has no FROM")
+        if not name:
+            return self.stages[-1]
+        if stage := self.find_stage(name, before=len(self.stages)):
+            return stage
+        raise BuildError(
+            f"DOCKERFILE_TARGET: the Dockerfile has no stage {name!r}",
+            "To build its last stage: flynn env unset DOCKERFILE_TARGET",
+        )
+
+    def ancestry(self, stage: Stage) -> list[Stage]:
+        """Return the stages that a stage continues, oldest first, and then the stage itself."""
+        parent = self.find_stage(stage.base, before=stage.index)
+        return [*self.ancestry(parent), stage] if parent else [stage]
+
+    def needed_stages(self, target: Stage) -> list[Stage]:
+        """Return the stages that are built for `target`, in the order of the file."""
+        needed_indexes = {target.index}
+        for stage in reversed(self.stages):
+            if stage.index in needed_indexes:
+                references = [stage.base, *(origin for step in stage.steps for origin in step.origins())]
+                used_stages = (self.find_stage(reference, before=stage.index) for reference in references)
+                needed_indexes |= {used.index for used in used_stages if used}
+        return [stage for stage in self.stages if stage.index in needed_indexes]
+
+
+def read(text: str, variables: Mapping[str, str]) -> Dockerfile:
+    """Group a Dockerfile's instructions. `variables` are the values that its arguments may get."""
+    preamble: list[Instruction] = []
+    stages: list[Stage] = []
+    global_arguments = dict(_PLATFORM_ARGUMENTS)
+    for instruction in parse(text):
+        if instruction.keyword == "FROM":
+            words = instruction.arguments.split()
+            name = words[2] if len(words) > 2 else str(len(stages))
+            base = expand(words[0], global_arguments) if words else ""
+            stages.append(Stage(len(stages), name, base, instruction, []))
+        elif stages:
+            stages[-1].steps.append(instruction)
+        else:
+            preamble.append(instruction)
+            for name, default in declared_arguments(instruction).items():
+                fallback = expand(default, global_arguments) or global_arguments.get(name, "")
+                global_arguments[name] = variables.get(name, fallback)
+    return Dockerfile(preamble, stages, global_arguments)
+
+
+def declared_arguments(instruction: Instruction) -> dict[str, str]:
+    """Return the names that an ARG declares, each with its unexpanded default. Other instructions declare none."""
+    parts = (word.partition("=") for word in WORD.findall(instruction.arguments))
+    return {name: default for name, _, default in parts} if instruction.keyword == "ARG" else {}
+
+
+def expand(word: str, variables: Mapping[str, str]) -> str:
+    """Remove a word's quotes, and replace `$NAME`, `${NAME}`, `${NAME:-WORD}` and `${NAME:+WORD}`."""
+
+    def value_of(match: re.Match[str]) -> str:
+        value = variables.get(match[1] or match[2], "")
+        alternative = expand(match[4] or "", variables)
+        return (value and alternative) if match[3] == "+" else value or alternative
+
+    return _VARIABLE.sub(value_of, _unquote(word))
 
 
 def parse(dockerfile: str) -> Iterator[Instruction]:
     """Split a Dockerfile into instructions, whose `source` fields add up to its text."""
-    escape = "`" if _ESCAPE_DIRECTIVE.match(dockerfile) else "\\"
+    escape = "`" if BACKTICK_DIRECTIVE.match(dockerfile) else "\\"
     lines = (f"{line}\n" for line in dockerfile.removesuffix("\n").split("\n"))
     for first_line in lines:
-        source, text = first_line, "" if first_line.lstrip().startswith("#") else first_line.strip()
+        source = first_line
+        text = "" if first_line.lstrip().startswith("#") else first_line.strip()
         while text.endswith(escape) and (line := next(lines, "")):
             source += line
             if line.strip() and not line.lstrip().startswith("#"):
                 text = text[:-1] + line.rstrip()
         keyword, arguments, *_ = *text.split(maxsplit=1), "", ""
-        flags, heredocs = [], ""
-        while arguments.startswith("--") and (flag := _WORD.match(arguments)):
+        flags = []
+        while arguments.startswith("--") and (flag := WORD.match(arguments)):
             flags.append(flag[0])
             arguments = arguments[flag.end() :].lstrip()
-        words = _WORD.findall(arguments) if keyword.upper() in ("RUN", "COPY", "ADD", "ONBUILD") else []
-        for marker in filter(None, map(_HEREDOC.fullmatch, words)):
-            for line in lines:
-                heredocs += line
-                if line.lstrip("\t" if marker[1] else "") == f"{marker[3]}\n":
-                    break
-        yield Instruction(keyword.upper(), tuple(flags), arguments, heredocs, source + heredocs)
+        words = WORD.findall(arguments) if keyword.upper() in ("RUN", "COPY", "ADD", "ONBUILD") else []
+        heredocs = tuple(_read_heredoc(marker, lines) for marker in map(_HEREDOC_MARKER.fullmatch, words) if marker)
+        source += "".join(heredoc.body + heredoc.end for heredoc in heredocs)
+        yield Instruction(keyword.upper(), arguments, tuple(flags), heredocs, source)
 
 
-def _respell_stages(instruction: Instruction, stages: dict[str, str]) -> Instruction:
-    """Correct the case of references to `stages`, which are names by lowercase name, and add a new stage to them."""
-
-    def respell(match: re.Match[str]) -> str:
-        return stages.get(match[0].lower(), match[0])
-
-    if instruction.keyword != "FROM":
-        flags = tuple(re.sub(r"(?<=\bfrom=)[^,]+", respell, flag) for flag in instruction.flags)
-        return replace(instruction, flags=flags)
-    arguments = re.sub(r"^\S+", respell, instruction.arguments)
-    stages.update((name.lower(), name) for name in arguments.split()[2:3])
-    return replace(instruction, arguments=arguments)
+def _read_heredoc(marker: re.Match[str], lines: Iterator[str]) -> Heredoc:
+    body = ""
+    end = ""
+    for line in lines:
+        if line.lstrip("\t" if marker["dash"] else "") == f"{marker['name']}\n":
+            end = line
+            break
+        body += line
+    return Heredoc(body, end, is_quoted=bool(marker["quote"]), strips_tabs=bool(marker["dash"]))
 
 
-def _translate_run(run: Instruction, variables: Mapping[str, str], secrets: dict[str, str]) -> Instruction:
-    """Translate the secret mounts, and add their contents to `secrets`."""
-    flags, prelude = [], ""
-    for flag in run.flags:
-        fields = (part.partition("=") for part in re.sub("[\"']", "", flag).removeprefix("--mount=").split(","))
-        mount = {"target" if key in ("dst", "destination") else key: value for key, _, value in fields}
-        if mount.get("type") != "secret":
-            flags.append(f"{flag},type=bind" if flag.startswith("--mount=") and "type" not in mount else flag)
-            continue
-        variable = mount.pop("env", "")
-        if variable and not _VARIABLE_NAME.fullmatch(variable):
-            raise BuildError(f"RUN {flag}: {variable!r} is not a valid variable name")
-        name = mount.setdefault("id", posixpath.basename(mount.get("target", "")) or variable)
-        app_variable = re.sub(r"\W", "_", name).upper()
-        value = variables.get(name, variables.get(app_variable))
-        is_required = mount.pop("required", "false") != "false"
-        if value is None:
-            if is_required:
-                raise BuildError(
-                    f"The Dockerfile requires the secret {name}", f"Set it: flynn env set {app_variable}=VALUE"
-                )
-            continue
-        if "target" in mount or not variable:
-            secrets[name] = value
-            flags.append("--mount=" + ",".join(f"{key}={text}" for key, text in mount.items()))
-        if variable:
-            script = f"{name}.{variable}.sh"
-            secrets[script] = f"export {variable}={shlex.quote(value)}\n"
-            flags.append(f"--mount=type=secret,id={script},mode=0444")
-            prelude += f"{{ . /run/secrets/{script}; }} 2>/dev/null; "  # a shell with -x would print the value
-    return replace(_prepend(prelude, run) if prelude else run, flags=tuple(flags))
-
-
-def _prepend(prelude: str, run: Instruction) -> Instruction:
-    """Run shell commands before the instruction's own command, whichever form that has."""
-    if re.fullmatch(r'\[\s*".*"\s*\]', run.arguments) and _is_json(run.arguments):
-        command = ["/bin/sh", "-c", f'{prelude}exec "$@"', "sh", *json.loads(run.arguments)]
-        return replace(run, arguments=json.dumps(command))
-    marker = _HEREDOC.fullmatch(run.arguments) if _WORD.fullmatch(run.arguments) else None
-    if marker is None:
-        return replace(run, arguments=prelude + run.arguments)
-    if interpreter := re.match(r"\t*#!(.+)", run.heredocs):
-        return replace(run, arguments=f"{prelude}{interpreter[1]} /dev/fd/3 3<<{marker[1]}'{marker[3]}'")
-    return replace(run, heredocs=f"{prelude}\n{run.heredocs}")
-
-
-def _is_json(text: str) -> bool:
-    try:
-        json.loads(text)
-    except ValueError:
-        return False
-    return True
-
-
-def _translate_copy(copy: Instruction, modes_by_context: dict[str, str]) -> Instruction:
-    """Translate `--link` and a symbolic `--chmod`. A context that the result needs is added to `modes_by_context`."""
-    flags = [flag for flag in copy.flags if flag.partition("=")[0] != "--link"]
-    for index, flag in enumerate(flags):
-        name, _, mode = re.sub("[\"']", "", flag).partition("=")
-        if name != "--chmod" or mode.isdecimal() or "$" in mode:
-            continue
-        modes = _resulting_modes(mode)
-        if copy.heredocs or len(set(modes)) == 1:
-            flags[index] = f"--chmod={modes[0]:o}"
-        elif copy.keyword == "COPY" and not any(other.startswith("--from=") for other in flags):
-            context_name = f"chmod-{mode.encode().hex()}"
-            modes_by_context[context_name] = mode
-            flags[index] = f"--from={context_name}"
-        else:
-            raise BuildError(
-                f"{copy.keyword} {flag}: this symbolic mode works only in a COPY from the build context",
-                f"Use an octal mode, such as --chmod={modes[1]:o}.",
-            )
-    return replace(copy, flags=tuple(flags))
-
-
-def _resulting_modes(mode: str) -> list[int]:
-    """Return the modes that chmod(1) gives to an ordinary file, an executable file and a directory."""
-    with tempfile.TemporaryDirectory() as directory:
-        paths = [Path(directory, name) for name in ("file", "executable", "directory")]
-        paths[0].touch()
-        paths[1].touch()
-        paths[2].mkdir()
-        for path, initial_mode in zip(paths, (0o644, 0o755, 0o755), strict=True):
-            path.chmod(initial_mode)
-        if subprocess.run(["chmod", "--", mode, *paths], umask=0, capture_output=True, check=False).returncode:
-            raise BuildError(f"--chmod={mode} is not a valid mode", "Examples: --chmod=755, --chmod=u+x")
-        return [stat.S_IMODE(path.stat().st_mode) for path in paths]
+def _unquote(word: str) -> str:
+    return re.sub("[\"']", "", word)

@@ -9,7 +9,7 @@ from typing import Any
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from controller.model.apps import App, Link
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, Link
 from controller.model.config_patch import (
     ConfigPatch,
     EnvEdit,
@@ -103,7 +103,7 @@ def edited_links(app: App, edit: LinkEdit) -> tuple[Link, ...]:
 def closing_lines(app: App, patch: ConfigPatch) -> list[str]:
     """Return the next steps for the user, once the patch has been applied."""
     if patch.env:
-        return variable_notices(app.name, patch.env.values)
+        return variable_notices(app.name, patch.env.values, is_compose_service=COMPOSE_PROJECT_META_KEY in app.meta)
     if patch.port and not patch.port.removes:
         command = f"flynn route add {patch.port.protocol} --service {_port_service(app, patch.port)}"
         return [f"To make the port public, run: {command}"]

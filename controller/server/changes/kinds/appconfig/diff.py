@@ -29,7 +29,15 @@ from hostd.types.volumes import VolumeMount
 T = TypeVar("T")
 DEFAULT_ROUTE_SECTION = "default route"
 """Among the sections to prune, this stands for only one of the routes."""
-_PUBLIC_VARIABLES = ("PORT", "APP_BASE", "APP_JSON_PATH", "DOCKERFILE_PATH", "DOCKERFILE_CONTEXT", "DOCKERFILE_TARGET")
+_PUBLIC_VARIABLES = (
+    "PORT",
+    "APP_BASE",
+    "APP_JSON_PATH",
+    "DOCKERFILE_PATH",
+    "DOCKERFILE_CONTEXT",
+    "DOCKERFILE_TARGET",
+    "DOCKERFILE_ARGS",
+)
 _KEY_FIELDS = {"routes": ("kind", "domain", "path", "port"), "links": ("hostname", "port"), "cron": ("name",)}
 _SECRET_LENGTH_MIN = 6
 _SEARCHED_CHARS_MAX, _SEARCH_OVERHEAD_CHARS = 10_000_000, 50
