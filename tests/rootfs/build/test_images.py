@@ -15,6 +15,7 @@ from rootfs.errors import ImageBuildFailed, ImageMissing, OutOfSpace
 from rootfs.layers.unpack import unpack
 from rootfs.oci.store import ImageStore
 from rootfs.types import StoredImageConfig, StoredLayer
+from tests.support.time_zones import browser_time_zones
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 
@@ -48,6 +49,15 @@ def test_all_images_build_with_reproducible_digests(tmp_path: Path, source_dir: 
     assert [image.digest for image in second_build] == [image.digest for image in first_build]
     assert cache_mounts() == mounts_before
     assert not list((CACHE_DIR / "tmp").glob(f"{os.getpid()}-*"))
+
+
+def time_zone_check() -> str:
+    """Return a command that fails unless the image's Python knows each browser's time zone."""
+    names = " ".join(browser_time_zones())
+    return f'python3 -c "import sys, zoneinfo; list(map(zoneinfo.ZoneInfo, sys.argv[1:]))" {names}'
+
+
+LOCALE_CHECK = r'python3 -c "import locale; locale.setlocale(locale.LC_ALL, \"en_US.UTF-8\")"'
 
 
 def run_in_overlay(layers: list[Path], tmp_path: Path, *script: str, env: dict[str, str]) -> str:
@@ -89,6 +99,7 @@ def test_programs_in_the_stack_image_run(tmp_path: Path, source_dir: Path) -> No
     layers = unpack_layers(ImageStore(tmp_path / "images"), image.layers, tmp_path / "layers")
     script = ["node --version", "npm --version", "npx --version", "uv --version", "gcc --version | head -1"]
     script += ["python3 -m venv --without-pip /tmp/v", "git --version", "/usr/sbin/nginx -v 2>&1", "id -u nobody"]
+    script += [time_zone_check(), LOCALE_CHECK, "TZ=US/Eastern date -d @0 +%z | grep -qx -- -0500"]
     script += ["locale 2>&1 | head -1", "dpkg --audit", "stat -c %a /tmp", "node -p process.arch"]
     output = run_in_overlay(layers, tmp_path / "job", *script, env=image.config.env).splitlines()
     assert output[0] == "v22.20.0"
@@ -120,7 +131,7 @@ ON_DEMAND_CHECKS = {
         "ls /usr/lib/postgresql/17/lib/pgextwlist.so /usr/lib/postgresql/17/lib/vector.so",
     ],
     "valkey": ["valkey-server --version", "valkey-cli --version", "restic version"],
-    "mariadb": ["mariadbd --version", "mariadb-dump --version", "restic version"],
+    "mariadb": ["mariadbd --version", "mariadb-dump --version", "restic version", LOCALE_CHECK],
 }
 
 
@@ -156,9 +167,8 @@ def test_daemons_can_be_imported_in_the_system_image(tmp_path: Path, source_dir:
     layers = unpack_layers(ImageStore(tmp_path / "images"), image.layers, tmp_path / "layers")
     daemons = "controller.daemon, router.daemon, buildpack.receive.daemon, controller.blobstore.daemon"
     import_command = f'python3 -c "import {daemons}"'
-    output = run_in_overlay(
-        layers, tmp_path / "job", import_command, "haproxy -v | head -1", "git --version", env=image.config.env
-    ).splitlines()
+    script = [import_command, "haproxy -v | head -1", "git --version", time_zone_check()]  # Schedules have time zones.
+    output = run_in_overlay(layers, tmp_path / "job", *script, env=image.config.env).splitlines()
     assert output[0].startswith("HAProxy version 3.")
     assert list((tmp_path / "job/upper").rglob("*.pyc")) == []
 

@@ -24,6 +24,7 @@ from tests.controller.appliances.providers.postgres_support import (
 )
 from tests.controller.appliances.providers.postgres_support import target as target
 from tests.support.public_schemas import public_schemas
+from tests.support.time_zones import browser_time_zones
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.timeout(1500)]
 
@@ -102,3 +103,10 @@ async def test_import_names_a_different_sort_order(origin: ImageServer, capsys: 
         await client.copy(source_env | {"PGDATABASE": name}, client.session_env(url), replaces_data=True)
         assert re.findall(r"by the locale (\S+),", capsys.readouterr().err) == locales
     assert await sql(url, """SELECT 'a' < 'B', 'a' < 'B' COLLATE "und-x-icu" """) == "f|t"
+
+
+async def test_apps_can_use_the_time_zones_of_browsers_and_the_english_collation(origin: ImageServer) -> None:
+    _, url = await origin.add()
+    zones = browser_time_zones()
+    assert await sql(url, f"SELECT count(now() AT TIME ZONE name) FROM unnest(ARRAY{zones}) AS name") == str(len(zones))
+    assert await sql(url, """SELECT 'a' < 'B', 'a' < 'B' COLLATE "en_US.utf8" """) == "f|t"
