@@ -41,7 +41,7 @@ from hostd.conditions import Conditions
 from hostd.config import HostdConfig, stored_mesh_address, with_host_ip
 from hostd.fencing import Fence
 from hostd.files.retained import RetainedFileStore
-from hostd.host import failed_volumes
+from hostd.host import failed_volumes, stuck_starts
 from hostd.host.canary import Canary
 from hostd.host.eviction import Evictor
 from hostd.host.limit_check import NodeLimitCheck
@@ -161,6 +161,8 @@ class HostDaemon:
         supervisor.every("key file check", SWEEP_INTERVAL_S, host.encryption.check_key_file)
         check_volumes = partial(failed_volumes.check, config.host_id, context.storage.volumes, jobs, conditions)
         supervisor.every("volume check", failed_volumes.CHECK_INTERVAL_S, check_volumes)
+        start_check = stuck_starts.StuckStartCheck(config.host_id, context.records, conditions)
+        supervisor.every("stuck start check", stuck_starts.CHECK_INTERVAL_S, start_check.check)
         if isinstance(context.launcher.grants, StoreGrants):
             context.launcher.grants.start(supervisor, self._jobs_with_grants)
         if context.cluster is not None:

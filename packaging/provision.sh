@@ -42,7 +42,7 @@ image_build_packages=(python3 python3-venv mmdebstrap ca-certificates)
 compiler_packages=(gcc libc6-dev musl-tools)
 test_packages=(etcd-server postgresql haproxy nginx-light docker-registry git-lfs "${compiler_packages[@]}" python3-dev tini
     tcpdump podman runc buildah umoci zsh fish libnginx-mod-stream knot knot-dnsutils libnss3-tools
-    apache2-utils busybox-static rsyslog rsyslog-gnutls xfsprogs btrfs-progs xz-utils systemd)
+    apache2-utils busybox-static rsyslog rsyslog-gnutls xfsprogs btrfs-progs xz-utils systemd bindfs)
 vm_packages=(qemu-system-x86 qemu-system-arm qemu-utils kmod)
 vagrant_packages=(vagrant vagrant-libvirt libvirt-daemon-system libvirt-clients dnsmasq-base qemu-system-x86 qemu-utils rsync fdisk libfaketime)
 python_packages=(hostd netns discovery controller router buildpack rootfs)

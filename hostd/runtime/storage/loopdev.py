@@ -21,10 +21,15 @@ from netns.syscalls import closing
 
 BLOCK_BYTES = 4096
 """The block size. No disk has larger sectors, so a loop device can always use direct I/O."""
+WITHOUT_MOUNT_TABLE = ("unshare", "--mount", "sh", "-c", 'mount --bind /dev/null /proc/$$/mounts; exec "$@"', "sh")
+"""The prefix for a command of e2fsprogs, which then sees no mounts.
+
+To find out whether an image file is mounted, mke2fs, e2fsck and resize2fs query every mounted loop device. They would
+hang on one whose storage is stalled. Our own mounts are in no mount table, so `find_attached` does that check instead.
+"""
 _LOOP_CONTROL_PATH = "/dev/loop-control"
 _LOOP_MAJOR = 7
 _ATTACH_ATTEMPTS = 100
-_DELETED_SUFFIX = " (deleted)"
 
 
 def device_number(number: int) -> str:
@@ -50,12 +55,13 @@ def attach(file_fd: int) -> tuple[int, int]:
 
 def find_attached(path: Path) -> tuple[int, int] | None:
     """Return an open fd and the number of the loop device attached to `path`, or None if there is none."""
+    path = path.resolve()
     file_stat = path.stat()
-    for backing in Path("/sys/block").glob("loop*/loop/backing_file"):
+    for directory in Path("/sys/block").glob("loop*/loop"):
+        number = int(directory.parent.name.removeprefix("loop"))
+        if not _may_be_attached_to(number, path):
+            continue
         try:
-            if backing.read_text().rstrip("\n").endswith(_DELETED_SUFFIX):  # a temp disk
-                continue
-            number = int(backing.parts[3].removeprefix("loop"))
             loop_fd = open_device(number)
         except OSError:  # The device has just been freed.
             continue
@@ -63,11 +69,32 @@ def find_attached(path: Path) -> tuple[int, int] | None:
             if syscalls.loop_file(loop_fd) == (file_stat.st_dev, file_stat.st_ino):
                 return loop_fd, number
         except KernelError as error:
-            if error.errno != errno.ENXIO:
+            # The query fails if the backing file cannot be examined. We have just examined ours, so another directory
+            # means another file. For our own path, we must not conclude that the file is unused.
+            if error.errno != errno.ENXIO and _backing_path(number) == path:
                 os.close(loop_fd)
                 raise
         os.close(loop_fd)
     return None
+
+
+def _may_be_attached_to(number: int, path: Path) -> bool:
+    """Return whether a loop device's backing file has the same name as `path`, without accessing that file.
+
+    The exact query, LOOP_GET_STATUS64, calls stat on the backing file. It hangs if that file belongs to another program
+    and is on stalled storage, such as NFS or FUSE, so we query only the devices that pass this test. The directory is
+    not compared, because the kernel shows another one for a file that was opened through a different mount.
+    """
+    backing_path = _backing_path(number)
+    return backing_path is not None and backing_path.name == path.name
+
+
+def _backing_path(number: int) -> Path | None:
+    """Return the path that the kernel shows for a loop device's backing file, or None if the device is free."""
+    try:
+        return Path(os.fsdecode(Path(f"/sys/block/loop{number}/loop/backing_file").read_bytes().removesuffix(b"\n")))
+    except OSError:
+        return None
 
 
 def is_attached(number: int) -> bool:
@@ -90,6 +117,8 @@ def has_errors(number: int) -> bool:
 
 def is_attached_to(number: int, path: Path) -> bool:
     """Return whether `path` is the backing file of a loop device."""
+    if not _may_be_attached_to(number, path.resolve()):
+        return False
     with contextlib.suppress(OSError), closing(open_device(number, os.O_RDONLY)) as loop_fd:
         file_stat = path.stat()
         return syscalls.loop_file(loop_fd) == (file_stat.st_dev, file_stat.st_ino)

@@ -235,7 +235,7 @@ def _create_template(directory: Path, size_bytes: int) -> list[Extent]:
     with tempfile.TemporaryFile(dir=directory) as file:
         file.truncate(size_bytes)
         fd = file.fileno()
-        command = [*_MKFS_COMMAND, f"/proc/self/fd/{fd}"]
+        command = [*loopdev.WITHOUT_MOUNT_TABLE, *_MKFS_COMMAND, f"/proc/self/fd/{fd}"]
         result = subprocess.run(command, pass_fds=(fd,), stdin=subprocess.DEVNULL, capture_output=True, check=False)
         if result.returncode != 0:
             raise OSError(errno.EIO, f"mkfs.ext4: {result.stderr.decode(errors='replace').strip()[-200:]}")

@@ -299,7 +299,7 @@ def open_root(mount_fd: int) -> int:
 
 def _run_e2fsprogs(*command: str, max_ok_status: int = 0) -> str:
     """Run an e2fsprogs command and return its output. Exit codes up to `max_ok_status` count as success."""
-    result = commands.run(*command)
+    result = commands.run(*loopdev.WITHOUT_MOUNT_TABLE, *command)
     if 0 <= result.returncode <= max_ok_status:
         return result.stdout
     output = " ".join((result.stderr or result.stdout).split())[-300:]
