@@ -704,7 +704,7 @@ class NewResourceJob(msgspec.Struct, frozen=True, kw_only=True):
     `observe` starts detached. When it is stopped, it logs what was done to the tables (`controller.model.rehearsals`).
     `load` holds the app's lock like a migration, unless `is_app_locked` says that the caller already holds it.
     Only a cluster admin with access to secrets may say that.
-    `source_database` selects one database of a dump by pg_dumpall.
+    `source_database` selects one database of a dump that has several.
     """
 
     operation: Literal["console", "diagnose", "dump", "load", "observe"]

@@ -41,8 +41,15 @@ from controller.appliances.providers.commands import (
     running_process,
     summarize,
 )
+from controller.appliances.providers.dump_wrappers import unwrap
 from controller.appliances.providers.mariadb_chain import dumps_in, spans_in, unneeded_logs
-from controller.appliances.providers.mariadb_dump import MARKER_DATABASE, adapt_dump, backup_marker, without_definer
+from controller.appliances.providers.mariadb_dump import (
+    MARKER_DATABASE,
+    adapt_dump,
+    backup_marker,
+    choose_database,
+    without_definer,
+)
 from controller.appliances.providers.mariadb_replay import LogReplay, wait_for_shipment
 from controller.appliances.providers.mariadb_rows import LIST_COLUMNS, hidden_from_client, parse_columns, rows_script
 from controller.appliances.providers.mariadb_shipper import (
@@ -489,6 +496,9 @@ class MariadbProvider(SnapshotProvider):
         await MariadbCli.for_url(url).dump(output_fd)
 
     async def load(self, url: str, input_fd: int, *, replaces_data: bool) -> None:
+        await self.load_database(url, input_fd, "", replaces_data=replaces_data)
+
+    async def load_database(self, url: str, input_fd: int, database: str, *, replaces_data: bool) -> None:
         target = MariadbCli.for_url(url)
         with scratch_directory() as directory:
             with before_any_change():
@@ -497,7 +507,9 @@ class MariadbProvider(SnapshotProvider):
                 if not replaces_data:
                     await _require_empty(target)
                 dump = await spool(input_fd, directory / "dump.sql")
-                await asyncio.to_thread(adapt_dump, dump, target.database)
+                await asyncio.to_thread(unwrap, dump)
+                source = await asyncio.to_thread(choose_database, dump, database)
+                await asyncio.to_thread(adapt_dump, dump, target.database, source)
             # DDL is not transactional, so the dump is first test-loaded with the same name and privileges.
             with before_any_change(_TEST_LOAD_HINT):
                 async with _scratch_server(target.database) as (scratch_url, _):

@@ -17,12 +17,15 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from discovery.text import join_first
 from discovery.wire.errors import Invalid
 
 log = logging.getLogger(__name__)
 
 MARKER_DATABASE = "flynn_backup"
 """The second database in a backup. It is omitted."""
+_SYSTEM_DATABASES = (MARKER_DATABASE, "flynn_probe", "information_schema", "mysql", "performance_schema", "sys")
+_NAMES_SHOWN_MAX = 20
 _HEADER_BYTES, _FOOTER_BYTES = 1024, 100
 _NAME = rb'(?:(?:`[^`]*`)+|(?:"[^"]*")+|[\w$]+)'
 _GAP = rb"(?:\s|/\*M?!\d*|\*/)*"
@@ -37,12 +40,13 @@ def _statement(pattern: bytes) -> re.Pattern[bytes]:
 _CHANGEABLE = _statement(rb"(?:CREATE|ALTER|DROP|USE|SET|COMMIT|CHANGE|START|STOP|FLUSH|LOCK)\b")
 _SESSION_STATE = _statement(rb"(?:SET|COMMIT)\b")
 _SKIPPED = _statement(
-    rb"(?:SET (?:@@\w+\.|GLOBAL|SESSION)? (?:sql_log_bin|gtid_purged|gtid_slave_pos)|CHANGE (?:MASTER|REPLICATION)"
-    rb"|(?:START|STOP) (?:SLAVE|REPLICA)|FLUSH PRIVILEGES|DROP DATABASE|LOCK TABLES)\b"
+    rb"(?:SET (?:@@\w+\.|GLOBAL|SESSION)? (?:sql_log_bin|gtid_purged|gtid_slave_pos)|SET GLOBAL"
+    rb"|CHANGE (?:MASTER|REPLICATION)|(?:START|STOP) (?:SLAVE|REPLICA)|FLUSH PRIVILEGES|DROP DATABASE|LOCK TABLES)\b"
 )
 """Under `LOCK TABLES`, MariaDB 11.8 fails to load a table whose default is a sequence's next value."""
 _SQL_MODE = _statement(rb"SET (?:@OLD_SQL_MODE=@@SQL_MODE,)? sql_mode = '?([\w,]*)")
 _SELECT_DATABASE = _statement(rb"(?:USE|CREATE DATABASE (?:IF NOT EXISTS)?) (%b)" % _NAME)
+_CREATE_TABLE = _statement(rb"CREATE TABLE\b")
 _ALTER_DATABASE = _statement(rb"ALTER DATABASE (%b) CHARACTER SET" % _NAME)
 _CREATE = _statement(rb"CREATE (?:OR REPLACE)? (?:ALGORITHM=\w+)? (DEFINER=%b(?:@%b)?)?" % (_NAME, _NAME))
 _CHARACTER_SET = re.compile(rb"CHARACTER SET \w+(?: COLLATE \w+)?")
@@ -68,14 +72,39 @@ def backup_marker(dump: Path) -> str:
     return match[1].decode() if match else ""
 
 
-def adapt_dump(dump: Path, database: str) -> str:
+def choose_database(dump: Path, requested: str) -> str:
+    """Return the database of a dump to load: `requested`, or else the only one with an app's tables.
+
+    The result is empty for a dump that selects no database. Blocks. Raises `Invalid`.
+    """
+    with _map_complete(dump) as text:
+        # The search is much faster than reading the statements of a large dump.
+        has_tables = _DumpRewriter(text, b"").databases() if text.find(b"\nUSE ") >= 0 else {}
+    if not has_tables:
+        if requested:
+            raise Invalid("the dump was made without --databases or --all-databases", hint="omit --database")
+        return ""
+    names = [name for name in has_tables if name not in _SYSTEM_DATABASES]
+    candidates = [name for name in names if has_tables[name]] or names
+    if requested in has_tables:
+        return requested
+    if not requested and len(candidates) == 1:
+        return candidates[0]
+    problem = f"has no database {requested}" if requested else f"has {len(candidates)} databases that could be loaded"
+    hint = f"pass --database with one of: {join_first(names or list(has_tables), _NAMES_SHOWN_MAX)}"
+    raise Invalid(f"the dump {problem}", hint=hint)
+
+
+def adapt_dump(dump: Path, database: str, source: str = "") -> str:
     """Rewrite a file so that it loads into `database`, and return the name of its source. Line numbers are kept.
 
-    An empty `database` keeps the name. Blocks. Raises `Invalid` if the dump is truncated or has several databases.
+    An empty `database` keeps the name. All databases but `source` are omitted, which by default is the first one.
+    Blocks. Raises `Invalid` if the dump is truncated.
     """
     adapted = dump.with_suffix(".adapted")
     with _map_complete(dump) as text, memoryview(text) as view, adapted.open("wb") as output:
-        rewriter, position = _DumpRewriter(text, database.encode()), 0
+        rewriter = _DumpRewriter(text, database.encode(), source.encode(errors="surrogateescape"))
+        position = 0
         for start, end, replacement in rewriter.changes():
             output.write(view[position:start])
             output.write(replacement)
@@ -94,7 +123,7 @@ def _map_complete(dump: Path) -> mmap.mmap:
         file.seek(max(0, dump.stat().st_size - _FOOTER_BYTES))
         if b"\n-- Dump completed" not in file.read():
             raise Invalid(
-                "the dump is truncated, or is not the uncompressed output of mariadb-dump or mysqldump",
+                "the dump is truncated, or is not the output of mariadb-dump or mysqldump",
                 hint="it must end with the comment `Dump completed`; run other SQL files in the console",
             )
         return mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
@@ -103,10 +132,11 @@ def _map_complete(dump: Path) -> mmap.mmap:
 class _DumpRewriter:
     """One pass over a dump."""
 
-    def __init__(self, text: mmap.mmap, target: bytes) -> None:
+    def __init__(self, text: mmap.mmap, target: bytes, source: bytes = b"") -> None:
         self._text, self._target = text, target
         header = re.search(rb"^-- Host: .* Database: (\S+)", text[:_HEADER_BYTES], re.MULTILINE)
-        self.source = header[1] if header else b""
+        self.source = source or (header[1] if header else b"")
+        self._is_source_chosen = bool(source)
         self.has_ambiguous_names = False
         self._selected = b""
         self._sql_mode = b""
@@ -116,13 +146,27 @@ class _DumpRewriter:
         for start, end in self._statements():
             if start and self._text[start - 1 : start] != b"\n":
                 continue
-            if self._is_in_marker_database or _CHANGEABLE.match(self._text, start, end):
+            if self._is_in_omitted_database or _CHANGEABLE.match(self._text, start, end):
                 statement = self._text[start:end]
                 yield start, end, self._adapt(statement) or b"DO 0" + b"\n" * statement.count(b"\n")
 
+    def databases(self) -> dict[str, bool]:
+        """Return the databases that the dump selects, and whether each has a table."""
+        has_tables: dict[str, bool] = {}
+        name = ""
+        for start, end in self._statements():
+            if match := _SELECT_DATABASE.match(self._text, start, end):
+                name = match[1].strip(b'`"').decode(errors="surrogateescape")
+                has_tables.setdefault(name, False)
+            elif match := _SQL_MODE.match(self._text, start, end):
+                self._sql_mode = match[1]  # It decides where the strings of later statements end.
+            elif name and _CREATE_TABLE.match(self._text, start, end):
+                has_tables[name] = True
+        return has_tables
+
     @property
-    def _is_in_marker_database(self) -> bool:
-        return self._selected == MARKER_DATABASE.encode()
+    def _is_in_omitted_database(self) -> bool:
+        return self._selected not in (b"", self.source)
 
     def _statements(self) -> Iterator[tuple[int, int]]:
         """Yield the range of each statement, without its delimiter."""
@@ -159,8 +203,8 @@ class _DumpRewriter:
         if match := _SELECT_DATABASE.match(statement):
             self._select(match[1].strip(b'`"'))
             options = _CHARACTER_SET.search(statement, match.end())
-            return b"ALTER DATABASE " + options[0] if options and not self._is_in_marker_database else None
-        if _SKIPPED.match(statement) or (self._is_in_marker_database and not _SESSION_STATE.match(statement)):
+            return b"ALTER DATABASE " + options[0] if options and not self._is_in_omitted_database else None
+        if _SKIPPED.match(statement) or (self._is_in_omitted_database and not _SESSION_STATE.match(statement)):
             return None
         if match := _SQL_MODE.match(statement):
             self._sql_mode = match[1]
@@ -171,11 +215,9 @@ class _DumpRewriter:
         return self._renamed(without_definer(statement)) if _CREATE.match(statement) else statement
 
     def _select(self, name: bytes) -> None:
-        if name != MARKER_DATABASE.encode():
-            if self._selected and name != self.source:
-                hint = "dump one database, without --all-databases, and load each one into its own resource"
-                raise Invalid("the dump has more than one database", hint=hint)
+        if not self._is_source_chosen and name != MARKER_DATABASE.encode():
             self.source = name
+            self._is_source_chosen = True
         self._selected = name
 
     def _renamed(self, statement: bytes) -> bytes:

@@ -27,6 +27,7 @@ from controller.appliances.providers.commands import (
     run_program,
     running_process,
 )
+from controller.appliances.providers.dump_wrappers import unwrap
 from controller.appliances.providers.snapshots import (
     SnapshotProvider,
     before_any_change,
@@ -225,7 +226,9 @@ class ValkeyProvider(SnapshotProvider):
         if not replaces_data:
             await _require_empty(ValkeyCli.for_url(url))
         with scratch_directory() as directory:
-            await self.load_backup(await spool(input_fd, directory / "dump.rdb"), "", url, replaces_data=replaces_data)
+            dump = await spool(input_fd, directory / "dump.rdb")
+            await asyncio.to_thread(unwrap, dump)
+            await self.load_backup(dump, "", url, replaces_data=replaces_data)
 
     async def copy(self, source_url: str, url: str, *, replaces_data: bool) -> None:
         from controller.appliances.providers import valkey_import  # Only a one-off job needs it.

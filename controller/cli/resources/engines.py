@@ -166,7 +166,7 @@ def dump(session: Session, engine: DatabaseEngine, reference: str | None, path: 
 @click.command("restore", cls=CliCommand, example="flynn {engine.command} restore -f latest.dump")
 @click.option("-f", "--file", "path", metavar="FILE", help="Dump to read. Default: stdin.")
 @click.option("--from-url", "is_from_url", is_flag=True, help="Read from another server instead of a dump.")
-@click.option("--database", metavar="NAME", help="Database to take from a dump by pg_dumpall (PostgreSQL).")
+@click.option("--database", metavar="NAME", help="Database to take from a dump of several (PostgreSQL and MariaDB).")
 @click.option("--clean", "replaces_data", is_flag=True, help="Replace existing data.")
 @click.option("--no-backup", "skips_backup", is_flag=True, help="Take no backup before --clean (Valkey and MariaDB).")
 @yes_option
@@ -198,8 +198,8 @@ def restore(
     Loading requires an empty database, or --clean. A corrupt dump changes nothing. With --from-url, the URL is read
     from FLYNN_SOURCE_URL, a prompt or stdin, because it contains a password.
 
-    PostgreSQL reads the output of pg_dump and pg_dumpall, also in gzip or tar. It lists what is incompatible before it
-    loads, and compares the result with a running source. Without --clean, it loads in parallel.
+    A dump may be in gzip or tar. PostgreSQL reads the output of pg_dump and pg_dumpall. It lists what is incompatible
+    before it loads, and compares the result with a running source. Without --clean, it loads in parallel.
 
     An interrupted load leaves Valkey and MariaDB empty or incomplete. For them, --clean therefore takes a backup first,
     and stops if that fails. If the load fails, the command that restores that backup is printed.

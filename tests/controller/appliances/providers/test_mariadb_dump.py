@@ -19,6 +19,7 @@ CHANGES = {
     f"USE `{OLD}`;": "DO 0;",
     "SET @@SESSION.SQL_LOG_BIN= 0;": "DO 0;",
     "SET @@GLOBAL.GTID_PURGED=/*!80000 '+'*/ 'a:1,\nb:1';": "DO 0\n;",
+    "/*!50606 SET GLOBAL INNODB_STATS_AUTO_RECALC=OFF */;": "DO 0;",
     "CHANGE MASTER TO MASTER_LOG_FILE='log';": "DO 0;",
     f"CREATE DEFINER=`a`@`b` VIEW v AS SELECT {OLD}.f('{OLD}.f');": f"CREATE  VIEW v AS SELECT `new`.f('{OLD}.f');",
 }

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 import subprocess
+import tarfile
 import tempfile
 from pathlib import Path
 
@@ -21,6 +23,7 @@ from tests.controller.appliances.providers.mariadb_support import PROVIDER, sql
 from tests.controller.appliances.providers.mariadb_support import mariadb_image as mariadb_image
 from tests.controller.appliances.providers.mariadb_support import origin as origin
 from tests.controller.appliances.providers.snapshot_servers import SnapshotServer
+from tests.support.time_zones import browser_time_zones
 from tests.support.waiting import async_wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.real_time, pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -184,7 +187,7 @@ async def test_import_skips_server_state_and_a_refused_one_changes_nothing(origi
     dump = await plain_dump(admin, "--add-drop-database", "--databases", "shop")
     await origin.load(f"SET @@SESSION.SQL_LOG_BIN= 0;\nSET @@GLOBAL.GTID_PURGED='a:1,\nb:2';\n{dump}".encode())
     for refused, message in (
-        (await plain_dump(admin, "--databases", "shop", "other"), "more than one database"),
+        (await plain_dump(admin, "--no-create-info", "--databases", "shop", "other"), "has 2 databases"),
         (dump + "CREATE USER x;\n-- Dump completed", f"at line {len(dump.splitlines()) + 1}: .* CREATE USER privilege"),
     ):
         with pytest.raises(Invalid, match=message):
@@ -192,6 +195,49 @@ async def test_import_skips_server_state_and_a_refused_one_changes_nothing(origi
     with pytest.raises(Invalid, match="Access denied"):
         await PROVIDER.copy(origin.url + "_absent", origin.url, replaces_data=True)
     assert await sql(origin.url, "SELECT id, @@collation_database FROM v") == "1\tlatin1_bin"
+
+
+async def test_one_database_is_imported_from_an_archive_of_all(origin: SnapshotServer, tmp_path: Path) -> None:
+    async def load(url: str, database: str) -> None:
+        (tmp_path / "all.sql").write_text(await plain_dump(admin, "--all-databases", "--events", "--dump-history"))
+        with tarfile.open(tmp_path / "all.tgz", "w:gz") as archive:
+            archive.add(tmp_path / "all.sql")
+        with (tmp_path / "all.tgz").open("rb") as file:
+            await PROVIDER.load_database(url, file.fileno(), database, replaces_data=True)
+
+    admin = MariadbCli.for_socket(origin.member.run_dir)
+    await sql(origin.url, AWKWARD_SCHEMA.format(db=origin.database.name))
+    expected = await sql(origin.url, AWKWARD_QUERIES)
+    async with PROVIDER.scratch_database(0) as url:
+        await load(url, "")
+        assert await sql(url, AWKWARD_QUERIES) == expected
+        await admin.query("CREATE DATABASE blog; CREATE TABLE blog.notes SELECT 7 AS n")
+        for database in ("", "typo"):
+            with pytest.raises(Invalid) as refusal:
+                await load(url, database)
+            assert refusal.value.hint == f"pass --database with one of: blog, {origin.database.name}"
+        await load(url, "blog")
+        assert await sql(url, "SHOW TABLES; SELECT n FROM notes") == "notes\n7"
+    await origin.load(gzip.compress((await plain_dump(admin, "blog")).encode()))
+    assert await sql(origin.url, "SELECT n FROM notes") == "7"
+
+
+async def test_existing_server_gets_the_time_zones_of_its_new_image(origin: SnapshotServer) -> None:
+    zones = " UNION ".join(f"SELECT '{name}' AS name" for name in browser_time_zones())
+    list_unknown_zones = f"SELECT name FROM ({zones}) AS zones WHERE CONVERT_TZ(NOW(), 'UTC', name) IS NULL"
+    await MariadbCli.for_socket(origin.member.run_dir).query(
+        "SET sql_log_bin = 0; DELETE FROM mysql.time_zone_name WHERE name = 'US/Eastern'"  # as with the old image
+    )
+    await sql(origin.url, "CREATE TABLE visits (at DATETIME)")
+    await origin.back_up()
+    assert await sql(origin.url, list_unknown_zones) == "US/Eastern"
+    await origin.stop()
+    await origin.start()
+    assert await sql(origin.url, list_unknown_zones) == ""
+    await sql(origin.url, "INSERT INTO visits VALUES (CONVERT_TZ('2026-01-01 12:00', 'UTC', 'US/Eastern'))")
+    async with PROVIDER.scratch_database(0) as url:
+        await origin.restore(url)  # It replays the logs from before and after the restart.
+        assert await sql(url, "SELECT at FROM visits") == "2026-01-01 07:00:00"
 
 
 async def test_backup_that_an_app_could_not_restore_fails_its_test(

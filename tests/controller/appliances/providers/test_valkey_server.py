@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 from pathlib import Path
 
 import pytest
@@ -66,7 +67,7 @@ async def test_dump_of_a_newer_redis_is_refused_with_a_remedy(origin: SnapshotSe
     def dump(version: int) -> bytes:
         return b"REDIS%04d\0\x04note\x04kept\xff" % version + bytes(8)  # 0 turns the checksum off.
 
-    await origin.load(dump(11))
+    await origin.load(gzip.compress(dump(11)))
     with pytest.raises(Invalid, match="RDB format version 13") as failure:
         await origin.load(dump(13))
     assert "Redis 7.2" in failure.value.hint

@@ -19,9 +19,10 @@ from functools import partial
 from pathlib import Path
 
 from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, run_program, running_process, summarize
+from controller.appliances.providers.dump_wrappers import unwrap
 from controller.appliances.providers.postgres import client
 from controller.appliances.providers.postgres.client import BIN_DIR, query
-from controller.appliances.providers.postgres.importing import comparison, sql_dump, wrappers
+from controller.appliances.providers.postgres.importing import comparison, sql_dump
 from controller.appliances.providers.postgres.importing.compatibility import check_schema
 from controller.appliances.providers.postgres.post_data import adapt_post_data
 from controller.appliances.providers.snapshots import before_any_change, scratch_directory, spool
@@ -65,7 +66,7 @@ async def import_dump(env: Mapping[str, str], input_fd: int, database: str, *, r
         # Receive the whole dump first, so that a slow upload does not hold the transaction's locks.
         with before_any_change():
             dump = await spool(input_fd, directory / "dump")
-        await asyncio.to_thread(wrappers.unwrap, dump)
+        await asyncio.to_thread(unwrap, dump)
         with dump.open("rb") as file:
             head = file.read(100)
         if sql_dump.is_sql_dump(head):

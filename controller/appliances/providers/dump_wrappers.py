@@ -53,7 +53,7 @@ def _store_only_member(file: IO[bytes], path: Path) -> None:
         # macOS stores a file's attributes in a second file.
         members = [item for item in archive if item.isfile() and not Path(item.name).name.startswith("._")]
         if len(members) != 1:
-            hint = "unpack it and restore one file; for pg_dump, use --format=custom"
+            hint = "unpack it and restore one file; if pg_dump has made it, use --format=custom instead"
             raise Invalid(f"the tar archive has {len(members)} files instead of one dump", hint=hint)
         member = archive.extractfile(members[0])
         assert member is not None
