@@ -55,6 +55,7 @@ from buildpack.builder import (
     suggestions,
     survey,
     transfer,
+    version_files,
 )
 from buildpack.builder.dependencies import DependencyLayers
 from buildpack.builder.errors import BuildError, BuildRemedy, DependenciesChanged, DiagnosedBuildError, ImagesRequired
@@ -193,6 +194,8 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
         output.detail(detection.explanation)
     if not (task.previous.builder or task.is_compose_service):
         other_platforms.warn_of_ignored_files(task.app_dir)
+    if all(pack.directory is None and pack.name != "dockerfile" for pack in detection.packs):
+        version_files.warn_of_other_tools(task.app_dir, _versioned_tools(detection, task.app_dir))
     if detection.pack.has_function("may_start") and not detection.preceding and not _has_work(task, procfile_types):
         if not detection.pack.module().may_start(task.app_context(environment)):
             raise nothing_to_run(detection.pack, task)
@@ -232,6 +235,14 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
         source_fields |= {"needs_secret_key": True, "secret_key": key}
     launcher.install(task.root_dir, processes, task.subdirectory)
     upload_result(task, detection.display_name, processes, {**source_fields, **upload_slug(task, dependencies)})
+
+
+def _versioned_tools(detection: detect.Detection, app: Path) -> set[str]:
+    """Return the tools whose pinned versions the built-in buildpacks read. Those of Go and PHP read none."""
+    tools = {pack.name for pack in detection.packs} & {"java", "python", "ruby", "rust"}
+    if (app / "package.json").is_file():
+        tools |= {"node", _script_runner(app)}
+    return tools
 
 
 def _script_runner(app: Path) -> str:
@@ -297,7 +308,8 @@ def install_inputs(pack: detect.Buildpack, task: BuildTask) -> InstallInputs | N
     """
     if pack.directory or pack.name == "dockerfile":
         return None
-    common = _compiler_inputs(task) + InstallInputs(facts=[pack.name])
+    pins = [str(pin) for pin in version_files.read_pins(task.app_dir).values()]
+    common = _compiler_inputs(task) + InstallInputs(facts=[pack.name, *pins])
     if not hasattr(pack.module(), "install_inputs"):
         return common if debian.read_aptfile(task.app_dir) else None
     inputs = pack.module().install_inputs(task.app_context({}))

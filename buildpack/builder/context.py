@@ -8,6 +8,7 @@ returns what the app lacks and the commands that might start it.
 
 from __future__ import annotations
 
+import codecs
 import re
 import shlex
 import subprocess
@@ -157,8 +158,15 @@ def default_dockerfile(directory: Path) -> Path:
 
 
 def read_optional(file: Path) -> str:
-    """Return the text of a file, or an empty string if it does not exist."""
-    return file.read_text("utf-8", "replace") if file.is_file() else ""
+    """Return the text of a file with Unix line ends, or an empty string if it does not exist."""
+    return decode_text(file.read_bytes()) if file.is_file() else ""
+
+
+def decode_text(content: bytes) -> str:
+    """Decode a text file. Windows editors start UTF-8 with a byte order mark, and PowerShell writes UTF-16."""
+    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    text = content.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")
+    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def write(file: Path, text: str) -> None:

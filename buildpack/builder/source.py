@@ -13,8 +13,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from buildpack.builder import context, output, transfer
+from buildpack.builder import context, output, transfer, version_files
 from buildpack.builder.errors import BuildError
+from buildpack.builder.packs import pythondeps
 from buildpack.builder.packs.node import workspace
 from discovery.text import join_first
 
@@ -147,16 +148,34 @@ def select_subdirectory(root: Path, subdirectory: str, *, needs_repository: bool
         retained_dir, pathspecs = root, ["."]
     elif workspace.root_of(app):
         exclusions = [f":(exclude,literal){path.relative_to(root)}" for path in workspace.unrelated_members(root, app)]
-        retained_dir, pathspecs = root, [".", *exclusions]
+        pathspecs = [".", *exclusions]
+    elif pythondeps.workspace_root(app):
+        pathspecs = ["."]
     else:
-        retained_dir, pathspecs = app, [f":(literal){name}" for name in (subdirectory, *_ROOT_FILES)]
-    while retained_dir != root:
-        for path in set(retained_dir.parent.iterdir()) - {retained_dir}:
-            remove(path)
-        retained_dir = retained_dir.parent
+        output.detail(
+            "The rest of the repository is left out, because this is no member of a JavaScript or uv workspace"
+        )
+        pathspecs = [f":(literal){name}" for name in (subdirectory, *_ROOT_FILES, *_remove_all_but(root, subdirectory))]
     (root / ".hostd").mkdir()
     (app / ".hostd").symlink_to(os.path.relpath(root / ".hostd", app))
     return pathspecs
+
+
+def _remove_all_but(root: Path, subdirectory: str) -> list[Path]:
+    """Remove everything outside the subdirectory, except for the version files of its parents, which apply to it.
+
+    Return the relative paths that such files can have.
+    """
+    version_paths = [parent / name for parent in Path(subdirectory).parents for name in version_files.FILE_NAMES]
+    kept_paths = {root / path for path in (subdirectory, *version_paths) if (root / path).exists()}
+    kept_parents = {parent for path in kept_paths for parent in path.parents if parent.is_relative_to(root)}
+    for directory in kept_parents:
+        is_reached_by_link = directory.resolve() != root.resolve() / directory.relative_to(root)
+        if is_reached_by_link or directory.is_relative_to(root / subdirectory):  # The app may be in `mise`.
+            continue
+        for path in set(directory.iterdir()) - kept_paths - kept_parents:
+            remove(path)
+    return version_paths
 
 
 def apply_slugignore(app: Path, more_patterns: Sequence[str] = ()) -> None:

@@ -15,6 +15,8 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
+from buildpack.builder import context
+
 ENTRIES_MAX, READ_FILES_MAX, READ_BYTES_MAX, DEPTH_MAX = 5000, 300, 64 * 1024, 4
 NAMES_MAX = 30
 """With the lengths that the patterns allow, two such lists fit into a value of a release's metadata."""
@@ -99,7 +101,7 @@ def _walk(root: Path) -> Iterator[tuple[str, os.DirEntry[str]]]:
 
 def _read(path: Path) -> str:
     with suppress(OSError), path.open("rb") as file:
-        return file.read(READ_BYTES_MAX).decode(errors="replace")
+        return context.decode_text(file.read(READ_BYTES_MAX))
     return ""
 
 

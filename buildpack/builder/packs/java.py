@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Mapping
 from pathlib import Path
 
-from buildpack.builder import conda, context, debian, output
+from buildpack.builder import conda, context, debian, output, version_files
 from buildpack.builder.inputs import InstallInputs
 
 DEBIAN_VERSIONS = (21, 25)
@@ -43,6 +43,7 @@ def compile(ctx: context.BuildContext) -> None:
     requested_version = _requested_java_version(ctx.app)
     ctx.dependencies.install(lambda: _install_runtime(ctx, requested_version))
     version, home = _ensure_jdk(ctx, requested_version)
+    version_files.warn_if_overridden(ctx.app, "java", str(requested_version))
     build_tool, command = (
         ("Maven", _maven_command(ctx)) if (ctx.app / "pom.xml").is_file() else ("Gradle", _gradle_command(ctx, version))
     )
@@ -68,13 +69,13 @@ def release(app: Path) -> Mapping[str, str]:
 
 
 def _requested_java_version(app: Path) -> int:
-    """Return the Java version from `system.properties`, or else the Gradle toolchain, or else Debian's default."""
+    """Return the Java version of `system.properties`, the Gradle toolchain, a version file, or else the default."""
     # `gradle init` puts the build files in app/.
     project = _read_files(app, *_GRADLE_FILES, *(f"app/{name}" for name in _GRADLE_FILES))
     match = _VERSION_PROPERTY_PATTERN.search(_read_files(app, "system.properties")) or _TOOLCHAIN_PATTERN.search(
         project
     )
-    return int(match[1]) if match else DEBIAN_VERSIONS[0]
+    return int(match[1] if match else version_files.pinned_number(app, "java") or DEBIAN_VERSIONS[0])
 
 
 def _read_files(app: Path, *names: str) -> str:

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from buildpack.builder import context, debian, output, procfile, survey
+from buildpack.builder import context, debian, output, procfile, survey, version_files
 from buildpack.builder.errors import BuildError
 from buildpack.builder.inputs import InstallInputs
 from buildpack.builder.packs import pythondeps, static
@@ -91,6 +91,11 @@ def start_advice(app: Path) -> tuple[str, list[str]]:
     if problem := start.adapter_problem(package):
         return problem, []
     reason = f"package.json has no start script. Its scripts: {', '.join(scripts) or 'none'}."
+    if ((workspace.root_of(app) or app) / "nx.json").is_file():
+        reason += (
+            " Nx's targets are not read. Add `build` and `start` scripts to the app's package.json, and set APP_BASE"
+            " to its directory unless that is the root."
+        )
     if ("workspaces" in package or (app / "pnpm-workspace.yaml").is_file()) and len(workspace.manifests(app)) > 1:
         return f"It is the root of a workspace, and {reason}", []
     return reason, start.likely_commands(scripts, package_manager(app))
@@ -134,6 +139,7 @@ def ensure_tools(ctx: context.BuildContext, node_range: str = "") -> NodeDepende
     if not file.exists():
         node = runtime.ensure_node_runtime(ctx, node_range or _requested_node_range(ctx, root))
         tool = manager.ensure_package_manager(ctx, root, package_manager(ctx.app), node.version)
+        version_files.warn_if_overridden(ctx.app, tool.name, tool.version)
         record = {"node": node.version, "prefix": str(node.prefix), "manager": [tool.name, tool.package, tool.version]}
         context.write(file, json.dumps(record))
     tools = json.loads(file.read_bytes())

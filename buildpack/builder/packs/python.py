@@ -1,7 +1,7 @@
 """Python buildpack: select an interpreter, create a virtual environment and install the dependencies.
 
-The version comes from `.python-version`, `runtime.txt` or the project's metadata. The stack's Python is used if it
-matches. Other versions come from conda-forge.
+The version comes from `.python-version`, `runtime.txt`, another version file or the project's metadata. The stack's
+Python is used if it matches. Other versions come from conda-forge.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pathlib import Path
 from packaging.specifiers import InvalidSpecifier, Specifier
 from packaging.version import Version
 
-from buildpack.builder import conda, context, output, procfile
+from buildpack.builder import conda, context, output, procfile, version_files
 from buildpack.builder.errors import BuildError, BuildRemedy
 from buildpack.builder.inputs import InstallInputs
 from buildpack.builder.packs import assets, mkdocs, pythondeps, pythonpins, pythonweb, static
@@ -101,7 +101,9 @@ def install_inputs(ctx: context.BuildContext) -> InstallInputs | None:
 
 
 def _install(ctx: context.BuildContext) -> None:
-    install_requirements(ctx, ensure_python(ctx))
+    interpreter = ensure_python(ctx)
+    version_files.warn_if_overridden(ctx.app, "python", _version_of(interpreter))
+    install_requirements(ctx, interpreter)
     ctx = _with_python_env(ctx)
     pythondeps.install_procfile_tools(ctx)
     install_default_server(ctx)
@@ -177,6 +179,9 @@ def requested_version(app: Path) -> tuple[str, str]:
                 remedy = BuildRemedy("To override it", command)
                 raise BuildError(f"{name}: {text[:60]!r} is not a Python version", remedy=remedy)
             return version[1], name
+    pin = version_files.read_pins(app).get("python")
+    if pin and pin.number:
+        return pin.number, pin.file_name
     for name, *sections, key in _VERSION_FIELDS:
         table = pythondeps.read_toml(app / name)
         for part in sections:

@@ -120,27 +120,55 @@ def install_procfile_tools(ctx: context.BuildContext) -> None:
 def read_toml(file: Path) -> dict[str, Any]:
     """Parse a TOML file, or return an empty table if it does not exist. Raises `BuildError`."""
     try:
-        return tomllib.loads(file.read_text("utf-8"))
-    except FileNotFoundError:
-        return {}
+        return tomllib.loads(context.read_optional(file))
     except ValueError as error:
         raise BuildError(f"Failed to parse {file.name}: {error}") from error
 
 
 def dependency_files(app: Path) -> list[str]:
-    """Return the app's `DEPENDENCY_FILES`. A pyproject.toml that contains only tool settings does not count."""
+    """Return the app's `DEPENDENCY_FILES`. A pyproject.toml that contains only tool settings does not count.
+
+    A member of a uv workspace also has the lock file of the workspace, which uv finds by itself.
+    """
+    root = workspace_root(app)
+    if root and (root / "uv.lock").is_file():
+        return ["uv.lock", "pyproject.toml"]
+    return _own_dependency_files(app)
+
+
+def _own_dependency_files(app: Path) -> list[str]:
     project = read_toml(app / "pyproject.toml")
     is_project = {"project", "build-system"} & project.keys() or "poetry" in context.section(project, "tool")
     return [name for name in DEPENDENCY_FILES if (app / name).is_file() and (name != "pyproject.toml" or is_project)]
 
 
+def workspace_root(app: Path) -> Path | None:
+    """Return the root of the uv workspace that `app` is installed from, or None. Raises `BuildError`.
+
+    A member with a lock file or a requirements file of its own is installed from that file instead.
+    Source: uv's documentation, "Using workspaces".
+    """
+    projects = [directory for directory in app.parents if (directory / "pyproject.toml").is_file()]
+    if not projects or not (app / "pyproject.toml").is_file():
+        return None
+    root = projects[0]
+    uv = context.section(context.section(read_toml(root / "pyproject.toml"), "tool"), "uv")
+    workspace = context.section(uv, "workspace")
+    is_member = app in existing_paths(root, strings_in(workspace.get("members")))
+    is_excluded = app in existing_paths(root, strings_in(workspace.get("exclude")))
+    return root if is_member and not is_excluded and _own_dependency_files(app)[:1] == ["pyproject.toml"] else None
+
+
 def input_paths(ctx: context.BuildContext) -> list[Path]:
-    """Return what `install` reads. That includes the app's directory if the app itself must be built for it."""
+    """Return what `install` reads. That includes the app's directory if the app itself must be built for it.
+
+    So does the result for a member of a workspace, which may depend on any file of the repository.
+    """
     app, variables = ctx.app, {**ctx.app_environment, "PROJECT_ROOT": ".", "PWD": ".", "APP_DIR": "."}
     source = next(iter(dependency_files(app)), "")
     project = context.section(read_toml(app / "pyproject.toml"), "project")
     is_dynamic = not project or "dependencies" in strings_in(project.get("dynamic"))
-    if source == "setup.py" or (source == "pyproject.toml" and is_dynamic):
+    if source == "setup.py" or (source == "pyproject.toml" and is_dynamic) or workspace_root(app):
         return [app]
     paths = [app / name for name in (*DEPENDENCY_FILES, "Pipfile", "uv.toml", "poetry.toml")]
     settings = " ".join(value for name, value in variables.items() if name.startswith(("UV_", "PIP_")))
@@ -156,17 +184,11 @@ def input_paths(ctx: context.BuildContext) -> list[Path]:
     return paths + directories[1:]
 
 
-def read_requirements(file: Path) -> str:
-    """Return the text of a requirements file, or an empty string if it does not exist."""
-    content = file.read_bytes() if file.is_file() else b""
-    return content.decode("utf-16" if b"\0" in content else "utf-8-sig", "replace")  # PowerShell writes UTF-16
-
-
 def requirement_paths(app: Path, name: str, variables: Mapping[str, str]) -> list[Path]:
     """Return a requirements file, those that it includes, and its local packages. Source: pip's format reference."""
     files, paths = [app / name], []
     for file in files:
-        text = read_requirements(file)
+        text = context.read_optional(file)
         for line in Template(re.sub(r"\\\r?\n", "", text)).safe_substitute(variables).splitlines():
             requirement = re.sub(r"(^|\s)#.*|;.*|\s--.*", "", line.strip()).strip()
             option = _REQUIREMENT_OPTION.fullmatch(requirement)

@@ -60,7 +60,7 @@ def _requirement_lines(ctx: context.BuildContext, source: str) -> list[str]:
             entries = json.loads((ctx.app / source).read_bytes())["default"].items()
             return [name + entry.get("version", "") for name, entry in entries if entry.get("index", "pypi") == "pypi"]
     files: list[Path] = pythondeps.requirement_paths(ctx.app, source, {}) if source.endswith(".txt") else []
-    text = "\n".join(pythondeps.read_requirements(file) for file in files if file.suffix == ".txt")
+    text = "\n".join(context.read_optional(file) for file in files if file.suffix == ".txt")
     return [] if _OTHER_INDEX.search(text) else text.splitlines()
 
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from buildpack.builder import conda, context, debian, output
+from buildpack.builder import conda, context, debian, output, version_files
 from buildpack.builder.errors import BuildError
 from buildpack.builder.inputs import InstallInputs, existing_paths
 from buildpack.builder.packs import assets
@@ -22,10 +22,11 @@ _VERSION_NUMBER_PATTERN = r"(\d+\.\d+(?:\.\d+)?)"
 _VERSION_PATTERNS = {
     "Gemfile.lock": rf"^RUBY VERSION\s+ruby {_VERSION_NUMBER_PATTERN}",
     "Gemfile": rf"""^ruby[ (]+["'](?:~> *)?{_VERSION_NUMBER_PATTERN}""",
-    ".ruby-version": rf"^(?:ruby-)?{_VERSION_NUMBER_PATTERN}",
-    ".tool-versions": rf"^ruby {_VERSION_NUMBER_PATTERN}",
 }
-_VERSION_PINS = {"Gemfile": r"(?m)^ruby[ (].*", "Gemfile.lock": r"(?m)^RUBY VERSION\s+ruby .*\s*"}
+_VERSION_PINS = {
+    "Gemfile": "(?m)^(?:\N{BYTE ORDER MARK})?ruby[ (].*",
+    "Gemfile.lock": r"(?m)^RUBY VERSION\s+ruby .*\s*",
+}
 _GEMFILE_PATH = re.compile(
     r"""\b(?:path|file|git|eval_gemfile|require_relative|load|read\w*|expand_path)\b[ :=>(]+["'](.+?)["']"""
 )
@@ -127,13 +128,14 @@ def requested_version(app: Path) -> str:
     for name, pattern in _VERSION_PATTERNS.items():
         if match := re.search(pattern, context.read_optional(app / name), re.MULTILINE):
             return match[1]
-    return DEBIAN_SERIES
+    return version_files.pinned_number(app, "ruby") or DEBIAN_SERIES
 
 
 def ensure_ruby(ctx: context.BuildContext) -> str:
     """Install the requested Ruby, or another patch release of it. Return its series, such as `3.4`."""
     version = requested_version(ctx.app)
     series = ".".join(version.split(".")[:2])
+    version_files.warn_if_overridden(ctx.app, "ruby", series)
     if series == DEBIAN_SERIES:
         output.step(f"Ruby {version} requested, using Debian's latest {series} release")
         debian.install(DEBIAN_PACKAGES, ctx, is_for_runtime=True)
@@ -178,7 +180,7 @@ def release(app: Path) -> Mapping[str, str]:
         return {"web": "bin/rails server -b 0.0.0.0 -p $PORT"}
     if not (app / "config.ru").is_file():
         return {}
-    has_puma = re.search(r"\bpuma\b", (app / "Gemfile").read_text("utf-8", "replace"))
+    has_puma = re.search(r"\bpuma\b", context.read_optional(app / "Gemfile"))
     return {
         "web": f"bundle exec {'puma -b tcp://0.0.0.0:$PORT' if has_puma else 'rackup -o 0.0.0.0 -p $PORT'} config.ru"
     }

@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from buildpack.builder import conda, context, debian, output
+from buildpack.builder import conda, context, debian, output, version_files
 
 
 def detect(app: Path) -> str | None:
@@ -19,7 +19,9 @@ def detect(app: Path) -> str | None:
 def compile(ctx: context.BuildContext) -> None:
     """Build with the requested Rust version, or else Debian's, and copy only the executables into the app."""
     home = Path(ctx.environment["TMPDIR"], "rust")
-    if version := requested_version(ctx.app):
+    version = requested_version(ctx.app)
+    version_files.warn_if_overridden(ctx.app, "rust", version or "Debian's version")
+    if version:
         conda.install("rust", [version], home, ctx)
     else:
         debian.install(("cargo",), ctx)
@@ -51,10 +53,10 @@ def _executables(directory: Path) -> list[Path]:
 
 
 def requested_version(app: Path) -> str:
-    """Return the version in the app's toolchain file: `1` for the latest stable release, or empty if there is none."""
-    text = "\n".join(file.read_text("utf-8", "replace") for file in sorted(app.glob("rust-toolchain*")))
+    """Return the version in the app's toolchain file or a version file, if any. `1` is the latest stable release."""
+    text = "\n".join(context.read_optional(file) for file in sorted(app.glob("rust-toolchain*")))
     match = re.search(r"""^(?:channel\s*=\s*["'])?(stable|1[\d.]+)""", text, re.MULTILINE)
-    return match[1].replace("stable", "1") if match else ""
+    return match[1].replace("stable", "1") if match else version_files.pinned_number(app, "rust")
 
 
 def release(app: Path) -> Mapping[str, str]:

@@ -115,6 +115,13 @@ def test_app_that_cannot_run_is_refused_before_any_install(
     assert (found in text, hinted_variables(text), tools.take_commands()) == (True, variables, [])
 
 
+def test_nx_repository_without_scripts_is_told_about_app_base(
+    run_job: RunJob, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run_job({"package.json": "{}", "nx.json": "{}", "apps/web/package.json": "{}"}) is None
+    assert "set APP_BASE" in capsys.readouterr().out
+
+
 def test_variables_stand_in_for_files(run_job: RunJob, tools: FakeBuildTools) -> None:
     files = {"index.html": "", "Procfile": "web: old\nworker: work", "Aptfile": "aa", "x": ""}
     result = run_job(files, PROCFILE_WEB="new", PROCFILE_RELEASE="migrate", APTFILE_PACKAGES="bb cc", SLUGIGNORE="/x")

@@ -13,6 +13,7 @@ import pytest
 
 from buildpack.builder import launcher, source
 from buildpack.builder.errors import BuildError
+from buildpack.builder.packs import pythondeps
 from buildpack.receive import daemon
 from buildpack.receive.repositories import Repositories
 from controller.model.releases import Release
@@ -46,6 +47,26 @@ def test_all_workspace_files_are_preserved(tmp_path: Path, manifest: str) -> Non
     (tmp_path / "package.json").write_text(manifest)
     source.select_subdirectory(tmp_path, "apps/api")
     assert _remaining_files(tmp_path) == (names if "workspaces" in manifest else names[:1])
+
+
+@pytest.mark.parametrize(
+    ("settings", "own_file", "is_member"),
+    [
+        ('members = ["apps/*"]', "main.py", True),
+        ('members = ["apps/*"]', "requirements.txt", False),
+        ('members = ["apps/*"]\nexclude = ["apps/api"]', "main.py", False),
+        ('members = ["libs/*"]', "main.py", False),
+    ],
+)
+def test_member_of_a_uv_workspace_keeps_its_siblings_and_lock_file(
+    tmp_path: Path, settings: str, own_file: str, is_member: bool
+) -> None:
+    _create_files(tmp_path, "uv.lock", "apps/lib/pyproject.toml", f"apps/api/{own_file}")
+    (tmp_path / "pyproject.toml").write_text(f"[tool.uv.workspace]\n{settings}")
+    (tmp_path / "apps/api/pyproject.toml").write_text("[project]")
+    source.select_subdirectory(tmp_path, "apps/api")
+    assert (tmp_path / "apps/lib").exists() == is_member
+    assert ("uv.lock" in pythondeps.dependency_files(tmp_path / "apps/api")) == is_member
 
 
 async def test_only_workspace_dependencies_trigger_rebuild(tmp_path: Path) -> None:

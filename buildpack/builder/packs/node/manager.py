@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from buildpack.builder import context, debian, output
+from buildpack.builder import context, debian, output, version_files
 from buildpack.builder.errors import BuildError, BuildRemedy
 from buildpack.builder.packs.node import runtime
 from buildpack.builder.packs.node.workspace import MANAGER_BY_LOCK_FILE
@@ -88,9 +88,12 @@ def requested_manager(root: Path, package: Mapping[str, Any]) -> PackageManager:
         name = "bun"
     engine = context.section(package, "engines").get(name)
     engine_range = engine.strip() if isinstance(engine, str) else ""
+    # Yarn is left out, because projects pin Yarn 1 only to start the later version that their lock file needs.
+    if name != "yarn" and not engine_range and (pinned_version := version_files.pinned_number(root, name)):
+        return PackageManager(name, name, pinned_version)
     if name in ("npm", "bun"):
         return PackageManager(name, name, engine_range or ("latest" if name == "bun" else ""))
-    package_name, lock_range = _compatible_versions(name, (root / lock_files[0]).read_text("utf-8", "replace"))
+    package_name, lock_range = _compatible_versions(name, context.read_optional(root / lock_files[0]))
     return PackageManager(name, package_name, f"{engine_range} {lock_range}".strip())
 
 

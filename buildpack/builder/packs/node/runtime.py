@@ -1,6 +1,6 @@
 """Select the app's Node.js version, and install it in the app if the stack's version does not match.
 
-The allowed versions come from `engines.node`, `devEngines.runtime`, `.nvmrc` or `.node-version`. The app gets the
+The allowed versions come from `engines.node`, `devEngines.runtime`, `volta.node` or a version file. The app gets the
 newest patch release of one major version. Binaries are downloaded from the npm registry.
 """
 
@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from buildpack.builder import context, output
+from buildpack.builder import context, output, version_files
 from buildpack.builder.errors import BuildError, BuildRemedy
 from buildpack.builder.memory import BuildMemory
 
@@ -44,14 +44,14 @@ def requested_range(app: Path, package: Mapping[str, Any]) -> str:
         return engine.strip()
     if version_range := dev_engines(package, "runtime").get("node"):
         return version_range
-    for name in (".nvmrc", ".node-version"):
-        file = app / name
-        if file.is_file():
-            version_range = context.first_line(file)
-            if (codename := version_range.lower().removeprefix("lts/")) in _LTS_MAJORS:
-                return str(_LTS_MAJORS[codename])
-            return "" if version_range in ("node", "stable", "lts/*", "*") else version_range.removeprefix("v")
-    return ""
+    if isinstance(volta_version := context.section(package, "volta").get("node"), str):
+        return volta_version
+    pin = version_files.read_pins(app).get("node")
+    if pin is None:
+        return ""
+    if (codename := pin.text.lower().removeprefix("lts/").removeprefix("lts-")) in _LTS_MAJORS:
+        return str(_LTS_MAJORS[codename])
+    return "" if pin.is_alias else pin.number or pin.text  # Some managers accept a range, such as `>=20`.
 
 
 def dev_engines(package: Mapping[str, Any], kind: str) -> dict[str, str]:
@@ -82,6 +82,7 @@ def ensure_node_runtime(ctx: context.BuildContext, version_range: str) -> NodeRu
     major = min(newest_by_major, key=lambda major: (major != kept_major, major % 2, abs(major - default_major), -major))
     version = newest_by_major[major]
     output.step(f"Using Node.js {version}" + (f", for {version_range}" if version_range else ""))
+    version_files.warn_if_overridden(ctx.app, "node", version)
     return NodeRuntime(version, program.parent.parent if version == stack_version else _install_node(ctx, version))
 
 
