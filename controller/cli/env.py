@@ -5,7 +5,6 @@ Only the commands that read variables import the types of releases, so that the 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 
 import click
@@ -16,11 +15,10 @@ from controller.cli.options import discard_option, json_option, with_app
 from controller.cli.pending import print_pending
 from controller.cli.session import Session
 from controller.model.config_patch import ConfigPatch, EnvEdit
-from controller.model.envfile import check_value, parse_env_file, quote_value
+from controller.model.envfile import NAME_PATTERN, check_value, parse_env_file, quote_value
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
-_VARIABLE_NAME_PATTERN = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _type_option = click.option(
     "-t",
     "--type",
@@ -36,10 +34,9 @@ group = CliGroup("env", help="Manage an app's environment variables.", default_c
 
 def parse_variable_name(text: str) -> str:
     """Validate and return a variable name. Raises `Invalid`."""
-    if not _VARIABLE_NAME_PATTERN.fullmatch(text):
-        raise Invalid(
-            f"invalid variable name {text!r}", hint="use letters, digits and underscores, and do not start with a digit"
-        )
+    if not NAME_PATTERN.fullmatch(text):
+        hint = "use letters, digits, underscores, dots and hyphens, and start with a letter or an underscore"
+        raise Invalid(f"invalid variable name {text!r}", hint=hint)
     return text
 
 
@@ -139,7 +136,21 @@ def set_variables(session: Session, assignments: tuple[str, ...], process_type: 
 
     This creates and deploys a release. New jobs start before the old ones stop.
     """
-    patch_config(session, ConfigPatch(env=EnvEdit(process_type=process_type, values=parse_assignments(assignments))))
+    values = parse_assignments(assignments)
+    _warn_of_unusual_names(values)
+    patch_config(session, ConfigPatch(env=EnvEdit(process_type=process_type, values=values)))
+
+
+def _warn_of_unusual_names(names: Iterable[str]) -> None:
+    if unusual_names := [name for name in names if not name.isidentifier()]:
+        _warn(
+            f"a process that starts through /bin/sh, as with a buildpack, may not get {', '.join(unusual_names)}, "
+            "because that shell drops names with a dot or a hyphen"
+        )
+
+
+def _warn(message: str) -> None:
+    output.print_notice(f"Warning: {message}")
 
 
 @group.command("unset", example="flynn env unset COLOR")
@@ -166,17 +177,18 @@ def import_variables(session: Session, file: str, replaces_all: bool, process_ty
     """Set variables from a dotenv or JSON file.
 
     This creates and deploys one release, or changes nothing if the file has an error. A quoted value can have several
-    lines. References such as $HOME are not expanded.
+    lines. References such as ${HOME} are not expanded. A warning names each line that has one outside single quotes.
     """
     file_name = "standard input" if file == "-" else file
     with click.open_file(file, "rb") as stream:
         if stream.isatty():
             output.print_notice("Enter NAME=VALUE lines, and then press Ctrl-D.")
-        changes = parse_env_file(stream.read(), file_name)
+        changes = parse_env_file(stream.read(), file_name, _warn)
     if not changes:  # With --replace, a failed command before the pipe would remove every variable.
         raise Invalid(f"{file_name} contains no variables", hint="write one NAME=VALUE per line")
     for key, value in changes.items():
         check_value(key, value)
+    _warn_of_unusual_names(changes)
     edit = EnvEdit(process_type=process_type, values=changes, replaces_all=replaces_all, skips_resource_values=True)
     patch_config(session, ConfigPatch(env=edit))
 

@@ -23,6 +23,8 @@ from controller.model.compose import ComposeInputs, ComposeResolution, LocalPath
 from discovery.wire.errors import Invalid, NotFound
 
 _LOG_LINE = re.compile(r'time="[^"]*" level=\w+ msg="(.*)"')
+_RAW_FORMAT_ERROR = 'unsupported env_file format "raw"'
+_RAW_FORMAT_HINT = "the cluster's Compose 2.26 lacks `format: raw`; remove it, and put the values in single quotes"
 
 
 def resolve_project(inputs: ComposeInputs) -> ComposeResolution:
@@ -128,7 +130,7 @@ def _run_config(
     if result.returncode:
         reason = " ".join(line.strip() for line in lines if not _LOG_LINE.fullmatch(line))[:2000]
         message = f"cannot read the compose file: {reason or 'Compose was killed, probably for lack of memory'}"
-        raise Invalid(message, hint="correct the file")
+        raise Invalid(message, hint=_RAW_FORMAT_HINT if _RAW_FORMAT_ERROR in reason else "correct the file")
     warnings = {match[1].replace('\\"', '"') for line in lines if (match := _LOG_LINE.fullmatch(line))}
     # The output is itself a compose file, so every dollar sign is doubled.
     return result.stdout.decode(errors="replace").replace("$$", "$"), tuple(sorted(warnings))

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import contextlib
 import json
 from pathlib import Path
 
@@ -9,6 +10,7 @@ from hypothesis import strategies as st
 
 from controller.cli import change
 from controller.model.envfile import parse_env_file, quote_value
+from discovery.wire.errors import Invalid
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import FakeControllerApi
 
@@ -104,7 +106,7 @@ def test_controller_restart_repeats_no_line(flynn: FlynnRunner, controller: Fake
     assert [line.split()[-1] for line in lines[1:-1]] == ["starting", "up"]
 
 
-@pytest.mark.parametrize("assignment", ["X", "=1", "1X=1", "A B=1", "A-B=1", "PORT=abc", "PORT=65536"])
+@pytest.mark.parametrize("assignment", ["X", "=1", "1X=1", "A B=1", ".A=1", "PORT=abc", "PORT=65536"])
 def test_invalid_assignment_is_rejected(
     flynn: FlynnRunner, controller: FakeControllerApi, app: str, assignment: str
 ) -> None:
@@ -115,14 +117,45 @@ def test_invalid_assignment_is_rejected(
 @given(st.lists(st.text() | st.text("\\'\"\n\r\t #$={}n"), max_size=3))
 def test_every_value_survives_a_dotenv_file(values: list[str]) -> None:
     env = {f"key.{index}": value for index, value in enumerate(values)}
-    assert parse_env_file("".join(f"{key}={quote_value(env[key])}\n" for key in env).encode(), "file") == env
+    content = "".join(f"{key}={quote_value(env[key])}\n" for key in env).encode()
+    assert parse_env_file(content, "file", lambda _: None) == env
+
+
+@pytest.mark.parametrize(
+    ("written", "value", "is_named"),
+    [
+        (r"'\\host\share' # note", r"\\host\share", False),
+        (r"'it\'s ${APP_NAME}'", "it's ${APP_NAME}", False),
+        ("pa$word # it's a note", "pa$word", False),
+        ('"${{DATABASE_URL}} #1"', "${{DATABASE_URL}} #1", False),
+        ('"${APP_NAME}"', "${APP_NAME}", True),
+        ("${PORT:-3000}", "${PORT:-3000}", True),
+        ("x/$APP_NAME", "x/$APP_NAME", True),
+        (r'"pa\$word"', r"pa\$word", True),
+        ("`two words`", "`two words`", True),
+        ('{"color": "red #1"}', '{"color": "red', True),
+    ],
+)
+def test_line_that_other_tools_read_differently_is_named(written: str, value: str, is_named: bool) -> None:
+    content, warnings = f"APP_NAME=shop\n\nVALUE={written}\n".encode(), list[str]()
+    assert parse_env_file(content, "file", warnings.append)["VALUE"] == value
+    assert [warning[:14] for warning in warnings] == ["line 3 of file"] * is_named
+    with pytest.raises(Invalid, match="line 3") if is_named else contextlib.nullcontext():
+        parse_env_file(content, "file")
+
+
+def test_name_with_a_dot_can_be_set_read_and_unset(flynn: FlynnRunner, app: str) -> None:
+    result = flynn("env", "set", "discovery.type=x")
+    assert (result.code, "/bin/sh" in result.err) == (0, True)
+    assert flynn.ok("env", "get", "discovery.type") == "x\n"
+    flynn.ok("env", "unset", "discovery.type")
 
 
 def test_exported_variables_are_imported_unchanged(
     flynn: FlynnRunner, controller: FakeControllerApi, app: str, home: Path
 ) -> None:
     (home / "file").write_bytes(b'\xef\xbb\xbf# note\r\nexport A=${HOME} # note\r\nKEY="one\r\nB=two"\r\n')
-    flynn.ok("env", "import", "file")
+    assert "Warning: line 2 of file has a reference" in flynn("env", "import", "file").err
     assert latest_env(controller) == {"A": "${HOME}", "COLOUR": "blue", "KEY": "one\nB=two"}
     assert len(flynn.ok("env").splitlines()) == 3
     for options in ((), ("--json",)):

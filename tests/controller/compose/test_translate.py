@@ -49,6 +49,16 @@ def test_malformed_file_is_refused_with_the_reason(text: str, reason: str) -> No
         read_project()
 
 
+def test_raw_env_file_is_refused_with_advice_that_gives_the_same_value() -> None:
+    Path("a.env").write_text("A=$B #1")
+    Path("compose.yaml").write_text("services: {a: {image: a, env_file: [{path: a.env, format: raw}]}}")
+    with pytest.raises(Invalid) as refusal:
+        read_project()
+    assert "single quotes" in refusal.value.hint
+    Path("a.env").write_text("A='$B #1'")
+    assert read(a={"env_file": [{"path": "a.env"}]}).services["a"].env == {"A": "$B #1"}
+
+
 def test_all_refusals_are_reported_together() -> None:
     Path("state").mkdir()
     Path("state/db").write_bytes(b"\0")
