@@ -26,6 +26,8 @@ _READ_BYTES = 256 * 1024
 _SUBSCRIBER_MAX_BYTES = 4 * 1024 * 1024
 _PIPE_BYTES = 256 * 1024
 """The output buffer of a job while hostd is down, such as during an update. Larger reads are also cheaper."""
+PROGRESS_LINE_DELAY_S = 2.0
+"""How long output that redraws one line with carriage returns stays invisible, because readers wait for a newline."""
 _TTY_END_OF_FILE = b"\x04"
 
 
@@ -62,6 +64,7 @@ class OutputPump:
         self._is_paused = False
         self._may_pause = True
         self._streams_by_fd: dict[int, int] = {}
+        self._streams_with_timer: set[int] = set()
         self._has_tty = fds.pty_fd >= 0
         self.finished = asyncio.Event()
         for fd, stream in ((fds.stdout_fd, STDOUT), (fds.stderr_fd, STDERR), (fds.pty_fd, STDOUT)):
@@ -94,10 +97,17 @@ class OutputPump:
         if not read_bytes:
             self._end(fd, stream)
             return
+        if self._log is not None and stream not in self._streams_with_timer:
+            self._streams_with_timer.add(stream)
+            self._loop.call_later(PROGRESS_LINE_DELAY_S, self._end_progress_line, self._log, stream)
         if self._subscribers:
             for subscriber in self._subscribers:
                 subscriber.put(stream, data)
             self._pause_if_behind()
+
+    def _end_progress_line(self, job_log: JobLog, stream: int) -> None:
+        self._streams_with_timer.remove(stream)
+        job_log.end_progress_line(stream)
 
     def _consume(self, stream: int, fd: int) -> tuple[int, bytes]:
         if self._log is not None:

@@ -47,6 +47,7 @@ _CHUNK_MERGE_WINDOW_US = 1000
 _FLOOD_THRESHOLD_S = 10.0
 """A segment that fills this quickly indicates a flood. It is reported once per `_FLOOD_REPORT_INTERVAL_S`."""
 _FLOOD_REPORT_INTERVAL_S = 60.0
+_PROGRESS_LINE_MAX_BYTES = 4096
 _OPEN_FLAGS = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
 _NO_RECORD = IndexRecord(0, -1, -1, KIND_CLOSED, 0)
 
@@ -66,6 +67,7 @@ class JobLog:
         self._record_count = 0
         self._last_record = _NO_RECORD
         self._stream_ends: dict[int, int] = {}  # the end of each stream's last chunk in this segment
+        self._stream_starts: dict[int, int] = {}  # where each stream last began to write after another one
         self._midline_streams: set[int] = set()  # streams that entered this segment in the middle of a line
         self._segment_created_at = 0.0
         self._flood_reported_at = -_FLOOD_REPORT_INTERVAL_S
@@ -145,6 +147,17 @@ class JobLog:
             if self._is_midline(stream):
                 self.append(stream, b"\n", kind=KIND_NEWLINE)
 
+    def end_progress_line(self, stream: int) -> None:
+        """Terminate the stream's unfinished line if its last bytes contain a carriage return."""
+        end = self._stream_ends.get(stream)
+        if end is None or self.is_ended:
+            return
+        start = max(self._stream_starts.get(stream, end), self._segment_start, end - _PROGRESS_LINE_MAX_BYTES)
+        with contextlib.suppress(OSError):
+            last_bytes = os.pread(self._data_fd, end - start, start - self._segment_start)
+            if b"\r" in last_bytes.rpartition(b"\n")[2]:
+                self.end_stream(stream)
+
     def end(self) -> None:
         """Terminate all unfinished lines and close the log."""
         if not self.is_ended:
@@ -223,6 +236,8 @@ class JobLog:
         self._record_count, self._last_record = number + 1, record
 
     def _advance(self, stream: int, written_bytes: int) -> None:
+        if self._stream_ends.get(stream) != self._position:
+            self._stream_starts[stream] = self._position
         self._position += written_bytes
         self._stream_ends[stream] = self._position
         self._notify()

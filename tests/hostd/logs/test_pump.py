@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from hostd.errors import JobNotRunning
+from hostd.logs import pump
 from hostd.logs.pump import InputPump, OutputPump
-from hostd.logs.reader import LogReader
+from hostd.logs.reader import LogReader, raw_chunks
 from hostd.logs.writer import JobLog
 from hostd.runtime.spawner.messages import SpawnedProcess
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
@@ -37,6 +38,26 @@ async def test_output_goes_to_the_log_and_ends_with_the_pipes(tmp_path: Path) ->
     async with asyncio.timeout(TIMEOUT_S):
         await output.finished.wait()
     assert sorted(logged_lines(log)) == [(1, "one"), (1, "two"), (2, "oops")]
+    log.end()
+
+
+async def test_line_that_is_redrawn_with_carriage_returns_becomes_visible(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pump, "PROGRESS_LINE_DELAY_S", 0.01)
+    (out_read, out_write), (err_read, err_write) = os.pipe(), os.pipe()
+    log = JobLog(tmp_path / "j")
+    output = OutputPump(SpawnedProcess(1, stdout_fd=out_read, stderr_fd=err_read), log)
+    os.write(out_write, b"one\r\nunfini")
+    await async_wait_until("the first line is logged", lambda: logged_lines(log))
+    os.write(err_write, b"\r10%")
+    await async_wait_until("the progress is visible", lambda: (2, "\r10%") in logged_lines(log))
+    os.write(out_write, b"shed\n")
+    os.close(out_write)
+    os.close(err_write)
+    await asyncio.wait_for(output.finished.wait(), TIMEOUT_S)
+    assert logged_lines(log) == [(1, "one"), (2, "\r10%"), (1, "unfinished")]
+    assert b"".join(data for stream, data in raw_chunks(log.directory, log.position) if stream == 2) == b"\r10%"
     log.end()
 
 
