@@ -628,6 +628,19 @@ class ControllerStore:
 
         return await transact(self.raw, swap)
 
+    async def delete_volume(self, volume: VolumeRecord) -> bool:
+        """Delete a volume's record. Returns `False` and changes nothing if the record is not as expected."""
+
+        async def delete(transaction: Transaction) -> bool:
+            name = f"{volume.app_id}.{volume.name}"
+            if await transaction.get(VOLUMES, name) != volume:
+                return False
+            transaction.delete(VOLUMES, name)
+            transaction.add(event_put("volume", volume.app_id, volume.name))
+            return True
+
+        return await transact(self.raw, delete)
+
     async def add_events(self, events: Sequence[Put]) -> None:
         await self.raw.txn([], list(events))
 

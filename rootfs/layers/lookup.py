@@ -53,6 +53,12 @@ def find(layers: Sequence[Path], path: str) -> ResolvedPath:
         return _PathResolver(layers, stack).find(path)
 
 
+def kind_of(layers: Sequence[Path], path: str) -> int:
+    """Return `find(layers, path).kind` for a file of any size. Raises `NameInvalid` for a symlink loop."""
+    with ExitStack() as stack:
+        return _PathResolver(layers, stack).find(path, reads_content=False).kind
+
+
 class _PathResolver:
     """One lookup. A directory is a list of descriptors, one for each layer that contributes to it, top first."""
 
@@ -68,7 +74,7 @@ class _PathResolver:
         self._stack.callback(os.close, fd)
         return fd
 
-    def find(self, path: str) -> ResolvedPath:
+    def find(self, path: str, *, reads_content: bool = True) -> ResolvedPath:
         pending_names, stack, names = _path_components(path), [self._root_fds], [""]
         symlink_count = step_count = 0
         while pending_names:
@@ -94,7 +100,7 @@ class _PathResolver:
                 raise NameInvalid(f"{path} has too many levels of symbolic links")
             else:
                 resolved = posixpath.normpath("/".join((*names, name, *pending_names))).lstrip("/")
-                if not stat.S_ISREG(mode) or pending_names:
+                if not stat.S_ISREG(mode) or pending_names or not reads_content:
                     return ResolvedPath(resolved, 0 if pending_names else stat.S_IFMT(mode))
                 return ResolvedPath(
                     resolved, stat.S_IFREG, self._content(parent, name, path), self._layer_by_fd[parent]

@@ -39,6 +39,7 @@ from controller.state.store import ControllerStore, startable_artifacts
 from discovery import clock
 from discovery.types import Put
 from discovery.wire.errors import Invalid, NotFound, Remedy, ServiceError, quote_log
+from hostd.errors import InvalidSpec
 from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
 
 log = logging.getLogger(__name__)
@@ -516,9 +517,11 @@ class Rollout:
             advice = f"If the node has no room for two, {_STOP_OLD_JOB_FIRST}: flynn scale {type}=singleton"
             remedy = await self._remedy(_STOP_OLD_JOB_FIRST, f"scale {type}=singleton")
             return RolloutFailed(f"{reason}\n{advice}", reason=reason, remedies=[remedy])
-        if job.error is not None:
-            outcome = f"could not start: {job.error.message} (node {job.host_id})"
-        elif job.end_reason in FAILURE_CAUSES:
+        if job.error is not None:  # The app has not run, so it cannot have met a lock of the old job.
+            reason = f"{type} job {job.spec.id} could not start: {job.error.message} (node {job.host_id})"
+            has_advice = job.error.code == InvalidSpec.code and job.error.hint  # Other hints are for a node's operator.
+            return await self._failure_with_log(job, reason, f"\n{job.error.hint}" if has_advice else "")
+        if job.end_reason in FAILURE_CAUSES:
             outcome = FAILURE_CAUSES[job.end_reason]
         elif job.exit_status is None:
             outcome = "ended with an unknown status"

@@ -17,12 +17,28 @@ from pathlib import Path
 
 from hostd.runtime.storage.snapshots import run_write_command
 from rootfs.errors import NameInvalid
-from rootfs.layers.lookup import find
+from rootfs.layers.lookup import find, kind_of
 
 _COPY_SCRIPT = """
 cd "$1" && export LIBMOUNT_FORCE_MOUNT2=always
 mount -t overlay -o "ro,nodev,nosuid,noexec,lowerdir=$2" overlay root && exec cp -a -- "root/$3/." "$4/"
 """
+
+
+def check_mount_points(layers: Sequence[Path], paths: Sequence[str]) -> None:
+    """Raise `NameInvalid` if the image has a file at the mount point of a volume. `layers` are ordered bottom first."""
+    for path in paths:
+        if any(path.startswith(f"{other}/") for other in paths):
+            continue  # The outer volume hides what the image has there.
+        is_file = False
+        with suppress(NameInvalid):  # The mount reports a path that cannot be resolved.
+            is_file = kind_of(layers, path) == stat.S_IFREG
+        if is_file:
+            raise NameInvalid(
+                f"cannot mount a volume at {path}, because a volume is a directory and the image has a file there",
+                hint=f"mount it at a directory; to keep only a data file, run `flynn volume keep {path}`; "
+                "to replace a configuration file, list it under `files` in flynn.yaml",
+            )
 
 
 def volume_initializer(layers: Sequence[Path], path: str, user: str = "0") -> Callable[[Path], None] | None:

@@ -385,6 +385,7 @@ class StorageStep:
 
         A new volume is initialized with the image's content at its path.
         """
+        copyup.check_mount_points(image, [volume.path for volume in spec.volumes])
         by_name = {}
         disks = self._volume_disks[spec.id] = []
         for index, volume in enumerate(spec.volumes):

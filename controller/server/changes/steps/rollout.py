@@ -24,7 +24,7 @@ from controller.model.releases import DETECTED_PORT_META_KEY, NewRelease, Releas
 from controller.server.changes.engine import locks
 from controller.server.changes.engine.run import ChangeRun
 from controller.server.changes.engine.steps import DeployStep, Undo
-from controller.server.changes.steps import local_data, operations
+from controller.server.changes.steps import local_data, operations, volumes
 from controller.server.changes.steps.plan import AppDeploy, Stage
 from controller.server.changes.steps.release import store_target
 from controller.server.changes.steps.scaling import stop_types
@@ -225,9 +225,11 @@ class ReturnToBase(Undo, frozen=True, kw_only=True):
             await DeploymentStore(run.api.store).cancel(deployment.id)
             await run.api.follow(WATCH_DEPLOYMENT(deployment.id), lambda _: None)
         app = await AppDeploy.load(run, self.app_id)  # The deployment may have ended since the app was read.
-        if app.app.release_id == app.progress.base_id:  # The deployment has failed, and has restored the old jobs.
-            return None
         new = await run.api.store.release(self.app_id, deployment.new_release_id)
+        if app.app.release_id == app.progress.base_id:  # The deployment has failed, and has restored the old jobs.
+            if app.base:
+                await volumes.remove_unused_volumes(run, new, app.base)
+            return None
         if app.base is None or not app.is_deployed:
             await stop_types(run, self.app_id)
             return UndoResult(notes=(f"{app.app.name} is new, so it was only stopped",), has_effects=True)

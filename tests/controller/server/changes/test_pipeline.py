@@ -15,7 +15,7 @@ from controller.loops.scheduler.volume_manager import VolumeManager
 from controller.model.apps import App, NewApp
 from controller.model.builds import BuildOutcome
 from controller.model.changes import AppHold, Change
-from controller.model.config_patch import ConfigPatch, EnvEdit, LimitsEdit
+from controller.model.config_patch import ConfigPatch, EnvEdit, LimitsEdit, VolumeEdit
 from controller.model.deployments import NewRestart
 from controller.model.endpoints.changes import CANCEL_CHANGE, LIST_CHANGES, PATCH_CONFIG
 from controller.model.endpoints.deployments import LIST_DEPLOYMENTS, RESTART_JOBS
@@ -25,7 +25,9 @@ from controller.model.routes import AppProbe, NewRoute, RouteUrl
 from controller.state.app_lock import describe_change, hold_app_lock
 from controller.state.store import ControllerStore
 from discovery.wire.errors import ServiceError
+from hostd.errors import InvalidSpec
 from hostd.tables import CONTROLLER_LEADER, VOLUMES
+from hostd.types.jobs import JobSpec
 from hostd.types.limits import MIB
 from hostd.types.volumes import VolumeMove, VolumeRecord
 from router.tables import POLICIES, SLEEP_STATES
@@ -228,3 +230,22 @@ async def test_scaling_is_told_to_wait_for_a_deployment(shop: PipelineApp) -> No
     with pytest.raises(DeploymentInProgress) as refusal:
         await shop.client.scale("shop", Scale(processes={"web": 2}))
     assert refusal.value.detail[LOCK_HOLDER_DETAIL] == "the deployment in progress"
+
+
+@pytest.mark.parametrize("was_mounted", [False, True])
+async def test_failed_deploy_removes_its_new_volume_only_if_no_job_has_mounted_it(
+    shop: PipelineApp, host: FakeHost, store: ControllerStore, monkeypatch: pytest.MonkeyPatch, was_mounted: bool
+) -> None:
+    def refuse(spec: JobSpec) -> tuple[int, ...]:
+        if was_mounted:
+            launch(spec)
+        raise InvalidSpec("the image has a file there", hint="mount it at a directory")
+
+    await outcome_of(shop.client, await shop.patch(volume=VolumeEdit(name="data", path="/data")))
+    launch = host._launch
+    monkeypatch.setattr(host, "_launch", refuse)
+    outcome = await outcome_of(shop.client, await shop.patch(volume=VolumeEdit(name="conf", path="/www/index.html")))
+    assert ("mount it at a directory" in str(outcome.error), "singleton" in str(outcome.error)) == (True, False)
+    names = sorted(volume.name for volume in (await store.volumes(shop.app.id)).values())
+    assert names == (["conf", "data"] if was_mounted else ["data"])
+    assert len(host.volumes) == len(names)

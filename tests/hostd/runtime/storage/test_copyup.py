@@ -1,4 +1,4 @@
-"""The owner of a new volume."""
+"""The mount point and the owner of a new volume."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from hostd.runtime.storage.copyup import volume_initializer
+from hostd.runtime.storage.copyup import check_mount_points, volume_initializer
+from rootfs.errors import NameInvalid
 
 
 @pytest.mark.needs_root
@@ -33,3 +34,11 @@ def test_volume_with_content_or_another_owner_keeps_its_owner(tmp_path: Path, ui
     assert fill is not None
     fill(tmp_path)
     assert tmp_path.stat().st_uid == uid
+
+
+def test_volume_cannot_be_mounted_on_a_file_of_the_image(tmp_path: Path) -> None:
+    (tmp_path / "www").mkdir()
+    (tmp_path / "www/index.html").write_bytes(bytes(2**21))
+    check_mount_points([tmp_path], ["/www", "/www/index.html", "/missing"])
+    with pytest.raises(NameInvalid, match="the image has a file there"):
+        check_mount_points([tmp_path], ["/www/index.html"])
