@@ -167,7 +167,7 @@ def _remove_all_but(root: Path, subdirectory: str) -> list[Path]:
     Return the relative paths that such files can have.
     """
     version_paths = [parent / name for parent in Path(subdirectory).parents for name in version_files.FILE_NAMES]
-    kept_paths = {root / path for path in (subdirectory, *version_paths) if (root / path).exists()}
+    kept_paths = {root / path for path in (Path(subdirectory), *version_paths) if (root / path).exists()}
     kept_parents = {parent for path in kept_paths for parent in path.parents if parent.is_relative_to(root)}
     for directory in kept_parents:
         is_reached_by_link = directory.resolve() != root.resolve() / directory.relative_to(root)

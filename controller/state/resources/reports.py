@@ -438,8 +438,8 @@ def _unrestorable_tenants(appliance: Appliance, resources: Sequence[NamedResourc
 def image_problems(appliance: Appliance, image: ImageStatus, resources: Sequence[NamedResource]) -> Iterator[Condition]:
     """Yield a problem if the last rebuild of an appliance's image has failed. Nothing retries that by itself."""
     if image.artifact_id and image.error:
-        text = f"keeps its old image, which may lack fixes: {image.error.splitlines()[0]}"
-        hint = f"To try again and see the whole error, run `flynn resource update {appliance.provider}`."
+        text = "keeps its old image, which may lack fixes, because the build of a new one has failed"
+        hint = f"To try again and see the error, run `flynn resource update {appliance.provider}`."
         yield _condition("database-image", text, hint, resources=resources, subject=appliance.id)
 
 
