@@ -145,7 +145,7 @@ def select_subdirectory(root: Path, subdirectory: str, *, needs_repository: bool
     """
     app = root / subdirectory
     if needs_repository:
-        retained_dir, pathspecs = root, ["."]
+        pathspecs = ["."]
     elif workspace.root_of(app):
         exclusions = [f":(exclude,literal){path.relative_to(root)}" for path in workspace.unrelated_members(root, app)]
         pathspecs = [".", *exclusions]
