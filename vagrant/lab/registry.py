@@ -13,12 +13,12 @@ import re
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from vagrant.lab.sandbox import COMMAND_TIMEOUT_S, sh
+from vagrant.lab.sandbox import COMMAND_TIMEOUT_S, Sandbox, sh
 from vagrant.lab.stand_ins import build_stand_in
 
 _START_TIMEOUT_S = 60.0
@@ -72,6 +72,22 @@ def open_registry(host: str = "127.0.0.1", *, port: int = 0, password: str = "")
                 yield LabRegistry(_wait_for_address(process, log_file), password)
             finally:
                 process.kill()
+
+
+@contextmanager
+def mirrored_stand_ins(sandbox: Sandbox, images: Sequence[str]) -> Iterator[None]:
+    """Let a sandbox's builds find stand-ins under the official names, such as `nginx` or `ghcr.io/astral-sh/uv`."""
+    with ExitStack() as stack:
+        if images:
+            registry = stack.enter_context(open_registry(sandbox.gateway))
+            for image in images:
+                registry.add(image.removeprefix("ghcr.io/"))
+            sandbox.run("flynn", "registry", "add", registry.address, "--insecure")
+            stack.callback(sandbox.run, "flynn", "registry", "remove", registry.address)
+            for host in ("docker.io", "ghcr.io"):
+                sandbox.run("flynn", "registry", "mirror", registry.address, "--for", host)
+                stack.callback(sandbox.run, "flynn", "registry", "remove", host)
+        yield
 
 
 def _wait_for_address(process: subprocess.Popen[bytes], log_file: Path) -> str:

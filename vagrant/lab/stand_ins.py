@@ -1,4 +1,4 @@
-"""Build stand-ins for the official `debian`, `python` and `node` images from packages. Requires root.
+"""Build stand-ins for official images, such as `debian`, `python`, `node` and `nginx`, from packages. Requires root.
 
 They have the layout and roughly the size of the originals, and trust this host's certificate authorities. The image
 `tiny` is BusyBox with an HTTP server. The recipes are in `images/`. Delete `CACHE_DIR` to get newer packages.
@@ -31,12 +31,22 @@ def build_stand_in(image: str) -> str:
     """Build an image, such as `python:3.13-slim`, unless it is cached. Return its location in skopeo's syntax.
 
     The tag selects the Debian release (by default the platform's), `slim`, and the version of Python or Node.js.
+    `nginx`, `php:apache`, `oven/bun` and `astral-sh/uv` exist in one version each.
     Raises `ValueError` for any other image or variant, such as `alpine`.
     """
     return _export(_build_base(image))
 
 
 def _build_base(image: str) -> str:
+    match image.removesuffix(":latest"):
+        case "nginx":
+            return _build("nginx", BASE=_build_base("debian"))
+        case "php:apache":
+            return _build("php-apache", BASE=_build_base("debian"))
+        case "oven/bun":
+            return _build("bun", BASE=_build_base("debian"), NODE=_build_base("node:slim"))
+        case "astral-sh/uv":
+            return _build("uv", INSTALLER=_build_installer())
     name, _, tag = image.partition(":")
     words = set(tag.split("-")) - {"", "latest", "stable", "lts"}
     version = next((word for word in words if re.fullmatch(r"\d+(\.\d+)*", word)), "")
@@ -51,9 +61,12 @@ def _build_base(image: str) -> str:
     if name == "debian":
         return debian
     base = debian if "slim" in words else _build("buildpack-deps", BASE=debian)
-    installer = _build("installer", BASE=_build("debian", SUITE=DEBIAN_SUITE))
     version = _NEWEST_VERSIONS[name] if version in ("", "3") else version
-    return _build(name, BASE=base, INSTALLER=installer, VERSION=version)
+    return _build(name, BASE=base, INSTALLER=_build_installer(), VERSION=version)
+
+
+def _build_installer() -> str:
+    return _build("installer", BASE=_build("debian", SUITE=DEBIAN_SUITE))
 
 
 def _buildah(*arguments: str) -> None:
