@@ -171,6 +171,12 @@ class DataAtRisk(ChangeFailed):
     code = "data_at_risk"
 
 
+class VolumeNotWritable(ChangeFailed):
+    """The user of a new release cannot write to one of the app's volumes."""
+
+    code = "volume_not_writable"
+
+
 class UnknownProcessType(Invalid):
     code = "unknown_process_type"
 

@@ -7,6 +7,9 @@ import re
 from controller.model.errors import InvalidName
 
 APP_NAME_LENGTH_MAX = 40
+USUAL_HTTP_PORTS = frozenset(
+    {80, 1337, 3000, 3001, 3333, 4000, 4173, 4200, 4321, 5000, 5001, 5173, 7860, 8000, 8080, 8501, 8888}
+)
 _APP_NAME = re.compile(r"(?!.*--)[a-z](?:[a-z0-9-]{0,38}[a-z0-9])?")
 _PROCESS_TYPE = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,30}[a-z0-9])?", re.IGNORECASE)
 

@@ -49,6 +49,8 @@ HIDDEN_VALUE = "(hidden)"
 """Replaces a secret in a response. In a new release, it stands for the value in the current release."""
 DETECTED_PORT_META_KEY = "web.port"
 """Metadata key of a release: the fixed port on which `web` was found to listen. A `PORT` variable takes precedence."""
+PENDING_PORT_VARIABLE = "PORT_FOR_NEXT_DEPLOY"
+"""The next deploy of code turns this variable into `PORT`. Setting `PORT` itself would restart the old code with it."""
 BUILD_ENV_META_KEY = "build.env"
 """Metadata key of a release: a digest of its build's variables and images. It is secret, as it confirms a guess."""
 APP_ENV_MAX_BYTES = 100 * 1024

@@ -88,6 +88,17 @@ async def probe(host: str, port: int, check: HealthCheck) -> str:
     return (await _probe_port(host, port, check)).problem
 
 
+async def answers_http(host: str, port: int, timeout_s: float) -> bool:
+    """Return whether a port answers a request with HTTP/1, whatever the status. This reads only the first bytes."""
+    with contextlib.suppress(OSError, asyncio.IncompleteReadError):
+        async with asyncio.timeout(timeout_s):
+            reader, writer = await asyncio.open_connection(host, port)
+            with contextlib.closing(writer):
+                writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\nUser-Agent: hostd\r\nConnection: close\r\n\r\n")
+                return await reader.readexactly(len(b"HTTP/1.")) == b"HTTP/1."
+    return False
+
+
 async def _probe_port(host: str, port: int, check: HealthCheck) -> ProbeVerdict:
     timeout_s = check.effective_start_timeout_s if check.kind == "http-any" else check.timeout_s
     try:

@@ -29,7 +29,7 @@ from hostd.jobs import drain
 from hostd.jobs.batch import with_grant
 from hostd.jobs.context import HostContext
 from hostd.jobs.execs import ExecManager
-from hostd.jobs.health import ExecProbe, HealthChecker, is_stopped_process
+from hostd.jobs.health import ExecProbe, HealthChecker, answers_http, is_stopped_process
 from hostd.logs.pump import InputPump, OutputPump
 from hostd.runtime.cgroup.classes import is_database_server, oom_score_adj_of, priority_of
 from hostd.runtime.cgroup.tree import LimitEvents
@@ -37,13 +37,15 @@ from hostd.runtime.descriptors import JOB_RESERVE_FDS, UPKEEP_RESERVE_FDS, requi
 from hostd.runtime.launch import LaunchedJob, Launcher
 from hostd.runtime.network.manager import NetworkState
 from hostd.runtime.spawner.messages import AdoptionInfo, ProcessExit, SpawnedProcess
-from hostd.types.jobs import Job, JobSpec
+from hostd.types.jobs import GUESSED_PORT_LABEL, Job, JobSpec
 from hostd.types.limits import MIB
 from hostd.types.network import Port
 
 log = logging.getLogger(__name__)
 _PORT_SCAN_INTERVAL_S, _PORT_SCANS_MAX = 2.0, 60
-_LOOPBACK_PORTS_MAX = 8
+_REPORTED_PORTS_MAX = 8
+_HTTP_PROBE_TIMEOUT_S = 10.0
+_HTTPS_PORT = 443
 
 _OUTPUT_EOF_TIMEOUT_S = 5.0
 _KILL_RETRY_DELAY_S = 30.0
@@ -81,6 +83,7 @@ class JobRun:
         self._drain_timeout_s = spec.drain_timeout_s
         self._is_released = False
         self._needs_relaunch = asyncio.Event()
+        self._http_ports: set[int] = set()
         self._kill_reason = ""
         self._eviction: ErrorBody | None = None
         self._kill_requested = asyncio.Event()
@@ -527,36 +530,65 @@ class JobRun:
         addresses = drain.listen_addresses(self._job.pid, self.spec.ports[index].protocol)
         if not addresses:
             return "; the job is not listening on any port"
-        hint = f"; the job listens on {', '.join(addresses[:5])}"
-        if "app" in self.spec.labels and index == 0 and (number := self._detect_fixed_port()):
-            hint += f"; to send requests there: flynn env set PORT={number}"
-        return hint
+        return f"; the job listens on {', '.join(addresses[:5])}"
 
     async def _report_listeners(self) -> None:
         """Publish where the job listens while it starts, so that a deploy need not wait for its timeout."""
+        is_web = self.spec.labels.get("type") == "web" and not self.spec.has_host_network
         for _ in range(_PORT_SCANS_MAX):
             await asyncio.sleep(_PORT_SCAN_INTERVAL_S)
-            if self._job.status != "running" or self._job.is_up:
+            if is_web:
+                await self._find_http_ports()
+            if self._job.status != "running":
+                return
+            if self._job.is_up:
+                if is_web:
+                    await self._report_extra_ports()
                 return
             fixed, loopback = self._detect_fixed_port(), self._detect_loopback_ports() or msgspec.UNSET
             if (fixed, loopback) != (self._job.detected_port, self._job.loopback_ports):
                 await self._context.records.change(self.spec.id, "down", detected_port=fixed, loopback_ports=loopback)
 
+    async def _report_extra_ports(self) -> None:
+        own_numbers = {self._target_port(index) for index in range(len(self.spec.ports))}
+        if numbers := sorted(drain.reachable_ports(self._job.pid, "tcp") - own_numbers):
+            await self._context.records.change(self.spec.id, "up", extra_ports=tuple(numbers[:_REPORTED_PORTS_MAX]))
+
+    async def _find_http_ports(self) -> None:
+        """If the job has several ports that could be its `PORT`, find those that answer HTTP."""
+        candidates = self._port_candidates()
+        if not 1 < len(candidates) <= _REPORTED_PORTS_MAX:
+            return
+        # nginx and Apache answer plain HTTP on a TLS port too, with an error page.
+        numbers = sorted(candidates - self._http_ports - {_HTTPS_PORT})
+        probes = (answers_http(self._job.ip, number, _HTTP_PROBE_TIMEOUT_S) for number in numbers)
+        answers = await asyncio.gather(*probes)
+        self._http_ports.update(number for number, is_http in zip(numbers, answers, strict=True) if is_http)
+
     def _detect_loopback_ports(self) -> tuple[int, ...]:
         if self.spec.has_host_network:
             return ()
         numbers = sorted({int(address.rpartition(":")[2]) for address in drain.listen_addresses(self._job.pid)})
-        return () if drain.reachable_ports(self._job.pid, "tcp") else tuple(numbers[:_LOOPBACK_PORTS_MAX])
+        return () if drain.reachable_ports(self._job.pid, "tcp") else tuple(numbers[:_REPORTED_PORTS_MAX])
 
     def _detect_fixed_port(self) -> int:
         """Return the value for `Job.detected_port`."""
-        job, ports = self._job, self.spec.ports
-        if job.status != "running" or job.is_up or self.spec.has_host_network or len(ports) != 1:
-            return 0
-        if ports[0].number or ports[0].target or ports[0].protocol != "tcp":
-            return 0
+        numbers = self._port_candidates()
+        if len(numbers) > 1:
+            numbers &= self._http_ports
+        return numbers.pop() if len(numbers) == 1 else 0
+
+    def _port_candidates(self) -> set[int]:
+        """Return the reachable ports of a starting job that does not listen on its `PORT`, unless that is declared."""
+        job = self._job
+        if job.status != "running" or job.is_up or self.spec.has_host_network or len(self.spec.ports) != 1:
+            return set()
+        (port,) = self.spec.ports
+        is_declared = port.number or (port.target and GUESSED_PORT_LABEL not in self.spec.labels)
+        if is_declared or port.protocol != "tcp":
+            return set()
         numbers = drain.reachable_ports(job.pid, "tcp")
-        return numbers.pop() if len(numbers) == 1 and job.ports[0] not in numbers else 0
+        return set() if self._target_port(0) in numbers else numbers
 
     # Stopping and cleanup
 

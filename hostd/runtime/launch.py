@@ -363,6 +363,7 @@ def environment(
     """Return the job's environment. In increasing precedence: defaults, proxy and store, spec, ports."""
     env = {"PATH": DEFAULT_PATH, "HOME": "/root" if user_of(spec)[0] == 0 else "/"}
     env["HOSTNAME"] = spec.hostname or spec.id
+    env["TINI_SUBREAPER"] = "1"  # Our init is PID 1. Without this, an image's own tini warns about that at each start.
     if spec.has_tty:
         env["TERM"] = "xterm"
     if spec.inherits_proxy:

@@ -65,6 +65,8 @@ class ExecStarted(msgspec.Struct, frozen=True, kw_only=True):
 
 OWN_PORT_LABEL = "own_port_variable"
 """The label of a job whose own `PORT` variable is not replaced with its first port."""
+GUESSED_PORT_LABEL = "is_port_guessed"
+"""The label of a job whose port has a `target` that nobody has declared. See `Job.detected_port`."""
 TASK_TYPE_LABEL = "task_type"
 """The label of a one-off job that runs with the settings of this process type. Its label `type` is empty."""
 TEAM_LABEL = "team"
@@ -233,7 +235,12 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     end_reason: str = ""
     error: ErrorBody | None = None
     detected_port: int = 0
-    """The only reachable TCP port of a job that did not listen on its `PORT`, while it started or was stopped."""
+    """Where a job listened instead of its `PORT`, while it started or was stopped. Loopback addresses do not count.
+
+    This is its only TCP port, or else the only one that answered HTTP. It is 0 if the spec declares the port.
+    """
+    extra_ports: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The lowest reachable TCP ports that a `web` job had besides its own, shortly after it came up."""
     loopback_ports: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
     """The lowest TCP ports of a job that listened only on loopback while it started."""
     health_problem: str | msgspec.UnsetType = msgspec.UNSET

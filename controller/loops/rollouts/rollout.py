@@ -26,7 +26,7 @@ from controller.model.deployments import Deployment
 from controller.model.errors import ArtifactNotFound
 from controller.model.jobs import FAILURE_CAUSES
 from controller.model.log_excerpts import without_library_frames
-from controller.model.names import is_web
+from controller.model.names import USUAL_HTTP_PORTS, is_web
 from controller.model.releases import Release, initial_counts
 from controller.state.deployments import DeploymentStore
 from controller.state.fleet import translate
@@ -35,6 +35,7 @@ from controller.state.fleet.hosts import HostTracker, group_of
 from controller.state.fleet.log_tail import mask_lines, read_tail
 from controller.state.fleet.memory import MemoryShortfall, wait_for_memory
 from controller.state.fleet.observed import fixed_ports
+from controller.state.rehearsals import code_ids
 from controller.state.store import ControllerStore, startable_artifacts
 from discovery import clock
 from discovery.types import Put
@@ -61,11 +62,10 @@ CANCELLATION_CHECK_INTERVAL_S = 1.0
 PROGRESS_EVENTS_MAX = 2500
 """Enough to replace the most jobs that an app may have. A tenant can cause any number of changes in a rollout."""
 LOG_TAIL_LINES, SHOWN_LOG_LINES = 200, 20
-USUAL_HTTP_PORTS = frozenset(
-    {80, 1337, 3000, 3001, 3333, 4000, 4173, 4200, 4321, 5000, 5001, 5173, 7860, 8000, 8080, 8501, 8888}
-)
 USUAL_PORT_GRACE_S, OTHER_PORT_GRACE_S = 4.0, 30.0
-"""How long a first web job may listen only on a port other than `PORT`. An unusual one may be for metrics."""
+"""How long a web job may listen only on a port other than `PORT`. An unusual one may be for metrics."""
+MOVED_PORT_GRACE_S = 10.0
+"""The least such time for an app that has served before. The old release still answers, so a mistake costs more."""
 LOOPBACK_GRACE_S = 15.0
 """How long it may serve only on loopback. A proxy in the same job may start after its backend."""
 _STOP_OLD_JOB_FIRST = "stop the old job first on each deploy"
@@ -110,6 +110,7 @@ class Rollout:
         self._started_s = clock.monotonic_s()
         self._reported_wait_reasons: dict[str, str] = {}
         self._is_first_web = False
+        self._has_new_code = False
         self._progress_event_count = 0
         self._next_cancellation_check_s = self._started_s + CANCELLATION_CHECK_INTERVAL_S
 
@@ -129,6 +130,7 @@ class Rollout:
                 await startable_artifacts(self._store, old)
         await self._read_settings(new)
         self._is_first_web = "web" in initial_counts(new, old)
+        self._has_new_code = bool(old and not new.rollback_to and code_ids(new) - code_ids(old))
         log.info("deployment %s: release v%d of app %s", deployment.id, new.number, deployment.app_id)
         self._crashing_types = set(filter(self._was_crashing, deployment.old_processes))
         try:
@@ -334,10 +336,8 @@ class Rollout:
             if clock.monotonic_s() >= deadline_s:
                 raise await self._timeout_failure(release_id, type)
             await self._check_cancellation()
-            if type == "web" and self._is_first_web:
-                self._check_port(release_id)
-                if timeout_s <= DEFAULT_DEPLOY_TIMEOUT_S:
-                    await self._check_loopback(release_id)
+            if type == "web":
+                await self._check_listeners(release_id, is_timeout_raised=timeout_s > DEFAULT_DEPLOY_TIMEOUT_S)
             await self._report_waiting(release_id, type)
             await self._hosts.notifier.wait(self._hosts.notifier.version, POLL_INTERVAL_S)
         await self._report_jobs(release_id, type, "up")
@@ -355,15 +355,28 @@ class Rollout:
         jobs = [job for job in self._hosts.jobs_of(self._deployment.app_id) if job.status == "stopping"]
         return max((self._hosts.times(job).changed_s + job.spec.stop_duration_max_s for job in jobs), default=-math.inf)
 
+    async def _check_listeners(self, release_id: str, *, is_timeout_raised: bool) -> None:
+        """Raise `RolloutFailed` before the timeout if a web job listens in the wrong place.
+
+        Only new code can have moved its port. A raised timeout says that the app may still open `PORT`.
+        """
+        if self._is_first_web or (self._has_new_code and not is_timeout_raised):
+            self._check_port(release_id)
+        if self._is_first_web and not is_timeout_raised:
+            await self._check_loopback(release_id)
+
     def _check_port(self, release_id: str) -> None:
-        """Raise `RolloutFailed` if a web job ignores `PORT`. git-receive then deploys again with the job's port."""
+        """Raise `RolloutFailed` if a web job ignores `PORT`. The deploy then starts it again with the job's port."""
         for job in self._jobs(release_id, "web"):
-            if not job.detected_port or translate.state_of(job) != "starting":
+            port = translate.port_to_adopt(job, self._hosts.jobs_of(self._deployment.app_id))
+            if not port or translate.state_of(job) != "starting":
                 continue
-            since_s = self._first_seen_port_s.setdefault((job.spec.id, job.detected_port), clock.monotonic_s())
-            grace_s = USUAL_PORT_GRACE_S if job.detected_port in USUAL_HTTP_PORTS else OTHER_PORT_GRACE_S
+            since_s = self._first_seen_port_s.setdefault((job.spec.id, port), clock.monotonic_s())
+            grace_s = USUAL_PORT_GRACE_S if port in USUAL_HTTP_PORTS else OTHER_PORT_GRACE_S
+            if not self._is_first_web:
+                grace_s = max(grace_s, MOVED_PORT_GRACE_S)
             if clock.monotonic_s() - since_s >= grace_s:
-                raise RolloutFailed(f"web job {job.spec.id} listens on port {job.detected_port} instead of $PORT")
+                raise RolloutFailed(f"web job {job.spec.id} listens on port {port} instead of $PORT")
 
     async def _check_loopback(self, release_id: str) -> None:
         """Raise `RolloutFailed` if a web job has served only on loopback for `LOOPBACK_GRACE_S`."""

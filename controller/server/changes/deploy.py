@@ -46,6 +46,7 @@ from controller.server.changes.steps.retry import retrying
 from controller.server.changes.steps.rollout import RollOut
 from controller.server.changes.steps.scaling import ScaleProcesses, StopProcesses
 from controller.server.changes.steps.verification import Verify
+from controller.server.changes.steps.volume_access import CheckVolumeAccess
 
 
 async def deploy(run: ChangeRun, make_plan: Callable[[], Awaitable[DeployPlan]]) -> DeployPlan:
@@ -101,6 +102,7 @@ def release_steps(plan: DeployPlan) -> list[DeployStep]:
     steps += [step for app in plan.apps for step in app.settings.before_release]
     steps += [CreateRelease(app) for app in changed_apps]
     steps += [CheckFiles(plan, app) for app in changed_apps if app.is_deployed]
+    steps += [CheckVolumeAccess(app) for app in changed_apps if app.is_deployed]
     if plan.is_rehearsed:
         steps.append(rehearsal_step(plan))
     if plan.has_migration and plan.has_previous_code:

@@ -14,7 +14,7 @@ from controller.model.deployments import ReleaseDiagnosis
 from controller.model.jobs import POSTDEPLOY_PURPOSE
 from controller.model.log_excerpts import last_exception, without_library_frames
 from controller.model.masking import shorten_output
-from controller.model.releases import RELEASE_PROCESS, RESOURCE_REFERENCE, Release
+from controller.model.releases import IMAGE_REFERENCE_META_KEY, RELEASE_PROCESS, RESOURCE_REFERENCE, Release
 from controller.model.routes import RouteUrl
 from controller.model.survey import CodeSurvey, survey_of
 from controller.server import job_files
@@ -56,6 +56,14 @@ def failing_job(hosts: HostTracker, release: Release, *, has_answered: bool, age
 
 def _has_finished(job: Job) -> bool:
     return job.exit_status == 0 and not job.is_stop_requested
+
+
+async def _lacks_command(store: ControllerStore, release: Release, type: str) -> bool:
+    artifact_ids = release.artifact_ids_of(type)
+    if type not in release.processes or release.command_line(type) or not artifact_ids:
+        return False
+    image = (await store.artifact(artifact_ids[-1])).config
+    return bool(image.entrypoint) and not image.cmd
 
 
 def _debian_packages(release: Release) -> tuple[str, ...] | None:
@@ -127,6 +135,7 @@ async def diagnose_job(
         host_names=tuple(urlsplit(url.url).hostname or "" for url in urls if not url.is_wildcard),
         status=status,
         is_running=is_running,
+        is_current=release.id == app.release_id,
         local_data=tuple(local_data),
         persistent_paths=tuple(path for mount in mounts for path in (mount.path, *(mount.kept_paths or ()))),
         pages=pages,
@@ -140,6 +149,8 @@ async def diagnose_job(
         compose_service=app.meta.get(COMPOSE_SERVICE_META_KEY, "") if len(release.processes) == 1 else "",
         debian_packages=_debian_packages(release),
         has_finished=_has_finished(job),
+        lacks_command=await _lacks_command(store, release, type),
+        is_pulled=IMAGE_REFERENCE_META_KEY in release.meta,
         exhausted_memory_bytes=job.spec.resources.memory_bytes if job.end_reason == "oom" else 0,
     )
     relevant_lines = _without_refusal_noise(lines) if status == 400 else without_library_frames(lines)

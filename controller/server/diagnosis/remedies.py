@@ -14,6 +14,8 @@ from dataclasses import dataclass, field, replace
 
 from controller.model.deployments import ComposeFix, ReleaseDiagnosis
 from controller.model.extensions import OPTIONAL_EXTENSIONS, enable_hint
+from controller.model.names import USUAL_HTTP_PORTS, is_port
+from controller.model.releases import PENDING_PORT_VARIABLE
 from controller.model.survey import CodeSurvey
 from controller.server.diagnosis.pages import PageFindings
 from controller.server.job_files import is_below
@@ -42,6 +44,9 @@ _MISSING_NODE_PACKAGE = re.compile(
 )
 _MISSING_CHECK_PROGRAM = re.compile(
     r"hostd: port \d+: not up.*: exit status (?:127\b|\d+: \S{0,40}sh: .{1,200}: (?:command )?not found)"
+)
+_FAILED_UV_SYNC = re.compile(
+    r"error: [Ff]ailed to (?:remove|create|open|write)\b.{0,300}venv/(?:.*\n)?.*Permission denied"
 )
 _MISSING_LIBRARY = re.compile(
     r"\b(lib[\w+.-]{1,60}?)(?:\.so[.\d]*)?: cannot open shared object file"
@@ -137,11 +142,14 @@ class FailureEvidence:
         variables: The names of the job's variables, including those of resources.
         status: The HTTP status of the failed request, or 0.
         is_running: Whether the release is current and the job is up.
+        is_current: Whether the release is current. Otherwise a changed setting restarts the previous one.
         is_first: Whether the app has never run other code.
         pushed_branch: The release's branch, if it was pushed and the survey's paths are those of the repository.
         compose_service: The job's service in the compose file, if that is known.
         debian_packages: The words of APTFILE_PACKAGES, or None for an image, to which that variable does not apply.
         has_finished: Whether a job that should keep running has ended by itself with status 0.
+        lacks_command: Whether the job ran only its image's ENTRYPOINT, because nothing gave that a command.
+        is_pulled: Whether the image came from a registry, so that build settings do not apply.
         exhausted_memory_bytes: The job's limit, if it was killed for exceeding that.
         local_data: The databases and upload directories that the job has written outside its volumes.
         persistent_paths: The paths that its volumes keep.
@@ -159,6 +167,7 @@ class FailureEvidence:
     host_names: tuple[str, ...] = ()
     status: int = 0
     is_running: bool = False
+    is_current: bool = False
     is_loopback_only: bool = False
     is_first: bool = True
     is_compose_app: bool = False
@@ -167,6 +176,8 @@ class FailureEvidence:
     compose_service: str = ""
     debian_packages: tuple[str, ...] | None = None
     has_finished: bool = False
+    lacks_command: bool = False
+    is_pulled: bool = False
     exhausted_memory_bytes: int = 0
     local_data: tuple[str, ...] = ()
     persistent_paths: tuple[str, ...] = ()
@@ -551,15 +562,20 @@ def _address(evidence: FailureEvidence) -> _SuggestedFix | None:
         cause = "The app listens only on localhost. It must listen on 0.0.0.0, at the port in $PORT."
         reads_host = "HOST" in evidence.survey.variables or _SERVER_THAT_READS_HOST.search(evidence.output)
         return _SuggestedFix(cause, env={"HOST": "0.0.0.0"} if reads_host else {})  # noqa: S104
-    port, *other_ports = {address.rpartition(":")[2] for address in public}
     if evidence.is_compose_app and (expected := re.findall(r"hostd: port (\d{1,5}): not up", evidence.output)):
         cause = (
             f"The service does not listen on port {expected[-1]}. Correct its `ports`, or set the port that it uses."
         )
         return _SuggestedFix(cause, env={} if "PORT" in evidence.variables else {"PORT": expected[-1]})
-    if other_ports or not port.isdecimal():
-        return _SuggestedFix("The app listens on several ports, but not on $PORT. Set PORT to the one for HTTP.")
-    return _SuggestedFix(f"The app listens on port {port}, and requests go to another one.", env={"PORT": port})
+    numbers = (address.rpartition(":")[2] for address in public)
+    ports = sorted(set(filter(is_port, numbers)), key=lambda port: (int(port) not in USUAL_HTTP_PORTS, int(port)))
+    if not ports:
+        return None
+    cause = f"The app listens on port {ports[0]}, and requests go to another one."
+    if len(ports) > 1:
+        cause = f"The app listens on the ports {', '.join(ports)}, but not on $PORT. Put the one for visitors below."
+    has_previous_code = not evidence.is_first and not evidence.is_current
+    return _SuggestedFix(cause, env={PENDING_PORT_VARIABLE if has_previous_code else "PORT": ports[0]})
 
 
 def _packages(evidence: FailureEvidence) -> _SuggestedFix | None:
@@ -601,12 +617,31 @@ def _check_program(evidence: FailureEvidence) -> _SuggestedFix | None:
     if evidence.is_running or not _MISSING_CHECK_PROGRAM.search(evidence.output):
         return None
     cause = "The health check runs a program that the image lacks. Install that program, or remove the check."
-    return _SuggestedFix(cause, service_keys={"healthcheck": {"test": ["NONE"]}})
+    if evidence.is_compose_app:
+        return _SuggestedFix(cause, service_keys={"healthcheck": {"test": ["NONE"]}})
+    command = f"healthcheck set {evidence.process_type} --path /"
+    return _SuggestedFix(f"{cause}\nThe command replaces it with a request for the home page.", (command,))
+
+
+def _uv_sync(evidence: FailureEvidence) -> _SuggestedFix | None:
+    """A layer cannot store the ctime of pyproject.toml, so uv believes that the project has changed since the build."""
+    if not _FAILED_UV_SYNC.search(evidence.output) or "UV_NO_SYNC" in evidence.variables:
+        return None
+    cause = "`uv run` tries to install the project again, which its user may not do. The image already has it."
+    return _SuggestedFix(cause, env={"UV_NO_SYNC": "1"})
 
 
 def _finished(evidence: FailureEvidence) -> _SuggestedFix | None:
     if not evidence.has_finished:
         return None
+    if evidence.lacks_command and evidence.process_type == "web":
+        cause = "The image has an ENTRYPOINT but no CMD, and ended without starting a server."
+        if evidence.is_compose_app:
+            return _SuggestedFix(f"{cause} Give the service a `command` in the compose file.")
+        if evidence.is_pulled:
+            return _SuggestedFix(f"{cause} Give it a `command` in a compose file, and run `flynn compose up`.")
+        cause += "\nIf a compose file has the command, run `flynn compose up`. Otherwise replace COMMAND below."
+        return _SuggestedFix(cause, env={"PROCFILE_WEB": "'COMMAND'"})
     if evidence.is_compose_app and evidence.process_type != "web":
         cause = "The service's command ended without an error. If it is meant to run only once, label it so."
         return _SuggestedFix(cause, service_keys={"labels": {"flynn.run-once": "true"}})
@@ -623,6 +658,7 @@ _SERVING_RULES = (_missing_port, _url_scheme, _connection, _tables, _unmigrated)
 _RULES = (
     _memory,
     _check_program,
+    _uv_sync,
     _url_scheme,
     _variables,
     _connection,

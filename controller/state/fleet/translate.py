@@ -39,6 +39,7 @@ from hostd.types.jobs import (
     CONFINED_BUILD,
     CONFINED_JOB,
     CONFINEMENT_LABEL,
+    GUESSED_PORT_LABEL,
     OWN_PORT_LABEL,
     ROUTED_URLS_MAX,
     SHORT_JOB_LABEL,
@@ -196,6 +197,11 @@ def config_of(artifacts: Sequence[Artifact]) -> ImageDefaults:
     return merged
 
 
+def process_user(process: ProcessType, config: ImageDefaults) -> str:
+    """Return the `JobSpec.user` of a process type: its own, or else that of its image."""
+    return process.user if process.user != "0" else config.user or "0"
+
+
 def has_runner(artifacts: Sequence[Artifact]) -> bool:
     """Return whether a slug contains `SLUG_RUNNER`. Slugs built from a Dockerfile do not, and always set a user."""
     return any(artifact.kind == "slug" and not artifact.config.user for artifact in artifacts)
@@ -336,13 +342,15 @@ def job_spec(
         if not own_port:
             env.pop("PORT", None)
     detected_port = release.meta.get(DETECTED_PORT_META_KEY, "") if type == "web" else ""
+    if detected_port and "PORT" not in env and not ports[0].target:
+        labels[GUESSED_PORT_LABEL] = "true"
     spec = JobSpec(
         id=id,
         layers=layers_of(artifacts),
         args=_process_args(type, process, artifacts),
         env=env | _platform_env(app, release.id, type, host, process),
         working_dir=process.working_dir or config.working_dir or "/",
-        user=process.user if process.user != "0" else config.user or "0",
+        user=process_user(process, config),
         ports=ports if process.has_host_network else _with_target(ports, env.get("PORT", detected_port)),
         links=_links(app, release.env),
         volumes=process.volumes,
@@ -460,6 +468,16 @@ def _common_files(release: Release) -> tuple[SecretFile, ...]:
 def state_of(job: Job) -> JobState:
     """Map hostd's job status to the controller's job state. A job is `up` once it is running and healthy."""
     return "up" if job.status == "running" and job.is_up else _JOB_STATE_BY_STATUS[job.status]
+
+
+def port_to_adopt(job: Job, app_jobs: Iterable[Job]) -> int:
+    """Return the port that a `web` job seems to use instead of its `PORT`, or 0.
+
+    A job that is slow or broken may have opened only its port for metrics or a debugger. Visitors must not be sent
+    there, so a port does not count if a job of the app has had it in addition to the one that served.
+    """
+    extra_ports = {number for other in app_jobs for number in other.extra_ports or ()}
+    return 0 if job.detected_port in extra_ports else job.detected_port
 
 
 def health_problem_of(job: Job) -> str:

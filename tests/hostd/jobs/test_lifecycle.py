@@ -40,7 +40,7 @@ from hostd.node.registry import LEASE_TTL_S, DiscoveryRegistry, Registry
 from hostd.runtime.cgroup.tree import LimitEvents
 from hostd.runtime.network.isolation import JobIsolation
 from hostd.types.health import HealthCheck
-from hostd.types.jobs import ExecSpec, Job, SecretFile
+from hostd.types.jobs import GUESSED_PORT_LABEL, ExecSpec, Job, SecretFile
 from hostd.types.limits import Resources
 from hostd.types.network import Port
 from tests.hostd.node.support import pid_of
@@ -311,7 +311,7 @@ async def job_host(
 
 async def test_job_that_ignores_its_port_gets_a_hint(real_launcher: RealLauncher, tmp_path: Path) -> None:
     port = Port(service="web", check=HealthCheck(start_timeout_s=0.01))
-    listens, advice = "the job listens on 0.0.0.0:3000", "to send requests there: flynn env set PORT=3000"
+    listens = "the job listens on 0.0.0.0:3000"
     async with job_host(real_launcher, tmp_path) as host:
         await host.open()
 
@@ -327,7 +327,8 @@ async def test_job_that_ignores_its_port_gets_a_hint(real_launcher: RealLauncher
                 return lines[0].split("; ")[1:], (await host.jobs.stop(job_id, wait=True)).detected_port
 
         assert await diagnose("silent", port) == (["the job is not listening on any port"], 0)
-        assert await diagnose("app", port, 3000, labels={"app": "x"}) == ([listens, advice], 3000)
+        guessed = {GUESSED_PORT_LABEL: "true"}
+        assert await diagnose("moved", replace(port, target=80), 3000, labels=guessed) == ([listens], 3000)
         assert await diagnose("plain", port, 3000) == ([listens], 3000)
         assert await diagnose("fixed", replace(port, number=55999), 3000, labels={"app": "x"}) == ([listens], 0)
         assert await diagnose("target", replace(port, target=80), 3000) == ([listens], 0)

@@ -22,10 +22,12 @@ from controller.model.errors import (
     DeploymentFailed,
     DeploymentRolledBack,
     RehearsalFailed,
+    VolumeNotWritable,
 )
 from controller.model.release_history import process_notices, processes_for_code
 from controller.model.releases import (
     DETECTED_PORT_META_KEY,
+    PENDING_PORT_VARIABLE,
     RELEASE_PROCESS,
     STAGED_ON_META_KEY,
     NewRelease,
@@ -127,7 +129,10 @@ async def _release_with_code(run: ChangeRun, app: AppDeploy, code: BuiltCode) ->
     meta = {key: value for key, value in code.meta.items() if key != STAGED_ON_META_KEY}
     if port := current.meta.get(DETECTED_PORT_META_KEY):
         meta[DETECTED_PORT_META_KEY] = port
-    new = NewRelease(artifact_ids=code.artifact_ids, env=settings.env, processes=processes, meta=meta)
+    env = dict(settings.env)
+    if PENDING_PORT_VARIABLE in env:
+        env["PORT"] = env.pop(PENDING_PORT_VARIABLE)
+    new = NewRelease(artifact_ids=code.artifact_ids, env=env, processes=processes, meta=meta)
     new, warnings = with_schedules(new, code, app.app)
     for line in warnings:
         run.print(line)
@@ -160,6 +165,8 @@ async def explaining_failures(run: ChangeRun, app_name_or_id: str, push_command:
             raise DeploymentFailed.wrapping(error) from error
         if isinstance(error, DataAtRisk):
             raise _refused_push(DeploymentFailed.wrapping(error), push_command) from error
+        if isinstance(error, VolumeNotWritable):
+            raise _then_pushing(DeploymentFailed.wrapping(error), push_command) from error
         diagnosis = await operations.diagnose(run.api, app.app.id, release_id=app.release.id)
         failure = DeploymentFailed.wrapping(error, hint=diagnosis.advice(error.hint))
         failure.remedies += diagnosis.remedies

@@ -6,9 +6,7 @@ the old jobs by itself. A return is needed only if it has completed, and a later
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from dataclasses import dataclass, field
 
 from controller.model import progress
@@ -29,12 +27,15 @@ from controller.server.changes.steps.plan import AppDeploy, Stage
 from controller.server.changes.steps.release import store_target
 from controller.server.changes.steps.scaling import stop_types
 from controller.state.deployments import DeploymentStore
+from controller.state.fleet import translate
+from controller.state.fleet.diff import JobGroup
+from controller.state.fleet.hosts import group_of
 from discovery.wire.errors import Remedy, ServiceError
+from hostd.types.jobs import Job
 from router.tables import SLEEP_STATES
 
 WAKE_TIMEOUT_S = 30.0
 _JOB_END_TIMEOUT_S = 10.0
-_POLL_INTERVAL_S = 0.5
 
 
 @dataclass
@@ -156,9 +157,12 @@ async def _deploy_once(
 
 
 async def _adopt_detected_port(run: ChangeRun, app: AppDeploy, failed: Deployment) -> bool:
-    """If the first `web` job of new code has ignored `PORT`, store a target with its port. Return whether it has."""
+    """If the `web` job of new code has ignored `PORT`, store a target with its port. Return whether it has.
+
+    The port is part of that release, so it holds for restarts and further jobs, and a rollback restores the old one.
+    """
     release = app.release
-    if app.code is None or DETECTED_PORT_META_KEY in release.meta or not initial_counts(release, app.base):
+    if app.code is None and not app.has_new_code:
         return False
     port = await _detected_port(run, release)
     if not port:
@@ -173,21 +177,26 @@ async def _adopt_detected_port(run: ChangeRun, app: AppDeploy, failed: Deploymen
         meta=meta,
         schedules=release.schedules,
     )
-    await store_target(run, app, new, variant="with port", earlier_ids=(*app.progress.earlier_ids, failed.id))
+    await store_target(run, app, new, variant=f"with port {port}", earlier_ids=(*app.progress.earlier_ids, failed.id))
     return True
 
 
 async def _detected_port(run: ChangeRun, release: Release) -> int:
     """Return the fixed port of a failed release's `web` job, or 0. It is final once the job is stopped."""
-    with suppress(TimeoutError, ServiceError):
-        async with asyncio.timeout(_JOB_END_TIMEOUT_S):
-            while True:
-                jobs = await run.api.send(LIST_JOBS(release.app_id, query={"all": "1"}))
-                jobs = [job for job in jobs if (job.release_id, job.type) == (release.id, "web")]
-                if all(job.state != "starting" for job in jobs):
-                    return next((job.detected_port for job in jobs if job.detected_port), 0)
-                await asyncio.sleep(_POLL_INTERVAL_S)
-    return 0
+    hosts = run.api.forks.hosts
+    await hosts.wait_reported()  # A new leader may not have seen the job yet.
+
+    def web_jobs() -> list[Job]:
+        group = JobGroup(release.app_id, release.id, "web")
+        return [job for job in hosts.jobs_of(release.app_id) if group_of(job) == group]
+
+    def have_stopped() -> bool:
+        return all(translate.state_of(job) != "starting" for job in web_jobs())
+
+    if not await hosts.notifier.wait_until(have_stopped, _JOB_END_TIMEOUT_S):
+        return 0
+    ports = (translate.port_to_adopt(job, hosts.jobs_of(release.app_id)) for job in web_jobs())
+    return next(filter(None, ports), 0)
 
 
 async def _start_failure(run: ChangeRun, app: AppDeploy, deployment: Deployment) -> ChangeFailed:

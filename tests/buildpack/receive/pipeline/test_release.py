@@ -361,6 +361,33 @@ async def test_only_a_usual_port_is_adopted_before_a_slow_app_is_up(
 
 
 @pytest.mark.parametrize(
+    ("old_extra_ports", "timeout_s", "expected_port"), [((), 120, "5000"), ((5000,), 120, None), ((), 300, None)]
+)
+async def test_later_push_adopts_a_port_unless_the_app_may_only_be_slow(
+    releaser: Releaser,
+    client: FullControllerClient,
+    host: FakeHost,
+    app: App,
+    report: ProgressLines,
+    old_extra_ports: tuple[int, ...],
+    timeout_s: int,
+    expected_port: str | None,
+) -> None:
+    await client.send(UPDATE_APP(app.id, body=AppChange(deploy_timeout_s=timeout_s)))
+    await deploy_code(releaser, new_source(app), await built_image(client, {"web": "serve"}), report)
+    (old_job,) = host.up_jobs()
+    host.emit("up", replace(old_job, extra_ports=old_extra_ports))
+
+    async def listen() -> None:
+        (job,) = await async_wait_until("a new job runs", lambda: [job for job in host.running_jobs() if not job.is_up])
+        host.emit("down", replace(job, detected_port=5000))
+
+    output = await built_image(client, {"web": "serve"}, boot_s=40)
+    release, _ = await asyncio.gather(deploy_code(releaser, new_source(app), output, report), listen())
+    assert release.meta.get(DETECTED_PORT_META_KEY) == expected_port
+
+
+@pytest.mark.parametrize(
     ("port", "timeout_s", "is_refused"), [(5173, 120, True), (6379, 120, False), (5173, 300, False)]
 )
 async def test_web_server_on_localhost_fails_early_unless_the_timeout_was_raised(
