@@ -22,6 +22,7 @@ import msgspec
 from tests.support.http_load import HttpLoad
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit, new_app, set_up_user
+from vagrant.lab.registry import mirrored_stand_ins
 from vagrant.lab.sandbox import ROOT, Sandbox, open_sandbox, sh
 
 APPS_DIR = ROOT / "tests" / "apps"
@@ -37,7 +38,8 @@ instead of their Dockerfiles, and three could not download a dependency.
 
 `make apps` pushes each of these small apps to a fresh node and waits until it serves the expected page. The first
 push downloads and builds everything. The second push adds an empty commit. The apps are in `tests/apps` and
-`examples`. They were written for these tests. The times are from two shared cores, and are not a benchmark.
+`examples`. They were written for these tests. Their Dockerfiles start from stand-ins for the official images.
+The times are from two shared cores, and are not a benchmark.
 
 | app | description | first push | second push | tested |
 |---|---|---|---|---|
@@ -58,6 +60,8 @@ class SampleSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Text that the log must contain, for an app without a page."""
     base_sample: str = ""
     """Another sample whose files are copied first."""
+    base_images: tuple[str, ...] = ()
+    """The images that its Dockerfile names. The build gets stand-ins for them."""
     lock_command: str = ""
     """A command that generates a lock file that would name a registry host. It can use the platform's `uv`."""
     before_push: tuple[str, ...] = ()
@@ -165,8 +169,9 @@ def sample_app(sandbox: Sandbox, name: str) -> Iterator[SampleApp]:
     """Create a sample app, and delete it on exit."""
     app = SampleApp(sandbox, name, read_apps()[name])
     try:
-        app.create()
-        yield app
+        with mirrored_stand_ins(sandbox, app.spec.base_images):
+            app.create()
+            yield app
     finally:
         app.remove()
 

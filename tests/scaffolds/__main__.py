@@ -10,13 +10,14 @@ import tempfile
 from pathlib import Path
 
 from tests.scaffolds.node import trial_node
-from tests.scaffolds.projects import ScaffoldSpec, create_project, read_scaffolds
+from tests.scaffolds.projects import ScaffoldSpec, base_images, create_project, read_scaffolds
 from tests.scaffolds.trial import TrialOutcome, TrialProject, TrialResult, result_table, try_project
 from tests.scaffolds.visitor import NoteForm
+from vagrant.lab.registry import mirrored_stand_ins
 from vagrant.lab.sandbox import ROOT, Sandbox
 
 UNUSABLE_MAX = 2
-"""Of all twenty projects. Selected projects must all be usable."""
+"""Of all projects. Selected projects must all be usable."""
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -42,7 +43,8 @@ def _try_scaffold(sandbox: Sandbox, name: str, spec: ScaffoldSpec, results_dir: 
                 changed_file=spec.changed_file,
                 versions=create_project(name, spec, directory),
             )
-            return try_project(sandbox, project, results_dir, keeps_app=keeps_app)
+            with mirrored_stand_ins(sandbox, base_images(directory)):
+                return try_project(sandbox, project, results_dir, keeps_app=keeps_app)
         except AssertionError as error:
             print(error, file=sys.stderr)
             return TrialResult(name=f"notes-{name}", failures=["the trial could not be set up; see the error above"])

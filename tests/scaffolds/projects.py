@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import tomllib
 from pathlib import Path
+from string import Template
 
 import msgspec
 
@@ -126,6 +127,15 @@ def create_project(name: str, spec: ScaffoldSpec, target_dir: Path) -> dict[str,
     framework = spec.framework.partition(":")[2]
     versions = {package.partition(":")[2]: newest[package] for package in spec.tools}
     return versions | {framework: _locked_version(project_dir, framework) or newest[spec.framework]}
+
+
+def base_images(project_dir: Path) -> list[str]:
+    """Return the official images that a project's generated Dockerfile starts from, if it has one."""
+    dockerfile = project_dir / "Dockerfile"
+    text = dockerfile.read_text() if dockerfile.exists() else ""
+    arguments = dict(re.findall(r"^ARG (\w+)=(\S+)", text, re.MULTILINE))
+    references = re.findall(r"^FROM (\S+:\S+)", text, re.MULTILINE)  # The name of a stage has no colon.
+    return sorted({Template(reference).substitute(arguments) for reference in references})
 
 
 def _locked_version(project_dir: Path, package: str) -> str:

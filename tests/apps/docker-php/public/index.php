@@ -1,0 +1,3 @@
+<?php
+session_start();
+echo "Rewritten from ", htmlspecialchars($_SERVER["REQUEST_URI"]);
