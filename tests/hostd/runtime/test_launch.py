@@ -242,6 +242,7 @@ def test_environment_is_not_inherited_and_ports_take_precedence() -> None:
         "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
         "HOME": "/root",
         "HOSTNAME": "job",
+        "TINI_SUBREAPER": "1",
         "A": "b",
         "PORT": "55000",
         "PORT_0": "55000",
