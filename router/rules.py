@@ -29,6 +29,7 @@ class RouteFlag(StrEnum):
     MAINTENANCE_PAGE = "maintenance-page"
     ERROR_PAGE = "error-page"
     RATE_LIMIT = "rate"
+    RESPONSE_TIMEOUT = "timeout"
     UNREADABLE = "unreadable"
     ACCESS_LOG = "log"
     CAN_SLEEP = "sleep"
@@ -68,6 +69,7 @@ class HttpRule(msgspec.Struct, frozen=True, order=True, gc=False):
     owner: str = ""
     login_salt: str = ""
     rate_limit_per_min: int = 0
+    response_timeout_s: int = 0
 
     @property
     def host(self) -> str:
@@ -125,6 +127,7 @@ def _rule(route: Route, backend: str, policy_flags: tuple[RouteFlag, ...]) -> Ht
         (RouteFlag.HOST_REDIRECT, route.redirect_host),
         (RouteFlag.ALLOW_LIST, route.allowed_networks),
         (RouteFlag.RATE_LIMIT, route.rate_limit_per_min),
+        (RouteFlag.RESPONSE_TIMEOUT, route.response_timeout_s),
         (RouteFlag.BASIC_AUTH, route.basic_auth),
         (RouteFlag.H2C, route.backend_protocol == "h2c"),
         (RouteFlag.STICKY_PATH, route.is_sticky and route.path != "/" and ";" not in route.path),
@@ -142,6 +145,7 @@ def _rule(route: Route, backend: str, policy_flags: tuple[RouteFlag, ...]) -> Ht
         digests=tuple([user.digest for user in route.basic_auth]),
         login_salt=route.login_salt if route.basic_auth else "",
         rate_limit_per_min=route.rate_limit_per_min or 0,
+        response_timeout_s=route.response_timeout_s or 0,
         has_auto_redirect=is_auto and not is_wildcard,
     )
 

@@ -8,6 +8,10 @@ import msgspec
 
 UDP_ROUTES_MAX = 64
 RATE_LIMIT_MAX_PER_MIN = 1_000_000
+RESPONSE_TIMEOUT_S = 300
+"""How long an app may be silent before or during a response, unless its route has another limit."""
+RESPONSE_TIMEOUT_MAX_S = 3600
+"""The longest limit that a route can have. gRPC routes have it by default."""
 REPORTED_SERVICES_MAX = 4000
 """Keeps a load report below the store's limit for a value. A record per app would cost a write per app and interval."""
 LOAD_CHANGES_SUFFIX = ".changes"
@@ -88,6 +92,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the routers compress text responses with gzip."""
     rate_limit_per_min: int | msgspec.UnsetType = msgspec.UNSET
     """The requests per minute that each router admits from one IPv4 address or IPv6 /64."""
+    response_timeout_s: int | msgspec.UnsetType = msgspec.UNSET
+    """How long the app may be silent before or during a response. It does not apply to an open WebSocket."""
 
     @property
     def terminates_tls(self) -> bool:

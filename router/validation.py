@@ -14,7 +14,7 @@ import msgspec
 from hostd.types.network import PROXY_PORTS
 from router.errors import InvalidCertificate, InvalidRoute
 from router.names import is_host_name, normalize_host, validate_domain
-from router.types import RATE_LIMIT_MAX_PER_MIN, Route
+from router.types import RATE_LIMIT_MAX_PER_MIN, RESPONSE_TIMEOUT_MAX_S, Route
 
 CERTIFICATE_PEM_MAX_BYTES = 15_000
 """The limit for a chain and its key. A runtime API command must fit into HAProxy's buffer, 16 KiB by default."""
@@ -38,6 +38,7 @@ _HTTP_OPTIONS = {
     "basic_auth": "basic authentication",
     "is_compressed": "compression",
     "rate_limit_per_min": "a rate limit",
+    "response_timeout_s": "a response timeout",
 }
 _TCP_OPTIONS = {"proxy_protocol": "the PROXY protocol", "proxy_token": "a PROXY token", "tls_mode": "a TLS mode"}
 _UNSUPPORTED_OPTIONS = {
@@ -102,6 +103,9 @@ def _validate_http_options(route: Route) -> Route:
     if not 0 <= (route.rate_limit_per_min or 0) <= RATE_LIMIT_MAX_PER_MIN:
         hint = f"use 1 to {RATE_LIMIT_MAX_PER_MIN} requests per minute"
         raise InvalidRoute(f"invalid rate limit {route.rate_limit_per_min}", hint=hint)
+    if not 0 <= (route.response_timeout_s or 0) <= RESPONSE_TIMEOUT_MAX_S:
+        hint = f"use 1 to {RESPONSE_TIMEOUT_MAX_S} seconds"
+        raise InvalidRoute(f"invalid response timeout of {route.response_timeout_s} s", hint=hint)
     if len(route.basic_auth) > BASIC_AUTH_USERS_MAX:
         raise InvalidRoute(f"too many users ({len(route.basic_auth)})", hint=f"use at most {BASIC_AUTH_USERS_MAX}")
     for user in route.basic_auth:

@@ -42,6 +42,7 @@ class NewRoute(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     tls_mode: TlsMode = "off"
     is_compressed: bool = False
     rate_limit_per_min: int = 0
+    response_timeout_s: int = 0
 
 
 class RouteChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -66,6 +67,7 @@ class RouteChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     tls_mode: TlsMode | None = None
     is_compressed: bool | None = None
     rate_limit_per_min: int | None = None
+    response_timeout_s: int | None = None
 
 
 class RouteUrl(msgspec.Struct, frozen=True, kw_only=True):

@@ -231,6 +231,7 @@ def copied_routes(app: App, sources: Iterable[Route], default_domain: str, domai
             https_redirect=source.https_redirect,
             is_compressed=source.is_compressed,
             rate_limit_per_min=source.rate_limit_per_min,
+            response_timeout_s=source.response_timeout_s,
             basic_auth=source.basic_auth,
             inherited_salt=source.login_salt if source.basic_auth else "",
             allowed_networks=source.allowed_networks,

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from router.haproxy.ports import Descriptors, all_descriptors
 from router.table import Backend, BackendServer
+from router.types import RESPONSE_TIMEOUT_S
 
 SERVER_OPTIONS = "pool-max-conn -1 pool-purge-delay 500ms"
 """Close a removed server's idle connections within half a second. hostd waits for that before it signals the job."""
@@ -49,6 +50,9 @@ H2C_SERVER_OPTIONS = "proto h2 ws h1"
 """WebSockets use HTTP/1.1, because few servers accept them over HTTP/2 (RFC 8441)."""
 
 STICKY_COOKIE = "_backend"
+
+RESPONSE_TIMEOUT_RULE = "    http-request set-timeout server var(txn.timeout_ms) if { var(txn.timeout_ms) -m found }"
+"""Apply the route's own timeout, which the frontend has looked up. HAProxy accepts this rule only in a backend."""
 
 PROXY_HEADER_OPTIONS = {
     "off": "",
@@ -195,7 +199,7 @@ def defaults_section() -> list[str]:
         "    timeout connect 3s",
         "    timeout client 75s",
         *CLIENT_CONNECTION_OPTIONS,
-        "    timeout server 5m",
+        f"    timeout server {RESPONSE_TIMEOUT_S}s",
         "    timeout http-request 5s",
         "    .if version_atleast(2.9)",
         "    timeout client-hs 5s",  # Older versions allow a TLS handshake the 75 s of `timeout client`.
@@ -261,7 +265,7 @@ def backend_section(backend: Backend, settings: HaproxySettings) -> list[str]:
     # Otherwise every reload would log a line for each route and spare. Requests are logged by the frontend.
     lines += ["    no log"]
     if backend.mode == "http":
-        lines += ["    http-reuse safe"]
+        lines += ["    http-reuse safe", RESPONSE_TIMEOUT_RULE]
     else:
         lines += ["    no option abortonclose"]  # A TCP client that has finished sending may still expect a reply.
     if backend.mode == "tcp" or backend.protocol == "h2c":  # A gRPC stream may be quiet for a long time.

@@ -18,7 +18,7 @@ Source: HAProxy Lua API, classes Core, TXN and Socket; configuration manual, `st
 from __future__ import annotations
 
 from discovery.wire.tls.services import HTTPS_SERVICES, server_name
-from router.haproxy.config import H2C_SERVER_OPTIONS, HaproxySettings, tls_options
+from router.haproxy.config import H2C_SERVER_OPTIONS, RESPONSE_TIMEOUT_RULE, HaproxySettings, tls_options
 from router.haproxy.maps import RouteField
 from router.haproxy.options import has_flag
 from router.haproxy.pages import Refusal, refuse
@@ -71,10 +71,11 @@ def hold_rules(settings: HaproxySettings) -> list[str]:
 def direct_backends(settings: HaproxySettings, *, has_ca: bool) -> list[str]:
     """Render one backend per protocol that connects to the address that `hold_rules` has set."""
     server = "    server instance 0.0.0.0:0"
+    rules = ("    http-reuse never", RESPONSE_TIMEOUT_RULE)
     lines = [
-        *("backend direct-http1", "    http-reuse never", server, ""),
-        *("backend direct-h2c", "    http-reuse never", "    timeout server 1h", f"{server} {H2C_SERVER_OPTIONS}", ""),
+        *("backend direct-http1", *rules, server, ""),
+        *("backend direct-h2c", *rules, "    timeout server 1h", f"{server} {H2C_SERVER_OPTIONS}", ""),
     ]
     for name in map(server_name, sorted(HTTPS_SERVICES)) if has_ca else ():
-        lines += [f"backend direct-{name}", "    http-reuse never", f"{server} {tls_options(name, settings)}", ""]
+        lines += [f"backend direct-{name}", *rules, f"{server} {tls_options(name, settings)}", ""]
     return lines

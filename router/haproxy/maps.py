@@ -54,6 +54,7 @@ class RouteField(IntEnum):
     LOGIN_SALT = 11
     RATE_COUNTER = 12
     RATE_LIMIT = 13
+    RESPONSE_TIMEOUT_MS = 14
 
 
 class TcpField(IntEnum):
@@ -93,6 +94,7 @@ def route_value(rule: HttpRule, backend: str) -> str:
         rule.login_salt,
         hashlib.sha256(rule.route_id.encode()).hexdigest()[:16] if rule.rate_limit_per_min else "",
         str(rule.rate_limit_per_min or ""),
+        str(rule.response_timeout_s * 1000 or ""),
     )
     return "|" + "|".join(fields).rstrip("|")
 

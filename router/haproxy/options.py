@@ -110,6 +110,8 @@ def option_rules(settings: HaproxySettings) -> list[str]:
         *_basic_auth_rules(settings),
         _own_page_rule("error", RouteFlag.ERROR_PAGE),
         *_sticky_path_rules(),
+        f"    http-request set-var(txn.timeout_ms) {_field(RouteField.RESPONSE_TIMEOUT_MS)} "
+        f"if {has_flag(RouteFlag.RESPONSE_TIMEOUT)}",
         "    .if version_atleast(2.9)",  # The client of a gRPC stream may be quiet for a long time.
         f"    http-request set-timeout client 1h if {has_flag(RouteFlag.H2C)}",
         "    .endif",

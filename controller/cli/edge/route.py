@@ -55,6 +55,7 @@ def _summarize_options(route: Route) -> str:
         "basic-auth": route.basic_auth,
         "allow": route.allowed_networks,
         f"rate-limit={route.rate_limit_per_min}": route.rate_limit_per_min,
+        f"response-timeout={route.response_timeout_s}": route.response_timeout_s,
         "compress": route.is_compressed,
         "sticky": route.is_sticky,
         f"balance={route.balance.replace('_', '-')}": route.balance != "round_robin",
@@ -95,6 +96,7 @@ def show(session: Session, name: str, is_json: bool) -> None:
             "HSTS": f"{route.hsts_max_age_s} s" if route.hsts_max_age_s else "off",
             "Basic auth": "\n".join(login.username for login in route.basic_auth) or "off",
             "Rate limit": f"{route.rate_limit_per_min} per minute" if route.rate_limit_per_min else "off",
+            "Response timeout": f"{route.response_timeout_s} s" if route.response_timeout_s else "default",
             "Compression": "gzip" if route.is_compressed else "off",
             "Sticky": "yes" if route.is_sticky else "no",
             "App protocol": "h2c" if route.backend_protocol == "h2c" else "HTTP/1.1",
@@ -173,6 +175,7 @@ def _print_generated_password(options: dict[str, Any], fields: dict[str, Any]) -
 @click.option("--no-basic-auth", is_flag=True, help="Remove all users, so that no password is required.")
 @click.option("--remove-user", "removed_users", metavar="USER", multiple=True, help="Remove one basic auth user.")
 @click.option("--no-rate-limit", is_flag=True, help="Remove the rate limit.")
+@click.option("--default-response-timeout", is_flag=True, help="Undo --response-timeout.")
 @click.option("--allow-all", is_flag=True, help="Remove the list of allowed clients.")
 @with_app
 def update(session: Session, name: str, removed_users: tuple[str, ...], **options: Any) -> None:
@@ -187,6 +190,7 @@ def update(session: Session, name: str, removed_users: tuple[str, ...], **option
         "no_redirect": {"redirect_host": ""},
         "no_basic_auth": {"basic_auth": {}},
         "no_rate_limit": {"rate_limit_per_min": 0},
+        "default_response_timeout": {"response_timeout_s": 0},
         "allow_all": {"allowed_networks": ()},
     }
     removals = {flag: cleared for flag, cleared in removals.items() if options.pop(flag)}

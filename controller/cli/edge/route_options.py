@@ -19,7 +19,15 @@ from controller.cli.options import CommandCallback
 from controller.model.routes import BASIC_AUTH_PASSWORD_LENGTH_MIN
 from discovery.kit.cli import WholeNumber
 from discovery.wire.errors import Invalid, NotFound
-from router.types import RATE_LIMIT_MAX_PER_MIN, Balance, HttpsRedirect, ProxyProtocol, TlsMode
+from router.types import (
+    RATE_LIMIT_MAX_PER_MIN,
+    RESPONSE_TIMEOUT_MAX_S,
+    RESPONSE_TIMEOUT_S,
+    Balance,
+    HttpsRedirect,
+    ProxyProtocol,
+    TlsMode,
+)
 
 OptionDecorator = Callable[[CommandCallback], CommandCallback]
 DEFAULT_HSTS_MAX_AGE_S = 365 * 86400
@@ -70,6 +78,13 @@ HTTP = (
         metavar="COUNT",
         type=WholeNumber(1, RATE_LIMIT_MAX_PER_MIN),
         help="Admit this many requests per minute from one address, on each node. Others get status 429.",
+    ),
+    click.option(
+        "--response-timeout",
+        "response_timeout_s",
+        metavar="SECONDS",
+        type=WholeNumber(1, RESPONSE_TIMEOUT_MAX_S),
+        help=f"End a request after the app has been silent for this long. Default: {RESPONSE_TIMEOUT_S}.",
     ),
     click.option("--redirect-to", "redirect_host", metavar="HOST", help="Redirect every request to this host."),
     click.option("--basic-auth", metavar="USER", help="Require a login. Generates a password and shows it once."),

@@ -49,6 +49,7 @@ HTTP_OPTIONS: dict[str, tuple[str, object]] = {
     "is_sticky": ("--sticky", True),
     "rate_limit_per_min": ("--rate-limit 60", 60),
     "redirect_host": ("--redirect-to b.test", "b.test"),
+    "response_timeout_s": ("--response-timeout 900", 900),
 }
 """By field of `Route`, the arguments that set it and the value that they store."""
 ALSO_FOR_TCP = {"allowed_networks", "balance"}
@@ -179,11 +180,11 @@ async def test_http_options_are_stored_shown_and_removed(flynn: ThreadedFlynn, r
         (await flynn("route show a.test")).out.split()
     )
 
-    await flynn("route update a.test --hsts-max-age 60")
-    assert await newest_route(raw_store) == msgspec.structs.replace(route, hsts_max_age_s=60)
+    await flynn("route update a.test --hsts-max-age 60 --response-timeout 900")
+    assert await newest_route(raw_store) == msgspec.structs.replace(route, hsts_max_age_s=60, response_timeout_s=900)
     await flynn(
         "route update a.test --balance round-robin --no-grpc --https-redirect auto --no-hsts --no-sticky "
-        "--no-redirect --allow-all --no-basic-auth --no-cert --no-compress --no-rate-limit"
+        "--no-redirect --allow-all --no-basic-auth --no-cert --no-compress --no-rate-limit --default-response-timeout"
     )
     identity = {name: getattr(route, name) for name in ("id", "kind", "service", "owner", "domain", "created_at")}
     assert await newest_route(raw_store) == Route(**identity)

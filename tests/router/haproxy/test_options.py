@@ -362,6 +362,28 @@ async def test_rate_limit_applies_per_visitor_and_route(edge: EdgeUnderTest) -> 
     assert edge.haproxy.pid == pid
 
 
+async def test_response_timeout_applies_only_to_its_route(edge: EdgeUnderTest) -> None:
+    may_respond = asyncio.Event()
+
+    async def stall() -> None:
+        await may_respond.wait()
+
+    await edge.serve()
+    pid = edge.haproxy.pid
+    async with backend("web", stall) as edge.app, asyncio.TaskGroup() as group:
+        await edge.serve(
+            route("web", "default.test"),
+            route("web", "long.test", response_timeout_s=900),
+            route("web", "short.test", response_timeout_s=1),
+        )
+        patient_requests = [group.create_task(edge.status(host)) for host in ("default.test", "long.test")]
+        response = await edge.send("short.test")
+        may_respond.set()
+    assert (response.status, response.headers["x-router-reason"]) == (504, "response-timeout")
+    assert [request.result() for request in patient_requests] == [200, 200]
+    assert edge.haproxy.pid == pid
+
+
 async def test_large_headers_pass_up_to_the_limit(edge: EdgeUnderTest) -> None:
     await edge.serve(route("web", "a.test"))
     cookie = "x" * (HEADERS_MAX_BYTES - 100)

@@ -168,6 +168,8 @@ async def remove_route(request: ApiRequest[None]) -> None:
 async def _check_cluster_version(backend: ApiBackend, options: NewRoute | RouteChange) -> None:
     if options.is_compressed or options.rate_limit_per_min:
         await cluster_version.require(backend.store.raw, cluster_version.RELEASE_1_1, "compression or a rate limit")
+    if options.response_timeout_s:
+        await cluster_version.require(backend.store.raw, cluster_version.RELEASE_1_2, "a response timeout")
 
 
 async def _check_mesh_port(backend: ApiBackend, port: int) -> None:
