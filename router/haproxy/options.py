@@ -17,8 +17,8 @@ WILDCARD_LABELS_MAX = 5
 CHALLENGE_PATH = "/.well-known/acme-challenge/"
 
 _HOST_PATTERN = r"^([a-z0-9_~.-]*|\[[0-9a-f:.]+\])$"
-_AMBIGUOUS_RAW_PATH_PATTERN = r"^/(/|\\|%2f|%5c)|%[01][0-9a-f]|%25[0-9a-f]{2}|#"
-"""A path that an app may read as a host name, truncate, or decode twice."""
+_AMBIGUOUS_PATH_PATTERN = r"^/(/|\\|%2f|%5c)|%[01][0-9a-f]|#|;[^/]*(\\|%2f|%5c)"
+"""A path that an app may read as a host name or truncate, or that has a parameter whose end depends on the app."""
 _CANONICAL_PATH = r"""url_dec,lower,regsub('\x5c',/,g),regsub(';[^/]*',,g),regsub(/+,/,g)"""
 """The converters that correspond to `router.rules.canonical_path`."""
 
@@ -151,18 +151,39 @@ def _sticky_path_rules() -> list[str]:
 
 
 def _guard_rules(settings: HaproxySettings) -> list[str]:
-    """Refuse a request if its app might read the path as that of another route. See `router.rules`."""
+    """Refuse a request if its app might read the path as that of another route. See `router.rules`.
+
+    Some apps decode a path twice, and so read `/%2561dmin` as `/admin`. A path that still has an escape after it was
+    decoded is therefore checked again. One that has an escape after the second decoding is refused.
+    """
     is_guarded = has_flag(RouteFlag.GUARDED)
+    has_escape = f"{is_guarded} {{ var(txn.checked_path) -m reg -i %[0-9a-f]{{2}} }}"
+    decode = f"    http-request set-var(txn.checked_path) var(txn.checked_path),url_dec if {is_guarded}"
     refusal = refuse(settings, Refusal.AMBIGUOUS_PATH)
     return [
         f"{refusal} if {is_guarded} !{{ url -m reg -i ^(/|https?://) }}",
-        f"{refusal} if {is_guarded} {{ path -m reg -i '{_AMBIGUOUS_RAW_PATH_PATTERN}' }}",
-        f"{refusal} if {is_guarded} !{{ var(txn.path),url_dec -m found }}",
-        f"    http-request set-var(txn.path) {_quote(f'var(txn.path),{_CANONICAL_PATH}')} if {is_guarded}",
-        f"{refusal} if {is_guarded} {{ var(txn.path) -m sub /./ /../ }}",
-        f"    http-request set-var-fmt(txn.path) /%[var(txn.path),hex] if {is_guarded}",
-        *_cascade("txn.canonical_key", settings, "canonical", is_guarded),
-        f"{refusal} if {is_guarded} !{{ {_field(RouteField.KEY)},strcmp(txn.canonical_key) eq 0 }}",
+        f"    http-request set-var-fmt(txn.checked_path) %[path] if {is_guarded}",
+        *_same_route_rules(settings, is_guarded),
+        decode,
+        *_same_route_rules(settings, has_escape),
+        decode,
+        f"{refusal} if {has_escape}",
+    ]
+
+
+def _same_route_rules(settings: HaproxySettings, condition: str) -> list[str]:
+    """Refuse a request that meets `condition`, unless the canonical form of `txn.checked_path` selects its route."""
+    refusal = f"{refuse(settings, Refusal.AMBIGUOUS_PATH)} if {condition}"
+    canonical_path = _quote(f"var(txn.checked_path),concat(/),{_CANONICAL_PATH}")
+    return [
+        f"{refusal} {{ var(txn.checked_path) -m reg -i '{_AMBIGUOUS_PATH_PATTERN}' }}",
+        f"{refusal} !{{ var(txn.checked_path),url_dec -m found }}",
+        f"    http-request set-var(txn.path) {canonical_path} if {condition}",
+        f"{refusal} {{ var(txn.path) -m sub /./ /../ }}",
+        f"    http-request set-var-fmt(txn.path) /%[var(txn.path),hex] if {condition}",
+        f"    http-request unset-var(txn.canonical_key) if {condition}",
+        *_cascade("txn.canonical_key", settings, "canonical", condition),
+        f"{refusal} !{{ {_field(RouteField.KEY)},strcmp(txn.canonical_key) eq 0 }}",
     ]
 
 

@@ -145,6 +145,8 @@ ADMIN_PATH_TRICKS = (
     *("/ADMIN/", "/%61dmin", "//admin/", "/./admin/", "/x/../admin/", "/x/%2e%2E/admin", "/x/..;/admin", "/admin;x/"),
     *("/admin%2fx", "/admin\\x", "/%5cadmin", "/%2561dmin", "/admin%00", "//a.test/admin", "/;/admin", "/admin#"),
     *("/admin/open/../x", "/admin/open/%2e%2e/x", "/admin/open/..%2fx", "/%61dmin/%", "admin/x", "/admin/OPEN/"),
+    *("/%25%36%31dmin", "/%252561dmin", "/%2561dmin/%25", "/x/%252e%252e/admin", "/admin%252fx", "/admin%2500"),
+    *("/%252fa.test/admin", "/admin%253bx", "/admin/open/..%252fx", "/;x%2fy/admin", "/;x%252fy/%2561dmin"),
 )
 
 
@@ -163,6 +165,8 @@ async def test_path_tricks_do_not_reach_a_protected_path_through_another_route(
     assert await edge.status("a.test", "/admin/X%20y", LOGIN) == 200
     for path in ("/", "/Administrator", "/admin/open/X", "/a%20b//%C3%A4;v=1?next=/../admin", "/100%25", "/.a/b.."):
         assert await edge.status("a.test", path) == 200, path
+    for path in ("/files/my%2520file.pdf", "/files/a%252Fb", "/%25C3%25A4", "/admin/open/a%2520b", "/admin/a%2520b"):
+        assert await edge.status("a.test", path, LOGIN) == 200, path
     assert await edge.status("other.example", "/x/../y") == 200
     assert edge.haproxy.pid == pid
 

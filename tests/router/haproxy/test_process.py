@@ -338,6 +338,8 @@ async def test_forged_proxy_headers_are_removed(haproxy: Haproxy, settings: Hapr
         "x_real_ip": "6.6.6.6",
         "X-Forwarded-Port": "1",
         "True-Client-IP": "6.6.6.6",
+        "SCRIPT_NAME": "/evil",
+        "Path_Info": "/evil",
     }
     async with backend("web") as instance:
         await haproxy.apply(build_table([route("web", "a.test")], {"web": [instance]}))
