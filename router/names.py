@@ -10,7 +10,8 @@ from urllib.parse import unquote
 from router.errors import InvalidRoute
 from router.types import EdgeSettings, Route
 
-_LABEL_PATTERN = r"(?!-)[a-z0-9-]{1,63}(?<!-)"
+_LABEL_PATTERN = r"(?!-)[a-z0-9_-]{1,63}(?<!-)"
+"""RFC 1123 has no underscores, but DNS and browsers accept them."""
 _DOMAIN_PATTERN = re.compile(rf"(\*\.)?{_LABEL_PATTERN}(\.{_LABEL_PATTERN})*")
 _SSLIP_SUFFIX_PATTERN = re.compile(r"\.((?:\d{1,3}[.-]){3}\d{1,3}\.sslip\.io)$")
 _SSLIP_PARENT_PATTERN = re.compile(r"\*\.((\d{1,3}\.){0,3}sslip\.)?io")

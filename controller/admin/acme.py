@@ -279,7 +279,7 @@ def _set_dns(run_dir: Path, provider: Rfc2136Server | DnsHook, domains: Sequence
 def use_rfc2136(run_dir: Path, /, server: str, key_name: str, key_file: str, algorithm: str, **options: Any) -> None:
     """Publish challenges with dynamic DNS updates."""
     host, port = _parse_server(server)
-    if not is_host_name(key_name.lower().rstrip(".").replace("_", "x")):
+    if not is_host_name(key_name.lower().rstrip(".")):
         raise Invalid(f"invalid key name {key_name[:80]!r}", hint="use the key's name in the server's configuration")
     secret = base64.b64encode(_read_base64_secret(key_file)).decode()
     provider = Rfc2136Server(host=host, port=port, key_name=key_name, algorithm=algorithm, secret=secret)

@@ -200,7 +200,7 @@ def load_manifest(path: Path) -> BootstrapManifest:
 def parse_domain(text: str) -> str:
     """Return the domain in lowercase and without a trailing dot. Raises `Invalid`."""
     domain = text.lower().rstrip(".")
-    if len(domain) > 200 or "*" in domain or not is_host_name(domain):
+    if len(domain) > 200 or "*" in domain or "_" in domain or not is_host_name(domain):
         raise Invalid(f"invalid domain {text[:80]!r}", hint="use a DNS name such as apps.example.com")
     if domain.rpartition(".")[2].isdecimal():
         raise Invalid(f"{domain} is not a DNS name", hint=f"for an IP address, use {sslip_domain(domain)}")

@@ -305,6 +305,8 @@ async def test_new_options_wait_for_the_cluster_version(flynn: ThreadedFlynn, ra
     for line in (
         "route add http b.test --compress",
         "route update a.test --rate-limit 5",
+        "route add http my_app.a.test",
+        "route update a.test --redirect-to my_app.a.test",
         f"page set error {file}",
     ):
         assert "every node is updated" in (await flynn(line, code=Conflict.exit_code)).err

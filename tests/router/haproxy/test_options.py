@@ -51,9 +51,10 @@ def records(sources: dict[str, CertificateSource]) -> dict[str, CertificateRecor
 
 
 async def test_host_names_are_compared_as_in_rfc_3986(edge: EdgeUnderTest) -> None:
-    await edge.serve(*(route("web", name) for name in ("A.test.", "Bücher.test", "[2001:DB8:0::1]", "*.w.test")))
+    names = ("A.test.", "Bücher.test", "[2001:DB8:0::1]", "*.w.test", "my_app.a.test")
+    await edge.serve(*(route("web", name) for name in names))
     expected = dict.fromkeys(("A.TEST", "a.test.", "a.test.:80", "a.test:", "%61.test", "X.W.test.:1"), 200)
-    expected |= {"xn--bcher-kva.test": 200, "[2001:DB8::1]:80": 200, "[2001:db8::1]": 200}
+    expected |= {"xn--bcher-kva.test": 200, "[2001:DB8::1]:80": 200, "[2001:db8::1]": 200, "my_app.a.test": 200}
     expected |= {"a.test..": 404, "w.test": 404, "[2001:db8::2]": 404}
     expected |= dict.fromkeys(("evil.test/x.w.test", "a.test%2fx", "a.test%3a80", "a.test:x", "%zz.w.test"), 400)
     expected |= dict.fromkeys(("a.test, evil.test", "a.test/evil.test"), 400)

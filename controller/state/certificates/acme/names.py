@@ -91,6 +91,8 @@ def ineligibility(name: str, settings: AcmeSettings) -> str:
         return ""
     if "." not in base or _is_within(base, _RESERVED_DOMAINS):
         return "not a public domain"
+    if "_" in base:  # CA/Browser Forum, ballot SC12
+        return "public CAs refuse names with an underscore"
     if _is_within(base, _ADDRESS_DOMAINS) and (match := _EMBEDDED_IPV4_PATTERN.search(base)):
         with suppress(ValueError):
             if not ipaddress.ip_address(match[0].replace("-", ".")).is_global:

@@ -120,6 +120,7 @@ async def admit_route(request: ApiRequest[NewRoute], forecast: PlanForecast | No
         await _check_mesh_port(backend, new.port)
     if new.domain:
         new = replace(new, domain=normalize_host(new.domain))
+        await _check_routers_accept(backend, new.domain)
         await backend.provisioner.check_domain(app, new.domain)
         await _check_operator_name(request, new.domain)
     return new
@@ -170,6 +171,14 @@ async def _check_cluster_version(backend: ApiBackend, options: NewRoute | RouteC
         await cluster_version.require(backend.store.raw, cluster_version.RELEASE_1_1, "compression or a rate limit")
     if options.response_timeout_s:
         await cluster_version.require(backend.store.raw, cluster_version.RELEASE_1_2, "a response timeout")
+    if options.redirect_host:
+        await _check_routers_accept(backend, normalize_host(options.redirect_host))
+
+
+async def _check_routers_accept(backend: ApiBackend, host: str) -> None:
+    """Raise `Conflict` if a router of release 1.1 may still run, which would drop a route with this host name."""
+    if "_" in host:
+        await cluster_version.require(backend.store.raw, cluster_version.RELEASE_1_2, "an underscore in a host name")
 
 
 async def _check_mesh_port(backend: ApiBackend, port: int) -> None:

@@ -24,6 +24,7 @@ PRIVATE = replace(PUBLIC, cas=(*PUBLIC.cas, AcmeCa(directory="https://own", ca_p
         ("10-0-0-1.shop.org", PUBLIC, ""),
         ("999-0-0-1.nip.io", PUBLIC, ""),
         ("myexample.com", PUBLIC, ""),
+        ("my_app.shop.org", PUBLIC, "public CAs refuse names with an underscore"),
         ("example.com", PUBLIC, "not a public domain"),
         ("*.org", WITH_DNS, "not a public domain"),
     ],
