@@ -10,6 +10,8 @@ from urllib.parse import unquote
 from router.errors import InvalidRoute
 from router.types import EdgeSettings, Route
 
+WILDCARD_LABELS_MAX = 5
+"""How many labels the `*` of a route can stand for."""
 _LABEL_PATTERN = r"(?!-)[a-z0-9_-]{1,63}(?<!-)"
 """RFC 1123 has no underscores, but DNS and browsers accept them."""
 _DOMAIN_PATTERN = re.compile(rf"(\*\.)?{_LABEL_PATTERN}(\.{_LABEL_PATTERN})*")

@@ -10,10 +10,10 @@ from __future__ import annotations
 from router.haproxy.config import CLIENT_KEY, RATE_WINDOW_S, STICKY_COOKIE, HaproxySettings
 from router.haproxy.maps import RouteField
 from router.haproxy.pages import Refusal, refuse
+from router.names import WILDCARD_LABELS_MAX
 from router.rules import RouteFlag
 from router.types import AppPageKind
 
-WILDCARD_LABELS_MAX = 5
 CHALLENGE_PATH = "/.well-known/acme-challenge/"
 
 _HOST_PATTERN = r"^([a-z0-9_~.-]*|\[[0-9a-f:.]+\])$"

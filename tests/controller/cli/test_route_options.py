@@ -257,6 +257,21 @@ async def test_compression_and_rate_limit_are_exported_and_applied(flynn: Thread
     assert "a.test" not in (await flynn("apply -y", str(file))).out
 
 
+async def test_redirect_loop_is_refused_but_a_file_can_reverse_a_redirect(
+    flynn: ThreadedFlynn, raw_store: Store, tmp_path: Path
+) -> None:
+    await flynn("route add http a.test")
+    await flynn("route add http my_app.a.test --redirect-to a.test")
+    for line in ("route update a.test --redirect-to MY_APP.a.test", "route add http a.test/x --redirect-to my_app.a.test"):
+        assert "would never end" in (await flynn(line, code=InvalidRoute.exit_code)).err
+
+    file = tmp_path / "app.yaml"
+    redirects = {"a.test": "my_app.a.test", "my_app.a.test": "", "*.b.test": "www.b.test", "www.b.test": ""}
+    file.write_text(json.dumps({"routes": [{"domain": name, "redirect_host": to} for name, to in redirects.items()]}))
+    await flynn("apply -y", str(file))
+    assert {route.domain: route.redirect_host for route in await Routes(raw_store).list()}.items() >= redirects.items()
+
+
 async def test_pages_are_validated_and_belong_to_their_app(
     flynn: ThreadedFlynn, raw_store: Store, tmp_path: Path
 ) -> None:

@@ -30,9 +30,11 @@ from hostd import cluster_version
 from hostd.client import NodeRecords
 from router.errors import CertificateNotFound, InvalidRoute, RouteNotFound
 from router.names import cluster_suffix, normalize_host
+from router.redirects import check_no_loop
 from router.settings import read_policy
 from router.tables import SLEEP_STATES
 from router.types import CertificateRecord, Route, RouteStatus
+from router.validation import validate_route
 
 RouteT = TypeVar("RouteT", bound=Route)
 
@@ -96,6 +98,8 @@ async def probe_app(request: ApiRequest[None]) -> AppProbe:
 async def add_route(request: ApiRequest[NewRoute]) -> Route:
     """Add a route."""
     backend, app, new = request.backend, request.app, await admit_route(request)
+    if new.redirect_host:
+        await _check_no_loop(backend, validation.build_route(replace(new, certificate="", private_key=""), app, 0))
     record = None
     if new.certificate or new.private_key:
         record = await _validate_certificate(backend, app, new, new.certificate, new.private_key)
@@ -137,6 +141,8 @@ async def update_route(request: ApiRequest[RouteChange]) -> Route:
     fields = {name: value for name, value in asdict(change).items() if value is not None}
     if change.service is not None:
         await backend.store.check_services(request.app, {change.service})
+    if change.redirect_host and change.redirect_host != route.redirect_host:
+        await _check_no_loop(backend, replace(route, redirect_host=change.redirect_host))
     certificate, private_key = fields.pop("certificate", None), fields.pop("private_key", "")
     record = None
     if certificate or private_key:
@@ -179,6 +185,12 @@ async def _check_routers_accept(backend: ApiBackend, host: str) -> None:
     """Raise `Conflict` if a router of release 1.1 may still run, which would drop a route with this host name."""
     if "_" in host:
         await cluster_version.require(backend.store.raw, cluster_version.RELEASE_1_2, "an underscore in a host name")
+
+
+async def _check_no_loop(backend: ApiBackend, route: Route) -> None:
+    """Check a new redirect. `Routes` does not, because an undo or a restore must be able to store any earlier route."""
+    routes = await backend.routes.list(kind="http")
+    check_no_loop(validate_route(route), routes, await backend.provisioner.edge_settings())
 
 
 async def _check_mesh_port(backend: ApiBackend, port: int) -> None:

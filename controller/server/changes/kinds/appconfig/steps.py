@@ -273,7 +273,8 @@ def _route_additions(plan: ConfigPlan) -> Iterator[ChangeSetting]:
         return replace(undo, earlier_ids=await undo.matching_ids(run))
 
     old_labels = set(map(route_label, plan.current.routes))
-    for new in plan.target.routes:
+    # Redirects come last. Until its target has a route, the redirect of a wildcard could be refused as a loop.
+    for new in sorted(plan.target.routes, key=lambda route: bool(route.redirect_host)):
         if route_label(new) not in old_labels:
             request = route_request(plan.snapshot, new)
             call = ADD_ROUTE(app.id, body=request)
@@ -303,7 +304,9 @@ def _route_updates(plan: ConfigPlan) -> Iterator[ChangeSetting]:
         after = validate_route(replace(before, **options))
         return settings.RestoreRouteOptions(app_id=app.id, before=before, after=after, user_names=user_names)
 
-    for route in (route for route in plan.snapshot.routes if route.owner == app.id):
+    # Routes that redirect come first. A file may reverse a redirect, which would be a loop while both directions exist.
+    own_routes = [route for route in plan.snapshot.routes if route.owner == app.id]
+    for route in sorted(own_routes, key=lambda route: not route.redirect_host):
         old = route_config(plan.snapshot, route)
         new = targets.get(route_label(old))
         if new is None:
