@@ -262,7 +262,10 @@ async def test_redirect_loop_is_refused_but_a_file_can_reverse_a_redirect(
 ) -> None:
     await flynn("route add http a.test")
     await flynn("route add http my_app.a.test --redirect-to a.test")
-    for line in ("route update a.test --redirect-to MY_APP.a.test", "route add http a.test/x --redirect-to my_app.a.test"):
+    for line in (
+        "route update a.test --redirect-to MY_APP.a.test",
+        "route add http a.test/x --redirect-to my_app.a.test",
+    ):
         assert "would never end" in (await flynn(line, code=InvalidRoute.exit_code)).err
 
     file = tmp_path / "app.yaml"
