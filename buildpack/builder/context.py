@@ -28,13 +28,6 @@ CONDA_PYTHON_DIR = Path(".hostd/conda-python")
 NODE_TOOLS_FILE = Path(".hostd/node/tools.json")
 """Records the versions of Node.js and the package manager that the app was built with."""
 GIT_NO_PROMPT = {"GIT_TERMINAL_PROMPT": "0", "GIT_SSH_COMMAND": "ssh -oBatchMode=yes"}
-NGINX_TEMP_PATHS = """\
-client_body_temp_path @RUN@/body;
-    proxy_temp_path @RUN@/proxy;
-    fastcgi_temp_path @RUN@/fastcgi;
-    uwsgi_temp_path @RUN@/uwsgi;
-    scgi_temp_path @RUN@/scgi;"""
-"""nginx directives that put temporary files in a directory that the app can write to."""
 
 
 class DependencyInstaller:

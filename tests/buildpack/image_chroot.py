@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import subprocess
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -23,6 +25,7 @@ from rootfs.layers.unpack import unpack
 from rootfs.oci.store import ImageStore
 from tests.buildpack.fakes import PROJECT_ROOT
 from tests.support.ports import free_port
+from tests.support.waiting import async_wait_until
 from tests.support.web import HttpSession
 
 if TYPE_CHECKING:
@@ -172,37 +175,51 @@ def unpack_slug(server: GitTestServer, destination: Path) -> Path:
     return destination
 
 
+@asynccontextmanager
+async def running_web(image_chroot: ImageChroot, slug: Path, **variables: str) -> AsyncIterator[int]:
+    """Run a slug's web process, and yield its port once it listens. Its output goes to that of the test."""
+    port = free_port()
+    environment = {"PATH": "/usr/local/bin:/usr/bin:/bin", "PORT": str(port), **variables}
+    command = image_chroot.command(["/bin/sh", "/app/.hostd/start", "web"], environment, slug)
+    # nginx opens /dev/stdout again, which fails for the deleted file in which pytest captures output.
+    process = await asyncio.create_subprocess_exec(
+        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT, start_new_session=True
+    )
+
+    async def print_output() -> None:
+        assert process.stdout is not None
+        while chunk := await process.stdout.read(2**16):
+            print(chunk.decode(errors="replace"), end="")
+
+    def is_listening() -> bool:
+        assert process.returncode is None, "the web process has exited"
+        with socket.socket() as sock:
+            return sock.connect_ex(("127.0.0.1", port)) == 0
+
+    printing = asyncio.ensure_future(print_output())  # A task group would wrap the failures of the test.
+    try:
+        await async_wait_until("the web process listens", is_listening, TIMEOUT_S)
+        yield port
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        await printing
+        await process.wait()
+
+
 async def request_paths(
     image_chroot: ImageChroot, slug: Path, paths: list[str], **headers: str
 ) -> dict[str, tuple[int, str]]:
     """Start a slug's web process, request each path, and kill the process. Return status and body by path."""
-    port = free_port()
-    command = image_chroot.command(
-        ["/bin/sh", "/app/.hostd/start", "web"], {"PATH": "/usr/local/bin:/usr/bin:/bin", "PORT": str(port)}, slug
-    )
-    process = await asyncio.create_subprocess_exec(
-        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT, start_new_session=True
-    )
     responses: dict[str, tuple[int, str]] = {}
-    try:
-        async with asyncio.timeout(TIMEOUT_S):
-            while True:
-                assert process.returncode is None, await process.communicate()
-                try:
-                    for path in paths:
-                        url = f"http://127.0.0.1:{port}{path}"
-                        async with HttpSession().get(url, headers=headers) as response:
-                            url = urljoin(url, response.headers.get("location", ""))  # follow one redirect
-                        async with HttpSession().get(url, headers=headers) as response:
-                            text = (await response.text()).replace(str(port), "PORT")
-                            responses[path] = (response.status, text)
-                    return responses
-                except OSError:
-                    await asyncio.sleep(0.05)
-    finally:
-        if process.returncode is None:
-            os.killpg(process.pid, signal.SIGKILL)
-            await process.communicate()
+    async with running_web(image_chroot, slug) as port:
+        for path in paths:
+            url = f"http://127.0.0.1:{port}{path}"
+            async with HttpSession().get(url, headers=headers) as response:
+                url = urljoin(url, response.headers.get("location", ""))  # follow one redirect
+            async with HttpSession().get(url, headers=headers) as response:
+                responses[path] = (response.status, (await response.text()).replace(str(port), "PORT"))
+    return responses
 
 
 async def run_in_slug(image_chroot: ImageChroot, slug: Path, *arguments: str) -> tuple[int | None, str]:

@@ -37,7 +37,7 @@ async def browser_page(origin: str, address: str, token: str = "", *, program: P
 
     expect.set_options(timeout=TIMEOUT_MS)
     args = [
-        f"--host-resolver-rules=MAP {origin.removeprefix('https://')} {address}",
+        f"--host-resolver-rules=MAP {origin.partition('://')[2]} {address}",
         "--ignore-certificate-errors",
         "--no-proxy-server",
         "--disable-gpu",

@@ -47,4 +47,4 @@ def build(ctx: context.BuildContext, config: Path) -> None:
         "Add the missing theme, plugin or extension to requirements.txt.",
         hint_if="is not installed|Unrecognised theme|No module named",
     )
-    static.serve(ctx.app, ctx.app / "site")
+    static.serve(ctx, ctx.app / "site")

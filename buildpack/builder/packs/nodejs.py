@@ -204,7 +204,7 @@ def compile(ctx: context.BuildContext) -> None:
         packages.run("heroku-cleanup", app)
     write_profile(packages)
     if is_static_site:
-        static.serve(app, site)
+        static.serve(ctx, site)
     elif server := servers.find(app):
         servers.prepare(ctx, server)
     if is_static_site and site is not None and not procfile_types:  # Node.js is not needed at run time

@@ -1,7 +1,8 @@
 """Static site buildpack: serve files with nginx on `$PORT`, configured by an optional `Staticfile`.
 
 The `Staticfile` settings are `root: DIRECTORY`, `pushstate: enabled` (serve index.html for missing pages) and
-`directory: visible`. Dotfiles and the files that configure a deployment are never served.
+`directory: visible`. Dotfiles and the files that configure a deployment are never served. `nginx.inc.conf` can add
+directives to the block `server`.
 """
 
 from __future__ import annotations
@@ -13,9 +14,11 @@ from pathlib import Path
 
 from buildpack.builder import context, output
 from buildpack.builder.errors import BuildError
+from buildpack.builder.packs import nginx
 from buildpack.builder.packs.node import start, workspace
 
 START_SCRIPT = Path(".hostd/static/serve")
+INCLUDE_FILE = "nginx.inc.conf"
 _STATICFILE_KEYS = ("root", "pushstate", "directory")
 _COMMON_OUTPUT_DIRS = ("public", "dist", "_site")
 _PRIVATE_FILE = re.compile(
@@ -23,60 +26,52 @@ _PRIVATE_FILE = re.compile(
 )
 """Keys, databases, and the source of programs that no browser runs."""
 _DEPLOYMENT_FILES = r"Dockerfile[^/]*|(?:docker-)?compose[^/]*\.ya?ml|flynn\.yaml|app\.json|Aptfile"
+_OTHER_HOSTS_FILES = ("_redirects", "_headers", "_routes.json", "_worker.js", "staticwebapp.config.json", ".htaccess")
+"""Files in the document root that configure Netlify, Cloudflare Pages, Azure or Apache."""
+_HIDDEN_FILES = ("Procfile", "Staticfile", INCLUDE_FILE, "netlify.toml", "vercel.json", *_OTHER_HOSTS_FILES)
+_PAGE_GENERATORS = frozenset(("astro", "@11ty/eleventy", "hexo"))
+"""Packages that build a file for every page, but no 404.html unless the site has one."""
 
 _ASSET_EXTENSIONS = (
     "avif|css|eot|gif|ico|jpe?g|js|json|map|mjs|mp3|mp4|otf|pdf|png|svg|ttf|txt|wasm|webm|webp|woff2?|xml"
 )
 """Extensions of assets. A missing asset returns 404 even with `pushstate`."""
 
-# PORT is not known until the process starts, so the script completes nginx's configuration then.
-_START_SCRIPT_TEXT = """\
+_START_SCRIPT_TEXT = f"""\
 #!/bin/sh
-# Serves this app's files on $PORT.
-app=$(cd "${0%/*}/../.." && pwd) || exit 1
-run=$(mktemp -d) || exit 1
-sed -e "s|@PORT@|${PORT:?}|" -e "s|@APP@|$app|" -e "s|@RUN@|$run|" "$app/.hostd/static/nginx.conf" >"$run/nginx.conf" || exit 1
+# Serve this app's files on $PORT. With --test, only check the configuration.
+{nginx.SCRIPT_PROLOGUE}\
+[ "$1" != --test ] || exec nginx -e stderr -c "$run/nginx.conf" -t -q
 [ "$(id -u)" != 0 ] || chown www-data "$run"
-PATH=$PATH:/usr/sbin
 echo "Serving static files on port $PORT"
 nginx -e stderr -c "$run/nginx.conf" -g 'daemon off;' &
 trap 'kill -QUIT $!; wait $!; exit 0' TERM # nginx finishes its responses only after SIGQUIT
 wait $!
-"""  # noqa: E501
+"""
 
-_NGINX_CONFIG = """\
-worker_processes 1;
-pid @RUN@/nginx.pid;
-error_log stderr warn;
-events { worker_connections 1024; }
-http {
-    include /etc/nginx/mime.types;
-    default_type application/octet-stream;
-    access_log /dev/stdout combined;
-    %(temp_paths)s
-    sendfile on;
+_HTTP_BLOCK = """\
+    index index.html index.htm;
+    charset utf-8;
+    charset_types text/css text/csv text/javascript text/markdown text/plain text/xml application/javascript;
     tcp_nopush on;
-    server_tokens off;
-    absolute_redirect off;
     gzip on;
     gzip_vary on;
-    gzip_types text/css application/javascript application/json image/svg+xml text/plain application/xml;
-    server {
-        listen @PORT@;
-        root @APP@%(root)s;
-        index index.html index.htm;
-        charset utf-8;
-        %(not_found)s
+    gzip_types text/css text/javascript text/plain text/xml application/javascript application/json application/xml
+        application/manifest+json application/wasm image/svg+xml;
+    %(not_found)s
+    %(autoindex)s
+"""
+# There is no `location /`, so that the app's own file can have one.
+_SERVER_BLOCK = """\
+        location ~ ^/(?:%(hidden)s)$ { return 404; }
+        %(include)s
         %(rewrite)s
-        location ~ /\\.(?!well-known/) { return 404; }
-        location ~ ^/(?:Procfile|Staticfile%(hidden)s)$ { return 404; }
-        location ~* \\.(?:%(assets)s)$ { try_files $uri =404; }
-        location / {
-            %(directory)s
-            try_files $uri $uri.html $uri/ %(fallback)s;
+%(directory_rules)s
+        try_files $uri $uri.html %(directory)s/ %(fallback)s;
+        location @pushstate {
+            if ($uri ~* \\.(?:%(assets)s)$) { return 404; }
+            try_files /index.html =404;
         }
-    }
-}
 """
 
 
@@ -90,33 +85,57 @@ def detect(app: Path) -> str | None:
 
 def compile(ctx: context.BuildContext) -> None:
     """Write nginx's configuration and start script to the app."""
-    serve(ctx.app)
+    serve(ctx)
 
 
-def serve(app: Path, build_output: Path | None = None) -> None:
+def serve(ctx: context.BuildContext, build_output: Path | None = None) -> None:
     """Configure nginx to serve the app's files. `build_output` is the directory of a front-end build, if any.
 
-    Such builds are often single-page apps, so `pushstate` is enabled for them by default unless there is a 404.html.
+    Raises `BuildError` if the Staticfile or the app's own directives are invalid.
     """
+    app = ctx.app
     settings = read_staticfile(app)
     configured_root = settings.get("root", "")
     root = build_output if build_output and not configured_root else _document_root(app, configured_root)
     relative_root = root.relative_to(app).as_posix()
     output.step(f"Serving {'the app directory' if relative_root == '.' else relative_root + '/'} with nginx")
+    if ignored_names := [name for name in _OTHER_HOSTS_FILES if (root / name).is_file()]:
+        output.warn(f"Ignoring {', '.join(ignored_names)}. Write such rules as nginx directives in {INCLUDE_FILE}.")
+
     has_404_page = (root / "404.html").is_file()
-    default_pushstate = "enabled" if build_output and not has_404_page else ""
-    text = _NGINX_CONFIG % {
-        "assets": _ASSET_EXTENSIONS,
-        "hidden": f"|{_DEPLOYMENT_FILES}" if root == app else "",
-        "rewrite": _base_path_rewrite(root) if build_output else "",
-        "temp_paths": context.NGINX_TEMP_PATHS,
-        "root": "" if relative_root == "." else f"/{relative_root}",
+    is_single_page = build_output and not has_404_page and not _has_page_generator(app)
+    has_pushstate = settings.get("pushstate", "enabled" if is_single_page else "") == "enabled"
+    lists_directories = settings.get("directory") == "visible"
+    has_include = (app / INCLUDE_FILE).is_file()
+    hidden_patterns = [*map(re.escape, _HIDDEN_FILES), *([_DEPLOYMENT_FILES] if root == app else [])]
+    http_block = _HTTP_BLOCK % {
         "not_found": "error_page 404 /404.html;" if has_404_page else "",
-        "directory": "autoindex on;" if settings.get("directory") == "visible" else "",
-        "fallback": "/index.html" if settings.get("pushstate", default_pushstate) == "enabled" else "=404",
+        "autoindex": "autoindex on;" if lists_directories else "",
     }
-    context.write((app / START_SCRIPT).with_name("nginx.conf"), text)
-    context.write(app / START_SCRIPT, _START_SCRIPT_TEXT)
+    server_block = _SERVER_BLOCK % {
+        "hidden": "|".join(hidden_patterns),
+        "include": f"include @APP@/{INCLUDE_FILE};" if has_include else "",
+        "rewrite": _base_path_rewrite(root) if build_output else "",
+        "directory_rules": nginx.directory_rules("index.html", "index.htm"),
+        "directory": "$uri" if lists_directories else "$directory",
+        "fallback": "@pushstate" if has_pushstate else "=404",
+        "assets": _ASSET_EXTENSIONS,
+    }
+    script = app / START_SCRIPT
+    bundles = root if root == build_output and root != app else None
+    nginx.write_config(
+        app, script.parent, root=root, bundles=bundles, user="www-data", http=http_block, server=server_block
+    )
+    context.write(script, _START_SCRIPT_TEXT)
+    if has_include:
+        output.detail(f"Including {INCLUDE_FILE}")
+        nginx.check(ctx, script, INCLUDE_FILE)
+
+
+def _has_page_generator(app: Path) -> bool:
+    package = workspace.read_manifest(app)
+    names = {*context.section(package, "dependencies"), *context.section(package, "devDependencies")}
+    return not names.isdisjoint(_PAGE_GENERATORS)
 
 
 def _base_path_rewrite(root: Path) -> str:
@@ -131,7 +150,7 @@ def _base_path_rewrite(root: Path) -> str:
 def check_published_source(ctx: context.BuildContext, processes: Mapping[str, str]) -> bool:
     """Return whether nginx serves the app's whole directory. Raises `BuildError` if that may be an accident."""
     app, previous = ctx.app, ctx.previous
-    config = context.read_optional((app / START_SCRIPT).with_name("nginx.conf"))
+    config = context.read_optional((app / START_SCRIPT).parent / "conf/nginx.conf")
     if processes.get("web") != release(app)["web"] or "root @APP@;" not in config:
         return False
     if read_staticfile(app).get("root") or ctx.app_environment.get("BUILDPACK_URL") in ("static", "heroku/static"):

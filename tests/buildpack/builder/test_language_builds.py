@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -83,7 +84,7 @@ def test_php_gets_its_extensions_version_and_dependencies(
     assert (install.split()[-2:], finish.split()[-1]) == (["--no-scripts", "--no-autoloader"], "--optimize-autoloader")
     assert downloads == (["conda-install /app/.hostd/php/conda php 8.5"] if newer_series else [])
     assert install.startswith(f"{program} -d include_path=.:/usr/share/php /usr/bin/composer install --no-dev ")
-    assert "root @APP@/web;" in (ctx.app / ".hostd/php/nginx.conf").read_text()
+    assert "root @APP@/web;" in (ctx.app / ".hostd/php/conf/nginx.conf").read_text()
     for script in (php.release(ctx.app)["web"].removeprefix("exec "), "vendor/bin/heroku-php-nginx"):
         assert os.access(ctx.app / script, os.X_OK)
     assert runtime_environment(ctx.app)["PATH"] == "/app/.hostd/php/conda/bin:/bin:/app/vendor/bin"
@@ -123,17 +124,17 @@ def test_java_is_built_with_the_apps_tool(
 @pytest.mark.parametrize(
     ("files", "directives"),
     [
-        ({"index.html": ""}, {"root @APP@;", "$uri/ =404;"}),
-        ({"public/index.html": "", "public/404.html": ""}, {"root @APP@/public;", "$uri/ =404;", "error_page"}),
+        ({"index.html": ""}, {"root @APP@;", "$directory/ =404;"}),
+        ({"public/index.html": "", "public/404.html": ""}, {"root @APP@/public;", "$directory/ =404;", "error_page"}),
         (
             {"Staticfile": "# a comment\nroot: /www/\npushstate: enabled\ndirectory: visible", "www/a": ""},
-            {"root @APP@/www;", "$uri/ /index.html;", "autoindex on;"},
+            {"root @APP@/www;", "$uri/ @pushstate;", "autoindex on;"},
         ),
     ],
 )
 def test_staticfile_configures_nginx(tools: FakeBuildTools, files: dict[str, str], directives: set[str]) -> None:
     static.compile(ctx := new_build(tools, files))
-    config = (ctx.app / ".hostd/static/nginx.conf").read_text()
+    config = (ctx.app / ".hostd/static/conf/nginx.conf").read_text()
     assert {text for text in {*directives, "error_page", "autoindex on;"} if text in config} == directives
     assert os.access(ctx.app / static.START_SCRIPT, os.X_OK)
 
@@ -215,39 +216,91 @@ def test_conda_forge_is_asked_for_each_version_from_the_cache_directory(tmp_path
 
 @pytest.mark.parametrize(
     ("name", "web", "warning"),
-    [(".htaccess", "", ""), ("public/a/.htaccess", "", "ignores .htaccess"), ("a", "-C a.conf", "Procfile: -C a.conf")],
+    [
+        (".htaccess", "nginx -v", ""),
+        ("public/a/.htaccess", "nginx", "ignores .htaccess"),
+        ("a.conf", "apache2 -C a.conf", "Procfile: -C a.conf. Apache's"),
+        *(("a", f"nginx {option} a", f"Procfile: {option} a. ") for option in ("-c", "-f", "-l", "-p")),
+    ],
 )
 def test_php_warns_of_ignored_server_settings(
     tools: FakeBuildTools, capsys: pytest.CaptureFixture[str], name: str, web: str, warning: str
 ) -> None:
     php.compile(
-        new_build(
-            tools, {"index.php": "", "public/index.php": "", name: "", "Procfile": f"web: heroku-php-nginx {web}"}
-        )
+        new_build(tools, {"index.php": "", "public/index.php": "", name: "", "Procfile": f"web: heroku-php-{web}"})
     )
     text = capsys.readouterr().out
     assert ("Serving public/ " in text, warning in text, " ! " in text) == (True, True, bool(warning))
     assert len(tools.take_commands()) == 1
 
 
-@pytest.mark.parametrize("root", ["..", "missing", "a;b"])
-def test_php_document_root_must_be_a_plain_directory_of_the_app(tools: FakeBuildTools, root: str) -> None:
-    with pytest.raises(BuildError, match="not a directory in this app"):
-        php.document_root(new_build(tools, {"a;b/index.php": "", "Procfile": f"web: heroku-php-nginx {root}"}).app)
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        *((root, "not a directory in this app") for root in ("..", "missing", "a;b", "'a b'")),
+        *((f"-C {name}", "not a file in this app") for name in ("missing", "/etc/passwd", "'a b/index.php'")),
+        *((arguments, "invalid arguments") for arguments in ("-x", "-C", "'public")),
+    ],
+)
+def test_php_arguments_must_be_plain_paths_in_the_app(tools: FakeBuildTools, arguments: str, message: str) -> None:
+    files = {"a;b/index.php": "", "a b/index.php": "", "Procfile": f"web: heroku-php-nginx {arguments}"}
+    with pytest.raises(BuildError, match=message):
+        php.server_options(new_build(tools, files).app)
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("heroku-php-apache2", php.PhpServerOptions(".", {})),
+        ("vendor/bin/heroku-php-nginx -C ./a.conf www/", php.PhpServerOptions("www", {"-C": "a.conf"})),
+        ("php a && heroku-php-apache2 'www' -Fa.conf 2>&1 | cat", php.PhpServerOptions("www", {"-F": "a.conf"})),
+    ],
+)
+def test_php_options_are_read_from_the_procfile(
+    tools: FakeBuildTools, command: str, expected: php.PhpServerOptions
+) -> None:
+    app = new_build(tools, {"www/a": "", "a.conf": "", "Procfile": f"web: {command}"}).app
+    assert php.server_options(app) == expected
 
 
 @pytest.mark.parametrize(
     ("files", "root"),
-    [({"dist/404.html": ""}, "dist"), ({"Staticfile": "root: www\n\npushstate: disabled", "www/a": ""}, "www")],
+    [
+        ({"dist/404.html": ""}, "dist"),
+        ({"dist/index.html": "", "package.json": '{"dependencies": {"astro": "*"}}'}, "dist"),
+        ({"Staticfile": "root: www\n\npushstate: disabled", "www/a": ""}, "www"),
+    ],
 )
 def test_built_site_can_opt_out_of_pushstate(tools: FakeBuildTools, files: dict[str, str], root: str) -> None:
-    app = new_build(tools, files).app
-    static.serve(app, app / "dist")
-    config = (app / ".hostd/static/nginx.conf").read_text()
+    ctx = new_build(tools, files)
+    static.serve(ctx, ctx.app / "dist")
+    config = (ctx.app / ".hostd/static/conf/nginx.conf").read_text()
     assert f"root @APP@/{root};" in config
-    assert "$uri/ =404;" in config
+    assert "$directory/ =404;" in config
     with pytest.raises(BuildError, match="line 2: 'root'"):
         static.read_staticfile(new_build(tools, {"Staticfile": "\nroot"}).app)
+
+
+@pytest.mark.parametrize(
+    ("built", "kept"),
+    [
+        (
+            "index-BxK3a9_z.js index-D-uTWkrm.css logo-C3kq9Zab.png photo.jpg",
+            "index-BxK3a9_z.js index-D-uTWkrm.css logo-C3kq9Zab.png",
+        ),
+        ("main.83f73b43.js 4.0c1d2e3f.chunk.js post-83f73b43.json", "main.83f73b43.js 4.0c1d2e3f.chunk.js"),
+        ("index-BxK3a9_z.js copied-v2Beta10.js copied.js", "index-BxK3a9_z.js"),
+        ("index.js user-Settings.js", ""),
+        ("user-settings.js", ""),
+        ("photo-DSC01234.jpg", ""),
+    ],
+)
+def test_only_clearly_hashed_files_get_a_long_lifetime(tools: FakeBuildTools, built: str, kept: str) -> None:
+    names = ["public/copied-v2Beta10.js", "public/copied.js", *(f"dist/{name}" for name in built.split())]
+    ctx = new_build(tools, dict.fromkeys(names, ""))
+    static.serve(ctx, ctx.app / "dist")
+    config = (ctx.app / ".hostd/static/conf/nginx.conf").read_text()
+    assert set(re.findall(r"/(\S+) 1y;", config)) == set(kept.lower().split())
 
 
 def test_cache_entry_from_the_future_is_stale(tmp_path: Path) -> None:

@@ -145,9 +145,9 @@ def test_built_site_is_served_by_nginx(tools: FakeBuildTools, procfile: str, kee
     build(tools, project("build", "vite") | {"build.sh": script, "index.html": "", "Procfile": procfile})
     app = tools.root / "app"
     assert nodejs.release(app) == {"web": "exec .hostd/static/serve"}
-    config = (app / ".hostd/static/nginx.conf").read_text()
+    config = (app / ".hostd/static/conf/nginx.conf").read_text()
     assert "root @APP@/dist;" in config
-    assert "$uri/ /index.html;" in config
+    assert "$directory/ @pushstate;" in config
     assert (app / "node_modules").exists() == keeps_node
 
 

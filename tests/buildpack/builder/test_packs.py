@@ -15,7 +15,7 @@ import pytest
 from buildpack.builder import conda, context, debian, detect
 from buildpack.builder.errors import BuildError
 from buildpack.builder.image import web_port
-from buildpack.builder.packs import java, nodejs, php, python, pythondeps, ruby, rust, static
+from buildpack.builder.packs import java, nodejs, python, pythondeps, ruby, rust, static
 from buildpack.builder.packs.node import runtime, workspace
 from buildpack.builder.packs.node.manager import (
     MODERN_YARN,
@@ -453,14 +453,11 @@ def test_web_port_is_chosen_from_exposed_ports(exposed_ports: list[str], text: s
         (ruby.requested_version, ".ruby-version", "ruby-3.4.1\n", "3.4.1"),
         (rust.requested_version, "rust-toolchain", "1.90.0\n", "1.90.0"),
         (rust.requested_version, "rust-toolchain.toml", '[toolchain]\nchannel = "stable"', "1"),
-        (php.document_root, "Procfile", "web: vendor/bin/heroku-php-nginx -C nginx.conf www/", "www"),
-        (php.document_root, "Procfile", "web: heroku-php-apache2", "."),
     ],
 )
 def test_heroku_configuration_files_are_read(
     read_setting: Callable[[Path], str], name: str, text: str, expected: str, tmp_path: Path
 ) -> None:
-    (tmp_path / "www").mkdir()
     (tmp_path / name).write_text(text)
     assert read_setting(tmp_path) == expected
 
