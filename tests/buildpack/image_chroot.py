@@ -191,14 +191,14 @@ async def running_web(image_chroot: ImageChroot, slug: Path, **variables: str) -
         while chunk := await process.stdout.read(2**16):
             print(chunk.decode(errors="replace"), end="")
 
-    def is_listening() -> bool:
-        assert process.returncode is None, "the web process has exited"
+    def listens_or_has_exited() -> bool:
         with socket.socket() as sock:
-            return sock.connect_ex(("127.0.0.1", port)) == 0
+            return process.returncode is not None or sock.connect_ex(("127.0.0.1", port)) == 0
 
     printing = asyncio.ensure_future(print_output())  # A task group would wrap the failures of the test.
     try:
-        await async_wait_until("the web process listens", is_listening, TIMEOUT_S)
+        await async_wait_until("the web process listens", listens_or_has_exited, TIMEOUT_S)
+        assert process.returncode is None, "the web process has exited"
         yield port
     finally:
         with suppress(ProcessLookupError):

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from buildpack.builder import context, debian, output, procfile, survey, version_files
+from buildpack.builder import context, debian, limits, output, procfile, survey, version_files
 from buildpack.builder.errors import BuildError
 from buildpack.builder.inputs import InstallInputs
 from buildpack.builder.packs import pythondeps, static
@@ -34,6 +34,9 @@ export PATH="$HOME/.hostd/node/bin:$HOME/node_modules/.bin:$project/node_modules
 export NODE_ENV="${NODE_ENV:-production}"
 export NPM_CONFIG_UPDATE_NOTIFIER="${NPM_CONFIG_UPDATE_NOTIFIER:-false}"
 """
+_HEADER_LIMIT_PROFILE = f'export NODE_OPTIONS="--max-http-header-size={limits.HEAD_MAX_BYTES} ${{NODE_OPTIONS-}}"\n'
+_HEADER_LIMIT_NODE_MAJOR_MIN = 10
+"""Some older versions refuse to start with that option."""
 # Yarn 2 and later may use Plug'n'Play instead of node_modules, which needs a loader. It also rejects unknown YARN_*
 # variables.
 _MODERN_YARN_PROFILE = """\
@@ -221,6 +224,8 @@ def write_profile(packages: NodeDependencies) -> None:
     profile += "".join(
         f"export {name}={value}\n" for name, value in manager.runtime_variables(packages.manager).items()
     )
+    if int(packages.node_version.partition(".")[0]) >= _HEADER_LIMIT_NODE_MAJOR_MIN:
+        profile += _HEADER_LIMIT_PROFILE
     packages.ctx.write_profile("nodejs", profile + (_MODERN_YARN_PROFILE if packages.manager.is_modern_yarn else ""))
 
 

@@ -123,6 +123,7 @@ def compile(ctx: context.BuildContext) -> None:
     config = mkdocs.config_file(ctx.app)
     if config and not (procfile.has_processes(ctx.app) or ctx.previous.has_own_commands or release(ctx.app)):
         mkdocs.build(ctx, config)
+    pythonweb.raise_limits(ctx, _default_server(ctx.app))
     ctx.write_profile("python", _PROFILE_SCRIPT % _default_worker_count(ctx.app))
 
 
@@ -138,14 +139,16 @@ def _default_worker_count(app: Path) -> int:
 
 def release(app: Path) -> Mapping[str, str]:
     """Return a default `web` process type for a built site, or for a web application whose server is installed."""
-    if procfile.has_processes(app):
-        return {}
-    if (app / static.START_SCRIPT).is_file():
+    if (app / static.START_SCRIPT).is_file() and not procfile.has_processes(app):
         return static.release(app)
-    for server, command in pythonweb.commands_by_server(app).items():
-        if (app / VENV_DIR / "bin" / server).is_file():
-            return {"web": command}
-    return {}
+    server = _default_server(app)
+    return {"web": pythonweb.commands_by_server(app)[server]} if server else {}
+
+
+def _default_server(app: Path) -> str:
+    """Return the best installed server for an app without processes of its own, or else an empty string."""
+    servers = () if procfile.has_processes(app) else pythonweb.commands_by_server(app)
+    return next((server for server in servers if (app / VENV_DIR / "bin" / server).is_file()), "")
 
 
 def _with_python_env(ctx: context.BuildContext) -> context.BuildContext:

@@ -9,15 +9,22 @@ import re
 import shlex
 from pathlib import Path
 
-from buildpack.builder import context
+from buildpack.builder import context, limits
 
 _WSGI_SERVERS = {"gunicorn": "gunicorn {}"}
 _THREADED_GUNICORN = "gunicorn --threads 8 {}"
 """One process with threads, like Flask's own server. Bottle's has no threads, so its apps may not expect any."""
+_HYPERCORN_CONFIG = ".hostd/hypercorn.toml"
 _ASGI_SERVERS = {
     "uvicorn": "uvicorn {} --host 0.0.0.0 --port $PORT",
-    "daphne": "daphne --bind 0.0.0.0 --port $PORT {}",
-    "hypercorn": "hypercorn {} --bind 0.0.0.0:$PORT",
+    "daphne": "daphne --proxy-headers --bind 0.0.0.0 --port $PORT {}",
+    "hypercorn": f"hypercorn {{}} --bind 0.0.0.0:$PORT --config $HOME/{_HYPERCORN_CONFIG}",
+}
+_GUNICORN_OPTION_BY_SETTING = {
+    "timeout": f"--timeout={limits.SILENCE_MAX_S}",
+    "limit_request_line": "--limit-request-line=0",  # This means no limit. gunicorn has no other value above 8190.
+    "limit_request_field_size": f"--limit-request-field_size={limits.HEAD_MAX_BYTES}",
+    "limit_request_fields": f"--limit-request-fields={limits.HEADER_COUNT_MAX}",
 }
 _WSGI_CALL = r"\b(?:Flask|APIFlask|Bottle|Dash)\("
 _ASGI_CALL = r"\b(?:FastAPI|Starlette|Litestar|Quart|FastHTML|fast_app)\("
@@ -34,12 +41,19 @@ WHITENOISE_DIR = Path(".hostd/whitenoise")
 _WRAPPER_MODULE = "hostd_wsgi"
 _WRAPPER_TEXT = """\
 # Written by the build, because the app has nothing that serves its static files.
+import mimetypes
 import os
 import sys
 
 from {module} import application
 from django.conf import settings
 from django.contrib.staticfiles.handlers import StaticFilesHandler
+
+
+def add_type(headers, path, url):  # WhiteNoise's own table lacks types such as that of .webmanifest.
+    if headers["Content-Type"] == "application/octet-stream" and not mimetypes.guess_type(path)[1]:
+        headers["Content-Type"] = mimetypes.guess_type(path)[0] or headers["Content-Type"]
+
 
 if "django.contrib.staticfiles" in settings.INSTALLED_APPS and settings.STATIC_URL:
     if settings.DEBUG or not (settings.STATIC_ROOT and os.path.isdir(settings.STATIC_ROOT)):
@@ -48,7 +62,9 @@ if "django.contrib.staticfiles" in settings.INSTALLED_APPS and settings.STATIC_U
         sys.path.append({whitenoise_dir!r})
         from whitenoise import WhiteNoise
 
-        application = WhiteNoise(application, root=settings.STATIC_ROOT, prefix=settings.STATIC_URL)
+        application = WhiteNoise(
+            application, root=settings.STATIC_ROOT, prefix=settings.STATIC_URL, add_headers_function=add_type
+        )
 """
 
 
@@ -66,6 +82,21 @@ def commands_by_server(app: Path) -> dict[str, str]:
         elif re.search(r"(?m)^from nicegui\b", text) and "ui.run(" in text:
             commands.setdefault("python", f"python {script}")
     return commands | {server: command for server, command in objects.items() if server not in commands}
+
+
+def raise_limits(ctx: context.BuildContext, server: str) -> None:
+    """Let a server of `commands_by_server` accept whatever the router does. The app's own settings take precedence."""
+    if server == "gunicorn":
+        # The variable overrides gunicorn.conf.py, so it must omit what that file sets.
+        own_config = context.read_optional(ctx.app / (django_dir(ctx.app) or ".") / "gunicorn.conf.py")
+        own_names = re.findall(r"(?m)^\s*(\w+)\s*[:=]", own_config)
+        options = " ".join(option for name, option in _GUNICORN_OPTION_BY_SETTING.items() if name not in own_names)
+        ctx.write_profile("python-server", f'export GUNICORN_CMD_ARGS="{options} ${{GUNICORN_CMD_ARGS-}}"\n')
+    elif server == "uvicorn":
+        name = "UVICORN_H11_MAX_INCOMPLETE_EVENT_SIZE"
+        ctx.write_profile("python-server", f'export {name}="${{{name}:-{limits.HEAD_MAX_BYTES}}}"\n')
+    elif server == "hypercorn":
+        context.write(ctx.app / _HYPERCORN_CONFIG, f"h11_max_incomplete_size = {limits.HEAD_MAX_BYTES}\n")
 
 
 def django_dir(app: Path) -> Path | None:

@@ -13,6 +13,8 @@ from buildpack.builder.packs import nodejs
 from buildpack.builder.packs.node import servers
 from buildpack.builder.packs.node.packages import runs_dev_dependency
 
+BUN_COMMAND = "bun --max-http-header-size=49152 a.ts"
+
 
 def _write_app(app: Path, files: str, scripts: dict[str, str]) -> None:
     context.write(app / "package.json", json.dumps({"scripts": scripts}))
@@ -86,8 +88,8 @@ def test_dev_dependencies_that_processes_run_are_found(command: str, expected: b
         ({}, {"pnpm-lock.yaml": ""}, "pnpm start"),
         ({}, {"yarn.lock": ""}, "yarn start"),
         ({}, {"bun.lock": ""}, "bun start"),
-        ({"scripts": {}, "module": "a.ts"}, {"bun.lock": "", "a.ts": "Bun.serve({})", "index.html": ""}, "bun a.ts"),
-        ({"scripts": {"dev": "bun run --hot a.ts"}}, {"bun.lock": "", "a.ts": "export default app"}, "bun a.ts"),
+        ({"scripts": {}, "module": "a.ts"}, {"bun.lock": "", "a.ts": "Bun.serve({})", "index.html": ""}, BUN_COMMAND),
+        ({"scripts": {"dev": "bun run --hot a.ts"}}, {"bun.lock": "", "a.ts": "export default app"}, BUN_COMMAND),
     ],
 )
 def test_apps_own_package_manager_starts_it(

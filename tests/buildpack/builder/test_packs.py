@@ -138,7 +138,11 @@ def test_python_prefers_lock_files_and_ignores_tool_settings(
             "gunicorn uvicorn",
             "gunicorn --threads 8 app:app",
         ),
-        ({"manage.py": "", "a/asgi.py": ""}, "daphne", "daphne --bind 0.0.0.0 --port $PORT a.asgi:application"),
+        (
+            {"manage.py": "", "a/asgi.py": ""},
+            "daphne",
+            "daphne --proxy-headers --bind 0.0.0.0 --port $PORT a.asgi:application",
+        ),
         ({"manage.py": "'b.settings'", "a/wsgi.py": "", "b/wsgi.py": ""}, "gunicorn", "gunicorn b.wsgi"),
         ({"src/manage.py": "", "src/a/wsgi.py": ""}, "gunicorn", "cd src && gunicorn a.wsgi"),
         ({"manage.py": "", "a/wsgi.py": "", "tool.py": "app = FastAPI()"}, "uvicorn", None),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from buildpack.builder.errors import BuildError
-from buildpack.builder.packs import python, pythondeps
+from buildpack.builder.packs import python, pythondeps, pythonweb
 from tests.buildpack.builder.conftest import new_build, runtime_environment
 from tests.support.build_tools import FakeBuildTools
 
@@ -219,3 +219,10 @@ def test_only_an_app_that_is_written_for_it_gets_a_second_worker(
 ) -> None:
     build(tools, files | {"requirements.txt": "a"}, installs(packages))
     assert runtime_environment(tools.root / "app")["WEB_CONCURRENCY"] == count
+
+
+def test_gunicorn_keeps_the_settings_of_its_own_file(tools: FakeBuildTools) -> None:
+    ctx = new_build(tools, {"gunicorn.conf.py": "timeout = 20\n# limit_request_line = 1"})
+    pythonweb.raise_limits(ctx, "gunicorn")
+    options = runtime_environment(ctx.app)["GUNICORN_CMD_ARGS"]
+    assert ("--timeout" in options, "--limit-request-line" in options) == (False, True)

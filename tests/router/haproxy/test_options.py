@@ -25,7 +25,15 @@ from router.haproxy.config import HEADERS_MAX_BYTES, HaproxySettings
 from router.haproxy.process import Haproxy
 from router.settings import basic_auth_digest
 from router.table import build_table
-from router.types import AppPolicy, BasicAuthUser, CertificateRecord, CertificateSource, EdgeSettings, Route
+from router.types import (
+    RESPONSE_TIMEOUT_S,
+    AppPolicy,
+    BasicAuthUser,
+    CertificateRecord,
+    CertificateSource,
+    EdgeSettings,
+    Route,
+)
 from tests.router.haproxy.conftest import EdgeResponse, EdgeUnderTest
 from tests.router.helpers import backend, port_route, route
 from tests.support import machine
@@ -387,6 +395,21 @@ async def test_response_timeout_applies_only_to_its_route(edge: EdgeUnderTest) -
     assert (response.status, response.headers["x-router-reason"]) == (504, "response-timeout")
     assert [request.result() for request in patient_requests] == [200, 200]
     assert edge.haproxy.pid == pid
+
+
+@pytest.mark.slow
+@pytest.mark.campaign
+@pytest.mark.timeout(900)
+async def test_response_timeout_can_exceed_the_default(edge: EdgeUnderTest) -> None:
+    async def status(host: str) -> int:
+        reader, writer = await asyncio.open_connection("127.0.0.1", edge.haproxy.settings.http_port)
+        with closing(writer):
+            writer.write(f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+            return int((await reader.readline()).split()[1])
+
+    async with backend("web", lambda: asyncio.sleep(RESPONSE_TIMEOUT_S + 15)) as edge.app:
+        await edge.serve(route("web", "default.test"), route("web", "long.test", response_timeout_s=900))
+        assert list(await asyncio.gather(status("default.test"), status("long.test"))) == [504, 200]
 
 
 async def test_large_headers_pass_up_to_the_limit(edge: EdgeUnderTest) -> None:

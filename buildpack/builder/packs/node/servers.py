@@ -26,6 +26,13 @@ process.getBuiltinModule?.("diagnostics_channel").subscribe("http.server.request
 });
 """
 _TRUST_ROUTER = f'export NODE_OPTIONS="--require $HOME/{_SCHEME_MODULE} $NODE_OPTIONS"\n'
+# The origin check of forms needs the scheme. The default limit for a body is 512 KiB. We raise it to 100 MiB, but keep
+# one, because SvelteKit reads a form into memory.
+_SVELTEKIT_PROFILE = """\
+export PROTOCOL_HEADER="${PROTOCOL_HEADER:-x-forwarded-proto}"
+export ADDRESS_HEADER="${ADDRESS_HEADER:-x-forwarded-for}"
+export BODY_SIZE_LIMIT="${BODY_SIZE_LIMIT:-104857600}"
+"""
 _ASTRO_CONFIG_TEXT = """\
 // Written by the build. Without allowedDomains, Astro takes its own host to be localhost and refuses forms.
 // The router passes on only this app's host names.
@@ -52,12 +59,7 @@ class BuiltServer:
 
 
 _SERVERS = (
-    BuiltServer(
-        "SvelteKit",
-        "build/index.js",
-        "build/handler.js",
-        profile='export PROTOCOL_HEADER="${PROTOCOL_HEADER:-x-forwarded-proto}"\n',  # for the origin check of forms
-    ),
+    BuiltServer("SvelteKit", "build/index.js", "build/handler.js", profile=_SVELTEKIT_PROFILE),
     BuiltServer("Nitro", ".output/server/index.mjs"),  # Nuxt, SolidStart and TanStack Start
     BuiltServer(
         "TanStack Start",

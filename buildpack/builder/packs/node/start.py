@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from buildpack.builder import context, output, procfile
+from buildpack.builder import context, limits, output, procfile
 from buildpack.builder.packs.node.manager import PackageManager
 
 _MODULES = [f"{parent}{name}.js" for parent in ("", "dist/", "src/") for name in ("index", "app", "server", "main")]
@@ -35,7 +35,7 @@ def main_command(app: Path, package: Mapping[str, Any], manager_name: str) -> st
         watched = _BUN_DEV_SCRIPT.fullmatch(str(context.section(package, "scripts").get("dev", "")))
         names = (watched[1] if watched else "", str(package.get("module", "")), *_MODULES, *_TYPESCRIPT_MODULES)
         if name := next((name for name in names if _BUN_SERVER.search(context.read_optional(app / name))), ""):
-            return f"bun {shlex.quote(name)}"
+            return f"bun --max-http-header-size={limits.HEAD_MAX_BYTES} {shlex.quote(name)}"
     name = _listening_module(app, package)
     return name and f"node {shlex.quote(name)}"
 
