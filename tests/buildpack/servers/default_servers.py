@@ -193,8 +193,12 @@ SERVERS = {
         PAGE_CHECKS,
     ),
     "puma": DefaultServer("bundle exec puma", _rack_app("puma", "rack")),
-    "rackup": DefaultServer("bundle exec rackup", _rack_app("rackup", "webrick")),
-    "rails": DefaultServer("bin/rails server", _RAILS_APP, ALL_CHECKS, variables={"SECRET_KEY_BASE": "test"}),
+    "rackup": DefaultServer(
+        "bundle exec rackup", _rack_app("rackup", "webrick"), limits=[contract.long_url, contract.stream]
+    ),
+    "rails": DefaultServer(
+        "bin/rails server", _RAILS_APP, ALL_CHECKS, [contract.content_types], variables={"SECRET_KEY_BASE": "test"}
+    ),
     "node": DefaultServer("node server.js", _NODE_APP),
     "bun": DefaultServer("bun ", _BUN_APP, limits=[contract.scheme]),
     "SvelteKit": DefaultServer("node build/index.js", _SVELTEKIT_APP, ALL_CHECKS),

@@ -42,10 +42,10 @@ async def test_default_server_keeps_the_routers_promises(sites: SiteDeployer, na
 
 @pytest.mark.campaign
 @pytest.mark.timeout(3600)
-async def test_route_with_a_longer_timeout_outlasts_the_default_with_every_http_server(sites: SiteDeployer) -> None:
-    """The frameworks of JavaScript are omitted, because they all use Node's HTTP server."""
+async def test_servers_allow_a_silence_beyond_the_routers_default(sites: SiteDeployer) -> None:
+    """The frameworks of JavaScript all use Node's HTTP server. WEBrick cannot stream."""
     names = ("php", "php-from-conda", "gunicorn", "gunicorn-with-threads", "uvicorn", "daphne", "hypercorn")
-    names += ("puma", "rackup", "node")
+    names += ("puma", "node")
     running_sites = [await sites.deploy(SERVERS[name].files, name) for name in names]
     with ExitStack() as streams:
         for site in running_sites:
