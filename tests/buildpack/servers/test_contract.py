@@ -44,8 +44,8 @@ async def test_default_server_keeps_the_routers_promises(sites: SiteDeployer, na
 @pytest.mark.timeout(3600)
 async def test_servers_allow_a_silence_beyond_the_routers_default(sites: SiteDeployer) -> None:
     """The frameworks of JavaScript all use Node's HTTP server. WEBrick cannot stream."""
-    names = ("php", "php-from-conda", "gunicorn", "gunicorn-with-threads", "uvicorn", "daphne", "hypercorn")
-    names += ("puma", "node")
+    names = ["php", "php-from-conda", "gunicorn", "gunicorn-with-threads", "uvicorn", "daphne", "hypercorn"]
+    names += ["puma", "node"]
     running_sites = [await sites.deploy(SERVERS[name].files, name) for name in names]
     with ExitStack() as streams:
         for site in running_sites:
