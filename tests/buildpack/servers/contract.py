@@ -106,9 +106,13 @@ def stream(site: RoutedSite) -> None:
 
 
 def paths(site: RoutedSite) -> None:
-    for path in ("/vendor/42", "/caf%C3%A9/a%20b+c", "/users/ann@example.test", "/report.pdf", "/my%2520file"):
+    for path in ("/vendor/42", "/caf%C3%A9/a%20b+c", "/users/ann@example.test", "/report.pdf"):
         request = describe(site, f"{path}?a=%26&b=1")
         assert (request["path"], request["query"]) == (unquote(path), "a=%26&b=1")
+
+
+def path_is_decoded_once(site: RoutedSite) -> None:
+    assert describe(site, "/my%2520file")["path"] == "/my%20file"
 
 
 def path_is_not_forgeable(site: RoutedSite) -> None:
@@ -153,7 +157,7 @@ PAGE_CHECKS = (large_cookie, large_cookie_in_pieces, many_headers, long_url)
 """These need only a page at `/`."""
 PROBE_CHECKS = (
     *(request_headers, underscore_in_header, large_response_header, upload, chunked_upload, stream),
-    *(paths, path_is_not_forgeable, forwarded_headers, address, scheme),
+    *(paths, path_is_decoded_once, path_is_not_forgeable, forwarded_headers, address, scheme),
 )
 """These need an app of `tests.buildpack.servers.probes`."""
 FILE_CHECKS = (ranges, content_types, file_names)

@@ -203,7 +203,7 @@ SERVERS = {
     "bun": DefaultServer("bun ", _BUN_APP, limits=[contract.scheme]),
     "SvelteKit": DefaultServer("node build/index.js", _SVELTEKIT_APP, ALL_CHECKS),
     "Nitro": DefaultServer("node .output/server/index.mjs", _NITRO_APP, ALL_CHECKS, [contract.ranges]),
-    "Astro": DefaultServer("node dist/server/entry.mjs", _ASTRO_APP, ALL_CHECKS),
+    "Astro": DefaultServer("node dist/server/entry.mjs", _ASTRO_APP, ALL_CHECKS, [contract.path_is_decoded_once]),
     "React Router": DefaultServer("react-router-serve", _REACT_ROUTER_APP, ALL_CHECKS),
     "TanStack Start": DefaultServer("srvx", _TANSTACK_APP, ALL_CHECKS),
     "Next.js": DefaultServer("next start", _NEXT_APP, ALL_CHECKS),
