@@ -176,7 +176,7 @@ SERVERS = {
         ALL_CHECKS,
     ),
     "php-from-conda": DefaultServer(
-        "exec .hostd/php/serve", {"composer.json": '{"require": {"php": "^8.5"}}', "index.php": probes.PHP}
+        "exec .hostd/php/serve", {"composer.json": '{"require": {"php": "^8.5"}}', "public/index.php": probes.PHP}
     ),
     "gunicorn": DefaultServer("gunicorn hostd_wsgi", _DJANGO_APP, ALL_CHECKS, _GUNICORN_LIMITS),
     "gunicorn-with-threads": DefaultServer("gunicorn --threads 8", _FLASK_APP, limits=_GUNICORN_LIMITS),
