@@ -309,13 +309,13 @@ def test_uv_run_without_root_is_told_not_to_install_again(app: ImageApp) -> None
         'build-backend = "uv_build"\n',
         "src/shop/__init__.py": "",
         "index.html": "1\n",
-        "Dockerfile": "FROM python:3.13-slim\nCOPY --from=ghcr.io/astral-sh/uv /uv /bin/\nWORKDIR /app\nCOPY . .\n"
+        "Dockerfile": "FROM python:3.13-slim\nCOPY --from=astral-sh/uv /uv /bin/\nWORKDIR /app\nCOPY . .\n"
         "RUN uv sync && useradd --create-home app\nUSER app\nEXPOSE 8000\n"
         'CMD ["uv", "run", "python", "-m", "http.server"]\n',
     }
     for name, text in files.items():
         (app.directory / name).parent.mkdir(parents=True, exist_ok=True)
         (app.directory / name).write_text(text)
-    with mirrored_stand_ins(app.sandbox, ["python:3.13-slim", "ghcr.io/astral-sh/uv"]):
+    with mirrored_stand_ins(app.sandbox, ["python:3.13-slim", "astral-sh/uv"]):
         app.follow(app.commit_and_push(succeeds=False))
     app.check_serves(1)

@@ -18,6 +18,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from controller.model.builds import DEFAULT_REGISTRY
 from vagrant.lab.sandbox import COMMAND_TIMEOUT_S, Sandbox, sh
 from vagrant.lab.stand_ins import build_stand_in
 
@@ -76,17 +77,16 @@ def open_registry(host: str = "127.0.0.1", *, port: int = 0, password: str = "")
 
 @contextmanager
 def mirrored_stand_ins(sandbox: Sandbox, images: Sequence[str]) -> Iterator[None]:
-    """Let a sandbox's builds find stand-ins under the official names, such as `nginx` or `ghcr.io/astral-sh/uv`."""
+    """Let a sandbox's builds find stand-ins under the official names, such as `nginx` or `astral-sh/uv`."""
     with ExitStack() as stack:
         if images:
             registry = stack.enter_context(open_registry(sandbox.gateway))
             for image in images:
-                registry.add(image.removeprefix("ghcr.io/"))
+                registry.add(image)
             sandbox.run("flynn", "registry", "add", registry.address, "--insecure")
             stack.callback(sandbox.run, "flynn", "registry", "remove", registry.address)
-            for host in ("docker.io", "ghcr.io"):
-                sandbox.run("flynn", "registry", "mirror", registry.address, "--for", host)
-                stack.callback(sandbox.run, "flynn", "registry", "remove", host)
+            sandbox.run("flynn", "registry", "mirror", registry.address)
+            stack.callback(sandbox.run, "flynn", "registry", "remove", DEFAULT_REGISTRY)
         yield
 
 

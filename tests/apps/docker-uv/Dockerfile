@@ -1,5 +1,5 @@
 FROM python:3.13-slim
-COPY --from=ghcr.io/astral-sh/uv /uv /bin/
+COPY --from=astral-sh/uv /uv /bin/
 WORKDIR /app
 COPY . .
 RUN --mount=type=cache,target=/root/.cache/uv uv sync --link-mode=copy

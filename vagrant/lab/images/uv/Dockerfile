@@ -1,4 +1,4 @@
-# Like ghcr.io/astral-sh/uv, this image has only the two programs, for `COPY --from`.
+# Like uv's official image, this image has only the two programs, for `COPY --from`.
 ARG INSTALLER
 FROM $INSTALLER AS download
 RUN pip install --only-binary=:all: --target=/wheel uv
