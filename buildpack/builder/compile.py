@@ -128,7 +128,7 @@ class BuildTask:
             blobstore_urls=tuple(environment.get("BLOBSTORES", "").split()),
             lfs_ticket=environment.get("LFS_TICKET", ""),
             root_dir=Path(environment.get("BUILD_DIR", "/app")),
-            subdirectory=source.app_subdirectory(app_environment),
+            subdirectory=context.app_subdirectory(app_environment),
             cache_dir=Path(environment.get("CACHE_DIR", "/cache")),
             work_dir=Path(tempfile.mkdtemp(prefix="build-", dir=environment.get("WORK_DIR", "/tmp"))),
             unpacked_max_bytes=int(environment["SLUG_UNPACKED_MAX_BYTES"]),

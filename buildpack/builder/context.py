@@ -9,6 +9,7 @@ returns what the app lacks and the commands that might start it.
 from __future__ import annotations
 
 import codecs
+import posixpath
 import re
 import shlex
 import subprocess
@@ -132,6 +133,12 @@ def set_command(name: str, value: str) -> str:
 def ignore_command(variables: Mapping[str, str], *names: str) -> str:
     """Return the command that adds files in the app's directory to `SLUGIGNORE`."""
     return set_command("SLUGIGNORE", " ".join([*variables.get("SLUGIGNORE", "").split(), *(f"/{n}" for n in names)]))
+
+
+def app_subdirectory(app_environment: Mapping[str, str]) -> str:
+    """Return the app's subdirectory from `APP_BASE`, or an empty string for the repository root."""
+    subdirectory = posixpath.normpath(app_environment.get("APP_BASE", "").strip("/") or ".")
+    return "" if subdirectory == "." else subdirectory
 
 
 def listed_arguments(variables: Mapping[str, str]) -> list[str]:

@@ -25,7 +25,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from types import ModuleType
 
-from buildpack.builder import context, output, procfile, source, suggestions
+from buildpack.builder import context, output, procfile, suggestions
 from buildpack.builder.errors import BuildError
 
 BUILT_IN_BUILDPACKS = ("ruby", "go", "rust", "java", "php", "nodejs", "python", "static", "dockerfile")
@@ -129,7 +129,7 @@ def _use(detection: Detection) -> str:
 
 def _first_builder(ctx: context.BuildContext) -> Detection:
     if not context.default_dockerfile(ctx.app).is_file():
-        return _detect_built_in(ctx.app, source.app_subdirectory(ctx.app_environment))
+        return _detect_built_in(ctx.app, context.app_subdirectory(ctx.app_environment))
     has_processes = procfile.has_processes(ctx.app)
     try:
         language = _detect_built_in(ctx.app)

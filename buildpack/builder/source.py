@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import posixpath
 import re
 import shutil
 import subprocess
@@ -119,12 +118,6 @@ def fetch_blob(path: Path, sha256: str, size_bytes: int, blobstore_urls: Sequenc
         if path.stat().st_size == size_bytes:
             return True
     return False
-
-
-def app_subdirectory(app_environment: Mapping[str, str]) -> str:
-    """Return the app's subdirectory from `APP_BASE`, or an empty string for the repository root."""
-    subdirectory = posixpath.normpath(app_environment.get("APP_BASE", "").strip("/") or ".")
-    return "" if subdirectory == "." else subdirectory
 
 
 def check_subdirectory(root: Path, subdirectory: str) -> None:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
 
-from buildpack.builder import context, image, output, source, survey
+from buildpack.builder import context, image, output, survey
 from buildpack.builder.packs.docker import (
     advice,
     arguments,
@@ -54,7 +54,7 @@ def compile(ctx: context.BuildContext) -> None:
     """Build the image, upload its layers, and describe it in `context.IMAGE_RESULT_FILE`. Raises `BuildError`."""
     work_dir = Path(ctx.environment["TMPDIR"])
     context_dir = work_dir / "context"
-    location = build_context.locate(ctx.app, source.app_subdirectory(ctx.app_environment), ctx.app_environment)
+    location = build_context.locate(ctx.app, context.app_subdirectory(ctx.app_environment), ctx.app_environment)
     text = location.read_text()
     variables = arguments.available_variables(ctx)
     dockerfile = syntax.read(text, variables)
@@ -130,7 +130,7 @@ class _StageBuilder:
         text = private_images.replace_images(self._file.read_text(), self._translated.arguments, ids_by_name)
         context.write(self._file, text)
 
-    def build(self, stage: syntax.Stage, on_line: Callable[[str], None] | None = None) -> str:
+    def build(self, stage: syntax.BuildStage, on_line: Callable[[str], None] | None = None) -> str:
         """Build a stage as `_TAG`, and return its image's ID. Raises `BuildError`."""
 
         def observe(line: str) -> None:

@@ -10,6 +10,7 @@ from buildpack.builder import output
 from buildpack.builder.compile import complete_advice
 from buildpack.builder.errors import BuildError, BuildRemedy
 from buildpack.builder.packs import dockerfile, pythonweb
+from buildpack.builder.packs.docker import build_context
 
 
 def test_dockerfile_may_have_a_lower_case_name(tmp_path: Path) -> None:
@@ -18,7 +19,7 @@ def test_dockerfile_may_have_a_lower_case_name(tmp_path: Path) -> None:
     error = BuildError("failed", "> a tool has printed: flynn env set A=1")
     complete_advice(error, tmp_path, {}, [])
     assert error.hint.endswith("BUILDPACK_URL=dockerfile")
-    assert dockerfile.locate(tmp_path, {"DOCKERFILE_PATH": "Dockerfile"})[0].name == "dockerfile"
+    assert build_context.locate(tmp_path, "", {"DOCKERFILE_PATH": "Dockerfile"}).file.name == "dockerfile"
 
 
 def test_script_that_starts_a_server_is_preferred(tmp_path: Path) -> None:

@@ -92,8 +92,9 @@ def test_images_of_a_dockerfile_are_told_apart_from_its_stages() -> None:
     )
     dockerfile = template.format("${HOST}/${NAME:-base}:$TAG", "tool", "$HOST/mounted")
     expected = template.format("[a.test/base:2]", "[tool]", "[a.test/mounted]")
-    assert replace_images(dockerfile, {"TAG": "2"}, "[{}]".format) == expected
-    assert replace_images(dockerfile, {}, lambda name: None) == dockerfile
+    ids = {name: f"[{name}]" for name in ("a.test/base:2", "tool", "a.test/mounted", "build", "0", "text")}
+    assert replace_images(dockerfile, {"TAG": "2"}, ids) == expected
+    assert replace_images(dockerfile, {}, {}) == dockerfile
 
 
 def test_health_check_has_the_defaults_of_docker() -> None:

@@ -51,7 +51,7 @@ def implicit_names(variables: Mapping[str, str]) -> list[str]:
     return sorted(name for name in variables if PUBLIC_VARIABLE.fullmatch(name) or name in listed_names)
 
 
-def declare_implicit(stages: list[syntax.Stage], variables: Mapping[str, str], context_dir: Path) -> None:
+def declare_implicit(stages: list[syntax.BuildStage], variables: Mapping[str, str], context_dir: Path) -> None:
     """Add an ARG to each of the stages for the variables that need none.
 
     A step that sees the commit is repeated in every build. Its ARG therefore comes as late as possible: at the first

@@ -24,11 +24,11 @@ def replace_images(text: str, arguments: Mapping[str, str], ids_by_name: Mapping
     """Return a Dockerfile in which each FROM and `from=` that names one of the images has its ID instead."""
     dockerfile = syntax.read(text, arguments)
 
-    def replace_name(word: str, stage: syntax.Stage) -> str:
+    def replace_name(word: str, stage: syntax.BuildStage) -> str:
         name = syntax.expand(word, dockerfile.global_arguments)
         return word if dockerfile.find_stage(name, before=stage.index) else ids_by_name.get(name, word)
 
-    def replace_flag(flag: str, stage: syntax.Stage) -> str:
+    def replace_flag(flag: str, stage: syntax.BuildStage) -> str:
         match = _ORIGIN_FLAG.fullmatch(flag)
         return match[1] + replace_name(match[2], stage) + match[3] if match else flag
 
@@ -40,7 +40,7 @@ def replace_images(text: str, arguments: Mapping[str, str], ids_by_name: Mapping
     return "".join(instruction.text for instruction in instructions)
 
 
-def image_names(dockerfile: syntax.Dockerfile, stages: Iterable[syntax.Stage]) -> set[str]:
+def image_names(dockerfile: syntax.Dockerfile, stages: Iterable[syntax.BuildStage]) -> set[str]:
     """Return the images that some stages start from or read."""
     names = set()
     for stage in stages:
@@ -49,7 +49,7 @@ def image_names(dockerfile: syntax.Dockerfile, stages: Iterable[syntax.Stage]) -
     return names - {"", "scratch"}
 
 
-def find(dockerfile: syntax.Dockerfile, stages: Iterable[syntax.Stage], cache_dir: Path) -> dict[str, Path]:
+def find(dockerfile: syntax.Dockerfile, stages: Iterable[syntax.BuildStage], cache_dir: Path) -> dict[str, Path]:
     """Return the directory of each image that needs a login. Raises `ImagesRequired` before they were pulled."""
     references = sorted(filter(registries.has_login, image_names(dockerfile, stages)))
     if references and "HAS_PULLED_IMAGES" not in os.environ:

@@ -128,7 +128,7 @@ class Instruction:
 
 
 @dataclass(frozen=True)
-class Stage:
+class BuildStage:
     """A FROM and the `steps` after it. A stage without `AS` has its index as its `name`.
 
     `base` is the name of the image or stage that it starts from, with the variables expanded.
@@ -146,17 +146,17 @@ class Dockerfile:
     """The stages of a Dockerfile. The `preamble` has its directives and global arguments."""
 
     preamble: list[Instruction]
-    stages: list[Stage]
+    stages: list[BuildStage]
     global_arguments: Mapping[str, str]
 
-    def find_stage(self, reference: str, *, before: int) -> Stage | None:
+    def find_stage(self, reference: str, *, before: int) -> BuildStage | None:
         """Return the stage with this name or index among the first `before`. As in Docker, case does not matter."""
         candidates = reversed(self.stages[:before])
         return next(
             (stage for stage in candidates if reference.lower() in (stage.name.lower(), str(stage.index))), None
         )
 
-    def target_stage(self, name: str) -> Stage:
+    def target_stage(self, name: str) -> BuildStage:
         """Return the stage with this name, or the last one if it is empty. Raises `BuildError`."""
         if not self.stages:
             raise BuildError("The Dockerfile has no FROM")
@@ -169,12 +169,12 @@ class Dockerfile:
             "To build its last stage: flynn env unset DOCKERFILE_TARGET",
         )
 
-    def ancestry(self, stage: Stage) -> list[Stage]:
+    def ancestry(self, stage: BuildStage) -> list[BuildStage]:
         """Return the stages that a stage continues, oldest first, and then the stage itself."""
         parent = self.find_stage(stage.base, before=stage.index)
         return [*self.ancestry(parent), stage] if parent else [stage]
 
-    def needed_stages(self, target: Stage) -> list[Stage]:
+    def needed_stages(self, target: BuildStage) -> list[BuildStage]:
         """Return the stages that are built for `target`, in the order of the file."""
         needed_indexes = {target.index}
         for stage in reversed(self.stages):
@@ -188,14 +188,14 @@ class Dockerfile:
 def read(text: str, variables: Mapping[str, str]) -> Dockerfile:
     """Group a Dockerfile's instructions. `variables` are the values that its arguments may get."""
     preamble: list[Instruction] = []
-    stages: list[Stage] = []
+    stages: list[BuildStage] = []
     global_arguments = dict(_PLATFORM_ARGUMENTS)
     for instruction in parse(text):
         if instruction.keyword == "FROM":
             words = instruction.arguments.split()
             name = words[2] if len(words) > 2 else str(len(stages))
             base = expand(words[0], global_arguments) if words else ""
-            stages.append(Stage(len(stages), name, base, instruction, []))
+            stages.append(BuildStage(len(stages), name, base, instruction, []))
         elif stages:
             stages[-1].steps.append(instruction)
         else:

@@ -50,7 +50,7 @@ class TranslatedDockerfile:
     arguments: dict[str, str] = field(default_factory=dict)
     secrets: dict[str, str] = field(default_factory=dict)
     contexts: dict[str, Path] = field(default_factory=dict)
-    mounted_stages: list[syntax.Stage] = field(default_factory=list)
+    mounted_stages: list[syntax.BuildStage] = field(default_factory=list)
 
     @property
     def text(self) -> str:
@@ -59,7 +59,7 @@ class TranslatedDockerfile:
 
 
 def translate(
-    dockerfile: syntax.Dockerfile, target: syntax.Stage, variables: Mapping[str, str], context_dir: Path
+    dockerfile: syntax.Dockerfile, target: syntax.BuildStage, variables: Mapping[str, str], context_dir: Path
 ) -> TranslatedDockerfile:
     """Translate the stages that `target` needs. Raises `BuildError`.
 
@@ -69,7 +69,7 @@ def translate(
     return _Translator(dockerfile, variables, context_dir).translate(target)
 
 
-def mounted_stage_alias(stage: syntax.Stage) -> str:
+def mounted_stage_alias(stage: syntax.BuildStage) -> str:
     """Return what a RUN mounts instead of a stage. The caller builds that stage, and puts its image's ID there."""
     return f"mounted-stage-{stage.index}"
 
@@ -81,7 +81,7 @@ class _Translator:
         self._context_dir = context_dir
         self._result = TranslatedDockerfile()
 
-    def translate(self, target: syntax.Stage) -> TranslatedDockerfile:
+    def translate(self, target: syntax.BuildStage) -> TranslatedDockerfile:
         instructions = self._result.instructions
         for instruction in self._dockerfile.preamble:
             instructions += self._declare(instruction) if instruction.keyword == "ARG" else [instruction]
@@ -92,7 +92,7 @@ class _Translator:
         self._result.mounted_stages.sort(key=lambda stage: stage.index)
         return self._result
 
-    def _translate_stage(self, stage: syntax.Stage) -> Iterator[Instruction]:
+    def _translate_stage(self, stage: syntax.BuildStage) -> Iterator[Instruction]:
         if parent := self._dockerfile.find_stage(stage.base, before=stage.index):
             # Docker ignores the case of a stage's name, and buildah does not.
             yield stage.start.changed(arguments=" ".join([parent.name, *stage.start.arguments.split()[1:]]))
@@ -161,7 +161,7 @@ class _Translator:
 
     # RUN
 
-    def _translate_run(self, run: Instruction, stage: syntax.Stage) -> Instruction:
+    def _translate_run(self, run: Instruction, stage: syntax.BuildStage) -> Instruction:
         mounts = []
         prelude = ""
         for mount in run.mounts():
@@ -179,7 +179,7 @@ class _Translator:
         mount_flags = [_mount_flag(mount) for mount in mounts]
         return _prepend(prelude, run).changed(flags=mount_flags + run.flags_except("--mount"))
 
-    def _translate_mount(self, mount: dict[str, str], stage: syntax.Stage) -> dict[str, str]:
+    def _translate_mount(self, mount: dict[str, str], stage: syntax.BuildStage) -> dict[str, str]:
         """Return the options of a mount in buildah's spelling."""
         options = {name: value for name, value in mount.items() if name not in ("readonly", "rw")}
         if "readonly" in mount or "rw" in mount:  # buildah accepts no value for these.
@@ -231,7 +231,7 @@ class _Translator:
 
     # COPY and ADD
 
-    def _translate_copy(self, copy: Instruction, stage: syntax.Stage) -> Instruction:
+    def _translate_copy(self, copy: Instruction, stage: syntax.BuildStage) -> Instruction:
         copy = copy.changed(flags=copy.flags_except("--link"))  # It is only a hint for BuildKit's cache.
         for reference in copy.values_of("--from"):
             if source_stage := self._dockerfile.find_stage(reference, before=stage.index):
