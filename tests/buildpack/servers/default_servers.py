@@ -185,7 +185,10 @@ SERVERS = {
     "daphne": DefaultServer("daphne", _asgi_app("daphne"), limits=_DAPHNE_LIMITS),
     "hypercorn": DefaultServer("hypercorn", _asgi_app("hypercorn"), limits=[contract.address, contract.scheme]),
     "streamlit": DefaultServer(
-        "streamlit run", {"requirements.txt": "streamlit", "app.py": "import streamlit"}, PAGE_CHECKS
+        "streamlit run",
+        {"requirements.txt": "streamlit", "app.py": "import streamlit"},
+        PAGE_CHECKS,
+        [contract.large_cookie_in_pieces],
     ),
     "gradio": DefaultServer(
         "GRADIO_SERVER_NAME",
@@ -205,7 +208,7 @@ SERVERS = {
     "Nitro": DefaultServer("node .output/server/index.mjs", _NITRO_APP, ALL_CHECKS, [contract.ranges]),
     "Astro": DefaultServer("node dist/server/entry.mjs", _ASTRO_APP, ALL_CHECKS, [contract.path_is_decoded_once]),
     "React Router": DefaultServer("react-router-serve", _REACT_ROUTER_APP, ALL_CHECKS),
-    "TanStack Start": DefaultServer("srvx", _TANSTACK_APP, ALL_CHECKS),
+    "TanStack Start": DefaultServer("srvx", _TANSTACK_APP, ALL_CHECKS, [contract.content_types]),
     "Next.js": DefaultServer("next start", _NEXT_APP, ALL_CHECKS),
 }
 """By the name that its buildpack has for the server."""
