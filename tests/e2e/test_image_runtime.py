@@ -253,7 +253,7 @@ def test_app_whose_home_page_fails_is_checked_on_another_page(app: ImageApp) -> 
     failure = app.push(f"mkdir /www/cgi-bin; mv /www/index.html /www/up; {cgi}; {SERVE}", succeeds=False)
     app.follow(failure, "to check another page instead: ", PATH="/up")
     assert app.sandbox.curl(DOMAIN, "/up").out == "1\n"
-    assert "Application deployed" in app.shell(f"git commit -qm Again --allow-empty && {PUSH}")
+    assert "GET /up answered 200" in app.shell(f"git commit -qm Again --allow-empty && {PUSH}")
 
 
 @pytest.mark.campaign
