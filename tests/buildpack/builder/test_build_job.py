@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 import zstandard
 
-from buildpack.builder import compile, context, registries
+from buildpack.builder import compile, context, registries, version_files
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs.docker.buildah import open_buildah
 from buildpack.builder.packs.docker.storage import BuildahStorage, LayerCacheDamaged, LayerPublisher
@@ -51,7 +51,8 @@ def test_custom_buildpack_gets_its_directories_and_the_procfile_overrides_its_de
         result = run_job(files, BUILDPACK_URL="pack", A="1", APP_BASE="api")
     assert result
     assert (result.buildpack, result.processes) == ("Custom", {"web": "mine", "clock": "tick"})
-    assert result.paths == (":(literal)api", ":(literal).gitattributes", ":(literal).gitmodules")
+    names = ("api", ".gitattributes", ".gitmodules", *version_files.FILE_NAMES)
+    assert result.paths == tuple(f":(literal){name}" for name in names)
     assert tools.take_commands() == ["debian-install runtime fake-a=1.0 fake-b"] * 2
     slug = blob_server.blobs["slug"]
     assert (result.digest, result.size_bytes) == (sha256_digest(slug), len(slug))
