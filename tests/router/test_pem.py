@@ -125,7 +125,7 @@ async def test_records_are_replaced_by_precedence_and_only_if_unchanged() -> Non
 
 def test_record_states_its_owner_and_an_inclusive_validity_period() -> None:
     end = NOW.replace(year=2031)
-    certificate, key = pair("A.test", "a_b.test", not_before=NOW, not_after=end)
+    certificate, key = pair("A.test", "a!b.test", not_before=NOW, not_after=end)
     for now in (NOW, end):
         record = certificate_record("a.test", "custom", certificate, key, now_s=now.timestamp(), owner="app")
         assert (record.owner, record.issued_at, record.expires_at) == ("app", NOW.timestamp(), end.timestamp())
@@ -134,7 +134,7 @@ def test_record_states_its_owner_and_an_inclusive_validity_period() -> None:
     assert inline_record(route("web", "a.test", certificate="garbage")) is None
     assert certificate_names(certificate + CA_PEM) == ["a.test"]
     with pytest.raises(InvalidCertificate, match="invalid host name"):
-        custom_record("a_b.test", certificate, key)
+        custom_record("a!b.test", certificate, key)
 
 
 def test_curve_that_browsers_lack_is_refused(tmp_path: Path) -> None:

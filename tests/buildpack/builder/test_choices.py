@@ -140,7 +140,7 @@ def test_image_of_a_worker_gets_no_new_web(
 ) -> None:
     """As reported in dokku/dokku#5309."""
     job_environment["PREVIOUS_BUILD"] = json.dumps({"has_web": had_web})
-    result = run_job({"Dockerfile": "", "Procfile": f"{type}: work"})
+    result = run_job({"Dockerfile": "FROM x", "Procfile": f"{type}: work"})
     assert result
     assert ("web" in result.processes) == has_web
 

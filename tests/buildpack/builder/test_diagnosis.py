@@ -89,7 +89,7 @@ def test_error_is_printed_with_its_hint_if_it_has_one(capsys: pytest.CaptureFixt
 
 @pytest.mark.parametrize(
     ("kill_count", "memory_bytes", "expected"),
-    [(1, 2**31, "memory=3G"), (0, 2**30, "add valkey"), (1, 0, "add valkey")],
+    [(1, 2**31, "memory=3G"), (0, 2**30, "add redis"), (1, 0, "add redis")],
 )
 def test_oom_kill_under_a_known_limit_takes_precedence(
     monkeypatch: pytest.MonkeyPatch, kill_count: int, memory_bytes: int, expected: str
