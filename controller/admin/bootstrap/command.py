@@ -20,7 +20,7 @@ import click
 import msgspec
 
 from controller.admin import patched_layers, rootcommand
-from controller.admin.bootstrap import database_images, ports
+from controller.admin.bootstrap import ports
 from controller.admin.bootstrap.actions import HOST_TIMEOUT_S, Bootstrapper, StepReporter
 from controller.admin.bootstrap.steps import (
     AnyStep,
@@ -181,7 +181,6 @@ async def bootstrap(
         if should_run_steps:
             await run_steps(bootstrapper, manifest, printer)
             await patched_layers.report(clients.store, clients.host)
-            await database_images.request_rebuilds(clients.store)
         else:
             for name in ("controller-key", "controller-cert"):
                 bootstrapper.outputs[name] = await bootstrapper.stored_output(name)

@@ -33,7 +33,7 @@ from controller.state.resources.configs import appliance_config
 from controller.state.resources.images import ApplianceImages
 from controller.state.resources.inventory import INVENTORY_TABLES, InventoryStore, cached_inventory, changed_names
 from controller.state.resources.observed import ObservedMember, for_sole_member, last_start_error, member_name
-from controller.state.resources.reports import NamedResource, appliance_problems, image_problems
+from controller.state.resources.reports import NamedResource, appliance_problems
 from controller.state.store import ControllerStore
 from discovery.clock import AgeTracker
 from discovery.errors import RecordUnreadable
@@ -315,10 +315,7 @@ class ResourceManager:
                 can_mirror = len(self._hosts.by_id) + len(self._hosts.down_nodes()) > 1
                 problems += backup_stores.availability_problems(appliance, members, can_mirror=can_mirror)
             described = [await self._with_start_error(appliance, member) for member in members]
-            resources = self._named_resources(inventory, appliance)
-            problems += appliance_problems(appliance, described, status, resources)
-            if image := self._informers.of(tables.APPLIANCE_IMAGES).get(appliance_image(appliance)):
-                problems += image_problems(appliance, image, resources)
+            problems += appliance_problems(appliance, described, status, self._named_resources(inventory, appliance))
         if unrecorded and not records.may_hold_unreadable(inventory, appliance):
             message = f"The server {appliance.name} keeps the database {min(unrecorded)}, which has no resource record."
             problems.append(

@@ -18,7 +18,6 @@ from msgspec.json import encode
 from msgspec.structs import replace
 from starlette.responses import Response
 
-from controller import tables
 from controller.admin import rootcommand
 from controller.admin.bootstrap import actions, ports, secrets
 from controller.admin.bootstrap.command import (
@@ -42,8 +41,6 @@ from controller.admin.bootstrap.steps import (
 from controller.admin.domain import current_settings, set_domain
 from controller.model.errors import DomainMismatch, HostPortTaken, StepFailed
 from controller.model.releases import ProcessType
-from controller.model.resources import ImageStatus
-from controller.state.store import ControllerStore
 from discovery.client import Services, Store
 from discovery.wire.errors import Forbidden, Invalid
 from discovery.wire.http.server import RequestContext, application, listen_tcp
@@ -446,17 +443,3 @@ async def test_command_options_skip_the_steps_hide_the_key_and_print_json(
     assert events[7]["text"] == f"own.test {key}"
     assert (key in text, "pin: " in text, len(text.splitlines())) == (False, True, 4)
     assert await run("--no-steps") == ""
-
-
-async def test_first_update_to_this_release_has_the_built_database_images_rebuilt(
-    discovery: MemoryDiscovery, bootstrap_host: FakeHost, store: ControllerStore
-) -> None:
-    async def requested_by_update() -> list[str]:
-        for name in ("postgres", "valkey"):
-            await tables.APPLIANCE_IMAGES.put(store.raw, name, ImageStatus(artifact_id="old"))
-        await run_bootstrap(discovery, BootstrapManifest(steps=()))
-        statuses = (await tables.APPLIANCE_IMAGES.list(store.raw)).complete()
-        return [name for name, status in statuses.items() if status.is_update_requested]
-
-    assert await requested_by_update() == ["postgres"]
-    assert await requested_by_update() == []
