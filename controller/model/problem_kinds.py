@@ -64,6 +64,7 @@ PROBLEM_KINDS: dict[str, ProblemSeverity] = {
     "rotation": "warning",
     "security-updates": "warning",
     "service": "critical",
+    "start-stuck": "warning",
     "starts": "warning",
     "store": "critical",
     "task": "critical",
