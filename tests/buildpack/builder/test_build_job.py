@@ -51,8 +51,8 @@ def test_custom_buildpack_gets_its_directories_and_the_procfile_overrides_its_de
         result = run_job(files, BUILDPACK_URL="pack", A="1", APP_BASE="api")
     assert result
     assert (result.buildpack, result.processes) == ("Custom", {"web": "mine", "clock": "tick"})
-    names = ("api", ".gitattributes", ".gitmodules", *version_files.FILE_NAMES)
-    assert result.paths == tuple(f":(literal){name}" for name in names)
+    paths = ("api", ".gitattributes", ".gitmodules", *version_files.FILE_NAMES)
+    assert result.paths == tuple(f":(literal){name}" for name in paths)
     assert tools.take_commands() == ["debian-install runtime fake-a=1.0 fake-b"] * 2
     slug = blob_server.blobs["slug"]
     assert (result.digest, result.size_bytes) == (sha256_digest(slug), len(slug))
