@@ -200,7 +200,7 @@ def requiring(variable: str) -> str:
     ],
 )
 def test_command_after_a_failed_start_fixes_it(app: ImageApp, preparation: str, script: str, instructions: str) -> None:
-    (app.directory / "app.js").write_text("process.env.HOST")  # Only code that reads it is told to set it.
+    (app.directory / "app.js").write_text("process.env.HOST")  # The advice names HOST only if the code reads it.
     app.shell(f"{preparation}")
     app.follow(app.push(script, instructions, succeeds=False), VALUE="secret")
     app.check_serves()
