@@ -10,6 +10,7 @@ import re
 import textwrap
 from collections.abc import Iterable, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from buildpack.builder import context
 from buildpack.builder.memory import BuildMemory
@@ -43,14 +44,31 @@ _HINTS_BY_PATTERN = {
     r"|UnsupportedClassVersionError": "The app needs another Java version. "
     "For the Java buildpack, set java.runtime.version in system.properties.",
 }
-_VARIABLE_HINTS_BY_PATTERN = {
-    r"unable to detect version for /": "The build reads the app's version from .git, which builds do not receive.\n"
-    "To supply it: flynn env set SETUPTOOLS_SCM_PRETEND_VERSION=VERSION",
-    r"ERR_OSSL_EVP_UNSUPPORTED": "The app's build tools predate OpenSSL 3. "
-    "To run them: flynn env set NODE_OPTIONS=--openssl-legacy-provider",
-    r"npm (?:error|ERR!) code ERESOLVE": "The app's packages disagree about their peer dependencies. "
-    "To install them anyway: flynn env set NPM_CONFIG_LEGACY_PEER_DEPS=true",
-    r"Treating warnings as errors because process\.env\.CI": "To allow warnings: flynn env set CI=false",
+
+
+class _VariableRemedy(NamedTuple):
+    """A variable that cures a failure. `introduction` is the text before the command that sets it."""
+
+    introduction: str
+    name: str
+    value: str
+
+
+_VARIABLE_REMEDIES_BY_PATTERN = {
+    r"unable to detect version for /": _VariableRemedy(
+        "The build reads the app's version from .git, which builds do not receive.\nTo supply it",
+        "SETUPTOOLS_SCM_PRETEND_VERSION",
+        "VERSION",
+    ),
+    r"ERR_OSSL_EVP_UNSUPPORTED": _VariableRemedy(
+        "The app's build tools predate OpenSSL 3. To run them", "NODE_OPTIONS", "--openssl-legacy-provider"
+    ),
+    r"npm (?:error|ERR!) code ERESOLVE": _VariableRemedy(
+        "The app's packages disagree about their peer dependencies. To install them anyway",
+        "NPM_CONFIG_LEGACY_PEER_DEPS",
+        "true",
+    ),
+    r"Treating warnings as errors because process\.env\.CI": _VariableRemedy("To allow warnings", "CI", "false"),
 }
 _NEWEST_PYTHONS_BY_PATTERN = {
     r"No module named '(?:cgi|distutils|imp|imghdr)'": "3.11",
@@ -115,9 +133,9 @@ def recognize(lines: Iterable[str], memory: BuildMemory, variables: Mapping[str,
     for pattern, hint in _HINTS_BY_PATTERN.items():
         if re.search(pattern, text):
             return hint
-    for pattern, hint in _VARIABLE_HINTS_BY_PATTERN.items():
+    for pattern, (introduction, name, value) in _VARIABLE_REMEDIES_BY_PATTERN.items():
         if re.search(pattern, text):
-            return reaching_the_build(hint, hint.rpartition("flynn env set ")[2].partition("=")[0])
+            return reaching_the_build(f"{introduction}: flynn env set {name}={value}", name)
     if match := _MISSING_RESOURCE_VARIABLE.search(text):
         name = match[1] or match[2]
         provider = "redis" if name == "REDIS_URL" else "postgres"

@@ -20,7 +20,7 @@ from controller.model.changes import AppHold, Change, ChangeJournal, ChangeLine
 from controller.model.errors import DeploymentRolledBack
 from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.output import ChangeOutput
-from controller.server.changes.engine.records import digest, step_label
+from controller.server.changes.engine.records import HAS_EFFECTS_KEY, digest, step_label
 from controller.state.app_lock import describe_change
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.server import decode_request
@@ -67,6 +67,11 @@ class ChangeRun:
         self._journal = journal if is_resumed else replace(journal, active="")
         self._allowance_bytes = 0  # Each step adds to this. A journal that fits into it is saved, which uses it up.
         self._inherited_step = self._journal.active  # An earlier attempt was in this step, and may have acted.
+
+    @property
+    def has_passed_checks(self) -> bool:
+        """Whether an earlier attempt has begun to change the apps, which it does only after all of its checks."""
+        return self.is_resumed and bool(self.recall(HAS_EFFECTS_KEY))
 
     def input(self, input_type: type[T]) -> T:
         """Return the input. Raises `Invalid` if a newer controller has accepted a field that this one would ignore."""

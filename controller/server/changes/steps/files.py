@@ -10,7 +10,6 @@ from controller.model.endpoints.apps import GET_APP
 from controller.model.errors import ChangeFailed
 from controller.model.releases import Release
 from controller.server import job_files
-from controller.server.changes.engine.records import HAS_EFFECTS_KEY
 from controller.server.changes.engine.run import ChangeRun
 from controller.server.changes.engine.steps import DeployStep, Undo
 from controller.server.changes.steps import local_data
@@ -32,7 +31,7 @@ class CheckFiles(DeployStep):
         assert app.base is not None
         if is_system(app.app) or app.app.fork:  # A fork's data is a copy.
             return
-        if run.is_resumed and run.recall(HAS_EFFECTS_KEY):  # An earlier attempt has passed this check.
+        if run.has_passed_checks:
             return
         if app.moves_files:
             await self._check_move(run, app.base)

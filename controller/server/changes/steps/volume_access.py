@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from controller.model.apps import is_system
 from controller.model.errors import VolumeNotWritable
 from controller.model.releases import Release
-from controller.server.changes.engine.records import HAS_EFFECTS_KEY
 from controller.server.changes.engine.run import ChangeRun
 from controller.server.changes.engine.steps import DeployStep
 from controller.server.changes.steps.plan import AppDeploy
@@ -76,7 +75,7 @@ class CheckVolumeAccess(DeployStep):
         assert app.base is not None
         if is_system(app.app) or app.is_rehearsal:
             return
-        if run.is_resumed and run.recall(HAS_EFFECTS_KEY):  # An earlier attempt has passed this check.
+        if run.has_passed_checks:
             return
         old_writers = await _writers(run, app.base)
         new_writers = await _writers(run, app.release)
