@@ -33,6 +33,7 @@ PROBLEM_KINDS: dict[str, ProblemSeverity] = {
     "database-change-failed": "warning",
     "database-degraded": "warning",
     "database-down": "critical",
+    "database-image": "warning",
     "database-lost": "critical",
     "database-unrestorable": "warning",
     "database-volume": "warning",

@@ -615,9 +615,15 @@ class ApplianceStatus(msgspec.Struct, kw_only=True):
 
 
 class ImageStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The build state of an on-demand image. `artifact_id` is empty until the first build has succeeded."""
+    """The build state of an on-demand image.
+
+    Attributes:
+        artifact_id: The current build. It is empty until the first build has succeeded.
+        cluster_version: The cluster version when that build began, or 0 if a release before 1.2 has built it.
+    """
 
     artifact_id: str = ""
+    cluster_version: int = 0
     is_update_requested: bool = False
     progress: str = ""
     error: str = ""

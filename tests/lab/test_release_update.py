@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+import psycopg
 import pytest
 
 from discovery import clock
@@ -200,11 +201,23 @@ def cluster_version(node: Machine) -> int | None:
     return json.loads(base64.b64decode(items[0]["value"]))["number"] if items else None
 
 
+def knows_old_time_zone_names(workload: InsertWorkload) -> bool:
+    """Return whether every member knows a name that browsers report, and that release 1.2 has added to the image."""
+    for machine in workload.machines:
+        try:
+            with workload.connect(machine, is_direct=True) as session:
+                session.execute("SET TIME ZONE 'Asia/Calcutta'")
+        except (psycopg.Error, OSError):  # The member may also be restarting.
+            return False
+    return True
+
+
 @pytest.mark.cluster
 def test_update_from_the_release_fails_no_request_and_loses_no_data(lab: Lab, workload: InsertWorkload) -> None:
     node, old_releases = lab["a"], member_releases(workload)
     old_version = versions(node)[0]
     assert_cluster_runs(lab.machines(), old_version)
+    assert not knows_old_time_zone_names(workload)
     installer = upload(node, release_file())
     with assert_app_unaffected(lab.machines()):
         print(node.run("sh", installer, timeout_s=INSTALL_TIMEOUT_S))
@@ -220,6 +233,7 @@ def test_update_from_the_release_fails_no_request_and_loses_no_data(lab: Lab, wo
 
         wait_until("the databases run the new code", lambda: not member_releases(workload) & old_releases, 600)
         wait_until("the cluster version rises", lambda: cluster_version(node) == MAX_CLUSTER_VERSION, 600)
+        wait_until("every member has the new image", lambda: knows_old_time_zone_names(workload), 600)
         node.run("hostd", "update")  # Repeating a finished update succeeds.
         failover.wait_until_rejoined(workload)
         assert_teams_are_isolated(lab, workload)

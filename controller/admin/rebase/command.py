@@ -36,6 +36,7 @@ from controller.state.store import ControllerStore
 from discovery.errors import RecordUnreadable
 from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Conflict, NotFound, ServiceError, Unavailable
+from hostd import cluster_version
 from hostd.client import HostClient
 from hostd.cluster_lock import ClusterLock
 from hostd.silences import planned_work
@@ -74,6 +75,7 @@ class ClusterRebase:
     async def run(self) -> None:
         """Raises `ServiceError`, but not for an app that cannot be moved."""
         await self._check_versions()
+        version = await cluster_version.current(self._store)
         await self._begin_phase("[1/5] Rebuilding the images that have newer Debian packages")
         old_images = await self._deployed_images()
         await self._clients.host.adopt_images(old_images)
@@ -93,7 +95,8 @@ class ClusterRebase:
             print_line(f"      {DATABASE_RESTART_NOTICE}")
         for name in (await self._appliance_artifacts()).keys() & images.keys():
             if images[name].layers != old_images[name].layers:
-                await self._appliance_images.use(name, images[name].layers, images[name].config)
+                image = images[name]
+                await self._appliance_images.use(name, image.layers, image.config, built_at_version=version)
         await self._forget_unused_builds(images["base"])
         await self._wait_for_appliances(healthy_counts)
         await self._begin_phase("[5/5] Moving apps onto the stack")

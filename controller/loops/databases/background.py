@@ -28,7 +28,7 @@ from controller.state.bucket import PREFIX_MOVE_MESSAGE, claim_prefix
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
 from controller.state.resources.configs import repository_bucket, restore_config
-from controller.state.resources.images import ApplianceImages
+from controller.state.resources.images import ApplianceImages, is_outdated
 from controller.state.resources.inventory import (
     INVENTORY_TABLES,
     InventoryStore,
@@ -47,7 +47,9 @@ from discovery.kit.informer import Informers
 from discovery.kit.stored_task import TaskRunner
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import ServiceError, Unavailable
+from hostd import cluster_version
 from hostd.errors import ImageNotFound
+from hostd.tables import CLUSTER_VERSION
 from hostd.types.limits import MIB
 
 log = logging.getLogger(__name__)
@@ -133,11 +135,13 @@ class BackgroundWork:
         self._jobs_checked_s[appliance.id] = checked_s
 
     async def _build(self, image: str) -> float | None:
-        """Build an image on request, or if it is in use and not built yet."""
+        """Build an image on request, or if it is in use and is missing or outdated."""
         await self._hosts.wait_reported()
-        await self._informers.wait_synced(*INVENTORY_TABLES)
+        await self._informers.wait_synced(*INVENTORY_TABLES, CLUSTER_VERSION)
         status = await self._inventory.image(image)
-        if status.artifact_id and not status.is_update_requested:
+        version = cluster_version.number_of(self._informers.of(CLUSTER_VERSION).last_known.get(""))
+        is_current = bool(status.artifact_id) and not is_outdated(image, status, version)
+        if is_current and not status.is_update_requested:
             return None
         inventory = cached_inventory(self._informers)
         is_used = image in map(appliance_image, inventory.appliances.values())

@@ -33,7 +33,7 @@ from controller.state.resources.configs import appliance_config
 from controller.state.resources.images import ApplianceImages
 from controller.state.resources.inventory import INVENTORY_TABLES, InventoryStore, cached_inventory, changed_names
 from controller.state.resources.observed import ObservedMember, for_sole_member, last_start_error, member_name
-from controller.state.resources.reports import NamedResource, appliance_problems
+from controller.state.resources.reports import NamedResource, appliance_problems, image_problems
 from controller.state.store import ControllerStore
 from discovery.clock import AgeTracker
 from discovery.errors import RecordUnreadable
@@ -41,7 +41,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.stored_task import TaskRunner
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table, Transaction, transact
-from hostd.tables import INTERNAL_ROUTES, REDUNDANT_VOLUMES, UPDATING_NODE
+from hostd.tables import CLUSTER_VERSION, INTERNAL_ROUTES, REDUNDANT_VOLUMES, UPDATING_NODE
 from hostd.types.conditions import Condition
 from hostd.types.jobs import TERMINAL_JOB_STATUSES
 
@@ -52,7 +52,7 @@ FAILOVER_GRACE_S = 30.0
 _Databases = dict[str, Database | None]
 """By database name. `None` stands for an unreadable one."""
 _DROPPED_RECORDS_MAX = 100
-_SETTING_TABLES: tuple[Table[Any], ...] = (tables.APPLIANCE_IMAGES, tables.BUCKET, UPDATING_NODE)
+_SETTING_TABLES: tuple[Table[Any], ...] = (tables.APPLIANCE_IMAGES, tables.BUCKET, CLUSTER_VERSION, UPDATING_NODE)
 _CONFIG_TABLES: tuple[Table[Any], ...] = (tables.APPLIANCE_CONFIGS, tables.DATABASE_CONFIGS)
 _REPORT_TABLES: tuple[Table[Any], ...] = (
     tables.MEMBER_REPORTS,
@@ -315,7 +315,10 @@ class ResourceManager:
                 can_mirror = len(self._hosts.by_id) + len(self._hosts.down_nodes()) > 1
                 problems += backup_stores.availability_problems(appliance, members, can_mirror=can_mirror)
             described = [await self._with_start_error(appliance, member) for member in members]
-            problems += appliance_problems(appliance, described, status, self._named_resources(inventory, appliance))
+            resources = self._named_resources(inventory, appliance)
+            problems += appliance_problems(appliance, described, status, resources)
+            if image := self._informers.of(tables.APPLIANCE_IMAGES).get(appliance_image(appliance)):
+                problems += image_problems(appliance, image, resources)
         if unrecorded and not records.may_hold_unreadable(inventory, appliance):
             message = f"The server {appliance.name} keeps the database {min(unrecorded)}, which has no resource record."
             problems.append(

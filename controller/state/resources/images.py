@@ -16,12 +16,31 @@ from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.wire.errors import ServiceError
+from hostd import cluster_version
 from hostd.types.images import ImageDefaults, LayerRef
 from hostd.types.jobs import Job
 
 log = logging.getLogger(__name__)
 _CODE_LAYER_COUNT = 2
 """The top layers of the system image: the Python libraries and the platform's code."""
+_RECIPE_CHANGES = {
+    "mariadb": cluster_version.RELEASE_1_2,
+    "postgres": cluster_version.RELEASE_1_2,
+    "postgres-extensions": cluster_version.RELEASE_1_2,
+}
+"""The cluster version of the last release that has added something to an image which existing servers also need.
+
+Release 1.2 has added time zone names.
+"""
+
+
+def is_outdated(image: str, status: ImageStatus, current_version: int) -> bool:
+    """Return whether an image was built from an older recipe than the one that every node has now.
+
+    This waits for the cluster version, because a node with older code would build the old recipe again, and because an
+    update that is rolled back should leave the servers as they were.
+    """
+    return status.cluster_version < _RECIPE_CHANGES.get(image, 0) <= current_version
 
 
 class ApplianceImages:
@@ -50,22 +69,33 @@ class ApplianceImages:
     async def build(self, image: str, host: TrackedHost) -> bool:
         """Build an image on a host, publish the progress and the outcome, and return whether it succeeded."""
         status = await self._inventory.image(image)
+        version = await cluster_version.current(self._store.raw)
+        # Without a request, the node may use the layers of its release file or its cache, and then needs no network.
         is_fresh = status.is_update_requested and bool(status.artifact_id)
+        # A failed rebuild is a problem, which must not end and begin again with each retry.
+        earlier_error = status.error if status.artifact_id else ""
         try:
             async for line in host.client.build_image(image, is_fresh=is_fresh):
-                await self._inventory.set_image(image, replace(status, progress=line, error=""))
+                await self._inventory.set_image(image, replace(status, progress=line, error=earlier_error))
             built = await host.client.image(image)
         except ServiceError as error:
             log.warning("failed to build image %s on %s: %s", image, host.id, error.message)
             reason = f"failed to build image {image} on node {host.id}: {error.message}"
-            await self._inventory.set_image(image, ImageStatus(artifact_id=status.artifact_id, error=reason))
+            failed = replace(status, is_update_requested=False, progress="", error=reason)
+            await self._inventory.set_image(image, failed)
             return False
-        await self.use(image, built.layers, built.config)
+        await self.use(image, built.layers, built.config, built_at_version=version)
         return True
 
-    async def use(self, image: str, layers: tuple[LayerRef, ...], config: ImageDefaults) -> None:
-        """Make a build the current one. The resource manager then restarts the members that run another."""
-        await self._inventory.set_image(image, ImageStatus(artifact_id=await self._register(layers, config)))
+    async def use(
+        self, image: str, layers: tuple[LayerRef, ...], config: ImageDefaults, *, built_at_version: int
+    ) -> None:
+        """Make a build the current one. The resource manager then restarts the members that run another.
+
+        `built_at_version` is the cluster version when the build began.
+        """
+        artifact_id = await self._register(layers, config)
+        await self._inventory.set_image(image, ImageStatus(artifact_id=artifact_id, cluster_version=built_at_version))
 
     async def forget_build_of(self, job: Job, image: str) -> None:
         """Have an image built again, if a job found its current build on no node."""

@@ -435,6 +435,14 @@ def _unrestorable_tenants(appliance: Appliance, resources: Sequence[NamedResourc
             yield _condition("database-unrestorable", text, hint, resources=[resource], subject=resource.name)
 
 
+def image_problems(appliance: Appliance, image: ImageStatus, resources: Sequence[NamedResource]) -> Iterator[Condition]:
+    """Yield a problem if the last rebuild of an appliance's image has failed."""
+    if image.artifact_id and image.error:
+        text = "keeps its old image, which may lack fixes, because the build of a new one has failed"
+        hint = f"To try again and see the error, run `flynn resource update {appliance.provider}`."
+        yield _condition("database-image", text, hint, resources=resources, subject=appliance.id)
+
+
 def appliance_problems(
     appliance: Appliance, members: Sequence[ObservedMember], status: ApplianceStatus, resources: Sequence[NamedResource]
 ) -> Iterator[Condition]:

@@ -29,6 +29,7 @@ from controller.state.resources.images import ApplianceImages
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, Unavailable
 from discovery.wire.http.server import Endpoint, RequestContext, send_events
+from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.client import NodeRecords
 from hostd.tables import PROBLEMS, SUSPENSIONS, UPDATE_VERSION
 from hostd.types.cluster import Node
@@ -187,8 +188,12 @@ async def test_next_server_of_an_unused_engine_does_not_get_an_older_base(
     node: PatchingHost, store: ControllerStore, short_dir: Path
 ) -> None:
     images = ApplianceImages(store)
-    await images.use("valkey", (layer("older base"), layer("valkey")), ImageDefaults())
-    await images.use("mariadb", (layer("base"), layer("mariadb")), ImageDefaults())
+    await images.use(
+        "valkey", (layer("older base"), layer("valkey")), ImageDefaults(), built_at_version=MAX_CLUSTER_VERSION
+    )
+    await images.use(
+        "mariadb", (layer("base"), layer("mariadb")), ImageDefaults(), built_at_version=MAX_CLUSTER_VERSION
+    )
     await rebase(short_dir)
     assert not await images.artifact_ids("valkey")
     assert await images.artifact_ids("mariadb")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +27,7 @@ from discovery import clock
 from discovery.client import Store
 from discovery.types import Delete, Put
 from discovery.wire.http.server import Endpoint, RequestContext
-from hostd.client import NodeRecords
+from hostd.client import HostClient, NodeRecords
 from hostd.types.cluster import Node
 from hostd.types.logs import LogDrainProgress
 from router.certificates import Certificates
@@ -265,6 +265,22 @@ async def test_restart_replaces_a_failing_member(servers: ManagedServers, operat
     (problem,) = await operator.wait_for(kind)
     assert "the reason" in await operator.flynn(*hint_command(problem.hint, "log")[1:])
     await asyncio.gather(operator.follow_hint(kind, "restart"), report_from_the_new_job())
+
+
+@ends_problem("database-image")
+async def test_another_update_ends_a_failed_rebuild_of_an_image(
+    servers: ManagedServers, operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def build(*_: object, **__: object) -> AsyncIterator[str]:
+        yield "installing"
+
+    await operator.connect(servers.client.address)
+    await add_server(servers, "shop")
+    await servers.inventory.set_image("valkey", replace(servers.image, is_update_requested=True))
+    await operator.wait_for("database-image")  # The fake host cannot build.
+    monkeypatch.setattr(HostClient, "build_image", build)
+    servers.host.images["valkey"] = replace(servers.host.images["stack"], name="valkey")
+    await operator.follow_hint("database-image", "resource update")
 
 
 @ends_problem("backup-failed", "backup-unverified")

@@ -32,6 +32,7 @@ from controller.model.resources import (
 from controller.state.resources import records
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
+from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.tables import PROBLEMS
 from hostd.types.conditions import Condition
 from hostd.types.jobs import Job
@@ -109,7 +110,7 @@ async def servers(
         release = await new_release(servers.client, await servers.client.create_app(NewApp(name="platform")))
         await store.change_app(release.app_id, lambda app: replace(app, release_id=release.id))
         await store.raw.put("/controller/app_names/controller", release.app_id.encode())
-        servers.image = ImageStatus(artifact_id=release.artifact_ids[0])
+        servers.image = ImageStatus(artifact_id=release.artifact_ids[0], cluster_version=MAX_CLUSTER_VERSION)
         await servers.inventory.set_image("postgres", servers.image)
         yield servers
 

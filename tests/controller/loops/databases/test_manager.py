@@ -41,8 +41,18 @@ from discovery import clock
 from discovery.types import Delete
 from discovery.wire.errors import Conflict, Forbidden, Invalid
 from discovery.wire.http.client import HttpClient
+from hostd import cluster_version
 from hostd.errors import ImageNotFound
-from hostd.tables import INTERNAL_ROUTES, PRIMARIES, PROBLEMS, REDUNDANT_VOLUMES, SUSPENSIONS, UPDATING_NODE
+from hostd.tables import (
+    CLUSTER_VERSION,
+    INTERNAL_ROUTES,
+    PRIMARIES,
+    PROBLEMS,
+    REDUNDANT_VOLUMES,
+    SUSPENSIONS,
+    UPDATING_NODE,
+)
+from hostd.types.cluster import ClusterVersion
 from hostd.types.images import LayerRef
 from hostd.types.jobs import Suspension
 from hostd.types.limits import MIB
@@ -513,6 +523,19 @@ async def test_image_is_built_on_request_and_for_the_first_volume_backup(servers
     await servers.inventory.update(lambda current: current.volume_policies.update({f"{appliance.id}.data": policy}))
     await asyncio.sleep(1)
     assert "failed to build" in (await servers.inventory.image("restic")).error
+
+
+async def test_image_of_an_older_recipe_is_rebuilt_once_every_node_is_updated(servers: ManagedServers) -> None:
+    store = servers.store.raw
+    await CLUSTER_VERSION.put(store, "", ClusterVersion(number=cluster_version.RELEASE_1_1))
+    await servers.inventory.set_image("postgres", replace(servers.image, cluster_version=0))
+    await servers.add("db")
+    await asyncio.sleep(background.BUILD_RETRY_DELAY_S)
+    assert not await has_failed_build(servers)
+
+    await cluster_version.advance(store, cluster_version.RELEASE_1_2)
+    await async_wait_until("the rebuild was attempted", lambda: has_failed_build(servers))
+    assert (await servers.inventory.image("postgres")).artifact_id == servers.image.artifact_id
 
 
 async def test_member_release_is_stored_again_although_the_leader_has_cached_it(servers: ManagedServers) -> None:

@@ -28,6 +28,7 @@ from controller.model.resources import CopySource, NewResource
 from controller.server.diagnosis.remedies import FailureEvidence, diagnose
 from controller.state.resources.images import ApplianceImages
 from discovery.wire.errors import Conflict, Forbidden, Invalid
+from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd import cluster_version
 from hostd.tables import CLUSTER_VERSION
 from hostd.types.cluster import ClusterVersion
@@ -46,7 +47,9 @@ LAYER = LayerRef(digest="sha256:" + "e" * 64, size_bytes=1)
 
 
 async def add_cron(shop: Shop) -> None:
-    await ApplianceImages(shop.store).use(EXTENSIONS_IMAGE, (LAYER,), ImageDefaults())
+    await ApplianceImages(shop.store).use(
+        EXTENSIONS_IMAGE, (LAYER,), ImageDefaults(), built_at_version=MAX_CLUSTER_VERSION
+    )
     await shop.client.send(ADD_EXTENSIONS(DEDICATED, body=CRON))
     await asyncio.sleep(10)
 
@@ -71,7 +74,9 @@ async def test_server_is_unchanged_until_the_image_is_built(shop: Shop) -> None:
     assert ((await shop.client.send(GET_RESOURCE(DEDICATED))).extensions, len(shop.host.starts)) == (UNSET, start_count)
     change = await submit(shop.client, command)
     await asyncio.sleep(5)
-    await ApplianceImages(shop.store).use(EXTENSIONS_IMAGE, (LAYER,), ImageDefaults())
+    await ApplianceImages(shop.store).use(
+        EXTENSIONS_IMAGE, (LAYER,), ImageDefaults(), built_at_version=MAX_CLUSTER_VERSION
+    )
     assert await error_code_of(shop.client, change) is None
     assert await runs_jobs(shop, DEDICATED)
     await shop.client.send(UPDATE_PROVIDER_IMAGE("postgres"))
