@@ -26,8 +26,9 @@ PROXY_HEADERS = "|".join(
         "http2-settings$",  # It belongs to `Upgrade: h2c`, which is not forwarded.
         "forwarded$|x[-_]forwarded[-_]|x[-_]real[-_]ip$|x[-_]client[-_]ip$|true[-_]client[-_]ip$|x[-_]request[-_]start$",
         "proxy$",  # CGI programs would read it as HTTP_PROXY.
-        # gunicorn takes the path from these, so a request for an open route could reach a path that has a password.
-        "script_name$|path_info$",
+        # gunicorn and Daphne take a part of the path from these. A request for an open route could then reach a path
+        # that has a password.
+        "script_name$|path_info$|daphne[-_]root[-_]path$",
     )
 )
 """Request headers that only the router may set. They are removed from client requests.

@@ -155,6 +155,9 @@ def _guard_rules(settings: HaproxySettings) -> list[str]:
 
     Some apps decode a path twice, and so read `/%2561dmin` as `/admin`. A path that still has an escape after it was
     decoded is therefore checked again. One that has an escape after the second decoding is refused.
+
+    `url_dec` fails on an invalid escape, and HAProxy then leaves the variable unchanged. The escape is still there, so
+    such a path is refused too.
     """
     is_guarded = has_flag(RouteFlag.GUARDED)
     has_escape = f"{is_guarded} {{ var(txn.checked_path) -m reg -i %[0-9a-f]{{2}} }}"

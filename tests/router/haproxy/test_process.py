@@ -339,6 +339,7 @@ async def test_forged_proxy_headers_are_removed(haproxy: Haproxy, settings: Hapr
         "X-Forwarded-Port": "1",
         "True-Client-IP": "6.6.6.6",
         "SCRIPT_NAME": "/evil",
+        "Daphne-Root-Path": "/evil",
         "Path_Info": "/evil",
     }
     async with backend("web") as instance:
