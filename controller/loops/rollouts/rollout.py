@@ -368,7 +368,8 @@ class Rollout:
     def _check_port(self, release_id: str) -> None:
         """Raise `RolloutFailed` if a web job ignores `PORT`. The deploy then starts it again with the job's port."""
         for job in self._jobs(release_id, "web"):
-            port = translate.port_to_adopt(job, self._hosts.jobs_of(self._deployment.app_id))
+            app_jobs = self._hosts.jobs_of(self._deployment.app_id)
+            port = translate.port_to_adopt(job, app_jobs, is_first_web=self._is_first_web)
             if not port or translate.state_of(job) != "starting":
                 continue
             since_s = self._first_seen_port_s.setdefault((job.spec.id, port), clock.monotonic_s())

@@ -21,7 +21,7 @@ import msgspec
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, is_confined, is_system
 from controller.model.builds import BUILD_COMMAND, COMPOSE_ARGS_VARIABLE, IMAGE_PORT_LABEL, PULL_COMMAND
 from controller.model.jobs import DEPLOY_PURPOSES, FAILURE_CAUSES, AppJob, JobState, NewJob
-from controller.model.names import is_port, is_web, service_name
+from controller.model.names import USUAL_HTTP_PORTS, is_port, is_web, service_name
 from controller.model.releases import (
     DETECTED_PORT_META_KEY,
     Artifact,
@@ -470,14 +470,22 @@ def state_of(job: Job) -> JobState:
     return "up" if job.status == "running" and job.is_up else _JOB_STATE_BY_STATUS[job.status]
 
 
-def port_to_adopt(job: Job, app_jobs: Iterable[Job]) -> int:
+def port_to_adopt(job: Job, app_jobs: Iterable[Job], *, is_first_web: bool) -> int:
     """Return the port that a `web` job seems to use instead of its `PORT`, or 0.
 
     A job that is slow or broken may have opened only its port for metrics or a debugger. Visitors must not be sent
-    there, so a port does not count if a job of the app has had it in addition to the one that served.
+    there. Unless this is the app's first `web` release, a working one would be replaced, so we need more evidence:
+
+    - The app must be known to ignore `PORT`, because its current port was detected too.
+    - The new port must be a usual one for websites.
+    - No job of the app may have had that port in addition to the one that served.
     """
+    if is_first_web:
+        return job.detected_port
+    ignores_port_variable = GUESSED_PORT_LABEL in job.spec.labels
     extra_ports = {number for other in app_jobs for number in other.extra_ports or ()}
-    return 0 if job.detected_port in extra_ports else job.detected_port
+    has_moved = ignores_port_variable and job.detected_port in USUAL_HTTP_PORTS - extra_ports
+    return job.detected_port if has_moved else 0
 
 
 def health_problem_of(job: Job) -> str:

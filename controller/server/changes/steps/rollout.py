@@ -164,7 +164,7 @@ async def _adopt_detected_port(run: ChangeRun, app: AppDeploy, failed: Deploymen
     release = app.release
     if app.code is None and not app.has_new_code:
         return False
-    port = await _detected_port(run, release)
+    port = await _detected_port(run, release, is_first_web="web" in initial_counts(release, app.base))
     if not port:
         return False
     run.print(f"-----> The app ignores $PORT and listens on port {port}. Starting it again with that port...")
@@ -181,7 +181,7 @@ async def _adopt_detected_port(run: ChangeRun, app: AppDeploy, failed: Deploymen
     return True
 
 
-async def _detected_port(run: ChangeRun, release: Release) -> int:
+async def _detected_port(run: ChangeRun, release: Release, *, is_first_web: bool) -> int:
     """Return the fixed port of a failed release's `web` job, or 0. It is final once the job is stopped."""
     hosts = run.api.forks.hosts
     await hosts.wait_reported()  # A new leader may not have seen the job yet.
@@ -195,7 +195,9 @@ async def _detected_port(run: ChangeRun, release: Release) -> int:
 
     if not await hosts.notifier.wait_until(have_stopped, _JOB_END_TIMEOUT_S):
         return 0
-    ports = (translate.port_to_adopt(job, hosts.jobs_of(release.app_id)) for job in web_jobs())
+    ports = (
+        translate.port_to_adopt(job, hosts.jobs_of(release.app_id), is_first_web=is_first_web) for job in web_jobs()
+    )
     return next(filter(None, ports), 0)
 
 

@@ -361,7 +361,14 @@ async def test_only_a_usual_port_is_adopted_before_a_slow_app_is_up(
 
 
 @pytest.mark.parametrize(
-    ("old_extra_ports", "timeout_s", "expected_port"), [((), 120, "5000"), ((5000,), 120, None), ((), 300, None)]
+    ("old_port", "old_extra_ports", "timeout_s", "new_port", "expected_port"),
+    [
+        pytest.param(80, (), 120, 5000, "5000", id="moved"),
+        pytest.param(0, (), 120, 5000, None, id="app-reads-the-variable"),
+        pytest.param(80, (), 120, 9090, "80", id="unusual-port"),
+        pytest.param(80, (5000,), 120, 5000, "80", id="known-side-port"),
+        pytest.param(80, (), 300, 5000, "80", id="raised-timeout"),
+    ],
 )
 async def test_later_push_adopts_a_port_unless_the_app_may_only_be_slow(
     releaser: Releaser,
@@ -369,21 +376,27 @@ async def test_later_push_adopts_a_port_unless_the_app_may_only_be_slow(
     host: FakeHost,
     app: App,
     report: ProgressLines,
+    old_port: int,
     old_extra_ports: tuple[int, ...],
     timeout_s: int,
+    new_port: int,
     expected_port: str | None,
 ) -> None:
+    async def listen(port: int) -> None:
+        (job,) = await async_wait_until("a new job runs", lambda: [job for job in host.running_jobs() if not job.is_up])
+        host.emit("down", replace(job, detected_port=port))
+
+    async def deploy_slow_code(port: int) -> Release:
+        output = await built_image(client, {"web": "serve"}, boot_s=40)
+        release, _ = await asyncio.gather(deploy_code(releaser, new_source(app), output, report), listen(port))
+        return release
+
     await client.send(UPDATE_APP(app.id, body=AppChange(deploy_timeout_s=timeout_s)))
-    await deploy_code(releaser, new_source(app), await built_image(client, {"web": "serve"}), report)
+    await deploy_slow_code(old_port)
     (old_job,) = host.up_jobs()
     host.emit("up", replace(old_job, extra_ports=old_extra_ports))
 
-    async def listen() -> None:
-        (job,) = await async_wait_until("a new job runs", lambda: [job for job in host.running_jobs() if not job.is_up])
-        host.emit("down", replace(job, detected_port=5000))
-
-    output = await built_image(client, {"web": "serve"}, boot_s=40)
-    release, _ = await asyncio.gather(deploy_code(releaser, new_source(app), output, report), listen())
+    release = await deploy_slow_code(new_port)
     assert release.meta.get(DETECTED_PORT_META_KEY) == expected_port
 
 
