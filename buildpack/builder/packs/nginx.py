@@ -54,7 +54,7 @@ http {
     uwsgi_temp_path @RUN@/uwsgi;
     scgi_temp_path @RUN@/scgi;
 
-    # Visitors cannot reach this port, and the router replaces any such header that they send.
+    # On an HTTP route, the router replaces any such header that a visitor sends. A TCP route cannot do that.
     set_real_ip_from 0.0.0.0/0;
     real_ip_header X-Real-IP;
 
@@ -70,6 +70,7 @@ http {
     map $uri $hostd_file_lifetime {
         default epoch;
 %(hashed_files)s    }
+    # The status is empty if nginx serves a file itself. A response of PHP or a proxied server keeps its own headers.
     map $upstream_status $hostd_lifetime {
         "" $hostd_file_lifetime;
         default off;
@@ -98,6 +99,10 @@ _HASHED_NAME = re.compile(
     re.ASCII,
 )
 """A name as Vite, Rollup, esbuild or webpack write it, such as `index-BxK3a9_z.js` or `main.83f73b43.css`."""
+_WORDS_BEFORE_SUFFIX = re.compile(
+    r"(?:.*[.-])?(?!min\.|chunk\.)[A-Z]?[a-z]{2,}(?:[A-Z][a-z]{2,})*\d*(?:\.min|\.chunk)?\.\w+", re.ASCII
+)
+"""A name that has words in the place of the hash, such as `myBundle.js` or `app.Settings.js`."""
 _PLAIN_URL_PATH = re.compile(r"[\w./@~-]{1,200}", re.ASCII)
 
 
@@ -132,7 +137,8 @@ def directory_rules(*index_names: str) -> str:
     """Return directives that set `$directory`, for use as `$directory/` in `try_files`.
 
     With `$uri/` instead, a directory without an index would answer 403. A directory such as `assets` would then hide
-    the app's own page of that name.
+    the app's own page of that name. `$directory` is therefore the URI only if that has an index. Otherwise it is
+    `/.none`, a path that does not exist, so that `try_files` goes on to its next choice.
     """
     tests = [f"        if (-f $request_filename/{name}) {{ set $directory $uri; }}\n" for name in index_names]
     return "".join(["        set $directory /.none;\n", *tests])
@@ -174,7 +180,9 @@ def _hashed_files(app: Path, bundles: Path) -> Iterator[Path]:
         built_files = [file for file in _files(directory) if file.name not in source_names]
         code_names = [file.name for file in built_files if file.suffix in (".js", ".mjs", ".css")]
         if code_names and all(map(_HASHED_NAME.fullmatch, code_names)):
-            yield from (file for file in built_files if _HASHED_NAME.fullmatch(file.name))
+            hashed_files = (file for file in built_files if _HASHED_NAME.fullmatch(file.name))
+            # Some real hashes look like words too, so such a name does not count against the rest of its directory.
+            yield from (file for file in hashed_files if not _WORDS_BEFORE_SUFFIX.fullmatch(file.name))
 
 
 def _renew_validators(root: Path) -> None:

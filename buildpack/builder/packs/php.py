@@ -125,9 +125,11 @@ _SERVER_BLOCK = """\
 %(directory_rules)s
         %(fallback)s
         location ~ ^/(?:%(hidden)s)(?:/|$) { return 404; }
+        # No file has the first name, so try_files always continues in the named location, which apps can use too.
         location ~ \\.php(?:/|$) { try_files /.none @heroku-fcgi; }
         location @heroku-fcgi {
             fastcgi_split_path_info ^(.+?\\.php)(/.*)$;
+            # A missing script is not found. But a path that goes on after it, as in /src/a.php/raw, may be a route.
             if (!-f $document_root$fastcgi_script_name) {
                 rewrite \\.php/ /index.php last;
                 return 404;

@@ -67,7 +67,7 @@ _SERVER_BLOCK = """\
         %(include)s
         %(rewrite)s
 %(directory_rules)s
-        try_files $uri $uri.html %(directory)s/ %(fallback)s;
+        %(lookup)s
         location @pushstate {
             if ($uri ~* \\.(?:%(assets)s)$) { return 404; }
             try_files /index.html =404;
@@ -107,6 +107,14 @@ def serve(ctx: context.BuildContext, build_output: Path | None = None) -> None:
     has_pushstate = settings.get("pushstate", "enabled" if is_single_page else "") == "enabled"
     lists_directories = settings.get("directory") == "visible"
     has_include = (app / INCLUDE_FILE).is_file()
+    own_directives = re.sub(r"(?m)(?<!\S)#.*", "", context.read_optional(app / INCLUDE_FILE))
+    directory = "$uri" if lists_directories else "$directory"
+    default_lookup = f"try_files $uri $uri.html {directory}/ {'@pushstate' if has_pushstate else '=404'};"
+    if _has_root_location_without_lookup(own_directives):
+        output.warn(
+            f"`location /` in {INCLUDE_FILE} has no try_files, so it serves only files with the exact path.\n"
+            f"To serve the other pages too, add this line to it: {default_lookup}"
+        )
     hidden_patterns = [*map(re.escape, _HIDDEN_FILES), *([_DEPLOYMENT_FILES] if root == app else [])]
     http_block = _HTTP_BLOCK % {
         "not_found": "error_page 404 /404.html;" if has_404_page else "",
@@ -117,8 +125,8 @@ def serve(ctx: context.BuildContext, build_output: Path | None = None) -> None:
         "include": f"include @APP@/{INCLUDE_FILE};" if has_include else "",
         "rewrite": _base_path_rewrite(root) if build_output else "",
         "directory_rules": nginx.directory_rules("index.html", "index.htm"),
-        "directory": "$uri" if lists_directories else "$directory",
-        "fallback": "@pushstate" if has_pushstate else "=404",
+        # nginx refuses a second `try_files` in the same block.
+        "lookup": "" if "try_files" in _without_blocks(own_directives) else default_lookup,
         "assets": _ASSET_EXTENSIONS,
     }
     script = app / START_SCRIPT
@@ -130,6 +138,27 @@ def serve(ctx: context.BuildContext, build_output: Path | None = None) -> None:
     if has_include:
         output.detail(f"Including {INCLUDE_FILE}")
         nginx.check(ctx, script, INCLUDE_FILE)
+
+
+def _without_blocks(directives: str) -> str:
+    """Return the text of nginx directives up to the end of their block, without the blocks inside them."""
+    depth = 0
+    kept_parts = []
+    for part in re.split(r"([{}])", directives):
+        depth += {"{": 1, "}": -1}.get(part, 0)
+        if depth < 0:
+            break
+        if depth == 0:
+            kept_parts.append(part)
+    return "".join(kept_parts)
+
+
+def _has_root_location_without_lookup(directives: str) -> bool:
+    """A location does not inherit the server's `try_files`, so one for all paths turns off `pushstate` and `.html`."""
+    opening = re.search(r"\blocation\s+/\s*\{", directives)
+    if opening is None:
+        return False
+    return not re.search(r"\b(?:try_files|proxy_pass|return)\b", _without_blocks(directives[opening.end() :]))
 
 
 def _has_page_generator(app: Path) -> bool:

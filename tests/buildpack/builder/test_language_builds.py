@@ -10,7 +10,7 @@ import pytest
 
 from buildpack.builder import conda, debian
 from buildpack.builder.errors import BuildError
-from buildpack.builder.packs import go, java, php, ruby, rust, static
+from buildpack.builder.packs import go, java, nginx, php, ruby, rust, static
 from tests.buildpack.builder.conftest import new_build, runtime_environment
 from tests.support.build_tools import FakeBuildTools
 
@@ -292,6 +292,8 @@ def test_built_site_can_opt_out_of_pushstate(tools: FakeBuildTools, files: dict[
         ("index-BxK3a9_z.js copied-v2Beta10.js copied.js", "index-BxK3a9_z.js"),
         ("index.js user-Settings.js", ""),
         ("user-settings.js", ""),
+        ("myBundle.js bundle01.js app.Settings.js", ""),
+        ("BxK3a9_z.js myBundle.js", "BxK3a9_z.js"),
         ("photo-DSC01234.jpg", ""),
     ],
 )
@@ -301,6 +303,30 @@ def test_only_clearly_hashed_files_get_a_long_lifetime(tools: FakeBuildTools, bu
     static.serve(ctx, ctx.app / "dist")
     config = (ctx.app / ".hostd/static/conf/nginx.conf").read_text()
     assert set(re.findall(r"/(\S+) 1y;", config)) == set(kept.lower().split())
+
+
+@pytest.mark.parametrize(
+    ("directives", "has_default_lookup", "is_warned"),
+    [
+        ("location /docs/ { try_files $uri =404; } # try_files", True, False),
+        ("try_files $uri /index.html;", False, False),
+        ("location / { add_header X-Frame-Options DENY; }", True, True),
+        ("location / { if ($a) { set $b c; } try_files $uri /index.html; }", True, False),
+    ],
+)
+def test_own_directives_replace_the_lookup_of_pages_only_with_another_or_a_warning(
+    tools: FakeBuildTools,
+    capfd: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    directives: str,
+    has_default_lookup: bool,
+    is_warned: bool,
+) -> None:
+    monkeypatch.setattr(nginx, "check", lambda *_: None)  # tests/buildpack/servers runs the real nginx.
+    ctx = new_build(tools, {"index.html": "", "nginx.inc.conf": directives})
+    static.serve(ctx)
+    assert ("$uri.html" in (ctx.app / ".hostd/static/conf/nginx.conf").read_text()) == has_default_lookup
+    assert ("has no try_files" in capfd.readouterr().out) == is_warned
 
 
 def test_cache_entry_from_the_future_is_stale(tmp_path: Path) -> None:
