@@ -9,6 +9,7 @@ returns what the app lacks and the commands that might start it.
 from __future__ import annotations
 
 import codecs
+import os
 import posixpath
 import re
 import shlex
@@ -159,7 +160,10 @@ def default_dockerfile(directory: Path) -> Path:
 
 def read_optional(file: Path) -> str:
     """Return the text of a file with Unix line ends, or an empty string if it does not exist."""
-    return decode_text(file.read_bytes()) if file.is_file() else ""
+    # A repository could link one of its files to /proc/self/environ. An error that quotes that file would then write
+    # the app's secrets to the log.
+    is_link_to_process = file.is_symlink() and Path(os.path.realpath(file)).is_relative_to("/proc")
+    return decode_text(file.read_bytes()) if file.is_file() and not is_link_to_process else ""
 
 
 def decode_text(content: bytes) -> str:

@@ -54,5 +54,5 @@ class BuildMemory(NamedTuple):
                 f"If the node has more: flynn limit set build memory={math.ceil(1.5 * total_bytes / 1024**3)}G"
             )
         else:
-            lines.append("`flynn limit` shows whether the app has a lower limit of its own.")
+            lines.append("If `flynn limit` shows a limit for builds, remove it: flynn limit set build memory=auto")
         return "\n".join(lines)

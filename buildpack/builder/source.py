@@ -146,7 +146,7 @@ def select_subdirectory(root: Path, subdirectory: str, *, needs_repository: bool
         pathspecs = ["."]
     else:
         output.detail(
-            "The rest of the repository is left out, because this is no member of a JavaScript or uv workspace"
+            "The rest of the repository is left out, because this is not a member of a JavaScript or uv workspace"
         )
         pathspecs = [f":(literal){name}" for name in (subdirectory, *_ROOT_FILES, *_remove_all_but(root, subdirectory))]
     (root / ".hostd").mkdir()
@@ -164,7 +164,9 @@ def _remove_all_but(root: Path, subdirectory: str) -> list[Path]:
     kept_parents = {parent for path in kept_paths for parent in path.parents if parent.is_relative_to(root)}
     for directory in kept_parents:
         is_reached_by_link = directory.resolve() != root.resolve() / directory.relative_to(root)
-        if is_reached_by_link or directory.is_relative_to(root / subdirectory):  # The app may be in `mise`.
+        # Some version files are in directories, such as `mise/config.toml`. The app's own directory may have that name,
+        # and must then stay complete.
+        if is_reached_by_link or directory.is_relative_to(root / subdirectory):
             continue
         for path in set(directory.iterdir()) - kept_paths - kept_parents:
             remove(path)

@@ -9,7 +9,7 @@ from pathlib import Path
 from buildpack.builder import context
 from buildpack.builder.context import set_command
 from buildpack.builder.packs import pythondeps
-from buildpack.builder.packs.docker import build_context
+from buildpack.builder.packs.docker import build_context, syntax
 from buildpack.builder.packs.node import workspace
 
 _DIRECTORIES_MAX = 5000
@@ -70,6 +70,6 @@ def _selecting_command(app: Path, base: str, file: Path) -> str:
     of a workspace most likely wants the workspace's root, where the lock file is.
     """
     if file.name == "Dockerfile" and workspace.root_of(app / file.parent):
-        if not build_context.copied_paths(context.read_optional(app / file)):
+        if not build_context.copied_paths(syntax.parse(context.read_optional(app / file))):
             return set_command("DOCKERFILE_PATH", str(file))
     return set_command("APP_BASE", str(base / file.parent))

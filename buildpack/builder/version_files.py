@@ -100,7 +100,9 @@ def _mise_entries(file: Path) -> Iterator[tuple[str, str]]:
     try:
         tools = context.section(tomllib.loads(context.read_optional(file)), "tools")
     except tomllib.TOMLDecodeError:
-        yield "every tool", "(the file is not valid TOML)"  # No buildpack installs this one, so the build names it.
+        # A build reads this file several times, so a warning from here would be repeated. But it lists the pins of the
+        # tools that it does not install exactly once, and this entry makes the broken file appear in that list.
+        yield "every tool", "(the file is not valid TOML)"
         return
     for tool, versions in tools.items():
         first = versions[0] if isinstance(versions, list) and versions else versions

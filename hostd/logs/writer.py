@@ -67,7 +67,9 @@ class JobLog:
         self._record_count = 0
         self._last_record = _NO_RECORD
         self._stream_ends: dict[int, int] = {}  # the end of each stream's last chunk in this segment
-        self._stream_starts: dict[int, int] = {}  # where each stream last began to write after another one
+        # The streams alternate in one file. This is where each one last began to write after another one, so the
+        # bytes from there to its end are all its own.
+        self._stream_starts: dict[int, int] = {}
         self._midline_streams: set[int] = set()  # streams that entered this segment in the middle of a line
         self._segment_created_at = 0.0
         self._flood_reported_at = -_FLOOD_REPORT_INTERVAL_S

@@ -102,7 +102,13 @@ def _announce(
     output.step(f"Building {location.file.relative_to(app)}" + (f", stage {target}" if target else ""))
     if location.is_guessed:
         directory = os.path.relpath(location.context_dir, app)
-        output.detail(f"Using {directory} as the context, because it has the files that the Dockerfile copies")
+        notice = f"Using {directory} as the context, because it has the files that the Dockerfile copies"
+        if location.context_dir.is_relative_to(app):
+            output.detail(notice)
+        else:
+            output.warn(f"{notice}.\nThe build can read all files there. DOCKERFILE_CONTEXT=. would prevent that.")
+    if unset_names := [name for name in context.listed_arguments(variables) if name not in variables]:
+        output.warn(f"DOCKERFILE_ARGS lists variables that the app does not have: {' '.join(unset_names)}")
     if names := arguments.implicit_names(variables):
         output.detail(f"Every step gets these variables: {' '.join(names)}")
 
@@ -159,7 +165,8 @@ class _StageBuilder:
             context.write(self._file, repaired)
             lines.clear()
         self.log += "".join(lines)
-        # The option --iidfile would remove the IDs from the log, which says which images the cache must keep.
+        # buildah could write the ID to a file, with the option --iidfile. But it then no longer prints the ID of each
+        # step, and we need those to know which images the cache must keep. So we look the image up by its tag.
         return BuildahStorage(self._buildah.root).find_image(_TAG)
 
     def _write_inputs(self) -> list[str]:
@@ -179,6 +186,8 @@ class _StageBuilder:
 
     def _withheld_names(self) -> set[str]:
         """Return the app's variables that the build gets neither as an argument nor as a secret."""
-        secret_mounts = " ".join(flag for step in self._translated.instructions for flag in step.flags).upper()
-        names = self._app_variables.keys() - self._translated.arguments.keys()
-        return {name for name in names if f"ID={name.upper()}" not in secret_mounts.replace("-", "_")}
+        mounts = [mount for step in self._translated.instructions for mount in step.mounts()]
+        # A secret that becomes a variable is mounted as a script, whose ID is `SECRET.VARIABLE.sh`.
+        secret_ids = {mount.get("id", "").partition(".")[0] for mount in mounts if mount["type"] == "secret"}
+        secret_names = secret_ids | set(map(translation.variable_of_secret, secret_ids))
+        return self._app_variables.keys() - self._translated.arguments.keys() - secret_names

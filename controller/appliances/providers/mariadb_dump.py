@@ -79,7 +79,7 @@ def choose_database(dump: Path, requested: str) -> str:
     """
     with _map_complete(dump) as text:
         # The search is much faster than reading the statements of a large dump.
-        has_tables = _DumpRewriter(text, b"").databases() if text.find(b"\nUSE ") >= 0 else {}
+        has_tables = _DumpRewriter(text, b"").databases() if re.search(rb"\n(?i:USE)\b", text) else {}
     if not has_tables:
         if requested:
             raise Invalid("the dump was made without --databases or --all-databases", hint="omit --database")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from buildpack.builder import suggestions
+from buildpack.builder import context, suggestions
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs.docker import advice, arguments, build_context, private_images, syntax, translation
 from buildpack.builder.packs.docker.storage import LastStageTracker
@@ -113,6 +113,16 @@ def test_untranslatable_syntax_is_refused(context_dir: Path, steps: str, message
         translate(steps, {}, context_dir)
 
 
+def test_long_banner_of_comments_is_no_directive() -> None:
+    banner = f"# {'=' * 60}\n" * 50
+    assert [step.line for step in syntax.parse(f"{banner}RUN a \\\n b") if step.keyword] == ["RUN a  b"]
+
+
+def test_link_cannot_make_the_builder_read_its_own_variables(tmp_path: Path) -> None:
+    (tmp_path / ".dockerignore").symlink_to("/proc/self/environ")
+    assert context.read_optional(tmp_path / ".dockerignore") == ""
+
+
 def test_indented_marker_ends_a_heredoc_only_after_a_dash() -> None:
     steps = syntax.parse("RUN <<A\n\tA\nA\nRUN <<-A\n\tA\nUSER a")
     assert [[heredoc.body for heredoc in step.heredocs] for step in steps] == [["\tA\n"], [""], []]
@@ -141,6 +151,10 @@ def test_dockerfile_and_context_stay_in_the_app(tmp_path: Path, variable: str, v
         ("apps/api", "COPY package*.json yarn.loc[k] ./", "apps/api"),
         ("apps/api", "COPY --from=a yarn.lock .", "apps/api"),
         ("apps/api", "COPY package.json /yarn.lock ./", "."),
+        ("", "COPY server.* .", "apps/api"),
+        ("apps/api", "COPY yarn.lock* /tmp/\nCOPY . .", "apps/api"),
+        ("apps/api", "COPY package.json yarn.lock* ./", "apps/api"),
+        ("apps/api", "COPY yarn.lock .\nFROM b\nCOPY . .", "apps/api"),
     ],
 )
 def test_context_is_the_directory_with_the_copied_files(

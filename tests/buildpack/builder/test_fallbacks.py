@@ -14,7 +14,7 @@ from buildpack.builder.packs.docker import build_context
 
 
 def test_dockerfile_may_have_a_lower_case_name(tmp_path: Path) -> None:
-    (tmp_path / "dockerfile").touch()
+    (tmp_path / "dockerfile").write_text("FROM a")
     assert dockerfile.detect(tmp_path)
     error = BuildError("failed", "> a tool has printed: flynn env set A=1")
     complete_advice(error, tmp_path, {}, [])

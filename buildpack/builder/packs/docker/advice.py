@@ -19,6 +19,7 @@ _HINTS_BY_PATTERN = {
     ),
     r"toomanyrequests|too many requests": f"The registry limits downloads. {_MIRROR_HINT}",
     r"pinging container registry": f"The registry is unreachable. {_MIRROR_HINT}",
+    r"Unknown instruction": "That instruction is misspelled, or the line before it lacks its final backslash.",
     r'STEP "COPY[^"]* --from=.*copier: stat: .* no such file': (
         "That stage or image has no such file. Check that its steps create the file at this path."
     ),
@@ -46,5 +47,6 @@ def explain_failure(log: str, withheld_names: Collection[str], variables: Mappin
     if names := sorted(set(re.findall(r"\w+", step_output)).intersection(withheld_names)):
         command = f"flynn env set {context.argument_setting(variables, *names)}"
         hint = f"The step mentions {', '.join(names)}, which the app has, but the build does not get."
+        hint += " For a secret, use RUN --mount=type=secret,id=NAME,env=NAME."
         return DiagnosedBuildError(_MESSAGE, f"{hint}\nTo pass it to every step: {command}")
     return BuildError(_MESSAGE, _NO_REPOSITORY_HINT if "not a git repository" in step_output else "")

@@ -52,29 +52,37 @@ def implicit_names(variables: Mapping[str, str]) -> list[str]:
 
 
 def declare_implicit(stages: list[syntax.BuildStage], variables: Mapping[str, str], context_dir: Path) -> None:
-    """Add an ARG to each of the stages for the variables that need none.
+    """Add an ARG to each of the stages for the variables that need none."""
+    declared_names = {name for stage in stages for step in stage.steps for name in syntax.declared_arguments(step)}
+    if COMMIT_VARIABLE not in declared_names:  # An author who has declared it has chosen which steps see it.
+        _declare_commit(stages, context_dir)
+    if names := implicit_names(variables):
+        for stage in stages:
+            stage.steps.insert(0, Instruction("ARG", " ".join(names)))
 
-    A step that sees the commit is repeated in every build. Its ARG therefore comes as late as possible: at the first
+
+def _declare_commit(stages: list[syntax.BuildStage], context_dir: Path) -> None:
+    """Add an ARG for the commit to the stages that may read it.
+
+    A step that sees the commit is repeated in every build. The ARG therefore comes as late as possible: at the first
     instruction that mentions the variable, or that brings a file which does.
     """
-    names = implicit_names(variables)
-    declared_names = {name for stage in stages for step in stage.steps for name in syntax.declared_arguments(step)}
-    commit_files = [] if COMMIT_VARIABLE in declared_names else _files_that_mention(COMMIT_VARIABLE, context_dir)
+    commit_files = _files_that_mention(COMMIT_VARIABLE, context_dir)
     has_copied_commit_file = False
     for stage in stages:
         for index, step in enumerate(stage.steps):
             reads_commit_file = _reads_any(step, commit_files, context_dir)
             has_copied_commit_file |= reads_commit_file
-            may_need_commit = reads_commit_file or (has_copied_commit_file and step.origins())
-            is_mentioned = bool(step.keyword) and COMMIT_VARIABLE in step.text and COMMIT_VARIABLE not in declared_names
-            if may_need_commit or is_mentioned:
-                has_later_run = any(later.keyword == "RUN" for later in stage.steps[index:])
-                is_copy = step.keyword in ("COPY", "ADD") and not is_mentioned
-                if has_later_run or is_mentioned:
-                    stage.steps.insert(index + 1 if is_copy else index, Instruction("ARG", COMMIT_VARIABLE))
+            if step.keyword and COMMIT_VARIABLE in step.text:
+                stage.steps.insert(index, Instruction("ARG", COMMIT_VARIABLE))
                 break
-        if names:
-            stage.steps.insert(0, Instruction("ARG", " ".join(names)))
+            # Once a stage has such a file, a step that takes files from another stage may bring it too.
+            if reads_commit_file or (has_copied_commit_file and step.origins()):
+                if any(later.keyword == "RUN" for later in stage.steps[index:]):  # Only a command can read it.
+                    # A copy does not need the value, but a RUN that mounts the file does.
+                    position = index if step.keyword == "RUN" else index + 1
+                    stage.steps.insert(position, Instruction("ARG", COMMIT_VARIABLE))
+                break
 
 
 def _files_that_mention(name: str, context_dir: Path) -> list[Path]:

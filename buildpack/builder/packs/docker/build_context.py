@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import os
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -33,6 +33,9 @@ def locate(app: Path, subdirectory: str, variables: Mapping[str, str]) -> Docker
     The context is the app's directory, unless `DOCKERFILE_CONTEXT` names another. But in a repository with several
     apps, one Dockerfile is written for its own directory and another for the root, and neither says so. Another
     directory on the way from the root to the Dockerfile is therefore chosen if it has more of the copied files.
+
+    A directory above the app has the files of other apps, which a `COPY . .` would publish. A pattern such as `.npmrc*`
+    may be for an optional file, so only a plain path that is missing from the app can lead there.
     """
     app = app.resolve()
     context_dir = _resolve(app, "DOCKERFILE_CONTEXT", variables.get("DOCKERFILE_CONTEXT") or ".")
@@ -44,9 +47,15 @@ def locate(app: Path, subdirectory: str, variables: Mapping[str, str]) -> Docker
         return location
     below_app = [directory for directory in reversed(location.file.parents) if directory.is_relative_to(app)]
     above_app = app.parents[: len(Path(subdirectory).parts)]
-    paths = copied_paths(location.read_text())
+    dockerfile = syntax.read(location.read_text(), variables)
+    stages = dockerfile.needed_stages(dockerfile.target_stage(variables.get("DOCKERFILE_TARGET", "")))
+    paths = copied_paths(step for stage in stages for step in stage.steps)
+    plain_paths = {path for path in paths if glob.escape(path) == path}
     # Of equal candidates, `max` returns the first, which is the app's directory.
-    best = max([*below_app, *above_app], key=lambda directory: _fit(directory, paths))
+    if plain_paths:
+        best = max([*below_app, *above_app], key=lambda directory: _count_existing(directory, plain_paths))
+    else:
+        best = max(below_app, key=lambda directory: any(matches(directory, pattern) for pattern in paths))
     return DockerfileLocation(location.file, best, is_guessed=best != app)
 
 
@@ -63,9 +72,9 @@ def _resolve(app: Path, variable: str, name: str) -> Path:
     return path
 
 
-def copied_paths(dockerfile: str) -> set[str]:
-    """Return the particular paths and patterns that a Dockerfile reads from its context, relative to that."""
-    paths = {_relative(path) for step in syntax.parse(dockerfile) for path in step.context_paths() if "$" not in path}
+def copied_paths(steps: Iterable[syntax.Instruction]) -> set[str]:
+    """Return the particular paths and patterns that instructions read from the context, relative to that."""
+    paths = {_relative(path) for step in steps for path in step.context_paths() if "$" not in path}
     return paths - {"", "*"}
 
 
@@ -74,11 +83,8 @@ def _relative(path: str) -> str:
     return os.path.normpath(f"/{path}").lstrip("/")
 
 
-def _fit(directory: Path, paths: set[str]) -> tuple[int, bool]:
-    """Return how well a directory suits as the context. A pattern counts less, because it may be for optional files."""
-    patterns = {path for path in paths if glob.escape(path) != path}
-    found_count = sum(os.path.lexists(directory / path) for path in paths - patterns)
-    return found_count, any(matches(directory, pattern) for pattern in patterns)
+def _count_existing(directory: Path, paths: set[str]) -> int:
+    return sum(os.path.lexists(directory / path) for path in paths)
 
 
 def matches(directory: Path, source: str) -> list[str]:
@@ -108,7 +114,10 @@ def prepare(location: DockerfileLocation, target: Path) -> Sequence[str]:
 
 
 def _is_builders_own(path: Path) -> bool:
-    """An app in a subdirectory has got an empty directory `.hostd` at the root, and a link to it."""
+    """Return whether a path is no part of the repository, but was created by `source.select_subdirectory`.
+
+    For an app in a subdirectory, that function adds an empty directory `.hostd` at the root, and links to it.
+    """
     return path.name == ".hostd" and path.is_dir() and not any(path.iterdir())
 
 

@@ -133,6 +133,7 @@ def warn_of_instructions(dockerfile: str, steps: Sequence[Instruction]) -> None:
     has_backtick_escape = syntax.BACKTICK_DIRECTIVE.match(dockerfile)
     sets_hostname = any(step.keyword in ("ARG", "ENV") and "HOSTNAME" in step.arguments for step in steps)
     shared_memory_steps = [step for step in steps if step.keyword == "RUN" and _SHARED_MEMORY_DIR in step.text]
+    # Files in /dev/shm outlive their step here. That matters only if a step leaves some, and a later one looks.
     if any(not re.search(r"\brm\b", step.text) for step in shared_memory_steps[:-1]):
         Difference.SHARED_MEMORY.warn(shared_memory_steps[-1].line)
     for step in steps:

@@ -38,7 +38,7 @@ def parse(text: str) -> list[IgnoreRule]:
         try:
             expression = re.compile(_to_expression(pattern), re.DOTALL)
         except re.error as error:
-            raise BuildError(f".dockerignore has an invalid pattern: {line.strip()}") from error
+            raise BuildError(f".dockerignore has an invalid pattern: {line.strip()[:60]}") from error
         rules.append(IgnoreRule(expression, is_exception=line.strip().startswith("!")))
     return rules
 

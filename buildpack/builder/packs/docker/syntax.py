@@ -18,7 +18,7 @@ from buildpack.builder.errors import BuildError
 _QUOTED = r"""(?:"(?:\\.|[^"\\])*"|'[^']*')"""
 WORD = re.compile(rf"(?:{_QUOTED}|\\.|\S)+")
 _HEREDOC_MARKER = re.compile(r"""\d*<<(?P<dash>-?)(?P<quote>["']?)(?P<name>[^<"']+)(?P=quote)""")
-BACKTICK_DIRECTIVE = re.compile(r"(?:#.*=.*\n)*#\s*escape\s*=\s*`", re.IGNORECASE)
+BACKTICK_DIRECTIVE = re.compile(r"(?:#[^=\n]*=.*\n)*#\s*escape\s*=\s*`", re.IGNORECASE)
 _VARIABLE = re.compile(r"\$(\w+)|\$\{(\w+)(?::?([-+])([^}]*))?\}")
 _MOUNT_OPTION_ALIASES = {"dst": "target", "destination": "target", "src": "source", "ro": "readonly", "readwrite": "rw"}
 _REMOTE_SOURCE = re.compile(r"\w+://|git@")

@@ -69,6 +69,11 @@ def translate(
     return _Translator(dockerfile, variables, context_dir).translate(target)
 
 
+def variable_of_secret(secret_id: str) -> str:
+    """Return the app's variable that provides a secret unless one has exactly its ID: `NPM_TOKEN` for `npm-token`."""
+    return re.sub(r"\W", "_", secret_id).upper()
+
+
 def mounted_stage_alias(stage: syntax.BuildStage) -> str:
     """Return what a RUN mounts instead of a stage. The caller builds that stage, and puts its image's ID there."""
     return f"mounted-stage-{stage.index}"
@@ -149,7 +154,9 @@ class _Translator:
         steps = (step for stage in self._dockerfile.stages for step in stage.steps)
         if not any(reference.search(step.text) for step in steps if step.keyword not in ("", "RUN")):
             return []
-        # A name without a value takes that of the global argument, which may be computed from further ones.
+        # `ARG V` takes its value from a global `ARG V` before the first FROM, whose default may use other global
+        # arguments. In that case, the key covers all of them. Otherwise it omits them, so that a change of one keeps
+        # this step cached.
         preamble = self._dockerfile.preamble
         global_names = [name for instruction in preamble for name in syntax.declared_arguments(instruction)]
         if set(global_names).isdisjoint(names):
@@ -190,8 +197,9 @@ class _Translator:
         if options.get("sharing") == "private":  # An app runs one build at a time, so nothing else has the lock.
             options["sharing"] = "locked"
         if mounted_stage := self._dockerfile.find_stage(options.get("from", ""), before=stage.index):
-            # buildah's cache key of this step would not cover the stage's files. It would then return the result for
-            # other files after a failed build, or after the stage has lost its last step. An image's ID covers them.
+            # buildah's cache key of this step does not cover the mounted files. It only repeats the step if it has just
+            # built a step of that stage. But the stage may come from the cache with other files, for example if an
+            # earlier build of it has failed later on. So we mount the stage's image by its ID, which is in the key.
             options["from"] = mounted_stage_alias(mounted_stage)
             if mounted_stage not in self._result.mounted_stages:
                 self._result.mounted_stages.append(mounted_stage)
@@ -209,7 +217,7 @@ class _Translator:
         if variable and not _VARIABLE_NAME.fullmatch(variable):
             raise BuildError(f"RUN --mount=type=secret: {variable!r} is not a valid variable name")
         name = mount.setdefault("id", posixpath.basename(mount.get("target", "")) or variable)
-        app_variable = re.sub(r"\W", "_", name).upper()
+        app_variable = variable_of_secret(name)
         value = self._variables.get(name, self._variables.get(app_variable))
         is_required = _is_true(mount.pop("required", "false"))
         if value is None and is_required:
@@ -232,6 +240,8 @@ class _Translator:
     # COPY and ADD
 
     def _translate_copy(self, copy: Instruction, stage: syntax.BuildStage) -> Instruction:
+        if len(copy.words()) < 2:  # buildah reports that the source or the destination is missing.
+            return copy
         copy = copy.changed(flags=copy.flags_except("--link"))  # It is only a hint for BuildKit's cache.
         for reference in copy.values_of("--from"):
             if source_stage := self._dockerfile.find_stage(reference, before=stage.index):

@@ -35,7 +35,10 @@ find "$1" -name lost+found -prune -o ! -type l -perm -200 -print | head -n 1000 
     [ -w "$path" ] || [ ! -e "$path" ] || exit 11
 done
 """
-"""Examines the volume, and those of its first files that their owner may write. The exit status is a `VolumeAccess`."""
+"""Examines the volume and its first files. The exit status is a `VolumeAccess`.
+
+`-perm -200` skips the files that even their owner may not write, such as git's objects. No change of owner helps there.
+"""
 
 
 class VolumeAccess(enum.Enum):
@@ -79,6 +82,7 @@ class CheckVolumeAccess(DeployStep):
             return
         old_writers = await _writers(run, app.base)
         new_writers = await _writers(run, app.release)
+        # A user who has this volume in the current release too is no worse off, and needs no check.
         checked = {(writer.volume, writer.user) for writer in old_writers}
         deadline_s = asyncio.get_running_loop().time() + _TIMEOUT_S
         for writer in new_writers:
@@ -89,7 +93,7 @@ class CheckVolumeAccess(DeployStep):
             if record is None or not record.has_data:  # A new volume gets the right owner.
                 continue
             access = VolumeAccess.UNKNOWN
-            mounted = writer
+            mounted = writer  # Without a running job, the advice has to use the path of the new release.
             if found := _find_job(run, app.base, [old for old in old_writers if old.volume == writer.volume]):
                 job, mounted = found
                 access = await _access(run, job, mounted.path, writer.user, deadline_s)
