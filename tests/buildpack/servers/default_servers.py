@@ -194,6 +194,7 @@ SERVERS = {
         "GRADIO_SERVER_NAME",
         {"requirements.txt": "gradio", "app.py": "import gradio\ngradio.Interface(str, 'text', 'text').launch()"},
         PAGE_CHECKS,
+        [contract.large_cookie_in_pieces],
     ),
     "puma": DefaultServer("bundle exec puma", _rack_app("puma", "rack")),
     "rackup": DefaultServer(
