@@ -117,6 +117,11 @@ def ports_of(app_name: str, type: str, process: ProcessType, *, tcp_services: Co
     return (first, *others)
 
 
+def _is_behind_router(port: Port, tcp_services: Collection[str]) -> bool:
+    """Return whether visitors can reach a port only through HTTP routes, which replace the headers that they forge."""
+    return not port.is_public and port.service not in tcp_services
+
+
 def _with_target(ports: tuple[Port, ...], port_variable: str) -> tuple[Port, ...]:
     """Forward the first port to the number in the app's own `PORT` variable, unless the port has its own number."""
     if not ports or ports[0].number or ports[0].target or not is_port(port_variable):
@@ -333,6 +338,10 @@ def job_spec(
     env.pop(COMPOSE_ARGS_VARIABLE, None)
     checked = with_image_check(process, release.with_declared_check(type, config))
     ports = ports_of(app.name, type, checked, tcp_services=tcp_services)
+    if is_web(type) and not is_system(app) and all(_is_behind_router(port, tcp_services) for port in ports):
+        # gunicorn and uvicorn accept the router's X-Forwarded-* headers only from these addresses. Without them, an app
+        # takes HTTPS for HTTP, and Django then refuses every form because of its origin.
+        env.setdefault("FORWARDED_ALLOW_IPS", "*")
     if is_healed(app, type):  # hostd would kill all jobs at once if their database is down.
         ports = tuple(map(_without_down_timeout, ports))
     is_compose_server = COMPOSE_PROJECT_META_KEY in app.meta and ports and ports[0].target

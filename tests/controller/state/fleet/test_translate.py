@@ -116,9 +116,14 @@ def test_layers_are_stacked_and_later_variables_override_earlier_ones() -> None:
         "FLYNN_APP_NAME": "example",
         "FLYNN_RELEASE_ID": "r1",
         "FLYNN_PROCESS_TYPE": "web",
+        "FORWARDED_ALLOW_IPS": "*",
     }
     assert result.working_dir == "/app"
     assert result.labels == {"app": "app1", "app_name": "example", "release": "r1", "type": "web"}
+
+
+def test_forwarded_headers_are_not_trusted_on_a_public_port() -> None:
+    assert "FORWARDED_ALLOW_IPS" not in build_job_spec(ProcessType(ports=(Port(number=8000, is_public=True),))).env
 
 
 @pytest.mark.parametrize(
