@@ -129,7 +129,11 @@ def _use(detection: Detection) -> str:
 
 def _first_builder(ctx: context.BuildContext) -> Detection:
     if not context.default_dockerfile(ctx.app).is_file():
-        return _detect_built_in(ctx.app, context.app_subdirectory(ctx.app_environment))
+        language = _detect_built_in(ctx.app, context.app_subdirectory(ctx.app_environment))
+        if names := suggestions.dockerfile_names(ctx.app):
+            command = context.set_command("DOCKERFILE_PATH", names[0])
+            return replace(language, explanation=f"To build the repository's Dockerfile instead: {command}")
+        return language
     has_processes = procfile.has_processes(ctx.app)
     try:
         language = _detect_built_in(ctx.app)

@@ -21,16 +21,23 @@ _APP_FILES = (
 _AUXILIARY_DIRS = frozenset("e2e example examples fixtures templates test tests vendor venv views".split())
 _NODE_SCRIPTS = ("start", "start:prod", "preview", "serve", "dev", "build")
 _DOCKERFILE = re.compile(r"(\w+\.)?(docker|container)file([.-](?!dockerignore)\w+)?", re.IGNORECASE)
+_BESIDE_DOCKERFILE = re.compile(r"\..*|.*(?:dockerfile|compose).*|.*\.md", re.IGNORECASE)
+"""The files that may accompany a Dockerfile without being an app."""
 
 
-def in_root(app: Path, *, has_chosen_buildpack: bool = False) -> list[str]:
-    """Return a line for each other way to deploy the app's own directory."""
+def dockerfile_names(app: Path) -> list[str]:
+    """Return the relative paths of the Dockerfiles in the usual places. The likeliest for production comes first."""
     files = [
         path
         for path in (*app.iterdir(), *app.glob("docker/*"), *app.glob("deploy*/*"))
         if _DOCKERFILE.fullmatch(path.name)
     ]
-    names = sorted((str(file.relative_to(app)) for file in files), key=lambda name: ("dev" in name, len(name), name))
+    return sorted((str(file.relative_to(app)) for file in files), key=lambda name: ("dev" in name, len(name), name))
+
+
+def in_root(app: Path, *, has_chosen_buildpack: bool = False) -> list[str]:
+    """Return a line for each other way to deploy the app's own directory."""
+    names = dockerfile_names(app)
     choice = " BUILDPACK_URL=dockerfile" * has_chosen_buildpack  # That variable takes precedence.
     lines = [f"To build {name}: {set_command('DOCKERFILE_PATH', name)}{choice}" for name in names[:_SUGGESTIONS_MAX]]
     for name in ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"):
@@ -66,10 +73,13 @@ def in_subdirectories(app: Path, base: str) -> list[str]:
 def _selecting_command(app: Path, base: str, file: Path) -> str:
     """Return the command that deploys the directory of `file`, which is relative to `app`.
 
-    The build finds a Dockerfile's context by the files that it copies. If it names none, as with `COPY . .`, a member
-    of a workspace most likely wants the workspace's root, where the lock file is.
+    The build finds a Dockerfile's context by the files that it copies. If it names none, as with `COPY . .`, we have
+    to choose. A member of a workspace most likely wants the workspace's root, where the lock file is. So does a
+    Dockerfile that has nothing to copy beside it.
     """
-    if file.name == "Dockerfile" and workspace.root_of(app / file.parent):
-        if not build_context.copied_paths(syntax.parse(context.read_optional(app / file))):
+    directory = app / file.parent
+    if file.name == "Dockerfile" and not build_context.copied_paths(syntax.parse(context.read_optional(app / file))):
+        is_alone = all(_BESIDE_DOCKERFILE.fullmatch(path.name) for path in directory.iterdir())
+        if is_alone or workspace.root_of(directory):
             return set_command("DOCKERFILE_PATH", str(file))
     return set_command("APP_BASE", str(base / file.parent))

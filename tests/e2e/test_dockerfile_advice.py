@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.
 SERVE = "httpd -f -p $PORT -h /www"
 PAGE = "followed\n"
 COPY_PAGE = "COPY page /www/index.html\n"
+CONNECT = 'address=${REDIS_URL##*@}; address=${address%/*}; echo "$address"; nc ${address%:*} ${address#*:} -e true'
 WORKSPACE_FILES = {
     "package.json": '{"workspaces": ["apps/*"]}',
     "package-lock.json": "{}",
@@ -35,12 +36,13 @@ class AdviceCase:
     """A repository, which also has the file `page`, and the advice that its first push must print.
 
     `lead` is the text before the command, or the whole advice if it has none. `edit` then holds the files to change.
-    `placeholders` are what the user fills in.
+    `placeholders` are what the user fills in. `preparation` is a shell command that runs before the first push.
     """
 
     files: dict[str, str]
     lead: str
     variables: tuple[str, ...] = ()
+    preparation: str = "true"
     placeholders: dict[str, str] = field(default_factory=dict)
     edit: dict[str, str] = field(default_factory=dict)
 
@@ -57,6 +59,13 @@ def needing(variable: str, message: str) -> dict[str, str]:
 
 CASES = {
     "withheld-variable": AdviceCase(needing("API_URL", "API_URL is not set"), "every step", ("API_URL=a",)),
+    "withheld-secret": AdviceCase(
+        dockerfile('RUN test "$TOKEN"'),
+        "use RUN --mount=type=secret,id=NAME,env=NAME",
+        ("TOKEN=a",),
+        edit=dockerfile('RUN --mount=type=secret,id=TOKEN,env=TOKEN test "$TOKEN"'),
+    ),
+    "misspelled-instruction": AdviceCase(dockerfile("COPPY page /"), "is misspelled", edit=dockerfile("COPY page /")),
     "missing-variable": AdviceCase(
         needing("API_KEY", "Set the API_KEY environment variable"), "the variable API_KEY", placeholders={"VALUE": "a"}
     ),
@@ -68,6 +77,30 @@ CASES = {
     ),
     "legacy-openssl": AdviceCase(needing("NODE_OPTIONS", "ERR_OSSL_EVP_UNSUPPORTED"), "To run them"),
     "peer-dependencies": AdviceCase(needing("NPM_CONFIG_LEGACY_PEER_DEPS", "npm error code ERESOLVE"), "them anyway"),
+    "warnings-as-errors": AdviceCase(
+        needing("CI", "Treating warnings as errors because process.env.CI = true"), "To allow warnings"
+    ),
+    "memory": AdviceCase(
+        dockerfile("RUN set -o pipefail; dd if=/dev/zero bs=1200M count=1 | dd of=/dev/null bs=1200M iflag=fullblock"),
+        "If the node has more",
+        preparation="flynn limit set build memory=2G",
+    ),
+    "own-memory-limit": AdviceCase(
+        dockerfile("RUN dd if=/dev/zero of=/dev/null bs=400M count=1"),
+        "remove it",
+        preparation="flynn limit set build memory=256M",
+    ),
+    "migration-in-the-build": AdviceCase(
+        dockerfile(f"ARG REDIS_URL\nRUN {CONNECT}"),
+        "Move migrations to the Procfile: `release: COMMAND`",
+        preparation="flynn resource add redis",
+        edit={**dockerfile(), "Procfile": f"release: {CONNECT}"},
+    ),
+    "unreachable-server": AdviceCase(
+        dockerfile("RUN wget http://unknown.invalid || { echo 'Could not resolve host'; exit 1; }"),
+        "Check the address",
+        edit=dockerfile("RUN wget -O /dev/null http://@REGISTRY@/v2/"),
+    ),
     "required-secret": AdviceCase(
         dockerfile("RUN --mount=type=secret,id=npm-token,required true"), "Set it", placeholders={"VALUE": "a"}
     ),
@@ -84,6 +117,12 @@ CASES = {
     ),
     "subdirectory-that-copies-from-the-root": AdviceCase(
         {"apps/api/Dockerfile": dockerfile()["Dockerfile"]}, "which has Dockerfile"
+    ),
+    "subdirectory-without-an-app": AdviceCase(
+        {"image/Dockerfile": "FROM tiny\nCOPY . /app\nRUN cp /app/page /www/index.html\n"}, "which has Dockerfile"
+    ),
+    "dockerfile-beside-a-static-site": AdviceCase(
+        {"index.html": "", "docker/Dockerfile": dockerfile()["Dockerfile"]}, "Dockerfile instead"
     ),
     "member-of-a-workspace": AdviceCase(
         {**WORKSPACE_FILES, "apps/api/Dockerfile": "FROM tiny\nCOPY . /app\nRUN cp /app/page /www/index.html\n"},
@@ -168,13 +207,27 @@ def app(sandbox: Sandbox, registry: LabRegistry, registered_key: None) -> Iterat
 def test_advice_of_a_build_leads_to_a_serving_app(app: AdvisedApp, registry: LabRegistry, case: AdviceCase) -> None:
     if case.variables:
         app.run(f"flynn env set {' '.join(case.variables)}")
-    log = app.push({name: text.replace("@REGISTRY@", registry.address) for name, text in case.files.items()}).text
+    app.run(case.preparation)
+
+    def push(files: dict[str, str]) -> ProcessResult:
+        return app.push({name: text.replace("@REGISTRY@", registry.address) for name, text in files.items()})
+
+    log = push(case.files).text
     assert app.page() != PAGE
     if case.edit:
         assert case.lead in log
-        assert app.push(case.edit).status == 0
+        assert push(case.edit).status == 0
     else:
         app.follow(log, case.lead, case.placeholders)
+    assert app.page() == PAGE
+
+
+@pytest.mark.campaign
+def test_advice_for_an_old_python_package_leads_to_a_serving_app(app: AdvisedApp, registry: LabRegistry) -> None:
+    steps = f'RUN python -c "import cgi"\n{COPY_PAGE}CMD python -m http.server --directory /www $PORT\n'
+    log = app.push({"Dockerfile": f"FROM {registry.add('python:3.13-slim')}\n{steps}"}).text
+    (series,) = set(re.findall(r"needs Python (\S+) or older\. .* or change the base image", log))
+    assert app.push({"Dockerfile": f"FROM {registry.add(f'python:{series}-slim')}\n{steps}"}).status == 0
     assert app.page() == PAGE
 
 

@@ -54,6 +54,11 @@ class ImageApp:
         (self.directory / "Dockerfile").write_text(f"{BUSYBOX}CMD {command}\n{instructions}\n")
         return self.commit_and_push(succeeds=succeeds)
 
+    def write(self, files: dict[str, str]) -> None:
+        for name, text in files.items():
+            (self.directory / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.directory / name).write_text(text)
+
     def commit_and_push(self, *, succeeds: bool = True) -> str:
         return self.shell(f"git add -A && git commit -qm Change && {PUSH}", succeeds=succeeds)
 
@@ -188,6 +193,7 @@ def requiring(variable: str) -> str:
             "flynn env set PORT=80 && flynn deployment timeout 12", "exec httpd -f -p 81 -h /www", "", id="own"
         ),
         pytest.param("true", SERVE, "HEALTHCHECK CMD curl localhost", id="check"),
+        pytest.param("flynn deployment timeout 12", SERVE, "HEALTHCHECK CMD [ -e /www", id="wrong-check"),
         pytest.param(
             "flynn limit set web memory=64M",
             f"dd if=/dev/zero of=/dev/null bs=100M count=1 || exit; {SERVE}",
@@ -303,6 +309,99 @@ def test_compose_service_gets_its_edit(app: ImageApp, registry: LabRegistry, ser
 
 
 @pytest.mark.campaign
+def test_compose_service_that_ends_is_labeled_to_run_once(app: ImageApp, registry: LabRegistry) -> None:
+    image = f"{registry.address}/library/tiny"
+    services = {"site": {"image": image, "ports": ["80:8080"]}, "report": {"image": image, "command": "true"}}
+    app.write({"compose.yaml": json.dumps({"name": "stack", "services": services}) + "\n"})
+    app.shell(f"flynn registry add {registry.address} --insecure")
+    failure = app.shell("flynn compose up -y", succeeds=False)
+    assert "flynn.run-once" in failure
+    app.follow(failure)
+    assert app.sandbox.curl("stack-site.localhost").out == "tiny\n"
+    app.shell("flynn compose down --purge -y")
+
+
+def python_dockerfile(module: str) -> str:
+    return (
+        "FROM python:3.13-slim\nWORKDIR /app\nCOPY requirements.txt .\nRUN pip install -q -r requirements.txt\n"
+        f"COPY . .\nEXPOSE 8000\nCMD gunicorn --bind 0.0.0.0:8000 {module}\n"
+    )
+
+
+DJANGO_FILES = {
+    "Dockerfile": python_dockerfile("shop.wsgi"),
+    "requirements.txt": "django\ndj-database-url\ngunicorn\npsycopg[binary]\n",
+    "manage.py": """\
+import os
+from django.core.management import execute_from_command_line
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "shop.settings")
+execute_from_command_line()
+""",
+    "shop/settings.py": """\
+import dj_database_url
+SECRET_KEY = "only for this test"
+ALLOWED_HOSTS = ["localhost"]
+INSTALLED_APPS = ["django.contrib.sessions"]
+MIDDLEWARE = ["django.middleware.common.CommonMiddleware"]
+DATABASES = {"default": dj_database_url.config()}
+ROOT_URLCONF = "shop.urls"
+""",
+    "shop/urls.py": """\
+from django.contrib.sessions.models import Session
+from django.http import HttpResponse
+from django.urls import path
+urlpatterns = [path("", lambda request: HttpResponse(f"{Session.objects.count() + 1}\\n"))]
+""",
+    "shop/wsgi.py": """\
+import os
+from django.core.wsgi import get_wsgi_application
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "shop.settings")
+application = get_wsgi_application()
+""",
+}
+SQLALCHEMY_FILES = {
+    "Dockerfile": python_dockerfile("app:app"),
+    "requirements.txt": "flask\ngunicorn\npsycopg[binary]\nsqlalchemy\n",
+    "app.py": """\
+import os
+import flask
+import sqlalchemy
+engine = sqlalchemy.create_engine(os.environ["DATABASE_URL"])
+app = flask.Flask(__name__)
+@app.get("/")
+def home():
+    with engine.connect() as connection:
+        return f"{connection.scalar(sqlalchemy.text('SELECT 1'))}\\n"
+""",
+}
+
+
+@pytest.mark.campaign
+def test_django_is_told_to_allow_its_host_name_and_then_to_migrate(app: ImageApp) -> None:
+    app.write(DJANGO_FILES)
+    app.shell("flynn resource add postgres")
+    with mirrored_stand_ins(app.sandbox, ["python:3.13-slim"]):
+        refusal = app.commit_and_push(succeeds=False)
+        host, settings = re.findall(r"the host name (\S+)\. Add it to ALLOWED_HOSTS in (\S+)\.", refusal)[0]
+        app.write({settings: f"{DJANGO_FILES[settings]}ALLOWED_HOSTS += {[host, DOMAIN]}\n"})
+        failure = app.commit_and_push(succeeds=False)
+        assert "manage.py migrate" in failure
+        app.follow(failure)
+    app.check_serves(1)
+
+
+@pytest.mark.campaign
+def test_sqlalchemy_gets_its_spelling_of_the_database_url(app: ImageApp) -> None:
+    app.write(SQLALCHEMY_FILES)
+    app.shell("flynn resource add postgres")
+    with mirrored_stand_ins(app.sandbox, ["python:3.13-slim"]):
+        failure = app.commit_and_push(succeeds=False)
+        assert "starts with postgresql://" in failure
+        app.follow(failure)
+    app.check_serves(1)
+
+
+@pytest.mark.campaign
 def test_uv_run_without_root_is_told_not_to_install_again(app: ImageApp) -> None:
     files = {
         "pyproject.toml": '[project]\nname = "shop"\nversion = "1"\n[build-system]\nrequires = ["uv_build"]\n'
@@ -313,9 +412,7 @@ def test_uv_run_without_root_is_told_not_to_install_again(app: ImageApp) -> None
         "RUN uv sync && useradd --create-home app\nUSER app\nEXPOSE 8000\n"
         'CMD ["uv", "run", "python", "-m", "http.server"]\n',
     }
-    for name, text in files.items():
-        (app.directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (app.directory / name).write_text(text)
+    app.write(files)
     with mirrored_stand_ins(app.sandbox, ["python:3.13-slim", "astral-sh/uv"]):
         app.follow(app.commit_and_push(succeeds=False))
     app.check_serves(1)

@@ -45,6 +45,7 @@ _MISSING_NODE_PACKAGE = re.compile(
 _MISSING_CHECK_PROGRAM = re.compile(
     r"hostd: port \d+: not up.*: exit status (?:127\b|\d+: \S{0,40}sh: .{1,200}: (?:command )?not found)"
 )
+_FAILED_CHECK_COMMAND = re.compile(r"hostd: port \d+: not up.{0,40}: exit status \d.{0,300}; the job listens on ")
 _FAILED_UV_SYNC = re.compile(
     r"error: [Ff]ailed to (?:remove|create|open|write)\b.{0,300}venv/(?:.*\n)?.*Permission denied"
 )
@@ -617,6 +618,18 @@ def _check_program(evidence: FailureEvidence) -> _SuggestedFix | None:
     if evidence.is_running or not _MISSING_CHECK_PROGRAM.search(evidence.output):
         return None
     cause = "The health check runs a program that the image lacks. Install that program, or remove the check."
+    return _without_check_command(cause, evidence)
+
+
+def _check_command(evidence: FailureEvidence) -> _SuggestedFix | None:
+    """Docker serves an app whose HEALTHCHECK fails, so its author may never have noticed a mistake in that command."""
+    if evidence.is_running or not _FAILED_CHECK_COMMAND.search(evidence.output):
+        return None
+    cause = "The app listens, but the command of its health check fails. If the app works, that command is wrong."
+    return _without_check_command(cause, evidence)
+
+
+def _without_check_command(cause: str, evidence: FailureEvidence) -> _SuggestedFix:
     if evidence.is_compose_app:
         return _SuggestedFix(cause, service_keys={"healthcheck": {"test": ["NONE"]}})
     command = f"healthcheck set {evidence.process_type} --path /"
@@ -669,5 +682,6 @@ _RULES = (
     _known_error,
     _silent_error,
     _unmigrated,
+    _check_command,
     _finished,
 )

@@ -183,6 +183,12 @@ def test_missing_check_program_is_recognized_behind_another_status() -> None:
     assert "health check runs a program" in diagnose(FailureEvidence(app="a", output=output)).hint
 
 
+def test_failing_check_command_is_blamed_only_if_nothing_else_explains_it() -> None:
+    output = "hostd: port 80: not up yet after 94 s: exit status 2: sh: [: missing ]; the job listens on 0.0.0.0:80"
+    assert diagnose(FailureEvidence(app="a", output=output)).command == "flynn -a a healthcheck set web --path /"
+    assert "healthcheck" not in diagnose(FailureEvidence(app="a", output=f"KeyError: 'API_KEY'\n{output}")).command
+
+
 def test_failed_first_start_offers_the_ignored_dockerfile() -> None:
     evidence = FailureEvidence(app="a", output="", has_finished=True, survey=CodeSurvey(has_unused_dockerfile=True))
     assert diagnose(evidence).command == "flynn -a a env set BUILDPACK_URL=dockerfile"
