@@ -619,11 +619,11 @@ class ImageStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         artifact_id: The current build. It is empty until the first build has succeeded.
-        cluster_version: The cluster version when that build began, or 0 if a release before 1.2 has built it.
+        cluster_version: The cluster version when that build began. It is unset below that of release 1.2.
     """
 
     artifact_id: str = ""
-    cluster_version: int = 0
+    cluster_version: int | msgspec.UnsetType = msgspec.UNSET
     is_update_requested: bool = False
     progress: str = ""
     error: str = ""

@@ -40,7 +40,7 @@ def is_outdated(image: str, status: ImageStatus, current_version: int) -> bool:
     This waits for the cluster version, because a node with older code would build the old recipe again, and because an
     update that is rolled back should leave the servers as they were.
     """
-    return status.cluster_version < _RECIPE_CHANGES.get(image, 0) <= current_version
+    return (status.cluster_version or 0) < _RECIPE_CHANGES.get(image, 0) <= current_version
 
 
 class ApplianceImages:
@@ -95,7 +95,10 @@ class ApplianceImages:
         `built_at_version` is the cluster version when the build began.
         """
         artifact_id = await self._register(layers, config)
-        await self._inventory.set_image(image, ImageStatus(artifact_id=artifact_id, cluster_version=built_at_version))
+        status = ImageStatus(artifact_id=artifact_id)
+        if built_at_version >= cluster_version.RELEASE_1_2:  # Until then, code that refuses the field may still run.
+            status = replace(status, cluster_version=built_at_version)
+        await self._inventory.set_image(image, status)
 
     async def forget_build_of(self, job: Job, image: str) -> None:
         """Have an image built again, if a job found its current build on no node."""

@@ -528,7 +528,7 @@ async def test_image_is_built_on_request_and_for_the_first_volume_backup(servers
 async def test_image_of_an_older_recipe_is_rebuilt_once_every_node_is_updated(servers: ManagedServers) -> None:
     store = servers.store.raw
     await CLUSTER_VERSION.put(store, "", ClusterVersion(number=cluster_version.RELEASE_1_1))
-    await servers.inventory.set_image("postgres", replace(servers.image, cluster_version=0))
+    await servers.inventory.set_image("postgres", replace(servers.image, cluster_version=msgspec.UNSET))
     await servers.add("db")
     await asyncio.sleep(background.BUILD_RETRY_DELAY_S)
     assert not await has_failed_build(servers)
