@@ -15,6 +15,7 @@ _BUILD_TIMEOUT_S = 3600
 _BUILD_IMAGES_CODE = """
 import pathlib, sys
 from rootfs.build.images import build_images
+build_images(pathlib.Path(sys.argv[1]))
 build_images(pathlib.Path(sys.argv[1]), names=sys.argv[2:])
 """
 
@@ -37,7 +38,7 @@ def export_release(release: str, directory: Path, *paths: str) -> Path:
 
 
 def cache_images(source_dir: Path, *names: str) -> None:
-    """Build images into the host's cache with the code and the recipes in `source_dir`.
+    """Build the platform's images and the named on-demand ones into the host's cache, with the code in `source_dir`.
 
     A lab machine reads that cache. It cannot build a Debian layer on another one, because its root is an overlay.
     """
