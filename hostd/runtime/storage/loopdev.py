@@ -69,9 +69,9 @@ def find_attached(path: Path) -> tuple[int, int] | None:
             if syscalls.loop_file(loop_fd) == (file_stat.st_dev, file_stat.st_ino):
                 return loop_fd, number
         except KernelError as error:
-            # The query fails if the device's backing file cannot be examined. If that file is in another directory, it
-            # is another program's, because the stat of ours has just worked. If it has our path, the device may be
-            # ours, and we must not conclude that the file is unused.
+            # The query fails if the kernel cannot stat the device's backing file. The stat of `path` has just
+            # succeeded, so a backing file in another directory is a different file. If the backing file is `path`
+            # itself, the device may be attached to it, and we must not conclude that the file is unused.
             if error.errno != errno.ENXIO and _backing_path(number) == path:
                 os.close(loop_fd)
                 raise
