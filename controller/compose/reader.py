@@ -22,9 +22,9 @@ from controller.compose.types import ComposeProject, OtherKey, check_service_cou
 from controller.model.compose import ComposeInputs, ComposeResolution, LocalPath, ResolvedProject, is_system_path
 from discovery.wire.errors import Invalid, NotFound
 
+COMPOSE_VERSION = "5.5.1"
+"""The version in the recipe of system-dashboard. That build reports its own version as `dev`."""
 _LOG_LINE = re.compile(r'time="[^"]*" level=\w+ msg="(.*)"')
-_RAW_FORMAT_ERROR = 'unsupported env_file format "raw"'
-_RAW_FORMAT_HINT = "the cluster's Compose 2.26 lacks `format: raw`; remove it, and put the values in single quotes"
 
 
 def resolve_project(inputs: ComposeInputs) -> ComposeResolution:
@@ -121,7 +121,8 @@ def _run_config(
 ) -> tuple[str, tuple[str, ...]]:
     """Return Compose's canonical document as JSON, in which relative paths start with `root`, and its warnings."""
     if (program := shutil.which("docker-compose")) is None:
-        raise NotFound("the image system-dashboard lacks Compose", hint="run `hostd update` on a node")
+        hint = "run `hostd update` on a node that can download from conda-forge"
+        raise NotFound("the image system-dashboard lacks Compose", hint=hint)
     env_options = [f"--env-file={root}{path}" for path in inputs.env_files]
     args = [program, *env_options, *options, "config", "--format=json"]
     cwd = root + posixpath.dirname(inputs.files[0])
@@ -129,15 +130,15 @@ def _run_config(
     lines = _client_paths(root, result.stderr.decode(errors="replace")).splitlines()
     if result.returncode:
         reason = " ".join(line.strip() for line in lines if not _LOG_LINE.fullmatch(line))[:2000]
-        message = f"cannot read the compose file: {reason or 'Compose was killed, probably for lack of memory'}"
-        raise Invalid(message, hint=_RAW_FORMAT_HINT if _RAW_FORMAT_ERROR in reason else "correct the file")
+        reason = reason or "it was killed, probably for lack of memory"
+        raise Invalid(f"Compose {COMPOSE_VERSION} cannot read the compose file: {reason}", hint="correct the file")
     warnings = {match[1].replace('\\"', '"') for line in lines if (match := _LOG_LINE.fullmatch(line))}
     # The output is itself a compose file, so every dollar sign is doubled.
     return result.stdout.decode(errors="replace").replace("$$", "$"), tuple(sorted(warnings))
 
 
 def _read_variables(root: str, inputs: ComposeInputs, names: Sequence[str]) -> dict[str, str]:
-    """Look up variables as Compose does, including `.env`. Version 2.26 lacks `config --environment`."""
+    """Look up variables as Compose does, including `.env`. `config --environment` does not quote line breaks."""
     if not names:
         return {}
     query = {"name": "query", "services": {"query": {"image": "query", "environment": dict.fromkeys(names)}}}

@@ -65,7 +65,7 @@ class ComposeMount(Struct, frozen=True):
 
 
 class ComposeFileMount(Struct, frozen=True):
-    """An entry of a service's `secrets` or `configs`. Newer versions of Compose print `mode` as octal text."""
+    """An entry of a service's `secrets` or `configs`. Compose prints `mode` as octal text."""
 
     source: str
     target: str = ""

@@ -428,7 +428,9 @@ class _ImageBuild:
         key = f"tools-{recipes.cache_key('tools', machine, wheels, *python_digests, *packages)}"
 
         def build(target: Path) -> StoredLayer:
-            self._report(f"{label}: fetching {', '.join(wheel.requirement for wheel in recipe.wheels)}")
+            names = [wheel.requirement for wheel in recipe.wheels]
+            names += [program for package in recipe.conda_packages for program in package.programs]
+            self._report(f"{label}: fetching {', '.join(names)}")
             files = [file for wheel in recipe.wheels for file in python_layers.wheel_files(wheel, self._cache.scratch)]
             if python_layer:
                 tree = self._tree(python_layer)

@@ -1,7 +1,9 @@
-"""Run the compose job's program in this process, with Debian 13's real Compose."""
+"""Run the compose job's program in this process, with the real Compose of the cluster's image."""
 
 from __future__ import annotations
 
+import os
+import tempfile
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
@@ -9,13 +11,29 @@ from typing import Any
 import pytest
 
 from controller.cli.compose.project import LocalProject
-from controller.compose.reader import decode_project, resolve_project
+from controller.compose.reader import COMPOSE_VERSION, decode_project, resolve_project
 from controller.compose.types import ComposeProject, remark_lines
-from vagrant.lab.debian import debian13_program
+from rootfs.build import conda, recipes
+from vagrant.lab.debian import CACHE_DIR
+
+
+def compose_program() -> Path:
+    """Return the path of Compose, and download it as the image's recipe does if it is not cached."""
+    program = CACHE_DIR / f"docker-compose-{COMPOSE_VERSION}"
+    if not program.exists():
+        CACHE_DIR.mkdir(parents=True, exist_ok=True)
+        (package,) = recipes.load()["system-dashboard"].conda_packages
+        with tempfile.TemporaryDirectory(dir=CACHE_DIR) as directory:
+            [(_, content, mode)] = conda.program_files(package, os.uname().machine, Path(directory))
+            download = Path(directory, program.name)
+            download.write_bytes(content)
+            download.chmod(mode)
+            download.rename(program)
+    return program
 
 
 def install_compose(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (directory / "docker-compose").symlink_to(debian13_program("docker-compose"))
+    (directory / "docker-compose").symlink_to(compose_program())
     monkeypatch.setenv("PATH", str(directory), prepend=":")
 
 

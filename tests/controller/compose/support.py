@@ -13,8 +13,7 @@ from msgspec.structs import replace
 from controller.compose.translate import translate_project
 from controller.compose.types import ComposeProject, DeployedApp, ProjectState, ProjectTranslation
 from controller.model.compose import LocalFile, LocalPath
-from tests.support.compose import format_remarks, read_project
-from vagrant.lab.debian import debian13_program
+from tests.support.compose import compose_program, format_remarks, read_project
 
 TEXT, BINARY = LocalFile("a", b"text"), LocalFile("b", b"\0\xff", is_executable=True)
 PATHS = {
@@ -33,7 +32,7 @@ DATA = {"volumes": [{"type": "volume", "source": "data", "target": "/data"}]}
 
 @pytest.fixture(autouse=True)
 def project_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "docker-compose").symlink_to(debian13_program("docker-compose"))
+    (tmp_path / "docker-compose").symlink_to(compose_program())
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.chdir(tmp_path)
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from controller.cli.compose.project import LocalProject
 from controller.compose.keys import JOB_CAPABILITIES
-from controller.compose.reader import resolve_project
+from controller.compose.reader import COMPOSE_VERSION, resolve_project
 from controller.compose.translate import translate_project
 from controller.compose.types import (
     DeployedApp,
@@ -24,6 +24,7 @@ from controller.server.changes.kinds.compose.report import format_new_app
 from discovery.wire.errors import Invalid, NotFound
 from hostd.admission import DEFAULT_CAPABILITIES
 from hostd.types.images import ImageDefaults
+from rootfs.build import recipes
 from tests.controller.compose.support import deployed, read, refusals, translate
 from tests.controller.compose.support import project_directory as project_directory
 from tests.support.compose import format_remarks, read_project
@@ -49,14 +50,18 @@ def test_malformed_file_is_refused_with_the_reason(text: str, reason: str) -> No
         read_project()
 
 
-def test_raw_env_file_is_refused_with_advice_that_gives_the_same_value() -> None:
+def test_refusal_names_the_version_of_compose_in_the_image() -> None:
+    with pytest.raises(Invalid, match=f"Compose {COMPOSE_VERSION} cannot read"):
+        read(a={"key_of_a_later_version": True})
+    (package,) = recipes.load()["system-dashboard"].conda_packages
+    assert all(f"=={COMPOSE_VERSION}" in spec for spec in package.specs.values())
+
+
+def test_keys_of_a_current_compose_are_accepted() -> None:
     Path("a.env").write_text("A=$B #1")
-    Path("compose.yaml").write_text("services: {a: {image: a, env_file: [{path: a.env, format: raw}]}}")
-    with pytest.raises(Invalid) as refusal:
-        read_project()
-    assert "single quotes" in refusal.value.hint
-    Path("a.env").write_text("A='$B #1'")
-    assert read(a={"env_file": [{"path": "a.env"}]}).services["a"].env == {"A": "$B #1"}
+    watch = [{"action": "sync", "path": "./missing", "target": "/app", "initial_sync": True}]
+    service = {"env_file": [{"path": "a.env", "format": "raw"}], "pull_policy": "daily", "develop": {"watch": watch}}
+    assert translate(read(a=service)).apps["a"].env == {"A": "$B #1"}
 
 
 def test_all_refusals_are_reported_together() -> None:

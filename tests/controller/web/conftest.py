@@ -18,11 +18,11 @@ from controller.web.rendering import create_templates
 from tests.controller.conftest import KEY
 from tests.netns import namespaces
 from tests.support.browser import browser_page
+from tests.support.compose import compose_program
 from tests.support.dashboard import add_dashboard_route
 from tests.support.dashboard_client import PageClient, running_dashboard
 from tests.support.npm import assets_dir
 from tests.support.virtual_time import real_time
-from vagrant.lab.debian import debian13_program
 
 DASHBOARD_KEY = "d" * 32
 
@@ -36,7 +36,7 @@ def private_network() -> Iterator[None]:
     if os.geteuid() != 0:
         yield
         return
-    debian13_program("docker-compose")  # Some tests run it, and cannot download it from inside the namespace.
+    compose_program()  # Some tests run it, and cannot download it from inside the namespace.
     fds = namespaces.create()
     try:
         with namespaces.enter(fds.netns_fd):
