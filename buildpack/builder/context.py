@@ -26,6 +26,8 @@ IMAGE_RESULT_FILE = Path(".hostd/image.json")
 """Where the Dockerfile buildpack writes the `layers` and `image` fields of the `BuildResult`."""
 COMPOSE_ARGS_VARIABLE = "DOCKERFILE_COMPOSE_ARGS"
 """See `controller.model.builds`. As in Docker, a build with this variable ignores the Procfile and `.slugignore`."""
+COMPOSE_DOCKERFILE_VARIABLE = "DOCKERFILE_COMPOSE_TEXT"
+"""See `controller.model.builds`."""
 CONDA_PYTHON_DIR = Path(".hostd/conda-python")
 NODE_TOOLS_FILE = Path(".hostd/node/tools.json")
 """Records the versions of Node.js and the package manager that the app was built with."""

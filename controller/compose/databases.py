@@ -25,7 +25,7 @@ class ResourceEngine:
     """A provider, and patterns for the official image's settings.
 
     `variables` matches all that the image reads, and `plain_variables` (as `NAME=VALUE`) and `plain_command` the
-    settings that a resource satisfies, or that only tune the server.
+    settings that a resource satisfies, or that only tune the server. `benefits` are what only a resource has.
     """
 
     provider: str
@@ -35,6 +35,7 @@ class ResourceEngine:
     variables: str
     plain_variables: str
     plain_command: str
+    benefits: str
 
 
 @dataclass(frozen=True)
@@ -64,6 +65,7 @@ _POSTGRES = ResourceEngine(
     "POSTGRES_(USER|PASSWORD|DB|DATABASE|HOST|PORT|HOST_AUTH_METHOD)=.*|PGPORT=5432"
     r"|POSTGRES_INITDB_ARGS=( *(--data-checksums|--auth(-host|-local)?=\S+|(--encoding=|-E )(?i:UTF-?8)))* *",
     r"(postgres)?( ?-c (shared_buffers|effective_cache_size|(maintenance_)?work_mem|m(in|ax)_wal_size|log_\w+)=\S+)*",
+    "point-in-time restore, rollback with data, tested restores, and failover on several nodes",
 )
 _MYSQL = ResourceEngine(
     "mysql",
@@ -74,6 +76,7 @@ _MYSQL = ResourceEngine(
     "[A-Z]+_(USER|.*PASSWORD|DATABASE|HOST|PORT|AUTO_UPGRADE|DISABLE_UPGRADE_BACKUP|INITDB_SKIP_TZINFO|LOG_CONSOLE)=.*",
     "(mysqld|mariadbd)?( ?--(default-authentication-plugin=mysql_native_password|character-set-server=utf8mb4"
     r"|innodb[-_](buffer.pool.size|log.file.size|flush.method|flush.log.at.trx.commit)=\S+))*",
+    "point-in-time restore and tested restores",
 )
 _REDIS = ResourceEngine(
     "redis",
@@ -85,6 +88,7 @@ _REDIS = ResourceEngine(
     r"(redis-server|valkey-server)?"
     r"( ?--(save( \d*)+|(appendonly|appendfsync|loglevel|requirepass) \S+|maxmemory-policy noeviction"
     r"|port 6379|bind 0\.0\.0\.0|databases (\d|1[0-6])|(protected-mode|replica-read-only) (yes|no)))*",
+    "failover on three or more nodes and tested restores",
 )
 _ENGINES_BY_REPOSITORY = {
     "postgres": _POSTGRES,
@@ -145,7 +149,9 @@ def replace_databases(
                 remarks.refuse(name, f"its data is in the resource {existing.name}, but now {reason}; {advice}")
             elif is_requested:
                 remarks.refuse(name, f"cannot become a resource, because {reason}; omit --use-resource {name}")
-            remarks.note(name, f"runs its image instead of a resource, with backups only of its volumes: {reason}")
+            remarks.note(name, f"runs its image instead of a resource: {reason}")
+            if engine:
+                remarks.note(name, f"as an image, it has only backups of its volumes, and lacks {engine.benefits}")
             continue
         resource_name = existing.name if existing else _unused_name(f"{project.name}-{name}", state)
         if differences:

@@ -54,7 +54,6 @@ _REFUSED = {
     r"/volumes\.external": "Docker's volumes do not exist here; remove the key to start with an empty volume",
     r"/volumes\.(driver|driver_opts)": "volumes are stored on a node's disk; remove the key to start with an empty one",
     r"/(secrets|configs)\.external": "Docker's store does not exist here; use `file` or `environment`",
-    r"build\.dockerfile_inline": "move the text into a Dockerfile",
 }
 
 

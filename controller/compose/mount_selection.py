@@ -174,8 +174,7 @@ def _overlaps(first: str, second: str) -> bool:
 
 def _is_in_image(project: ComposeProject, build: ComposeBuild, path: str) -> bool:
     """Return whether a Dockerfile copies a directory, or more of it than the files that install dependencies."""
-    files = project.paths[str(PurePosixPath(build.context, build.dockerfile))].files
-    text = re.sub(r"\\\s*\n", " ", "".join(file.content.decode(errors="replace") for file in files))
+    text = re.sub(r"\\\s*\n", " ", project.dockerfile_text(build))
     for arguments in _COPY.findall(text):
         for source in re.findall(r'[^\s",\[\]]+', arguments)[:-1]:
             if source.startswith(("--", "<<")) or "://" in source or _SETUP_FILE.fullmatch(source):

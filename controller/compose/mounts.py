@@ -108,6 +108,8 @@ def _translate_bind(
     if problem := _bind_problem(project, mount):
         remarks.refuse(name, f"volumes: {source} {problem}", mount.target)
         return
+    if local.kind == "missing" and mount.read_only:
+        remarks.note(name, f"{source} does not exist, so {mount.target} is an empty directory at first, as in Docker")
     if _becomes_volume(project, mount.source):
         volume = _volume(bind_volume_name(project, mount.source), mount)
         remarks.note(name, f"{source} becomes the volume {volume.name} in the cluster")
@@ -144,8 +146,7 @@ def _bind_problem(project: ComposeProject, mount: ComposeMount) -> str:
     for outer in binds:
         if mount.source.startswith(outer.source + "/") and _becomes_volume(project, outer.source):
             return f"is inside {display_path(project, outer.source)}, and volumes cannot overlap; separate them"
-    is_written = any(other.source == mount.source and not other.read_only for other in binds)
-    if local.kind == "missing" and (not is_written or _FILE_NAME.fullmatch(mount.target)):
+    if local.kind == "missing" and _FILE_NAME.fullmatch(mount.target):
         command = shlex.join(["mkdir", "-p", display_path(project, mount.source)])
         return f"does not exist on this computer; create it, remove the mount, or do as Docker does: {command}"
     return ""

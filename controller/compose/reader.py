@@ -43,7 +43,11 @@ def resolve_project(inputs: ComposeInputs) -> ComposeResolution:
         sources = [*project.secrets.values(), *project.configs.values()]
         variables = _read_variables(root, inputs, [item.environment for item in sources if item.environment])
     builds = [service.build for service in project.services.values() if service.build]
-    local_builds = {(posixpath.normpath(item.context), item.dockerfile) for item in builds if item.context[:1] == "/"}
+    local_builds = {
+        (posixpath.normpath(build.context), "" if build.dockerfile_inline else build.dockerfile)
+        for build in builds
+        if build.context.startswith("/")
+    }
     text = msgspec.json.encode(document).decode()
     return ComposeResolution(
         project=ResolvedProject(

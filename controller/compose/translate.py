@@ -260,14 +260,19 @@ class _ProjectTranslator:
             return service.image
         dockerfile = str(PurePosixPath(build.context, build.dockerfile))
         relative_path = posixpath.relpath(dockerfile, build.context)
-        if not build.context.startswith("/"):
+        context = posixpath.normpath(build.context)
+        if not context.startswith("/"):
             problem = "the context is not a local directory"
+        elif build.dockerfile_inline:
+            return replace(build, context=context)
         elif self._project.paths[dockerfile].kind != "file":
             problem = f"{display_path(self._project, dockerfile)} does not exist"
-        elif relative_path.startswith("../"):
-            problem = "the Dockerfile is outside its context"
+        elif not relative_path.startswith("../"):
+            return replace(build, context=context, dockerfile=relative_path)
+        elif text := self._project.dockerfile_text(build):  # The upload of the context does not contain it.
+            return replace(build, context=context, dockerfile=relative_path, dockerfile_inline=text)
         else:
-            return replace(build, context=posixpath.normpath(build.context), dockerfile=relative_path)
+            problem = f"{display_path(self._project, dockerfile)} is empty, or was not sent by an older client"
         if service.image:
             self._remarks.note(name, f"build is ignored and the image is pulled: {problem}")
         else:

@@ -9,13 +9,14 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from pathlib import PurePosixPath
 from typing import Any, Generic, Literal, TypeVar
 
 from msgspec import UNSET, Struct, UnsetType
 
 from controller.model.app_config import AppConfig
 from controller.model.apps import ProcessNetworks
-from controller.model.builds import COMPOSE_ARGS_VARIABLE
+from controller.model.builds import COMPOSE_ARGS_VARIABLE, COMPOSE_DOCKERFILE_VARIABLE
 from controller.model.compose import ComposeInputs, LocalPath, ResolvedProject
 from discovery.wire.errors import ErrorBody, Invalid
 from hostd.types.images import ImageDefaults
@@ -35,6 +36,7 @@ class ComposeBuild(Struct, frozen=True):
 
     context: str = ""
     dockerfile: str = "Dockerfile"
+    dockerfile_inline: str = ""
     target: str = ""
     args: dict[str, str | None] = {}
 
@@ -42,7 +44,12 @@ class ComposeBuild(Struct, frozen=True):
     def variables(self) -> dict[str, str]:
         """The app variables that select this build."""
         args = json.dumps({name: value for name, value in self.args.items() if value is not None}, sort_keys=True)
-        settings = {COMPOSE_ARGS_VARIABLE: args, "DOCKERFILE_PATH": self.dockerfile, "DOCKERFILE_TARGET": self.target}
+        settings = {
+            COMPOSE_ARGS_VARIABLE: args,
+            COMPOSE_DOCKERFILE_VARIABLE: self.dockerfile_inline,
+            "DOCKERFILE_PATH": self.dockerfile,
+            "DOCKERFILE_TARGET": self.target,
+        }
         return {name: value for name, value in settings.items() if value}
 
 
@@ -227,6 +234,11 @@ class ComposeProject(Struct, frozen=True):
         service = self.services[name]
         builders = [other for other in self.services.values() if other.image and other.image == service.image]
         return next((other.build for other in (service, *builders) if other.build), None)
+
+    def dockerfile_text(self, build: ComposeBuild) -> str:
+        """Return the content of a build's Dockerfile, or an empty string if the client has not sent it."""
+        files = self.paths[str(PurePosixPath(build.context, build.dockerfile))].files
+        return build.dockerfile_inline or "".join(file.content.decode(errors="replace") for file in files)
 
 
 @dataclass(frozen=True)

@@ -29,6 +29,8 @@ BUILD_MEMORY_META_KEY = "build.memory_bytes"
 """Metadata key of an app: the memory limit of its builds. Without it, the limit depends on the node."""
 COMPOSE_ARGS_VARIABLE = "DOCKERFILE_COMPOSE_ARGS"
 """An app variable with a compose service's build arguments, as a JSON object. Jobs do not receive it."""
+COMPOSE_DOCKERFILE_VARIABLE = "DOCKERFILE_COMPOSE_TEXT"
+"""An app variable with a compose service's Dockerfile, if that is not in its context. Jobs do not receive it."""
 PUBLIC_VARIABLE = re.compile(r"(?:(?:NEXT_|NUXT_|EXPO_)?PUBLIC|VITE|(?:REACT|VUE|NG)_APP|GATSBY)_\w+", re.ASCII)
 """The names of variables that a framework compiles into the code for browsers. A Dockerfile gets them without ARG."""
 IMAGE_PORT_LABEL = "flynn.own-port"
@@ -233,7 +235,8 @@ def build_variables(env: Mapping[str, T]) -> dict[str, T]:
     """Return the app variables that a build receives. As in Docker, a compose service's build gets no run-time ones."""
     if COMPOSE_ARGS_VARIABLE not in env:
         return dict(env)
-    return {name: env[name] for name in (COMPOSE_ARGS_VARIABLE, "DOCKERFILE_PATH", "DOCKERFILE_TARGET") if name in env}
+    names = (COMPOSE_ARGS_VARIABLE, COMPOSE_DOCKERFILE_VARIABLE, "DOCKERFILE_PATH", "DOCKERFILE_TARGET")
+    return {name: env[name] for name in names if name in env}
 
 
 def is_branch(name: str) -> bool:

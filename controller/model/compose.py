@@ -100,7 +100,10 @@ class ResolvedProject(Struct, frozen=True, kw_only=True):
 
 
 class ComposeResolution(Struct, frozen=True, kw_only=True):
-    """A resolved project, with the `mounts` and the `builds` (context and Dockerfile) of its active services."""
+    """A resolved project, with the `mounts` and the `builds` of its active services.
+
+    A build is a context and a Dockerfile. The latter is empty if the compose file contains its text.
+    """
 
     project: ResolvedProject
     mounts: tuple[str, ...] = ()

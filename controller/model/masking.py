@@ -18,7 +18,7 @@ from urllib.parse import quote, quote_plus, unquote
 import msgspec
 
 from controller.model.auth import TOKEN_PREFIX
-from controller.model.builds import COMPOSE_ARGS_VARIABLE
+from controller.model.builds import COMPOSE_ARGS_VARIABLE, COMPOSE_DOCKERFILE_VARIABLE
 from controller.model.releases import HIDDEN_VALUE, SHARED_PREFIX, Release
 from discovery.wire.errors import Conflict, ErrorBody
 
@@ -102,6 +102,8 @@ def release_secrets(release: Release) -> Iterator[tuple[str, str]]:
 
 def _secret_parts(name: str, value: str) -> Iterator[str]:
     """Yield the value, and the parts that a program may print separately: its lines and the credentials in it."""
+    if name == COMPOSE_DOCKERFILE_VARIABLE:  # It is source code, and a build's log is useless without its lines.
+        return
     chars_min = CREDENTIAL_CHARS_MIN if _CREDENTIAL_NAME.search(name) else VALUE_CHARS_MIN
     parts = {value, *map(str.strip, value.splitlines())}
     if name == COMPOSE_ARGS_VARIABLE:

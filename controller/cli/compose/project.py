@@ -17,7 +17,7 @@ from collections import ChainMap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
-from pathlib import PurePosixPath, PureWindowsPath
+from pathlib import PureWindowsPath
 from typing import TypeVar
 
 import msgspec
@@ -136,16 +136,17 @@ class LocalProject:
         contexts = set()
         for context, dockerfile in resolution.builds:
             path = _join(context, dockerfile)
+            if context in named_contexts and not dockerfile:
+                contexts.add(context)
+                continue
             if context not in named_contexts or posixpath.normpath(dockerfile) not in self._dockerfiles:
                 raise _not_named(path)
             file = to_local(path)
             if dockerfile == "Dockerfile" and not file.is_file():  # The builder has the same fallback as Docker.
                 file = file.with_name("dockerfile")
             if file.is_file():
-                paths.setdefault(path, LocalPath("file"))
-                if PurePosixPath(path).is_relative_to(context):
-                    paths[path] = read_mount(file)  # It shows which mounted directories the image has.
-                    contexts.add(context)
+                paths[path] = read_mount(file)
+                contexts.add(context)
         for path in resolution.mounts:
             if PureWindowsPath(path).drive.endswith(":") and not posixpath.isabs(path):
                 continue  # A path for Windows in a file that is used elsewhere. It counts as missing.

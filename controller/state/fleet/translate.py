@@ -19,7 +19,13 @@ from urllib.parse import urlsplit
 import msgspec
 
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, is_confined, is_system
-from controller.model.builds import BUILD_COMMAND, COMPOSE_ARGS_VARIABLE, IMAGE_PORT_LABEL, PULL_COMMAND
+from controller.model.builds import (
+    BUILD_COMMAND,
+    COMPOSE_ARGS_VARIABLE,
+    COMPOSE_DOCKERFILE_VARIABLE,
+    IMAGE_PORT_LABEL,
+    PULL_COMMAND,
+)
 from controller.model.jobs import DEPLOY_PURPOSES, FAILURE_CAUSES, AppJob, JobState, NewJob
 from controller.model.names import USUAL_HTTP_PORTS, is_port, is_web, service_name
 from controller.model.releases import (
@@ -336,6 +342,7 @@ def job_spec(
         labels["scope"] = "global"
     env = {"PATH": DEFAULT_PATH} | config.env | _commit_env(release) | release.env | process.env
     env.pop(COMPOSE_ARGS_VARIABLE, None)
+    env.pop(COMPOSE_DOCKERFILE_VARIABLE, None)
     checked = with_image_check(process, release.with_declared_check(type, config))
     ports = ports_of(app.name, type, checked, tcp_services=tcp_services)
     if is_web(type) and not is_system(app) and all(_is_behind_router(port, tcp_services) for port in ports):
@@ -402,6 +409,7 @@ def one_off_spec(
     release_id = release.id if release else ""
     inherited_env = _commit_env(release) | release.env if release and new.inherits_env else {}
     inherited_env.pop(COMPOSE_ARGS_VARIABLE, None)
+    inherited_env.pop(COMPOSE_DOCKERFILE_VARIABLE, None)
     terminal_env = {"TERM": "xterm-256color"} if new.has_tty else {}
     labels = {key: value for key, value in new.labels.items() if key not in _RESERVED_LABELS}
     if is_confined(app):  # Only the platform and cluster admins name artifacts.

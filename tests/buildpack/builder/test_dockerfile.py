@@ -227,3 +227,10 @@ def test_only_the_first_result_of_a_step_after_from_is_certain() -> None:
     result = "--> " + "a" * 12
     lines = [result, "STEP 1/2: FROM a", result, "STEP 2/2: RUN a", result, result]
     assert list(map(LastStageTracker().parse, lines)) == ["", "", "", "", "a" * 12, ""]
+
+
+def test_dockerfile_of_a_compose_service_can_come_from_a_variable(tmp_path: Path) -> None:
+    (tmp_path / "Dockerfile").write_text("FROM other")
+    variables = {"DOCKERFILE_PATH": "../Dockerfile", "DOCKERFILE_COMPOSE_TEXT": "\ufeffFROM base\r\n"}
+    location = build_context.locate(tmp_path, "", variables)
+    assert (location.read_text(), location.context_dir) == ("FROM base\n", tmp_path)

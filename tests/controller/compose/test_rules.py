@@ -47,7 +47,7 @@ def env(**variables: str) -> dict[str, Any]:
         (bind("mixed", "/data"), "mounted writable"),
         (bind("mixed", "/etc/a"), "mounted writable"),
         (bind("blank", "/a.db"), "mounted writable"),
-        (bind("missing", "/data", read_only=True), "does not exist"),
+        (bind("missing", "/etc/app.conf", read_only=True), "does not exist"),
         (bind("missing", "/docker.sock"), "Docker's socket"),
         ({"volumes": [{"type": "npipe", "target": "/a"}]}, "type npipe"),
         ({"secrets": [{"source": "unset"}]}, "needs the variable A"),
@@ -58,7 +58,7 @@ def env(**variables: str) -> dict[str, Any]:
         ({"labels": {"flynn.http-port": "x"}}, "port number or none"),
         ({"labels": {"flynn.run-once": "x"}}, "true or false"),
         ({"image": "", "build": {"context": "https://a.test"}}, "not a local directory"),
-        ({"image": "", "build": {"context": "/p/sub", "dockerfile": "../file"}}, "outside its context"),
+        ({"image": "", "build": {"context": "/p/sub", "dockerfile": "../file"}}, "was not sent"),
     ],
 )
 def test_service_is_refused_for_one_reason(service: Any, reason: str) -> None:
@@ -87,6 +87,7 @@ def test_service_is_refused_for_one_reason(service: Any, reason: str) -> None:
         ("set TZ", bind("missing", "/etc/localtime"), []),
         ("tmpfs is ignored", {"volumes": [{"type": "tmpfs", "target": "/a"}]}, []),
         ("beside the image's", bind("text", "/etc/a"), [bind("file", "/a")]),
+        ("is an empty directory", bind("missing", "/a", read_only=True), [bind("empty", "/a", read_only=True)]),
         ("becomes the volume", bind("empty", "/a", read_only=True), [DATA]),
     ],
 )

@@ -17,6 +17,7 @@ from controller.compose.types import (
     ProjectState,
 )
 from controller.model.apps import ProcessNetworks
+from controller.model.builds import build_variables
 from controller.model.compose import LocalFile, LocalPath
 from controller.model.releases import PROCESS_FILES_MAX, RELEASE_FILES_MAX_BYTES
 from controller.model.routes import NewRoute
@@ -301,3 +302,22 @@ def test_directory_is_read_recursively_and_within_the_limits() -> None:
     assert paths.pop("site") == LocalPath("directory", (LocalFile("sub/run", b"", is_executable=True),))
     assert all("more than" in local.problem for local in paths.values())
     assert "NOT_SET" in "".join(resolve_project(LocalProject().inputs).warnings)
+
+
+@pytest.mark.parametrize("is_inline", [True, False])
+def test_dockerfile_that_is_not_in_the_context_is_an_input_of_the_build(is_inline: bool) -> None:
+    Path("api").mkdir()
+    for text in ("FROM first", "FROM second"):
+        Path("Dockerfile.api").write_text(text)
+        dockerfile = {"dockerfile_inline": text} if is_inline else {"dockerfile": "../Dockerfile.api"}
+        config = translate(read(a={"build": {"context": "api", **dockerfile}})).apps["a"]
+        assert build_variables(config.env)["DOCKERFILE_COMPOSE_TEXT"] == text
+    local = LocalProject()
+    _, contexts = local.complete(resolve_project(local.inputs))
+    assert contexts == [str(Path("api").resolve())]
+
+
+def test_database_that_keeps_its_image_is_told_what_it_loses() -> None:
+    notes = format_remarks(translate(read(db=POSTGRES, cache={"image": "redis"}), None, "db").remarks.notes)
+    assert "db: as an image, it has only backups of its volumes, and lacks point-in-time restore" in notes
+    assert "cache: as an image, it has only backups of its volumes, and lacks failover" in notes

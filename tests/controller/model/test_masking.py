@@ -67,6 +67,7 @@ def test_too_many_secrets_are_an_error() -> None:
 def test_each_build_argument_of_a_compose_service_is_hidden() -> None:
     assert masked("0123456789", DOCKERFILE_COMPOSE_ARGS='{"LICENSE": "0123456789"}').startswith("(hidden:")
     assert masked("text", DOCKERFILE_COMPOSE_ARGS="[") == "text"
+    assert masked("RUN make everything", DOCKERFILE_COMPOSE_TEXT="RUN make everything") == "RUN make everything"
 
 
 def test_shortened_error_has_the_last_lines_of_its_log_and_only_whole_remedies() -> None:

@@ -21,9 +21,13 @@ class DockerfileLocation:
     file: Path
     context_dir: Path
     is_guessed: bool = False
+    text: str = ""
+    """The content of a Dockerfile that is not among the uploaded files. `file` is then only its name in the log."""
 
     def read_text(self) -> str:
         """Return the Dockerfile, with Unix line endings and without a byte order mark."""
+        if self.text:
+            return self.text.removeprefix("\ufeff").replace("\r\n", "\n")
         return self.file.read_text("utf-8-sig", "replace")
 
 
@@ -38,6 +42,8 @@ def locate(app: Path, subdirectory: str, variables: Mapping[str, str]) -> Docker
     may be for an optional file, so only a plain path that is missing from the app can lead there.
     """
     app = app.resolve()
+    if text := variables.get(context.COMPOSE_DOCKERFILE_VARIABLE):
+        return DockerfileLocation(app / "Dockerfile.compose", app, text=text)
     context_dir = _resolve(app, "DOCKERFILE_CONTEXT", variables.get("DOCKERFILE_CONTEXT") or ".")
     default_file = str(context_dir.relative_to(app) / "Dockerfile")
     location = DockerfileLocation(
