@@ -22,7 +22,8 @@ def _networks_of(project: ComposeProject, name: str) -> list[ComposeNetwork]:
     return [replace(item, name=item.name or f"{project.name}_{key}") for key, item in networks.items()]
 
 
-def _is_internal(project: ComposeProject, name: str) -> bool:
+def is_internal(project: ComposeProject, name: str) -> bool:
+    """Return whether all networks of a service are internal."""
     return {item.internal for item in _networks_of(project, name)} == {True}
 
 
@@ -36,7 +37,7 @@ def without_internal_ports(project: ComposeProject, remarks: Remarks) -> Compose
     """Move the published ports of internal services to `expose`, because Docker does not publish them."""
     services = {}
     for name, service in project.services.items():
-        if _is_internal(project, name) and any(map(is_public, service.ports)):
+        if is_internal(project, name) and any(map(is_public, service.ports)):
             reason = "as in Docker, because all its networks are internal"
             remarks.note(name, f"its ports are not published, {reason}; the label {ROUTES_LABEL} gives it a URL")
             exposed = (str(port.target) for port in service.ports if port.protocol == "tcp")
@@ -55,7 +56,7 @@ def service_networks(
         remarks.note(name, "is in an external network, so the team's other apps can connect to it, but not by name")
     else:
         remarks.note(name, "accepts connections only from its networks and routes; `flynn network allow` admits an app")
-    if _is_internal(project, name):
+    if is_internal(project, name):
         remarks.note(name, "has no Internet access and no DNS, because all its networks are internal")
         if "127.0.0.11" in settings_text(project, name):
             advice = "remove the resolver, since service names are in /etc/hosts, or add a network that is not internal"
@@ -68,7 +69,7 @@ def service_networks(
         if name not in database.clients and set(networks).isdisjoint(_networks_of(project, database.service)):
             closed_resources.append(database.variable)
     return ProcessNetworks(
-        names=tuple(sorted(names)), is_internal=_is_internal(project, name), closed_resources=tuple(closed_resources)
+        names=tuple(sorted(names)), is_internal=is_internal(project, name), closed_resources=tuple(closed_resources)
     )
 
 

@@ -6,7 +6,8 @@ import sys
 
 import msgspec
 
-from controller.compose.reader import decode_project, resolve_project
+from controller.compose.dialect import resolve_own_project
+from controller.compose.reader import decode_project
 from controller.compose.translate import translate_project
 from controller.compose.types import ComposeReply, ResolveOrder, TranslateOrder
 from discovery.wire.errors import ServiceError
@@ -18,9 +19,9 @@ def answer(request: bytes) -> bytes:
     reply: ComposeReply[object]
     try:
         if isinstance(order, ResolveOrder):
-            reply = ComposeReply(resolve_project(order.inputs))
+            reply = ComposeReply(resolve_own_project(order))
         else:
-            options = (order.kept_images, order.resource_services, order.unprivileged_services)
+            options = (order.kept_images, order.resource_services, order.unprivileged_services, order.published or ())
             reply = ComposeReply(translate_project(decode_project(order.project), order.state, *options))
     except ServiceError as error:
         reply = ComposeReply(error=error.to_body())

@@ -34,7 +34,7 @@ _IGNORED = {
     r"healthcheck\.start_interval": "a starting job is checked frequently",
     r"volumes\.volume\.nocopy": "a new volume starts with the image's files",
     r"build\.(cache_from|cache_to|no_cache|pull|tags|network|shm_size)": "the cluster builds and stores the image",
-    r"(build|deploy|/\w+)\.labels|annotations|develop|ports\.app_protocol": "only Docker's tools use it",
+    r"(build|/\w+)\.labels|annotations|develop|ports\.app_protocol": "only Docker's tools use it",
     r"/networks\.(ipam|enable_ipv[46]|attachable|driver_opts)": "the nodes configure the jobs' network",
 }
 _OPTIONAL_CAPABILITIES = frozenset({"IPC_LOCK", "SYS_NICE"})

@@ -38,7 +38,10 @@ _UNEXPOSED_PORTS = {"immich-app/immich-machine-learning": "3003"}
 """Images without `EXPOSE` whose clients have the address built in."""
 DATABASE_PORTS = {"postgres": 5432, "mysql": 3306, "mariadb": 3306, "redis": 6379, "valkey/valkey": 6379}
 _DURATION_UNITS_S = {"h": 3600, "m": 60, "s": 1, "ms": 1e-3}
-_ENDPOINT = re.compile(r"(\d+)(?:=((?:\*\.)?[\w-]+(?:\.[\w-]+)*)?((?:/[\w.~@%+-]+)*)/?)?", re.ASCII)
+ADDRESS_PATTERN = r"(?:=((?:\*\.)?[\w-]+(?:\.[\w-]+)*)?((?:/[\w.~@%+-]+)*)/?)?"
+"""Matches `[=[HOST][/PATH]]`, with a group for each."""
+_ENDPOINT = re.compile(rf"(\d+){ADDRESS_PATTERN}", re.ASCII)
+_LOCAL_URL = re.compile(r"(?:http://(?:localhost|127\.0\.0\.1|0\.0\.0\.0)|localhost(?=:)|127\.0\.0\.1(?=:))(?::(\d+))?")
 
 
 class HttpEndpoint(NamedTuple):
@@ -86,6 +89,16 @@ def http_port(service: ComposeService) -> int:
     if service.build and len(ports) == 1:  # A team's own code is usually a web app, whatever its port.
         candidates += [port for port in ports if may_be_http(port) and port.target not in _HIGH_NON_HTTP_PORTS]
     return max(candidates, key=is_public).target if candidates else 0
+
+
+def checked_ports(health_test: Sequence[str]) -> list[str]:
+    """Return the ports to which a health check connects."""
+    return [port or "80" for port in _LOCAL_URL.findall(" ".join(health_test))]
+
+
+def named_ports(service: ComposeService) -> list[int]:
+    """Return the ports that a service names without publishing them. The one most likely to serve HTTP is first."""
+    return list(_tcp_ports([*checked_ports(service.healthcheck.test), *service.expose, service.env.get("PORT", "")]))
 
 
 def _tcp_ports(entries: Iterable[str]) -> Iterator[int]:

@@ -39,9 +39,9 @@ def resolve_project(inputs: ComposeInputs) -> ComposeResolution:
         output, warnings = _run_config(root, inputs, [*options, f"--project-name={inputs.name}"])
         document = json.loads(_client_paths(root, output))
         relative_paths = [path for path in _mounted_paths(_convert(json.loads(output))) if path.startswith(root)]
-        project = _convert(document)
-        sources = [*project.secrets.values(), *project.configs.values()]
-        variables = _read_variables(root, inputs, [item.environment for item in sources if item.environment])
+    project = _convert(document)
+    sources = [*project.secrets.values(), *project.configs.values()]
+    variables = read_variables(inputs, [item.environment for item in sources if item.environment])
     builds = [service.build for service in project.services.values() if service.build]
     local_builds = {
         (posixpath.normpath(build.context), "" if build.dockerfile_inline else build.dockerfile)
@@ -83,6 +83,7 @@ def decode_project(resolved: ResolvedProject) -> ComposeProject:
         paths=paths,
         variables=resolved.variables,
         relative_mounts=resolved.relative_mounts,
+        requested_routes=resolved.requested_routes,
         other_keys=tuple(_other_keys(document, msgspec.to_builtins(project))),
     )
 
@@ -141,12 +142,14 @@ def _run_config(
     return result.stdout.decode(errors="replace").replace("$$", "$"), tuple(sorted(warnings))
 
 
-def _read_variables(root: str, inputs: ComposeInputs, names: Sequence[str]) -> dict[str, str]:
+def read_variables(inputs: ComposeInputs, names: Sequence[str]) -> dict[str, str]:
     """Look up variables as Compose does, including `.env`. `config --environment` does not quote line breaks."""
     if not names:
         return {}
     query = {"name": "query", "services": {"query": {"image": "query", "environment": dict.fromkeys(names)}}}
-    output, _ = _run_config(root, inputs, ["--file=-"], json.dumps(query).encode())
+    with tempfile.TemporaryDirectory() as root:
+        _write_files(root, inputs)
+        output, _ = _run_config(root, inputs, ["--file=-"], json.dumps(query).encode())
     return _convert(json.loads(output)).services["query"].env
 
 

@@ -37,7 +37,7 @@ def with_private_databases(project: ComposeProject, remarks: Remarks) -> Compose
     """
     services = {}
     for name, service in project.services.items():
-        private = [port for port in service.ports if network.is_public(port) and _is_database_port(service, port)]
+        private = [port for port in service.ports if network.is_public(port) and is_database_port(service, port)]
         if private and service.labels.get(PUBLIC_DATABASE_LABEL) == "true":
             remarks.note(name, "the database is public, as its label asks; make sure that it has a strong password")
             private = []
@@ -57,7 +57,8 @@ def has_database_image(service: ComposeService) -> bool:
     return bool(_DATABASE_IMAGE.fullmatch(service.repository))
 
 
-def _is_database_port(service: ComposeService, port: ComposePort) -> bool:
+def is_database_port(service: ComposeService, port: ComposePort) -> bool:
+    """Return whether a port is that of a database, and no label says that it serves HTTP."""
     labeled_ports = {service.labels.get(HTTP_PORT_LABEL), *(str(item.port) for item in network.http_endpoints(service))}
     is_database = port.target in _DATABASE_PORTS or has_database_image(service)
     return is_database and not (port.protocol == "tcp" and str(port.target) in labeled_ports)

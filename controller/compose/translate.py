@@ -14,7 +14,7 @@ from pathlib import PurePosixPath
 
 from msgspec.structs import replace
 
-from controller.compose import isolation, names, network, routes
+from controller.compose import isolation, names, network, publishing, routes
 from controller.compose.databases import replace_databases
 from controller.compose.keys import check_keys
 from controller.compose.mount_selection import select_mounts
@@ -55,12 +55,15 @@ def translate_project(
     kept_images: Collection[str] = (),
     resource_services: Collection[str] = (),
     unprivileged_services: Collection[str] = (),
+    published: Sequence[str] = (),
 ) -> ProjectTranslation:
     """Translate a project. `ComposeRequest` describes the lists of services.
 
     Problems are not raised but collected in the result's remarks, so that the user sees all of them at once.
     """
-    return _ProjectTranslator(project, state, kept_images, resource_services, unprivileged_services).translate()
+    return _ProjectTranslator(
+        project, state, kept_images, resource_services, unprivileged_services, published
+    ).translate()
 
 
 class _ProjectTranslator:
@@ -73,6 +76,7 @@ class _ProjectTranslator:
         kept_images: Collection[str],
         resource_services: Collection[str],
         unprivileged_services: Collection[str],
+        published: Sequence[str],
     ) -> None:
         self._state, self._remarks = state, Remarks()
         self._unprivileged_services = unprivileged_services
@@ -81,6 +85,8 @@ class _ProjectTranslator:
         project = select_mounts(project, state, unprivileged_services, self._remarks)
         project = isolation.without_internal_ports(project, self._remarks)
         project = routes.with_private_databases(project, self._remarks)
+        self._labeled_endpoints = {name: network.http_endpoints(item) for name, item in project.services.items()}
+        project = publishing.with_requested_routes(project, state, published, self._remarks)
         self._project, self._databases = replace_databases(
             project, state, kept_images, resource_services, self._remarks
         )
@@ -119,7 +125,13 @@ class _ProjectTranslator:
             route_keys=keys,
             networks={main: self._networks(main) for main in apps},
             process_code={main: self._process_code(main) for main in apps},
+            proposal=self._proposal(),
         )
+
+    def _proposal(self) -> tuple[str, ...]:
+        if self._state.apps or any(map(self._domains, self._services)):
+            return ()
+        return publishing.propose_entry(self._project, [name for name in self._services if not self._runs_once(name)])
 
     def _step(self, name: str) -> ServiceStep:
         has_restart_policy = self._services[name].restart not in ("", "no")
@@ -136,9 +148,19 @@ class _ProjectTranslator:
     def _domains(self, name: str) -> set[str]:
         return {self._domain(name, endpoint.host) for endpoint in routes.public_endpoints(self._services[name])}
 
+    def _claimed_domains(self, name: str) -> set[str]:
+        """Return the domains that join services in one app.
+
+        A team's apps can share a domain by path, so one from `--publish` or a proxy's labels joins nothing. The
+        project's own names and the domains in `flynn.routes` still do, because deployed projects depend on that.
+        """
+        endpoints = routes.public_endpoints(self._services[name])
+        hosts = [item.host for item in endpoints if "." not in item.host or item in self._labeled_endpoints[name]]
+        return {self._domain(name, host) for host in ("", *hosts)}
+
     def _find_groups(self) -> list[list[str]]:
         claims = {
-            name: {self._domain(name), *self._domains(name), *self._volume_names([name]), *self._app(name).volumes}
+            name: {*self._claimed_domains(name), *self._volume_names([name]), *self._app(name).volumes}
             for name in self._services
         }
         groups: list[list[str]] = []
@@ -443,7 +465,7 @@ class _ProjectTranslator:
     def _note_differences(self, name: str) -> None:
         service, note = self._services[name], self._remarks.note
         if service.labels.keys() - _KNOWN_LABELS:
-            note(name, f"labels are ignored, including rules for a proxy; {network.ROUTES_LABEL} adds domains")
+            note(name, "labels are ignored, apart from the hosts, paths and ports in those for Traefik or Caddy")
         heap_mib, limit_mib = _heap_bytes(service) // MIB, _limits(service).memory_bytes // MIB
         if heap_mib >= limit_mib > 0:
             problem = f"its heap may grow to {heap_mib} MiB, but it is killed at {limit_mib} MiB"
@@ -470,7 +492,7 @@ class _ProjectTranslator:
         if not is_public and not isolation.declares_networks(self._project):
             note(name, "is not public, but the team's other apps can connect to it, unless the file declares networks")
         if not any(other.ports or network.http_endpoints(other) for other in self._services.values()):
-            note(name, "has no URL, because the file publishes no ports")
+            note(name, "has no URL, because the file publishes no ports; `flynn compose up --publish` gives it one")
         published = "|".join(
             re.escape(port.published) for other in self._services.values() for port in other.ports if port.published
         )

@@ -36,7 +36,7 @@ class ComposeBuild(Struct, frozen=True):
 
     context: str = ""
     dockerfile: str = "Dockerfile"
-    dockerfile_inline: str = ""
+    dockerfile_inline: str | UnsetType = UNSET
     target: str = ""
     args: dict[str, str | None] = {}
 
@@ -138,6 +138,7 @@ class ComposeDeploy(Struct, frozen=True):
     """A service's `deploy`."""
 
     replicas: int | None = None
+    labels: dict[str, str] | UnsetType = UNSET
     resources: ComposeResources = ComposeResources()
 
 
@@ -226,6 +227,7 @@ class ComposeProject(Struct, frozen=True):
     paths: dict[str, LocalPath] = {}
     variables: dict[str, str] = {}
     relative_mounts: tuple[str, ...] = ()
+    requested_routes: tuple[str, ...] | UnsetType = UNSET
     kept_volumes: dict[str, str] = {}
     other_keys: tuple[OtherKey, ...] = ()
 
@@ -317,12 +319,15 @@ class ProjectTranslation:
     """By main service, the value of `App.networks`."""
     process_code: dict[str, dict[str, AppConfig]] = field(default_factory=dict)
     """By main service and process type, the source and build variables of an image that differs from the app's."""
+    proposal: tuple[str, ...] = ()
 
 
-class ResolveOrder(Struct, frozen=True, tag="resolve"):
-    """Asks the compose job for a `ComposeResolution`."""
+class ResolveOrder(Struct, frozen=True, omit_defaults=True, tag="resolve"):
+    """Asks the compose job for a `ComposeResolution`. A public host gets the URL `SCHEME://LABEL.DOMAIN`."""
 
     inputs: ComposeInputs
+    scheme: str = "http"
+    domain: str = "localhost"
 
 
 class TranslateOrder(Struct, frozen=True, tag="translate"):
@@ -333,6 +338,7 @@ class TranslateOrder(Struct, frozen=True, tag="translate"):
     kept_images: tuple[str, ...]
     resource_services: tuple[str, ...] = ()
     unprivileged_services: tuple[str, ...] = ()
+    published: tuple[str, ...] | UnsetType = UNSET
 
 
 class ComposeReply(Struct, Generic[T], frozen=True):

@@ -33,6 +33,7 @@ _SYSTEM_PATH = re.compile(
 _DOTENV_ESCAPES = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": "\\n", "\r": "\\r", "$": "$$"})
 
 _Paths = Annotated[tuple[LineStr, ...], max_items(PATHS_MAX)]
+_Routes = Annotated[tuple[LineStr, ...], max_items(256)]
 _Content = Annotated[bytes, max_chars(PROJECT_MAX_BYTES)]
 _Variables = Annotated[dict[str, TextStr], max_entries(1024)]
 
@@ -89,6 +90,9 @@ class ResolvedProject(Struct, frozen=True, kw_only=True):
         variables: The values of the secrets and configs that come from the environment.
         paths: The mounted paths and the Dockerfiles, which the client adds. Any other path counts as missing.
         relative_mounts: The mounted paths that the files spell as relative ones.
+        generated: The new values of Coolify's secrets. They differ in each resolution, unless the caller stores them
+            and passes them in `ComposeInputs.variables`.
+        requested_routes: The URLs that Coolify's variables ask for, in the form of `ComposeRequest.published`.
     """
 
     name: NameStr
@@ -97,6 +101,8 @@ class ResolvedProject(Struct, frozen=True, kw_only=True):
     variables: _Variables = {}
     paths: Annotated[tuple[tuple[LineStr, LocalPath], ...], max_items(PATHS_MAX)] = ()
     relative_mounts: _Paths = ()
+    generated: _Variables | UnsetType = UNSET
+    requested_routes: _Routes | UnsetType = UNSET
 
 
 class ComposeResolution(Struct, frozen=True, kw_only=True):
@@ -132,6 +138,7 @@ class ComposeRequest(Struct, frozen=True, kw_only=True):
         template: What the project must remember, if it comes from a catalog.
         is_rehearsed: Rehearse the new code of every app before any service changes, even if no app requires that.
         grants: The grants that each app receives if its services need them.
+        published: The services that get a URL, each as `SERVICE[:PORT][=HOST[/PATH]]`.
     """
 
     project: ResolvedProject
@@ -146,6 +153,7 @@ class ComposeRequest(Struct, frozen=True, kw_only=True):
     template: InstalledTemplate | None = None
     is_rehearsed: bool | UnsetType = UNSET
     grants: GrantList | UnsetType = UNSET
+    published: _Routes | UnsetType = UNSET
 
 
 class TemplateResolution(Struct, frozen=True, kw_only=True):
@@ -168,6 +176,7 @@ class ComposePlan(Struct, frozen=True, kw_only=True):
     `leftovers` are notes on apps that have left the project. `uploads` are the directories that have to be built.
     `denial` is the error that the caller would get for applying a valid plan now, such as a missing permission.
     `steps` is the list that the deploy runs. A new image can add to it, if it declares other ports or volumes.
+    `proposal` is a guess at `ComposeRequest.published` for a new project without a URL. It is not part of this plan.
     """
 
     lines: tuple[str, ...] = ()
@@ -178,6 +187,7 @@ class ComposePlan(Struct, frozen=True, kw_only=True):
     keys: tuple[str, ...] = ()
     denial: ErrorBody | None = None
     steps: tuple[str, ...] | UnsetType = UNSET
+    proposal: tuple[str, ...] | UnsetType = UNSET
 
     def step_lines(self) -> list[str]:
         """Return the steps as a numbered list with a heading, or nothing if there are none."""

@@ -25,6 +25,7 @@ def compose_program() -> Path:
         (package,) = recipes.load()["system-dashboard"].conda_packages
         with tempfile.TemporaryDirectory(dir=CACHE_DIR) as directory:
             [(_, content, mode)] = conda.program_files(package, os.uname().machine, Path(directory))
+            assert isinstance(content, bytes)
             download = Path(directory, program.name)
             download.write_bytes(content)
             download.chmod(mode)

@@ -105,6 +105,13 @@ def _checked_name(name: str | None) -> str:
     multiple=True,
     help="Run it without Docker's socket, devices and other access to the host.",
 )
+@click.option(
+    "--publish",
+    "published",
+    metavar="SERVICE[:PORT][=HOST[/PATH]]",
+    multiple=True,
+    help="Give it a URL. Repeatable.",
+)
 @click.option("--pull", "pulls", is_flag=True, help="Copy and deploy the images again, in case their tags have moved.")
 @grant_option
 @rehearse_option
@@ -123,6 +130,7 @@ def up(
     kept_images: tuple[str, ...],
     resource_services: tuple[str, ...],
     unprivileged_services: tuple[str, ...],
+    published: tuple[str, ...],
     pulls: bool,
     grants: tuple[str, ...],
     is_rehearsed: bool,
@@ -146,15 +154,20 @@ def up(
     team = os.environ.get("FLYNN_TEAM", "")
     request = ComposeRequest(project=project, contexts=contexts, kept_images=kept_images, pulls=pulls, team=team)
     request = replace(request, resource_services=resource_services, unprivileged_services=unprivileged_services)
-    request = replace(request, grants=grants or UNSET, is_rehearsed=is_rehearsed or UNSET)
+    request = replace(request, grants=grants or UNSET, is_rehearsed=is_rehearsed or UNSET, published=published or UNSET)
     plan = session.send(PLAN_PROJECT(body=request), timeout_s=COMPOSE_TIMEOUT_S)
+    question = f"Apply this plan to {project.name}?"
+    if plan.proposal and not is_confirmed and not is_dry_run and sys.stdin.isatty():  # Only a person accepts a guess.
+        question = f"Apply this plan to {project.name}, and make {', '.join(plan.proposal)} public?"
+        request = replace(request, published=plan.proposal)
+        plan = session.send(PLAN_PROJECT(body=request), timeout_s=COMPOSE_TIMEOUT_S)
     _print_plan(project.name, plan, is_dry_run=is_dry_run)
     for line in local.describe_outside_sources(project, directories) if plan.lines or is_dry_run else ():
         output.print_notice(line)
     report_denial(plan.denial, is_dry_run=is_dry_run)
     if is_dry_run:
         return
-    if plan.lines and not is_confirmed and not output.confirm(f"Apply this plan to {project.name}?"):
+    if plan.lines and not is_confirmed and not output.confirm(question):
         raise CommandFailed("cancelled; nothing was changed")
     contexts = tuple(_uploaded(session, item) if item.directory in plan.uploads else item for item in contexts)
     confirmed = None if is_confirmed else plan.keys
@@ -198,6 +211,8 @@ def _print_plan(name: str, plan: ComposePlan, *, is_dry_run: bool) -> None:
     print(heading, *plan.lines, *plan.step_lines(), sep="\n", flush=True)
     if notes := (plan.notes if plan.lines or is_dry_run else ()) + plan.leftovers:
         print("Notes:", *notes, sep="\n  ", flush=True)
+    for entry in plan.proposal or ():
+        print(f"No service has a URL. To publish the likely entry, add: --publish {entry}", flush=True)
 
 
 def _uploaded(session: Session, context: ComposeContext) -> ComposeContext:

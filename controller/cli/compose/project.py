@@ -29,7 +29,6 @@ from controller.model.compose import (
     PROJECT_MAX_BYTES,
     ComposeInputs,
     ComposeResolution,
-    LocalPath,
     ResolvedProject,
     is_system_path,
 )
@@ -132,7 +131,8 @@ class LocalProject:
     def complete(self, resolution: ComposeResolution) -> tuple[ResolvedProject, list[str]]:
         """Return the project with its mounted files, and the contexts to build. Raises `Forbidden` or `Invalid`."""
         named_contexts = set[str]().union(*self._contexts.values())
-        paths: dict[str, LocalPath] = {}
+        inline_files = dict(resolution.project.paths)  # Their content is in the compose file.
+        paths = dict(inline_files)
         contexts = set()
         for context, dockerfile in resolution.builds:
             path = _join(context, dockerfile)
@@ -147,7 +147,7 @@ class LocalProject:
             if file.is_file():
                 paths[path] = read_mount(file)
                 contexts.add(context)
-        for path in resolution.mounts:
+        for path in sorted(resolution.mounts - inline_files.keys()):
             if PureWindowsPath(path).drive.endswith(":") and not posixpath.isabs(path):
                 continue  # A path for Windows in a file that is used elsewhere. It counts as missing.
             if path not in self._mounts:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import posixpath
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any
 
@@ -22,7 +22,7 @@ from controller.compose.types import Remarks
 from controller.model.catalog import AppTemplate
 from controller.model.compose import dotenv_text
 
-_ADDRESS = re.compile(r"SERVICE_(?P<form>URL|FQDN)_(?P<name>[\w-]+?)(?:_(?P<port>\d{1,5}))?")
+ADDRESS = re.compile(r"SERVICE_(?P<form>URL|FQDN)_(?P<name>[\w-]+?)(?:_(?P<port>\d{1,5}))?")
 _RANDOM = re.compile(r"SERVICE_(?P<kind>[A-Z0-9]+)(?:_(?P<size>32|64|128))?_\w+")
 _DEFAULT = re.compile(r"\$\{(?P<name>\w+):?-(?P<value>(?:[^{}]|\{[^{}]*\})+)\}")
 _PREFILLED = re.compile(r"(?<!\$)(\$\{\w+:?)\?(?!\})")
@@ -37,7 +37,7 @@ _GENERATORS: dict[str, tuple[Callable[[int], str], int]] = {
     "HEX": (values.random_hex, 32),
 }
 _TOKEN_ROLES = {"SUPABASEANON": "anon", "SUPABASESERVICE": "service_role"}
-_HEX_KEY_USE = re.compile(r'ENCRYPTION_KEY": "\$\{?(SERVICE_PASSWORD_\w+)')
+_HEX_KEY_USE = re.compile(r'ENCRYPTION_KEY(?:": "|=)\$\{?(SERVICE_PASSWORD_\w+)')
 """Many apps decode such a key as hexadecimal. The others accept any text of the same length."""
 _IMAGE_URLS = {
     "minio": {"MINIO_SERVER_URL": 9000, "MINIO_BROWSER_REDIRECT_URL": 9001},
@@ -47,7 +47,7 @@ _IMAGE_URLS = {
 """By image, the variables that Coolify fills with the URL of a port, if the template uses all of them."""
 
 
-class _TextLoader(yaml.SafeLoader):
+class TextLoader(yaml.SafeLoader):
     """Keeps as text what only YAML 1.1 takes for a boolean, a number or a date, such as `no` and `22:22`."""
 
     def construct_plain(self, node: yaml.ScalarNode) -> Any:
@@ -56,30 +56,29 @@ class _TextLoader(yaml.SafeLoader):
 
 
 for _tag in ("bool", "int", "float", "timestamp", "value"):
-    _TextLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", _TextLoader.construct_plain)
+    TextLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", TextLoader.construct_plain)
 
 
 def convert_coolify(template: AppTemplate, known: TemplateValues, remarks: Remarks) -> ConvertedTemplate:
     """Convert a template. Raises `yaml.YAMLError`, or a built-in error if the document has the wrong shape."""
-    document = yaml.load(template.compose, _TextLoader)  # noqa: S506 — it is a SafeLoader
+    document = yaml.load(template.compose, TextLoader)  # noqa: S506 — it is a SafeLoader
     document = json.loads(json.dumps(document))  # Aliases share objects, which must be edited separately.
     result, services = ConvertedTemplate(), document["services"]
     scripts, volume_names = {}, dict[str, str]()
     for name, service in services.items():
         service["environment"] = _environment(service.get("environment") or {})
-        scripts[name] = _convert_mounts(service, volume_names, result)
-        service.pop("exclude_from_hc", None)
-        if networks := service.get("networks"):  # Coolify connects all services of a template.
+        scripts[name] = convert_keys(document, service, PROJECT_DIRECTORY, result)
+        _unify_volume_names(service, volume_names)
+        if service.get("networks"):  # Coolify connects all services of a template.
             remarks.note(name, "also joins the default network, as in Coolify, so its own networks do not isolate it")
-            service["networks"] = {"default": None} | (
-                networks if isinstance(networks, dict) else dict.fromkeys(networks)
-            )
+            join_default_network(service)
     document["volumes"] = dict.fromkeys(volume_names.values()) | (document.get("volumes") or {})
     image_urls = _declare_image_urls(services)
-    addresses = _add_routes(services, result, remarks)
-    variables, hex_keys = {}, _HEX_KEY_USE.findall(json.dumps(services))
+    addresses = add_routes(services, result, remarks)
+    variables = {}
+    hex_names = hex_keys(json.dumps(services))
     for name in sorted(set(re.findall(r"\bSERVICE_\w+", json.dumps(services)))):
-        if value := _special_value(name, addresses, known, result, is_hex=name in hex_keys):
+        if value := special_value(name, addresses, known, result, hex_names):
             variables[name] = value
     defaults = _defaults(services) | image_urls
     defaults = {name: text for name, text in defaults.items() if name not in {*variables, *known.given}}
@@ -87,7 +86,7 @@ def convert_coolify(template: AppTemplate, known: TemplateValues, remarks: Remar
     for name, service in services.items():
         # Coolify gives every variable to every service. Here a service gets those that its program may read.
         read_names = re.findall(r"\$\$\{?(\w+)", json.dumps(service)) + re.findall(r"\$\{?(\w+)", scripts[name])
-        read_names += [key for image, key in listed if image == service.get("image") and not _ADDRESS.fullmatch(key)]
+        read_names += [key for image, key in listed if image == service.get("image") and not ADDRESS.fullmatch(key)]
         inherited = [key for key in read_names if key in {*variables, *defaults, *known.given}]
         service["environment"] = dict.fromkeys(inherited) | service["environment"]
         result.variables.update(key for key, value in service["environment"].items() if value is None)
@@ -97,23 +96,32 @@ def convert_coolify(template: AppTemplate, known: TemplateValues, remarks: Remar
     return result
 
 
-def _environment(entries: list[str] | dict[str, Any]) -> dict[str, str | None]:
-    """Return a service's variables as a map. As in Coolify, the user can fill in an empty one."""
+def join_default_network(service: dict[str, Any]) -> None:
+    """Add the default network to those that a service lists."""
+    networks = service["networks"]
+    service["networks"] = {"default": None} | (networks if isinstance(networks, dict) else dict.fromkeys(networks))
+
+
+def environment_map(entries: list[str] | dict[str, Any]) -> dict[str, str | None]:
+    """Return a service's variables as a map of texts."""
     pairs: dict[str, Any] = {}
     for key, value in entries.items() if isinstance(entries, dict) else enumerate(entries):
         if str(key).isdecimal():  # PHP also numbers the entries of a list that is merged into a map.
             name, equals, text = value.partition("=")
             pairs[name] = text if equals else None
         else:
-            pairs[str(key)] = value
+            pairs[str(key)] = value if value is None or isinstance(value, str) else json.dumps(value)
+    return pairs
+
+
+def _environment(entries: list[str] | dict[str, Any]) -> dict[str, str | None]:
+    """Return a template's variables as a map. As in Coolify, the user can fill in an empty one."""
     environment: dict[str, str | None] = {}
-    for key, value in pairs.items():
+    for key, value in environment_map(entries).items():
         if value == "" and key.isidentifier():
             environment[key] = f"${{{key}:-}}"
-        elif isinstance(value, str):
-            environment[key] = _PREFILLED.sub(r"\1-", value)
         else:
-            environment[key] = None if value is None else json.dumps(value)
+            environment[key] = value and _PREFILLED.sub(r"\1-", value)
     return environment
 
 
@@ -148,15 +156,26 @@ def _volume_name(source: str, volume_names: dict[str, str]) -> str:
     return volume_names.setdefault(source.lower().replace("_", "-").replace(".", ""), source) if is_named else source
 
 
-def _convert_mounts(service: dict[str, Any], volume_names: dict[str, str], result: ConvertedTemplate) -> str:
-    """Record a service's named volumes, and move its inline files to `result`. Return the text of those files."""
+def _unify_volume_names(service: dict[str, Any], volume_names: dict[str, str]) -> None:
+    for index, mount in enumerate(service.get("volumes") or ()):
+        if isinstance(mount, str):
+            source, colon, rest = mount.partition(":")
+            service["volumes"][index] = _volume_name(source, volume_names) + colon + rest
+        elif mount.get("source") and mount.get("type") != "bind":
+            mount["source"] = _volume_name(mount["source"], volume_names)
+
+
+def convert_keys(document: dict[str, Any], service: dict[str, Any], directory: str, result: ConvertedTemplate) -> str:
+    """Replace what only Coolify accepts in a service. Move its inline files to `result`, and return their text."""
+    service.pop("exclude_from_hc", None)
     contents = []
     for index, mount in enumerate(service.get("volumes") or ()):
         if isinstance(mount, str):
             source, colon, rest = mount.partition(":")
             if re.fullmatch(r"\w[\w.-]*/.*|\$\{COOLIFY_VOLUME_\w+\}", source):  # Coolify derives a volume's name.
                 source = to_label(source, 60)
-            service["volumes"][index] = _volume_name(source, volume_names) + colon + rest
+                service["volumes"][index] = source + colon + rest
+                document["volumes"] = {source: None} | (document.get("volumes") or {})
         else:
             source = mount.get("source", "")
             if mount["target"].endswith(":ro"):  # Coolify joins the fields to Compose's short form.
@@ -165,20 +184,18 @@ def _convert_mounts(service: dict[str, Any], volume_names: dict[str, str], resul
                 mount.pop(key, None)
             if (content := mount.pop("content", None)) is not None:
                 mount["type"] = "bind"
-                result.files[posixpath.normpath(posixpath.join(PROJECT_DIRECTORY, source))] = str(content)
+                result.files[posixpath.normpath(posixpath.join(directory, source))] = str(content)
                 contents.append(str(content))
-            elif source and mount.get("type") != "bind":
-                mount["source"] = _volume_name(source, volume_names)
     return "\n".join(contents)
 
 
-def _add_routes(services: dict[str, Any], result: ConvertedTemplate, remarks: Remarks) -> dict[str, TemplateRoute]:
+def add_routes(services: dict[str, Any], result: ConvertedTemplate, remarks: Remarks) -> dict[str, TemplateRoute]:
     """Add the declared routes, and return them by `NAME` and by `NAME_PORT`."""
     declared = [
-        (name, match) for name in services for match in map(_ADDRESS.fullmatch, services[name]["environment"]) if match
+        (name, match) for name in services for match in map(ADDRESS.fullmatch, services[name]["environment"]) if match
     ]
     for name, service in services.items():  # A service also gets a route by referring to the URL with its own name.
-        references = map(_ADDRESS.fullmatch, re.findall(r"\$\{?(SERVICE_\w+)", json.dumps(service["environment"])))
+        references = map(ADDRESS.fullmatch, re.findall(r"\$\{?(SERVICE_\w+)", json.dumps(service["environment"])))
         for match in filter(None, references):
             if _is_named_after(name, match) and all(other["name"] != match["name"] for _, other in declared):
                 declared.append((name, match))
@@ -208,25 +225,30 @@ def _is_named_after(service: str, address: re.Match[str]) -> bool:
     return to_label(service, 63) == to_label(address["name"], 63)
 
 
-def _special_value(
+def hex_keys(services_json: str) -> list[str]:
+    """Return the passwords that must be hexadecimal."""
+    return _HEX_KEY_USE.findall(services_json)
+
+
+def special_value(
     name: str,
     addresses: dict[str, TemplateRoute],
     known: TemplateValues,
     result: ConvertedTemplate,
-    *,
-    is_hex: bool = False,
+    hex_names: Collection[str] = (),
 ) -> str:
     """Return the value of a variable that Coolify provides, or an empty string for an ordinary variable."""
-    if match := _ADDRESS.fullmatch(name):
+    if match := ADDRESS.fullmatch(name):
         route = addresses.get(f"{match['name']}_{match['port']}") or addresses.get(match["name"])
         address = route.host + route.path if route else result.placeholder(match["name"])
         return f"http://{address}" if match["form"] == "URL" else address
     match = _RANDOM.fullmatch(name)
     if match and match["kind"] in _GENERATORS:
         generate, size = _GENERATORS[match["kind"]]
-        return known.get(name, partial(values.random_hex if is_hex else generate, int(match["size"] or size)))
+        generate = values.random_hex if name in hex_names else generate
+        return known.get(name, partial(generate, int(match["size"] or size)))
     if match and match["kind"] in _TOKEN_ROLES:
-        secret = _special_value("SERVICE_PASSWORD_JWT", addresses, known, result)
+        secret = special_value("SERVICE_PASSWORD_JWT", addresses, known, result)
         claims = {"iss": "supabase", "role": _TOKEN_ROLES[match["kind"]]}
         return known.get(name, partial(values.signed_token, secret, claims))
     return ""

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from typing import Any
+
+import msgspec
 
 from controller.compose.catalog.document import TemplateDocument
 from controller.compose.catalog.types import ConvertedTemplate, RenderOrder, TemplateRoute
 from controller.compose.names import host_label, to_label
-from controller.compose.network import ROUTES_LABEL
-from controller.compose.types import Remarks
+from controller.compose.network import ROUTES_LABEL, named_ports
+from controller.compose.types import ComposeService, Remarks
 from discovery.wire.errors import Invalid
 
 _OWN_URL = re.compile(r"(https?)://([a-z0-9-]+(?:\.[a-z0-9-]+)+)/?")
 _PATH = re.compile(r"(/[\w.~-]+)*", re.ASCII)
-_LOCAL_URL = re.compile(r"(?:http://(?:localhost|127\.0\.0\.1|0\.0\.0\.0)|localhost(?=:)|127\.0\.0\.1(?=:))(?::(\d+))?")
 _SCHEME_VARIABLE = re.compile(
     r"(?i)(?!.*(SMTP|MAIL|IMAP|LDAP|DB_|PG_|SQL|POSTGRES|DATABASE|REDIS|CLICKHOUSE|S3|MINIO|STORAGE|DISABLE|VERIF|NOT?_))"
     r".*(HTTPS|SSL|SCHEME|PROTO|(?<![IU]N)SECURE|(PUBLIC|EXTERNAL)_?PORT).*"
@@ -31,7 +31,7 @@ def publish_routes(
 ) -> list[str]:
     """Label the services with their routes, and fill in the host names. Return one line per URL. Raises `Invalid`."""
     routes = _valid_routes(document, converted, order, remarks)
-    names = _host_names(document, converted, routes)
+    names = host_names(document, converted, routes)
     own_origins = _own_origins(order, list(names.values()))
     origins = {
         host: own_origins.get(name) or (order.scheme, f"{host_label(order.project, name)}.{order.domain}")
@@ -93,24 +93,16 @@ def _valid_routes(
     return [replace(item, port=item.port or _guess_port(document, item, order, remarks)) for item in routes.values()]
 
 
-def checked_ports(service: dict[str, Any]) -> list[str]:
-    """Return the ports to which a service's health check connects."""
-    return [port or "80" for port in _LOCAL_URL.findall(" ".join(service.get("healthcheck", {}).get("test", ())))]
-
-
 def _guess_port(document: TemplateDocument, route: TemplateRoute, order: RenderOrder, remarks: Remarks) -> int:
-    service = document.services[route.service]
-    candidates = [*checked_ports(service), *service.get("expose", ()), document.env(route.service).get("PORT", "")]
-    port = next((int(text) for text in candidates if text.isdecimal()), order.template.port or 80)
+    service = msgspec.convert(document.services[route.service], ComposeService, strict=False)
+    port = next(iter(named_ports(service)), order.template.port or 80)
     if port != order.template.port:
         advice = f"the label {ROUTES_LABEL} in an --override file changes that"
         remarks.note(route.service, f"the template names no port for its URL, so {port} is assumed; {advice}")
     return port
 
 
-def _host_names(
-    document: TemplateDocument, converted: ConvertedTemplate, routes: list[TemplateRoute]
-) -> dict[str, str]:
+def host_names(document: TemplateDocument, converted: ConvertedTemplate, routes: list[TemplateRoute]) -> dict[str, str]:
     """Name each host after the service at its root. Further hosts of that service also get their port."""
     names: dict[str, str] = {}
 

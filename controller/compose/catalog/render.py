@@ -17,11 +17,18 @@ from controller.compose.catalog.coolify import convert_coolify
 from controller.compose.catalog.defects import note_defects
 from controller.compose.catalog.document import TemplateDocument
 from controller.compose.catalog.dokploy import convert_dokploy
-from controller.compose.catalog.hosts import checked_ports, publish_routes
+from controller.compose.catalog.hosts import publish_routes
 from controller.compose.catalog.passwords import replace_fixed_hashes, replace_fixed_passwords
-from controller.compose.catalog.types import PROJECT_DIRECTORY, ConvertedTemplate, RenderedTemplate, RenderOrder
+from controller.compose.catalog.types import (
+    PROJECT_DIRECTORY,
+    SHAPE_ERRORS,
+    ConvertedTemplate,
+    RenderedTemplate,
+    RenderOrder,
+)
 from controller.compose.catalog.values import MISSING_VALUE, TemplateValues
-from controller.compose.network import HTTP_PORT_LABEL, ROUTES_LABEL, START_TIMEOUT_S
+from controller.compose.network import HTTP_PORT_LABEL, ROUTES_LABEL, START_TIMEOUT_S, checked_ports
+from controller.compose.proxy_labels import PROXY_LABEL
 from controller.compose.reader import resolve_project
 from controller.compose.routes import PUBLIC_DATABASE_LABEL
 from controller.compose.translate import RUN_ONCE_LABEL
@@ -31,7 +38,6 @@ from controller.model.compose import ComposeInputs, ComposeResolution, LocalPath
 from discovery.wire.errors import Invalid
 from hostd.types.limits import MIB, Resources
 
-_SHAPE_ERRORS = (yaml.YAMLError, ValueError, TypeError, KeyError, AttributeError, RecursionError)
 _COPY_HINT = "correct a copy from `flynn catalog show --source`, and install it from your own catalog"
 _INSTRUCTION = re.compile(r'(?im)^[ \t]*"?#.* (run|must|need to|after|before|important|manually)\b')
 _NEVER_HTTP_PORTS = frozenset({1883, 3306, 5432, 5672, 6379, 8883, 25565, 27017})
@@ -82,7 +88,7 @@ def _convert(order: RenderOrder, known: TemplateValues, remarks: Remarks) -> Con
         if order.template.format == "coolify":
             return convert_coolify(order.template, known, remarks)
         return convert_dokploy(order, known, remarks)
-    except _SHAPE_ERRORS as error:
+    except SHAPE_ERRORS as error:
         reason = f"{type(error).__name__}: {str(error)[:300]}"
         raise Invalid(f"the template {order.template.name} is malformed ({reason})", hint=_COPY_HINT) from None
 
@@ -147,7 +153,7 @@ def _overridden(options: TemplateOptions, section: str) -> dict[tuple[str, str],
             entries = service.get(section, {})
             pairs = entries.items() if isinstance(entries, dict) else (entry.partition("=")[::2] for entry in entries)
             result |= {(name, key): str(value).replace("$$", "$") for key, value in pairs}
-    except _SHAPE_ERRORS:
+    except SHAPE_ERRORS:
         raise Invalid("the override is not one YAML document with `services`", hint="correct the file") from None
     return result
 
@@ -220,6 +226,9 @@ def _finish_labels(document: TemplateDocument, options: TemplateOptions, remarks
         if any(re.search(r"(?i)\.(basic|digest|forward)auth\.|\.ip(allow|white)list\.", key) for key in labels):
             advice = f"`flynn route update` can protect it, and --drop {name} leaves it out"
             remarks.note(name, f"WARNING: the access control in its Traefik labels does not apply; {advice}")
+        # A proxy's labels could name any domain.
+        service["labels"] = {key: value for key, value in labels.items() if not PROXY_LABEL.fullmatch(key)}
+        service.get("deploy", {}).pop("labels", None)
 
 
 def _relax_health_checks(document: TemplateDocument, options: TemplateOptions, remarks: Remarks) -> None:
@@ -234,7 +243,8 @@ def _relax_health_checks(document: TemplateDocument, options: TemplateOptions, r
         check = service.get("healthcheck", {})
         if name in required or check.get("disable") or check.get("test", ["NONE"]) == ["NONE"]:
             continue
-        ports, has_clients = checked_ports(service), document.is_named_by_others(name)
+        ports = checked_ports(check["test"])
+        has_clients = document.is_named_by_others(name)
         is_server = has_clients or name in dict(dependencies) or service.get("ports") or service.get("expose")
         if ROUTES_LABEL in service["labels"] or (is_server and not ports):
             remarks.note(name, "unlike in Docker, its health check must pass; --drop SERVICE:healthcheck removes it")

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+import yaml
 from msgspec import Struct
 
 from controller.model.catalog import AppTemplate, CatalogEntry, TemplateOptions
 from controller.model.compose import ResolvedProject
 
 ENTRIES_MAX = 5000
+SHAPE_ERRORS = (yaml.YAMLError, ValueError, TypeError, KeyError, AttributeError, RecursionError)
+"""What converting a document raises if it has the wrong shape."""
 PROJECT_DIRECTORY = "/template/code"
 """Where a template's compose file appears to be. Never change it: the names of volumes can depend on it."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import re
 from pathlib import Path
@@ -28,6 +29,7 @@ from controller.model.errors import ChangeFailed
 from controller.model.quotas import Quota
 from controller.server.changes.engine import records
 from controller.server.changes.kinds.compose import sandbox
+from controller.server.changes.kinds.compose.verification import ProjectCheck
 from discovery.wire.errors import Conflict, Invalid
 from tests.controller.cli.scripted import rows
 from tests.controller.cli.support import AsyncFlynnRunner
@@ -462,3 +464,47 @@ async def test_output_of_a_build_cannot_suggest_an_edit(flynn: AsyncFlynnRunner)
     with patch("controller.cli.compose.commands.run_change", side_effect=failure):
         result = await flynn("compose", "up", "-y", code=failure.exit_code)
     assert ("x-marker" in result.err, "To fix it" in result.err) == (True, False)
+
+
+@pytest.fixture
+def without_router(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No router runs here, so a deploy cannot request its URLs."""
+    monkeypatch.setattr(ProjectCheck, "examine", AsyncMock(return_value={}))
+    monkeypatch.setattr(ProjectCheck, "report", AsyncMock())
+
+
+@pytest.mark.usefixtures("without_router")
+async def test_proposed_url_needs_a_person_or_the_option(
+    flynn: AsyncFlynnRunner, client: FullControllerClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    compose_file(web={"expose": ["3000"]})
+    monkeypatch.setattr("sys.stdin", io.StringIO("yes\n"))
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    assert "--publish web:3000" in (await flynn("compose", "up", "-p", "silent", "-y")).out
+    assert not await client.send(LIST_ROUTES("silent-web"))
+
+    result = await flynn("compose", "up", "-p", "asked")
+    assert "port 3000 (public as HTTP)" in result.out
+    assert "make web:3000 public?" in result.err
+    assert len(await client.send(LIST_ROUTES("asked-web"))) == 1
+
+    await flynn("compose", "up", "-p", "silent", "-y", "--publish", "web=shop.example.com")
+    (route,) = await client.send(LIST_ROUTES("silent-web"))
+    assert (route.domain, route.service) == ("shop.example.com", "silent-web-web")
+
+
+@pytest.mark.usefixtures("without_router")
+async def test_host_name_in_a_label_needs_the_right_to_add_a_route(
+    client: FullControllerClient, real_controller: ControllerDaemon
+) -> None:
+    team = await real_controller.backend.directory.add_team("sales")
+    token = await sign_in(real_controller, "ann", RoleGrant(role="deployer", team_id=team.id))
+    compose_file(web={"ports": ["80:80"]})
+    assert await error_of(client, await submit(client, team="sales")) == ""
+    compose_file(web={"ports": ["80:80"], "labels": {"caddy": "a.example.com", "caddy.reverse_proxy": "{{upstreams}}"}})
+    project = (await client.send(RESOLVE_PROJECT(body=LocalProject().inputs))).project
+    async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", token) as deployer:
+        plan = await deployer.send(PLAN_PROJECT(body=ComposeRequest(project=project)), timeout_s=COMPOSE_TIMEOUT_S)
+    assert "a.example.com" in "".join(plan.lines)
+    assert plan.denial is not None
+    assert "route" in plan.denial.message

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ PATHS = {
     "/p/blank": LocalPath("file", (LocalFile("", b""),)),
     "/p/large": LocalPath("file", problem="is too large"),
     "/p/sub/../file": LocalPath("file"),
+    "https:/a.test/Dockerfile": LocalPath("missing"),
 }
 SECRETS = {name: {"file": f"/p/{name}"} for name in ("file", "text", "large")} | {"unset": {"environment": "A"}}
 DATA = {"volumes": [{"type": "volume", "source": "data", "target": "/data"}]}
@@ -57,13 +59,29 @@ def deployed(translation: ProjectTranslation, *volumes: str) -> ProjectState:
     return ProjectState({key: DeployedApp(app, volumes=frozenset(volumes)) for key, app in translation.apps.items()})
 
 
-def translated(state: ProjectState | None = None, **services: Any) -> ProjectTranslation:
+def translated(
+    state: ProjectState | None = None, published: Sequence[str] = (), /, **services: Any
+) -> ProjectTranslation:
     services = {name: {"image": "app", "networks": {"default": None}} | item for name, item in services.items()}
     project = msgspec.convert(
         {"name": "p", "services": services, "secrets": SECRETS, "configs": SECRETS}, ComposeProject
     )
-    return translate_project(replace(project, directory="/p", paths=PATHS), state or ProjectState())
+    return translate_project(
+        replace(project, directory="/p", paths=PATHS), state or ProjectState(), published=published
+    )
 
 
 def ports(*pairs: tuple[int, int], **fields: str) -> dict[str, Any]:
     return {"ports": [{"published": str(published), "target": target, **fields} for published, target in pairs]}
+
+
+def addresses(result: ProjectTranslation) -> dict[str, int]:
+    """Return the container port behind each public address."""
+    assert not result.remarks.refusals
+    found = {}
+    for app in result.apps.values():
+        targets = {port.service: port.target for process in app.processes.values() for port in process.ports}
+        for route in app.routes:
+            url = (route.domain or f"{app.name}.c.test") + route.path
+            found[url if route.kind == "http" else f"{route.kind}/{route.port}"] = targets[route.service]
+    return found

@@ -9,9 +9,9 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from controller.compose.network import http_port
-from controller.compose.types import ComposeService, DeployedApp, ProjectState, ProjectTranslation
+from controller.compose.types import ComposeService, DeployedApp, ProjectState
 from controller.model.routes import NewRoute
-from tests.controller.compose.support import DATA, ports, translated
+from tests.controller.compose.support import DATA, addresses, ports, translated
 from tests.support.compose import format_remarks
 
 CLUSTER = ProjectState(domain="c.test")
@@ -19,18 +19,6 @@ CLUSTER = ProjectState(domain="c.test")
 
 def routed(value: str) -> dict[str, Any]:
     return {"labels": {"flynn.routes": value}}
-
-
-def addresses(result: ProjectTranslation) -> dict[str, int]:
-    """Return the container port behind each public address."""
-    assert not result.remarks.refusals
-    found = {}
-    for app in result.apps.values():
-        targets = {port.service: port.target for process in app.processes.values() for port in process.ports}
-        for route in app.routes:
-            url = (route.domain or f"{app.name}.c.test") + route.path
-            found[url if route.kind == "http" else f"{route.kind}/{route.port}"] = targets[route.service]
-    return found
 
 
 def test_label_gives_ports_their_names_and_paths() -> None:

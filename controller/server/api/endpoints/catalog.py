@@ -77,7 +77,7 @@ async def resolve_template(request: ApiRequest[TemplateRequest]) -> TemplateReso
     team = await _project_team(request, apps)
     old = await _disclose_installed(request, name, apps) if apps or not request.body.template else None
     new = await next_installation(catalogs, caller, request.body, old)
-    address, scheme, domain = await _public_origin(request, name, new.address)
+    address, scheme, domain = await public_origin(request, name, new.address)
     order = RenderOrder(
         project=name, template=new.template, options=new.options, generated=new.generated, scheme=scheme, domain=domain
     )
@@ -197,7 +197,7 @@ def _not_installed(name: str) -> NotFound:
     return NotFound(f"there is no project {name[:60]!r}", hint="`flynn catalog list` shows the installed ones")
 
 
-async def _public_origin(request: ApiRequest[Any], name: str, preferred_address: str) -> tuple[str, str, str]:
+async def public_origin(request: ApiRequest[Any], name: str, preferred_address: str) -> tuple[str, str, str]:
     """Return the node address, the scheme and the parent domain of the URLs that new apps will have."""
     backend, store = request.backend, request.backend.store.raw
     nodes = await NodeRecords(store).list()

@@ -20,6 +20,7 @@ from controller.model.compose import (
 from controller.model.endpoints.compose import DEPLOY_PROJECT, PLAN_PROJECT, RESOLVE_PROJECT, STOP_PROJECT
 from controller.model.errors import AppSuspended, LimitExceeded
 from controller.model.permissions import Permission
+from controller.server.api.endpoints.catalog import public_origin
 from controller.server.api.endpoints.changes import submit
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.changes.engine.caller import CallerApi
@@ -33,8 +34,11 @@ endpoints = EndpointGroup()
 @endpoints.add(RESOLVE_PROJECT)
 async def resolve_project(request: ApiRequest[ComposeInputs]) -> ComposeResolution:
     """Run Compose on a project's files, in a job without keys."""
+    from controller.compose.types import ResolveOrder
+
     await _check_may_run_compose(request)
-    return await request.backend.compose.resolve(request.principal.name, request.body)
+    _, scheme, domain = await public_origin(request, "app", "")  # The result is the same for any app's name.
+    return await request.backend.compose.resolve(request.principal.name, ResolveOrder(request.body, scheme, domain))
 
 
 @endpoints.add(PLAN_PROJECT)

@@ -468,3 +468,9 @@ def test_plan_lists_empty_values_and_how_to_publish_a_port() -> None:
     assert "stay private" not in "".join(
         render(compose, config, override="services: {app: {ports: ['1935:1935']}}")[0].notes
     )
+
+
+def test_template_cannot_name_a_domain_in_the_labels_of_a_proxy() -> None:
+    labels = "{caddy: bank.test, caddy.reverse_proxy: '{{upstreams 80}}'}"
+    rendered, _ = render(f"services: {{a: {{image: a, labels: {labels}, deploy: {{labels: {labels}}}}}}}")
+    assert not translate_project(decode_project(rendered.project), ProjectState()).apps["a"].routes

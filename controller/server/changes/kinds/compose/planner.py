@@ -7,6 +7,7 @@ import shlex
 from collections import Counter
 from collections.abc import Sequence
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
@@ -90,6 +91,7 @@ class ProjectPlan:
             leftovers=leftovers,
             uploads=tuple(sorted({source.directory for source in sources if source})),
             keys=tuple(keys),
+            proposal=self.translation.proposal or UNSET,
         )
 
 
@@ -119,7 +121,12 @@ class ProjectPlanner:
         """Plan all apps. The translation's remarks receive every reason to refuse the project."""
         request, state = self._request, await self._read_state()
         order = TranslateOrder(
-            request.project, state, request.kept_images, request.resource_services, request.unprivileged_services
+            request.project,
+            state,
+            request.kept_images,
+            request.resource_services,
+            request.unprivileged_services,
+            request.published,
         )
         translation = await self._sandbox.translate(self._caller, order)
         for main, codes in translation.process_code.items():

@@ -24,7 +24,7 @@ from controller.compose.types import (
     TranslateOrder,
     check_service_count,
 )
-from controller.model.compose import ComposeInputs, ComposeResolution
+from controller.model.compose import ComposeResolution
 from controller.model.errors import NoHosts
 from controller.model.programs import python_arguments
 from controller.state.dashboard import dashboard_app
@@ -67,9 +67,9 @@ class ComposeSandbox:
         self._slots = asyncio.Semaphore(JOBS_MAX)
         self._caller_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
-    async def resolve(self, caller: str, inputs: ComposeInputs) -> ComposeResolution:
+    async def resolve(self, caller: str, order: ResolveOrder) -> ComposeResolution:
         """Run Compose on a project's files."""
-        return await self.call(caller, ResolveOrder(inputs), ComposeReply[ComposeResolution])
+        return await self.call(caller, order, ComposeReply[ComposeResolution])
 
     async def translate(self, caller: str, order: TranslateOrder) -> ProjectTranslation:
         """Translate a project to app configurations."""
