@@ -259,6 +259,24 @@ def test_development_file_is_built_once_with_only_its_arguments(project: Compose
     assert "No changes" in project.compose("up", "--drop-privileges", "one", MODE="second")
 
 
+def test_file_for_coolify_is_rebuilt_when_its_outside_dockerfile_changes(project: ComposeDirectory) -> None:
+    text = """
+        services:
+          web:
+            build: {context: web, dockerfile: ../Dockerfile.web, args: [REGISTRY]}
+            environment: [SERVICE_FQDN_WEB_8080]
+            exclude_from_hc: true
+            volumes: ["./missing:/optional:ro", {source: ./note, target: /note, content: inline}]
+        """
+    project.write("compose.yaml", text)
+    project.write_cgi("web/cgi-bin/env.sh", "echo $(cat /built /note) $(ls /optional) $DOCKERFILE_COMPOSE_TEXT")
+    for version in ("first", "second"):
+        steps = f"RUN echo {version} >/built\nCOPY cgi-bin /www/cgi-bin\n"
+        project.write("Dockerfile.web", f"ARG REGISTRY\nFROM $REGISTRY/tiny\n{steps}")
+        project.compose("up")
+        assert project.get("web", "/cgi-bin/env.sh") == f"{version} inline\n"
+
+
 def test_databases_become_resources_and_survive_a_rotation(project: ComposeDirectory, registry: LabRegistry) -> None:
     text = """
         services:
