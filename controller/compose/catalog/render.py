@@ -226,9 +226,10 @@ def _finish_labels(document: TemplateDocument, options: TemplateOptions, remarks
         if any(re.search(r"(?i)\.(basic|digest|forward)auth\.|\.ip(allow|white)list\.", key) for key in labels):
             advice = f"`flynn route update` can protect it, and --drop {name} leaves it out"
             remarks.note(name, f"WARNING: the access control in its Traefik labels does not apply; {advice}")
-        # A proxy's labels could name any domain.
-        service["labels"] = {key: value for key, value in labels.items() if not PROXY_LABEL.fullmatch(key)}
-        service.get("deploy", {}).pop("labels", None)
+        deploy_labels = service.get("deploy", {}).pop("labels", {})
+        if deploy_labels or any(map(PROXY_LABEL.fullmatch, labels)):  # They could name any domain.
+            remarks.note(name, f"labels are ignored, including rules for a proxy; {ROUTES_LABEL} adds domains")
+            service["labels"] = {key: value for key, value in labels.items() if not PROXY_LABEL.fullmatch(key)}
 
 
 def _relax_health_checks(document: TemplateDocument, options: TemplateOptions, remarks: Remarks) -> None:
