@@ -18,6 +18,7 @@ from controller.model.app_config import AppConfig
 from controller.model.apps import ProcessNetworks
 from controller.model.builds import COMPOSE_ARGS_VARIABLE, COMPOSE_DOCKERFILE_VARIABLE
 from controller.model.compose import ComposeInputs, LocalPath, ResolvedProject
+from controller.model.compose_overrides import ComposeOverrides
 from discovery.wire.errors import ErrorBody, Invalid
 from hostd.types.images import ImageDefaults
 
@@ -254,6 +255,7 @@ class DeployedApp:
     """Identifies the domains and paths that an earlier version of the file has declared."""
     process_images: dict[str, ImageDefaults] = field(default_factory=dict)
     """By process type, the settings of an image that differs from the app's."""
+    overrides: ComposeOverrides = field(default_factory=ComposeOverrides)
 
 
 @dataclass(frozen=True)
@@ -273,7 +275,7 @@ class Remarks:
     notes: dict[str, set[str]] = field(default_factory=dict)
     refusals: dict[str, set[str]] = field(default_factory=dict)
     leftovers: dict[str, set[str]] = field(default_factory=dict)
-    """Notes on the apps whose service is no longer in the plan."""
+    """Notes on what stays although it is not in the file. They are shown even if nothing changes."""
     refused_parts: dict[str, set[str]] = field(default_factory=dict)
     """By refusal, each `SERVICE:KEY` or `SERVICE:/MOUNT` that causes it, where that is known."""
 

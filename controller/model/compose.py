@@ -173,7 +173,7 @@ class TemplateResolution(Struct, frozen=True, kw_only=True):
 class ComposePlan(Struct, frozen=True, kw_only=True):
     """What deploying a project would change, without secret values. A plan with `refusals` cannot be applied.
 
-    `leftovers` are notes on apps that have left the project. `uploads` are the directories that have to be built.
+    `leftovers` are notes on apps and settings that the file lacks. `uploads` are the directories that have to be built.
     `denial` is the error that the caller would get for applying a valid plan now, such as a missing permission.
     `steps` is the list that the deploy runs. A new image can add to it, if it declares other ports or volumes.
     `proposal` is a guess at `ComposeRequest.published` for a new project without a URL. It is not part of this plan.

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from controller.cli import output
 from controller.cli.change import new_request_id, report_denial, run_change
+from controller.cli.compose.overrides import reset
 from controller.cli.compose.paths import to_local
 from controller.cli.deploy import source_digest, upload_directory
 from controller.cli.options import (
@@ -67,6 +68,7 @@ class ComposeGroup(CliGroup):
 
 
 group = ComposeGroup("compose", help="Deploy the services of a compose file.")
+group.add_command(reset)
 
 
 def _project_options(callback: CommandCallback) -> CommandCallback:

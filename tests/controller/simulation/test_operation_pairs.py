@@ -171,7 +171,7 @@ class PairCluster:
 def _may_fail(name: str, other: str, *, is_first: bool) -> bool:
     """Return whether an operation lacks its subject, in this cluster or once the other one has run."""
     operation = OPERATIONS[name]
-    if operation.is_refused or (name == "promote" and other.startswith("compose")):
+    if operation.is_refused or (name in ("promote", "apply") and other.startswith("compose")):
         return True
     if other in ("delete", "rename", "remove", "api-detach") and not operation.keeps_lock:
         return True

@@ -34,6 +34,7 @@ from controller.model.endpoints.apps import (
 from controller.model.permissions import ROOT_GRANT, Permission, check_permission, has_role
 from controller.server.api.endpoints.edge.routes import urls_of
 from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.changes.kinds import overrides
 from controller.server.changes.kinds.appconfig import setup
 from controller.server.pending import pending_settings
 from controller.server.status import app_statuses
@@ -120,7 +121,11 @@ async def get_app(request: ApiRequest[None]) -> App:
 @endpoints.add(UPDATE_APP)
 async def update_app(request: ApiRequest[AppChange]) -> App:
     """Update an app's metadata, deploy timeout, links or networks."""
-    return await request.backend.store.change_app(request.app.id, await admit_app_change(request))
+    store = request.backend.store
+    app = await store.change_app(request.app.id, await admit_app_change(request))
+    if request.body.deploy_timeout_s is not None and not request.is_local:
+        await overrides.record_name(store, app, overrides.DEPLOY_TIMEOUT_NAME)
+    return app
 
 
 async def admit_app_change(request: ApiRequest[AppChange]) -> Callable[[App], App]:

@@ -10,6 +10,7 @@ from controller.model.formations import Formation, Scale
 from controller.model.names import is_web
 from controller.server.api.endpoints.releases import current_release
 from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.changes.kinds import overrides
 from controller.state import ownership, validation
 from controller.state.autoscaling.records import AutoscaleRules
 from hostd.tables import SUSPENSIONS
@@ -44,6 +45,8 @@ async def scale_app(request: ApiRequest[Scale]) -> Formation:
             formation = await store.set_formation(app.id, release.id, lambda old_counts: old_counts | counts)
     if any(is_web(type) and count for type, count in scale.processes.items()):
         await store.wake(app.id)
+    if release.id == app.release_id and not request.is_local:
+        await overrides.record_counts(store, app, scale.processes)
     return formation
 
 

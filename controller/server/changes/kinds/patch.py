@@ -7,6 +7,7 @@ from functools import partial
 from controller.model import redaction
 from controller.model.app_config import NO_RELEASE
 from controller.model.apps import App, AppChange
+from controller.model.compose_overrides import follows_compose_file
 from controller.model.config_patch import ConfigPatch, LinkEdit, Rollback
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.apps import GET_APP, UPDATE_APP
@@ -19,9 +20,10 @@ from controller.model.releases import HIDDEN_VALUE, NewRelease, Release, Release
 from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.records import NewChange
 from controller.server.changes.engine.run import ChangeRun, ChangeStep
-from controller.server.changes.kinds import edits, single_app
+from controller.server.changes.kinds import edits, overrides, single_app
 from controller.server.changes.steps import local_data, operations, volumes
-from controller.server.changes.steps.plan import AppDeploy
+from controller.server.changes.steps.plan import AppDeploy, SettingSteps
+from controller.server.changes.steps.settings import ChangeSetting
 from controller.state.admission.references import is_resolved, references_of
 from controller.state.validation import check_base_release
 from discovery.wire.errors import Invalid
@@ -32,6 +34,7 @@ KIND = "config"
 async def prepare_patch(app: App, patch: ConfigPatch, api: CallerApi) -> NewChange:
     """Check a patch against the app as it is now. Raises what the endpoints that it needs would raise."""
     summary = edits.describe(patch)
+    await overrides.check_patch(api.store, app, patch)
     deploy = CREATE_DEPLOYMENT(app.id, body=NewDeployment(release_id=""))
     if patch.link:
         await api.check(UPDATE_APP(app.id, body=AppChange(links=edits.edited_links(app, patch.link))), app)
@@ -99,9 +102,21 @@ async def deploy_edits(run: ChangeRun, app_id: str, patch: ConfigPatch) -> None:
                 if not is_resolved(text, values):
                     run.print(f"Warning: {name} contains {text}, which no resource provides now", is_notice=True)
     if app.target:
-        await single_app.deploy_release(run, app)
+        await _deploy_patched(run, app, patch)
     elif not patch.redeploy and not patch.volume_size:
+        await overrides.record_patch(run.api.store, app.app, patch)  # The user may have set the file's own value.
         run.print("nothing to change")
+
+
+async def _deploy_patched(run: ChangeRun, app: AppDeploy, patch: ConfigPatch) -> None:
+    """Deploy an app's target. In a compose project, record the patch's overrides once its release is sure to stay."""
+
+    async def record(run: ChangeRun) -> None:
+        await overrides.record_patch(run.api.store, app.app, patch)
+
+    if follows_compose_file(app.app):
+        app.settings = SettingSteps(finishing=[ChangeSetting(app=app.app, action=record)])
+    await single_app.deploy_release(run, app)
 
 
 async def renew_release(run: ChangeRun, app_id: str) -> None:
@@ -131,4 +146,4 @@ async def _roll_back(run: ChangeRun, rollback: Rollback) -> None:
         target = await _rollback_target(run.api, app.app.id, rollback)
         check_base_release(ReleaseRef(release_id=target.id, base_id=rollback.base_id), app.app)
         app.target = await run.api.store.release(app.app.id, target.id)
-    await single_app.deploy_release(run, app)
+    await _deploy_patched(run, app, ConfigPatch(rollback=rollback))

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from msgspec.structs import asdict, replace
 
 from controller.model.apps import App
+from controller.model.compose_overrides import follows_compose_file
 from controller.model.endpoints.routes import (
     ADD_ROUTE,
     LIST_ALL_ROUTES,
@@ -21,6 +22,7 @@ from controller.model.permissions import Permission
 from controller.model.routes import AppProbe, NewCertificate, NewRoute, RouteChange, RouteUrl
 from controller.server import probe
 from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
+from controller.server.changes.kinds import overrides
 from controller.state import domains, ownership, validation
 from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.usage import check_route_ports
@@ -107,6 +109,7 @@ async def add_route(request: ApiRequest[NewRoute]) -> Route:
     if record:
         await backend.certificates.put(record, await backend.routes.list(app.id))
     await _record_event(backend.store, "route", route)
+    await _record_override(request, route)
     return _redact(route)
 
 
@@ -159,6 +162,9 @@ async def update_route(request: ApiRequest[RouteChange]) -> Route:
     elif certificate == "":
         with contextlib.suppress(CertificateNotFound):
             await backend.certificates.remove(route.owner, route.domain)
+    if change.service not in (None, route.service):
+        await _record_override(request, route)
+        await _record_override(request, replace(route, service=change.service))
     route = await backend.routes.get(route.id)
     await _record_event(backend.store, "route", route)
     return _redact(route)
@@ -170,6 +176,14 @@ async def remove_route(request: ApiRequest[None]) -> None:
     route = await _find_route(request.backend, request.app, request.http.path["route"])
     await request.backend.routes.remove(route.id)
     await _record_event(request.backend.store, "route_deleted", route)
+    await _record_override(request, route)
+
+
+async def _record_override(request: ApiRequest[Any], route: Route) -> None:
+    """Keep the next deploy of a compose project from undoing a user's edit of a route."""
+    if follows_compose_file(request.app) and not request.is_local:
+        settings = await request.backend.provisioner.edge_settings()
+        await overrides.record_route(request.backend.store, request.app, route, settings.domain)
 
 
 async def _check_cluster_version(backend: ApiBackend, options: NewRoute | RouteChange) -> None:

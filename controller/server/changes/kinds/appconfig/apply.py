@@ -19,7 +19,7 @@ from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.records import NewChange
 from controller.server.changes.engine.run import ChangeRun
 from controller.server.changes.engine.steps import expect_steps
-from controller.server.changes.kinds import code, single_app
+from controller.server.changes.kinds import code, overrides, single_app
 from controller.server.changes.kinds.appconfig.diff import DEFAULT_ROUTE_SECTION, for_app, route_label
 from controller.server.changes.kinds.appconfig.planning import ConfigPlan
 from controller.server.changes.kinds.appconfig.reading import find_app, plan_config, read_snapshot
@@ -79,6 +79,7 @@ async def prepare_apply(request: ApplyRequest, api: CallerApi) -> NewChange:
 
 
 async def _check_request(api: CallerApi, request: ApplyRequest, plan: ConfigPlan) -> None:
+    await overrides.check_applied_changes(api.store, plan.snapshot.app, plan.changes)
     if CREATION_KEY in (request.confirmed or ()):
         await check_not_taken(api, plan.snapshot.app, request.team)
     if request.confirmed is not None and {change.key for change in plan.changes} - {*request.confirmed}:

@@ -24,6 +24,7 @@ from controller.compose.types import (
 from controller.model.app_config import AppConfig, ConfigChange
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
 from controller.model.compose import ComposeContext, ComposePlan, ComposeRequest, project_apps
+from controller.model.compose_overrides import read_overrides
 from controller.model.endpoints.apps import LIST_APPS
 from controller.model.endpoints.artifacts import GET_IMAGE_DEFAULTS
 from controller.model.endpoints.cluster import GET_CLUSTER
@@ -39,6 +40,7 @@ from controller.server.changes.kinds.appconfig.reading import plan_config, read_
 from controller.server.changes.kinds.compose.images import pending_images, source_name
 from controller.server.changes.kinds.compose.report import format_plan, replaces_jobs
 from controller.server.changes.kinds.compose.sandbox import ComposeSandbox
+from controller.server.changes.kinds.overrides import keep_overrides
 from controller.server.changes.steps.migration import has_task_run
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.limits import check_maxima
@@ -131,6 +133,8 @@ class ProjectPlanner:
         translation = await self._sandbox.translate(self._caller, order)
         for main, codes in translation.process_code.items():
             translation.apps[main] = self._with_images(translation.apps[main], codes, order.state.apps.get(main))
+        for main in translation.apps.keys() & state.apps.keys():
+            keep_overrides(translation, main, state.apps[main])
         plans, remarks = {}, translation.remarks
         ports = Counter(port for config in translation.apps.values() for port in _fixed_ports(config))
         for main, config in translation.apps.items():
@@ -225,6 +229,7 @@ class ProjectPlanner:
             frozenset(volume.name for volume in volumes if volume.state != "new"),
             route_keys=frozenset(app.meta.get(ROUTES_META_KEY, "").split()),
             process_images=images,
+            overrides=read_overrides(app),
         )
 
 
