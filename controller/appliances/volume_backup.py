@@ -135,7 +135,7 @@ async def _restore(repository: ResticRepository, item: VolumeJobItem) -> None:
             raise
         raise EngineFailed(
             f"backup {item.backup_id} does not fit into volume {item.name}. "
-            "Enlarge the volume with `flynn volume remove` and `flynn volume add --size`, which keep its data"
+            "Enlarge the volume with `flynn volume resize`"
         ) from error
     await run_program(["sync", "--file-system", Path(MOUNTS_DIR, item.name)], timeout_s=TRANSFER_TIMEOUT_S)
 

@@ -408,7 +408,8 @@ def _standard_ports(evidence: FailureEvidence) -> _SuggestedFix:
     cause = f"The app gets its database's host in {', '.join(env)}, but not the port, which is not the standard one."
     commands = tuple(dict.fromkeys(host.link_command for host in evidence.portless_hosts))
     if len(commands) > len(set(env.values())):  # Two databases would get the same name.
-        return _SuggestedFix(f"{cause} See `flynn link add --help`.")
+        advice = "Set the port in the compose file." if evidence.is_compose_app else "See `flynn link add --help`."
+        return _SuggestedFix(f"{cause} {advice}")
     return _SuggestedFix(f"{cause} A link provides the standard port.", commands, env)
 
 
@@ -494,6 +495,7 @@ def _silent_error(evidence: FailureEvidence) -> _SuggestedFix | None:
 
 
 def _migration(cause: str, evidence: FailureEvidence) -> _SuggestedFix:
+    keep_file = "add a volume in the compose file" if evidence.is_compose_app else "flynn volume keep PATH"
     if not evidence.survey.migration:
         arguments = evidence.survey.schema_arguments(evidence.process_type)
         can_load = evidence.is_running if evidence.survey.schema_script else bool(evidence.resource_variables)
@@ -502,7 +504,7 @@ def _migration(cause: str, evidence: FailureEvidence) -> _SuggestedFix:
         if evidence.has_release_command:
             return _SuggestedFix(f"{cause} Check that the app's release command creates it.")
         if _uses_file_database(evidence) and not _is_database_persistent(_SuggestedFix(cause), evidence):
-            return _SuggestedFix(f"{cause} Create it when the app starts, and keep its file: flynn volume keep PATH")
+            return _SuggestedFix(f"{cause} Create it when the app starts, and keep its file: {keep_file}")
         place = "a service named migrate" if evidence.is_compose_app else "the Procfile: `release: COMMAND`"
         return _SuggestedFix(f"{cause} Run the app's migrations in {place}")
     if not _uses_file_database(evidence):
@@ -514,7 +516,7 @@ def _migration(cause: str, evidence: FailureEvidence) -> _SuggestedFix:
     remedy = _SuggestedFix(cause, migrates=True)
     if _is_database_persistent(remedy, evidence):
         return remedy
-    return replace(remedy, cause=f"{cause}\nA SQLite file is lost at each restart, until: flynn volume keep PATH")
+    return replace(remedy, cause=f"{cause}\nA SQLite file is lost at each restart, until: {keep_file}")
 
 
 def _refused_host(evidence: FailureEvidence) -> _SuggestedFix | None:

@@ -66,6 +66,13 @@ def test_external_database_and_compose_file_are_not_overridden() -> None:
     assert not diagnose(replace(evidence, is_compose_app=True)).command
 
 
+def test_compose_service_is_not_told_to_run_a_refused_command() -> None:
+    for survey in (DJANGO.survey, CodeSurvey()):
+        evidence = replace(DJANGO, output="no such table: users", survey=survey)
+        assert "flynn volume keep" in diagnose(evidence).hint
+        assert "flynn volume keep" not in diagnose(replace(evidence, is_compose_app=True)).hint
+
+
 def test_sqlite_gets_no_release_line_and_another_error_no_migration() -> None:
     assert diagnose(DJANGO).command == "flynn -a a exec web -- python manage.py migrate"
     assert "release:" not in diagnose(DJANGO).hint
