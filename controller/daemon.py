@@ -77,6 +77,7 @@ from controller.model.shared_variables import SHARED_ENV_KIND
 from controller.server.api.app import create_application
 from controller.server.api.local import LocalApi
 from controller.server.api.routing import ApiBackend
+from controller.server.attempt_changes import AttemptChanges
 from controller.server.auth.authenticator import Authenticator, parse_keys
 from controller.server.changes.engine.executor import ChangeExecutor
 from controller.server.changes.engine.run import ChangeFunction, ChangeRun
@@ -194,7 +195,9 @@ class ControllerDaemon:
         self._deliveries = DeliveryRunner(
             self.store,
             self.backend.webhooks,
+            self.backend.attempts,
             builds=self.backend.builds,
+            changes=AttemptChanges(self.backend),
             review_apps=self.backend.review_apps,
             resources=self.backend.resources,
             routes=self.routes,

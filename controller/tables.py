@@ -14,7 +14,7 @@ from controller.model.auth import AccessToken, Team, User
 from controller.model.builds import BuildOutcome, StoredUpload
 from controller.model.catalog import InstalledTemplate
 from controller.model.changes import AppHold, ChangeEvent, ChangeJournal, StoredChange, StoredUndo
-from controller.model.ci import DeliveryQueue, Webhook
+from controller.model.ci import DeliveryQueue, StoredSource
 from controller.model.cluster import BlobKey, ClusterCa, StoredRegistry, bucket_of
 from controller.model.cron import Schedule
 from controller.model.deployments import Deployment, DeploymentEvent
@@ -22,6 +22,7 @@ from controller.model.events import Event
 from controller.model.forks import StoredFork
 from controller.model.formations import AutoscaleRule, Formation
 from controller.model.history import StoredHistory
+from controller.model.projects import ProjectSettings
 from controller.model.quotas import JobMaximum, Quota
 from controller.model.recovery_kit import KitSettings, KitStatus
 from controller.model.rehearsals import RehearsalReport, RehearsalRule
@@ -142,6 +143,8 @@ CLUSTER_CA = CATALOG.add(Table("/controller/cluster_ca", ClusterCa, owner=Owner.
 """The CA for routed names. Deleting the record replaces the CA."""
 INSTALLED_TEMPLATES = CATALOG.add(Table("/controller/templates/", InstalledTemplate, owner=Owner.APP, backup=INCLUDE))
 """Each app of a project has a copy, so that the generated passwords last as long as any data that needs them."""
+PROJECT_SETTINGS = CATALOG.add(Table("/controller/project_settings/", ProjectSettings, owner=Owner.APP, backup=INCLUDE))
+"""Each app of a project has a copy, for the same reason."""
 FORKS = CATALOG.add(Table("/controller/forks/", StoredFork, owner=Owner.APP, backup=OMIT))
 """By the ID of the fork's first app."""
 
@@ -202,13 +205,13 @@ AUDIT_SEGMENTS = CATALOG.add(
 )
 AUDIT_INDEX = CATALOG.add(Table("/controller/audit/index/", SegmentSummary, owner=Owner.CLUSTER, backup=INCLUDE))
 
-# Webhooks and alerts
-WEBHOOKS = CATALOG.add(Table("/controller/webhooks/", Webhook, owner=Owner.APP, backup=INCLUDE))
+# Sources, attempts to deploy, and alerts
+SOURCES = CATALOG.add(Table("/controller/webhooks/", StoredSource, owner=Owner.APP, backup=INCLUDE))
 WEBHOOK_QUEUES = CATALOG.add(Table("/controller/webhook_queues/", DeliveryQueue, owner=Owner.APP, backup=INCLUDE))
 WEBHOOK_OUTPUTS = CATALOG.add(
-    Table("/controller/webhook_outputs/", str, owner=Owner.APP, backup=INCLUDE, is_json=False, is_derived=True)
+    Table("/controller/webhook_outputs/", str, owner=Owner.APP, backup=OMIT, is_json=False, is_derived=True)
 )
-"""By `APP_ID/DELIVERY_NUMBER`."""
+"""The end of each attempt's log, by `APP_ID/DELIVERY_NUMBER`. It changes every second of a build, so no kit has it."""
 ALERT_CHANNELS = CATALOG.add(Table("/controller/alert_channels/", AlertChannel, owner=Owner.CLUSTER, backup=INCLUDE))
 """By name."""
 CURRENT_PROBLEMS = CATALOG.add(

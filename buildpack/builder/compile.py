@@ -12,6 +12,7 @@ Environment:
     PREVIOUS_BUILD: a `context.PreviousBuild` as JSON.
     SOURCE_URL, SLUG_URL, RESULT_URL: one-time blob store URLs.
     SOURCE_VERSION, SUBMODULES: the commit, and its submodules as `git ls-tree` lines.
+    SOURCE_DIRECTORY: the only directory of the source to keep, if that is a checkout with several build contexts.
     BLOBSTORES, LFS_TICKET: the instances to fetch Git LFS objects from, and the ticket that authorizes it.
     KEY_LAYER: the SHA-256 and size of the current slug, if it may hold the app's secret key. The ticket covers it.
     BLOBSTORE_CA: see `buildpack.builder.transfer`.
@@ -101,6 +102,7 @@ class BuildTask:
     previous: context.PreviousBuild = field(default_factory=context.PreviousBuild)
     buildpacks: Sequence[str] = ()
     predeploy: str = ""
+    source_directory: str = ""
 
     @property
     def is_compose_service(self) -> bool:
@@ -120,6 +122,7 @@ class BuildTask:
         return cls(
             app_name=environment["APP_NAME"],
             source_url=environment["SOURCE_URL"],
+            source_directory=environment.get("SOURCE_DIRECTORY", ""),
             slug_url=environment["SLUG_URL"],
             result_url=environment["RESULT_URL"],
             version=environment.get("SOURCE_VERSION", ""),
@@ -324,6 +327,8 @@ def _compiler_inputs(task: BuildTask) -> InstallInputs:
 def fetch_source(task: BuildTask, environment: Mapping[str, str]) -> dict[Path, tuple[str, int]]:
     """Fetch the source and apply `.slugignore`. Return its Git LFS pointers, whose objects are still missing."""
     source.unpack(task.source_url, task.root_dir)
+    if task.source_directory:
+        source.keep_only(task.root_dir, task.source_directory)
     source.fetch_submodules(
         task.submodules, context.BuildContext(task.root_dir, task.cache_dir, task.app_environment, environment)
     )

@@ -52,6 +52,25 @@ def unpack(url: str, app: Path) -> None:
         if "No space left" in stderr or "Wrote only" in stderr:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         raise BuildError(f"Failed to unpack the source: {stderr[-300:]}")
+    _check_reserved_name(app)
+
+
+def keep_only(app: Path, directory: str) -> None:
+    """Replace the files in `app` with those of one of its directories. Raises `BuildError`."""
+    entries = list(app.iterdir())
+    checkout = Path(tempfile.mkdtemp(dir=app))  # It is on the same file system, so nothing has to be copied.
+    for entry in entries:
+        entry.rename(checkout / entry.name)
+    selected = (checkout / directory).resolve()
+    if not selected.is_dir() or not selected.is_relative_to(checkout.resolve()):
+        raise BuildError(f"The build context {directory} is not a directory of the repository")
+    for entry in list(selected.iterdir()):
+        entry.rename(app / entry.name)
+    shutil.rmtree(checkout)
+    _check_reserved_name(app)
+
+
+def _check_reserved_name(app: Path) -> None:
     if os.path.lexists(app / ".hostd"):
         raise BuildError("The repository contains .hostd, which is a reserved name", "Rename or remove it.")
 

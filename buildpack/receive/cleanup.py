@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from buildpack.errors import PushInProgress, RepositoryMissing
 from buildpack.receive.bundles import BundleStore, GitLock
@@ -20,9 +20,10 @@ from controller.client.asynchronous import ControllerClient
 from controller.model.apps import BundleChain
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.artifacts import LIST_ARTIFACTS
+from controller.model.endpoints.sources import LIST_AWAITED_ARCHIVES
 from controller.model.errors import AppNotFound
 from discovery.errors import RecordUnreadable
-from discovery.wire.errors import Unavailable
+from discovery.wire.errors import NotFound, Unavailable
 
 log = logging.getLogger(__name__)
 
@@ -89,6 +90,8 @@ class StorageCleanup:
         }
         for chain in (await self._bundles.all_chains()).complete().values():
             referenced_digests |= {*chain.lfs_digests, *(bundle.digest for bundle in chain.bundles)}
+        with suppress(NotFound):  # A controller of release 1.1.0 lacks this endpoint, and has no such archives.
+            referenced_digests.update(await self._controller.send(LIST_AWAITED_ARCHIVES()))
         for instance, digests in digests_by_instance.items():
             for digest in sorted(digests - referenced_digests):
                 await self._blobstore.delete(instance, digest, min_age_s=UNREFERENCED_RETENTION_S)

@@ -376,7 +376,7 @@ class GitServer:
             process.stderr.write(NOT_REBUILT_MESSAGE)
         if push.is_recording:  # Otherwise it lacks the lock, and has changed no ref.
             await self._repositories.pack_refs(push.repository)
-        return 1 if push.serving_error else status
+        return 1 if push.deferred_error else status
 
 
 class IdleExit:
@@ -529,11 +529,13 @@ async def running(
             bundles = BundleStore(store, blobstore, repositories)
             builder = Builder(controller, blobstore, settings.build)
             hook_socket = Path(scratch_dir, "push.sock")
-            hooks = HookServer(controller, builder, repositories, bundles, hook_socket, builds_max=settings.builds_max)
+            hooks = HookServer(
+                controller, builder, blobstore, repositories, bundles, hook_socket, builds_max=settings.builds_max
+            )
             server = GitServer(controller, blobstore, repositories, bundles, hooks)
             ssh_server = SshFrontend(controller, settings.router_token, keys, server.handle)
             fetcher = BranchFetcher(builder, blobstore, settings.build)
-            deploys = RemoteDeploys(controller, builder, fetcher, bundles, hooks.build_slots)
+            deploys = RemoteDeploys(controller, builder, fetcher, blobstore, bundles, hooks.build_slots)
             api = BuildApi(deploys, repositories, blobstore, settings.api_keys, server.linger)
             port = listener.getsockname()[1]
             ssh_clients = [client for client in clients if client.getsockname()[1] == port]

@@ -20,21 +20,33 @@ import msgspec
 
 from buildpack.errors import PushRefused
 from buildpack.receive import hook
+from buildpack.receive.archives import store_archive
+from buildpack.receive.attempts import AttemptRecorder, deploy_pushed_project
 from buildpack.receive.bundles import BundleStore, GitLock, StoredChain
 from buildpack.receive.fair_queue import BuildQueue
 from buildpack.receive.pipeline.build import Builder
 from buildpack.receive.pipeline.progress import deploy_progress
-from buildpack.receive.pipeline.types import DISCARD_OPTION, REHEARSE_OPTION, BuildOutput, BuildSource, ProgressCallback
+from buildpack.receive.pipeline.types import (
+    DISCARD_OPTION,
+    REHEARSE_OPTION,
+    BuildOutput,
+    BuildSource,
+    ProgressCallback,
+    ProgressTracker,
+)
 from buildpack.receive.repositories import QUARANTINE_VARIABLES, Repositories
 from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.ssh_server import Pusher
+from controller.blobstore.client import BlobClient
 from controller.client.asynchronous import ControllerClient
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App, BundleChain, NewReviewApp
-from controller.model.builds import GitAccess
+from controller.model.builds import BuildOutcome, GitAccess
 from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.review_apps import ENSURE_REVIEW_APP, LIST_REVIEW_APPS
 from controller.model.errors import AppNotServing
 from controller.model.forks import FORK_USERNAME
+from controller.model.projects import deployed_project, is_source_app
+from controller.model.sources import PushedAttempt
 from discovery.kit.sanitize import escape_controls
 from discovery.wire.acceptor import close_server
 from discovery.wire.errors import ServiceError
@@ -134,19 +146,12 @@ class Push:
     is_recording: bool = False
     """Set once it holds the repository's lock for good. The stored chain is then ahead of the local refs."""
     has_hook_run: bool = False
-    serving_error: AppNotServing | None = None
-    """Set if the release is current but fails. git then accepts the commit, and the session still ends with 1."""
+    deferred_error: ServiceError | None = None
+    """Set if the release is current but fails, or waits for an approval. git accepts the commit, but ends with 1."""
 
     @property
     def description(self) -> str:
         return f"a push by {self.pusher.name}"
-
-    @contextmanager
-    def deferring_serving_error(self) -> Iterator[None]:
-        try:
-            yield
-        except AppNotServing as error:
-            self.serving_error = error
 
 
 def check_updates(updates: Sequence[str]) -> None:
@@ -219,6 +224,7 @@ class HookServer:
         self,
         controller: ControllerClient,
         builder: Builder,
+        blobstore: BlobClient,
         repositories: Repositories,
         bundles: BundleStore,
         socket_path: Path,
@@ -227,6 +233,7 @@ class HookServer:
     ) -> None:
         self._controller = controller
         self._builder = builder
+        self._blobstore = blobstore
         self._repositories = repositories
         self._bundles = bundles
         self.socket_path = socket_path
@@ -290,7 +297,7 @@ class HookServer:
                 deploy_task = tasks.create_task(self._deploy(push, env, lines, channel))
                 disconnect_task = tasks.create_task(_cancel_on_disconnect(reader, deploy_task))
                 status = await deploy_task
-                push.access.outcome = "failed" if status or push.serving_error else "ok"
+                push.access.outcome = "failed" if status or push.deferred_error else "ok"
                 disconnect_task.cancel()
         except* (OSError, asyncio.CancelledError):
             log.info("push to %s: client disconnected", push.app.name)
@@ -312,10 +319,10 @@ class HookServer:
             log.exception("push to %s failed", push.app.name)
             await channel.send_line(" !     internal error; see the log of the gitreceive app")
             return 1
-        if push.serving_error:
-            push.access.error = push.serving_error.code
+        if push.deferred_error:
+            push.access.error = push.deferred_error.code
             await channel.send_line("-----> The commit is stored. git reports a failure only because of this:")
-            await channel.send_error(push.serving_error)
+            await channel.send_error(push.deferred_error)
         return 0
 
     async def _process_push(self, push: Push, request: HookRequest, report: ProgressCallback) -> None:
@@ -333,16 +340,11 @@ class HookServer:
             await self._repositories.check_tree(push.repository, target.commit, quarantine)
         await self._check_refs(push, request, report)
         uploaded, lfs_digests = None, None
-        if target:
-            app = await self._target_app(push, target, report)
-            if push.target_id != app.id:
-                await self.lock_target(push, app, report)
-                await self._check_refs(push, request, report)  # An earlier push may have moved the branch.
-            built = await self._build(push, app, target, request, report)
-            # Upload first, so that a failure of the blob store leaves no release whose commit cannot be stored.
-            async with self._bundles.lock(GitLock.REPOSITORY, push.app.id, push.description, report):
-                uploaded = await self._upload(push, request, target)
-            lfs_digests = await self._release(push, app, target, built, report)
+        # A branch that is pushed to the app of one service gets a review app of that service alone.
+        if target and deployed_project(push.app) and (is_source_app(push.app) or not target.is_review):
+            uploaded = await self._deploy_project(push, target, request, report)
+        elif target:
+            uploaded, lfs_digests = await self._deploy_app(push, target, request, report)
         if has_review_apps:
             await self._update_review_apps(push.app, branches(request.updates), target, report)
         lock = self._bundles.lock(GitLock.REPOSITORY, push.app.id, push.description, report)
@@ -356,6 +358,59 @@ class HookServer:
         await self._bundles.record(push.app.id, push.stored_chain, uploaded)
         with suppress(ServiceError):  # the push is recorded, so the next command will update this copy
             await self._repositories.set_head(push.repository, uploaded.head)
+
+    async def _deploy_app(
+        self, push: Push, target: PushTarget, request: HookRequest, report: ProgressCallback
+    ) -> tuple[BundleChain, set[str] | None]:
+        """Build and release a commit. Return the uploaded commits, and the digests of the build's Git LFS objects."""
+        app = await self._target_app(push, target, report)
+        if push.target_id != app.id:
+            await self.lock_target(push, app, report)
+            await self._check_refs(push, request, report)  # An earlier push may have moved the branch.
+        recorder = AttemptRecorder(self._controller, app.id, ProgressTracker(), report)
+        uploaded, lfs_digests = None, None
+        try:
+            async with recorder.recording(await self._describe(push, target, request)):
+                built = await self._build(push, app, target, request, recorder)
+                lfs_digests = set(built[1].result.lfs_digests) if built else None
+                # Upload first, so that a failure of the blob store leaves no release whose commit cannot be stored.
+                async with self._bundles.lock(GitLock.REPOSITORY, push.app.id, push.description, recorder.report):
+                    uploaded = await self._upload(push, request, target)
+                recorder.outcome = await self._release(push, app, target, built, recorder.report)
+        except AppNotServing as error:
+            push.deferred_error = error
+        assert uploaded is not None
+        return uploaded, lfs_digests
+
+    async def _deploy_project(
+        self, push: Push, target: PushTarget, request: HookRequest, report: ProgressCallback
+    ) -> BundleChain:
+        """Have the controller deploy a commit to the app's whole compose project. Return the uploaded commits."""
+        if await self._repositories.submodules(push.repository, target.commit, request.quarantine):
+            hint = "connect its repository with `flynn source set URL`, or use `flynn deploy .`"
+            raise PushRefused("a push does not include the submodules of a compose project", hint=hint)
+        content = self._repositories.archive(push.repository, target.commit, request.quarantine)
+        archive = await store_archive(self._blobstore, push.app.id, content)
+        async with self._bundles.lock(GitLock.REPOSITORY, push.app.id, push.description, report):
+            uploaded = await self._upload(push, request, target)
+        pushed = await self._describe(push, target, request)
+        pushed = msgspec.structs.replace(pushed, archive_digest=archive.digest, is_review=target.is_review)
+        push.deadline.reschedule(None)  # The attempt may wait for others, and its change has a limit of its own.
+        attempt = await deploy_pushed_project(self._controller, push.app.id, pushed, report)
+        push.deadline.reschedule(asyncio.get_running_loop().time() + PUSH_TIMEOUT_S)
+        push.deferred_error = attempt.failure()
+        return uploaded
+
+    async def _describe(self, push: Push, target: PushTarget, request: HookRequest) -> PushedAttempt:
+        return PushedAttempt(
+            requester=push.pusher.name,
+            fingerprint=push.pusher.key.sha256,
+            branch=target.branch,
+            commit=target.commit,
+            commit_info=await self._repositories.commit_info(push.repository, target.commit, request.quarantine),
+            is_rehearsed=REHEARSE_OPTION in request.options,
+            discards_files=DISCARD_OPTION in request.options,
+        )
 
     async def _refs_after(self, push: Push, request: HookRequest) -> dict[str, str]:
         """Update the local copy, and return its refs after the push. Hold the repository's lock."""
@@ -402,9 +457,10 @@ class HookServer:
                 await report(f"       {app.name} was not updated. To deploy it, push {branch} separately.")
 
     async def _build(
-        self, push: Push, app: App, target: PushTarget, request: HookRequest, report: ProgressCallback
+        self, push: Push, app: App, target: PushTarget, request: HookRequest, recorder: AttemptRecorder
     ) -> tuple[BuildSource, BuildOutput] | None:
         """Build a commit, unless the app already runs it."""
+        report = recorder.report
 
         async def report_position(position: int) -> None:
             push.deadline.reschedule(None)
@@ -429,6 +485,7 @@ class HookServer:
                 submodules=await self._repositories.submodules(push.repository, target.commit, quarantine),
                 has_dockerfile=await self._repositories.has_dockerfile(push.repository, target.commit, quarantine),
                 repository_id=push.app.id,
+                progress=recorder.progress,
                 is_rebuild=REBUILD_OPTION in request.options,
                 is_rehearsed=REHEARSE_OPTION in request.options,
                 discards_files=DISCARD_OPTION in request.options,
@@ -447,22 +504,22 @@ class HookServer:
         target: PushTarget,
         built: tuple[BuildSource, BuildOutput] | None,
         report: ProgressCallback,
-    ) -> set[str] | None:
-        """Deploy a build, or else check the current release. Return the digests of the build's Git LFS objects."""
+    ) -> BuildOutcome:
+        """Deploy a build, or else check the current release. Raises `AppNotServing` if it is current but fails."""
         releaser = self._builder.releaser
         if built is None:
             await report("-----> No changes affect this app, keeping the current release")
             await report(
                 f"       To force a build, push a new commit with: git push -o {REBUILD_OPTION} flynn {target.branch}"
             )
-            with push.deferring_serving_error():
-                await releaser.verify(app, target.commit, push.pusher.name, report)
-            return None
+            await releaser.verify(app, target.commit, push.pusher.name, report)
+            return BuildOutcome(commit=target.commit)
         source, output = built
-        with push.deferring_serving_error():
-            number = (await releaser.deploy(source, output, report)).release_number
-            log.info("push to %s by %s: %s is release %d", app.name, push.pusher, target.commit[:12], number)
-        return set(output.result.lfs_digests)
+        outcome = await releaser.deploy(source, output, report)
+        log.info(
+            "push to %s by %s: %s is release %d", app.name, push.pusher, target.commit[:12], outcome.release_number
+        )
+        return outcome
 
     async def _is_built(self, push: Push, app: App, commit: str, quarantine: Mapping[str, str]) -> bool:
         """Return whether the current release was built from equivalent source, with the same Git LFS objects."""

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from buildpack.errors import AppBuildFailed, PushRefused
 from controller.blobstore.errors import InsufficientStorage
+from controller.model.builds import COMMIT_INFO_FORMAT, CommitInfo
 from discovery.wire.errors import Internal, Invalid, ServiceError
 
 log = logging.getLogger(__name__)
@@ -276,6 +277,11 @@ class Repositories:
         """Return the commit's submodule entries (gitlinks) as `git ls-tree` lines."""
         listing = await self._git("ls-tree", "-r", "-d", END_OF_OPTIONS, commit, cwd=repository, env=quarantine)
         return "".join(line for line in listing.splitlines(keepends=True) if line.startswith("160000 "))
+
+    async def commit_info(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> CommitInfo:
+        """Return the subject and the author of a commit, which may still be in quarantine."""
+        arguments = ("log", "--max-count=1", f"--format={COMMIT_INFO_FORMAT}", END_OF_OPTIONS, commit)
+        return CommitInfo.from_log(await self._git(*arguments, cwd=repository, env=quarantine))
 
     async def pack_refs(self, repository: Path) -> None:
         """Pack all refs into one file, to save inodes. A failure is only logged."""

@@ -72,6 +72,8 @@ COMMANDS = {
     "registry": "controller.cli.registry:group",
     "remote": "controller.cli.remote:group",
     "repository": "controller.cli.repository:group",
+    "source": "controller.cli.source:group",
+    "deploys": "controller.cli.attempts:group",
     "webhook": "controller.cli.webhook:group",
     "review": "controller.cli.review:group",
     "fork": "controller.cli.fork:group",
@@ -89,6 +91,8 @@ HELP_SECTIONS = {
     "Get started": ("login", "create", "deploy", "open", "log", "env", "ps"),
     "Apps": ("apps", "info", "dashboard", "catalog", "compose", "apply", "export", "rename", "delete", "trash"),
     "Releases and sources": (
+        "source",
+        "deploys",
         "release",
         "history",
         "rehearsal",

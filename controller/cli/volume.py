@@ -15,11 +15,11 @@ from controller.cli.options import discard_option, json_option, with_app, yes_op
 from controller.cli.pending import print_pending
 from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
 from controller.model.catalog import printable
-from controller.model.compose_overrides import follows_compose_file
 from controller.model.config_patch import KEPT_VOLUME, KEPT_VOLUME_PATH, ConfigPatch, VolumeEdit, VolumeSizeEdit
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.jobs import LIST_RETAINED_FILES
 from controller.model.endpoints.volumes import LIST_VOLUMES, MOVE_VOLUME, RESET_VOLUME
+from controller.model.projects import deployed_project
 from controller.model.releases import Release
 from controller.model.volumes import AppVolume, MoveVolume, VolumeResize
 from discovery import clock
@@ -149,7 +149,7 @@ def retained(session: Session, is_json: bool) -> None:
         print(f"Some files of {', '.join(job_ids)} are missing, because {gap}.")
     if records:
         print(f"To download one: flynn -a {session.app} cp JOB:PATH .")
-    if records and not follows_compose_file(session.send(GET_APP(session.app))):
+    if records and not deployed_project(session.send(GET_APP(session.app))):
         print(f"To give it back to the app: flynn -a {session.app} volume keep --from JOB PATH")
 
 

@@ -2,45 +2,26 @@
 
 from __future__ import annotations
 
-import getpass
-import sys
 from contextlib import suppress
 
 import click
 from msgspec import UNSET
 
 from controller.cli import output
-from controller.cli.options import json_option, parse_duration_s, with_app
+from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.model.ci import ForgeKind, NewWebhook, WebhookInfo, WebhookOptions
+from controller.cli.source import print_webhook, read_token, repository_options, webhook_options
+from controller.model.ci import NewWebhook, WebhookOptions
 from controller.model.endpoints.webhooks import GET_DELIVERY, GET_WEBHOOK, PUT_WEBHOOK, REMOVE_WEBHOOK
 from discovery.kit.cli import CliGroup
-from discovery.wire.errors import Invalid, NotFound, ServiceError
+from discovery.wire.errors import NotFound, ServiceError
 
-_FORGES: dict[str, ForgeKind] = {"github": "github", "gitlab": "gitlab", "gitea": "gitea", "forgejo": "gitea"}
-
-group = CliGroup("webhook", help="Deploy on pushes to GitHub, GitLab or Forgejo.", default_command="show")
+group = CliGroup("webhook", help="Add a webhook by hand, and list what the forge has sent.", default_command="show")
 
 
 @group.command("add", example="flynn webhook add https://git.example.test/team/shop.git --branch main")
 @click.argument("url", help="The repository's HTTPS clone URL.")
-@click.option("-b", "--branch", default="main", metavar="BRANCH", help="The branch to deploy. Default: main.")
-@click.option(
-    "--token-stdin",
-    "has_token",
-    is_flag=True,
-    help="Read TOKEN or USER:TOKEN from stdin. A private repository needs it.",
-)
-@click.option("--forge", type=click.Choice(list(_FORGES)), help="Post commit statuses to this forge. Needs a token.")
-@click.option(
-    "--wait-for-checks",
-    "checks_timeout",
-    metavar="DURATION",
-    help="Deploy a commit only if its checks pass within this time, such as 30m. Needs --forge.",
-)
-@click.option(
-    "--tag", default="", metavar="PATTERN", help="Deploy the highest tag that matches, instead of the branch."
-)
+@repository_options
 @json_option
 @with_app
 def add(
@@ -58,13 +39,10 @@ def add(
 
     Every push to the branch is then deployed. After `flynn review enable`, each pull request gets a review app until
     it is closed, unless it comes from a fork. Running this again replaces the settings and keeps the secret.
+    `flynn source set` does the same, and also creates the hook in the forge.
     """
-    if (timeout_s := parse_duration_s(checks_timeout)) == 0:
-        raise Invalid("the wait for checks must be longer than 0", hint="to ignore checks, omit --wait-for-checks")
-    options = WebhookOptions(forge=_FORGES.get(forge or ""), checks_timeout_s=int(timeout_s or 0), tag_pattern=tag)
-    token = ""
-    if has_token and not (token := (getpass.getpass("Token: ") if sys.stdin.isatty() else sys.stdin.read()).strip()):
-        raise Invalid("the token is empty", hint="for a public repository, omit --token-stdin")
+    options = webhook_options(forge, checks_timeout, tag)
+    token = read_token() if has_token else ""
     new = NewWebhook(url=url, branch=branch, token=token, options=UNSET if options == WebhookOptions() else options)
     old_options = WebhookOptions()
     with suppress(ServiceError):  # There may be no webhook yet, or an unreadable one.
@@ -74,7 +52,7 @@ def add(
     if is_json:
         output.print_json(webhook)
         return
-    _print_settings(webhook)
+    print_webhook(webhook)
     events = f"{'(tag) push' if tag else 'push'} and pull (merge) request events"
     print(f"\nAdd a webhook with this URL and secret to the repository, for {events}.")
 
@@ -88,7 +66,7 @@ def show(session: Session, is_json: bool) -> None:
     if is_json:
         output.print_json(webhook)
         return
-    _print_settings(webhook)
+    print_webhook(webhook)
     print("" if webhook.deliveries else "\nNo deliveries yet. The forge's webhook settings list refused requests.")
     rows = [
         (
@@ -129,7 +107,7 @@ def show_log(session: Session, number: int | None, is_json: bool) -> None:
 def remove(session: Session) -> None:
     """Remove the webhook with its secret and token, and cancel its builds. Review apps remain."""
     session.send(REMOVE_WEBHOOK(session.app))
-    print("Webhook removed. Also remove it from the repository's settings.")
+    print("Webhook removed. If you added it to the repository's settings by hand, remove it there too.")
 
 
 def _warn_of_removed_options(old: WebhookOptions, new: WebhookOptions) -> None:
@@ -144,23 +122,3 @@ def _warn_of_removed_options(old: WebhookOptions, new: WebhookOptions) -> None:
     ):
         if is_removed:
             output.print_notice(f"Warning: {effect}. To undo that, repeat the command with {flag}.")
-
-
-def _print_settings(webhook: WebhookInfo) -> None:
-    options = webhook.options or WebhookOptions()
-    fields = {
-        "Repository": webhook.repository_url + (" (with a token)" if webhook.has_token else " (without a token)"),
-        **({"Tags": options.tag_pattern} if options.tag_pattern else {"Branch": webhook.branch}),
-        "Commit statuses": f"posted to {options.forge}" if options.forge else "disabled (to enable them: --forge)",
-        "Checks": f"must pass within {options.checks_timeout_s} s" if options.checks_timeout_s else "ignored",
-        "Review apps": "enabled" if webhook.has_review_apps else "disabled (to enable them: flynn review enable)",
-        "URL": webhook.url,
-    }
-    output.print_fields(fields | ({"Secret": webhook.secret} if webhook.secret else {}))
-    if webhook.status_error:
-        output.print_notice(f"The last attempt to post a commit status failed: {webhook.status_error}.")
-    if not webhook.has_public_certificate:
-        output.print_notice(
-            "The URL has no publicly trusted certificate yet. With ACME, one is ordered now: see "
-            "`flynn -a gitreceive cert`. Otherwise the forge must trust `flynn cert ca`."
-        )

@@ -17,6 +17,7 @@ import yaml
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from controller.client.compose.variables import env_file_templates
 from controller.compose.catalog import coolify
 from controller.compose.catalog.document import TemplateDocument
 from controller.compose.catalog.hosts import host_names
@@ -35,7 +36,7 @@ _NAME_WITHOUT_VALUE = re.compile(rf'"({_SPECIAL_NAME})(?:": null|"[,\]])')
 
 def resolve_own_project(order: ResolveOrder) -> ComposeResolution:
     """Run Compose with the values and the files that the other platform would provide. Raises `ServiceError`."""
-    inputs = order.inputs
+    inputs = _with_stored_variables(order)
     originals = _load_files(inputs)
     files = copy.deepcopy(originals)
     documents = [document for file in files.values() for document in file]
@@ -74,6 +75,24 @@ def resolve_own_project(order: ResolveOrder) -> ComposeResolution:
         requested_routes=tuple(_request(route, hosts[route.host]) for route in routes) or UNSET,
     )
     return replace(resolution, project=project, warnings=(*resolution.warnings, *remark_lines(remarks.notes)))
+
+
+def _with_stored_variables(order: ResolveOrder) -> ComposeInputs:
+    """Add the project's stored variables to the inputs. The client's own shell takes precedence over them.
+
+    A value from an earlier shell also yields to the env files, or editing `.env` would have no effect.
+    """
+    inputs = order.inputs
+    contents = dict(inputs.contents)
+    env_text = "\n".join(contents.get(path, b"").decode(errors="replace") for path in inputs.env_files)
+    defined_names = {name for name, _ in env_file_templates(env_text)}
+    remembered = {name: value for name, value in order.shell_variables.items() if name not in defined_names}
+    variables = remembered | order.variables | inputs.variables
+    if order.variables and inputs.files:
+        path = posixpath.join(posixpath.dirname(inputs.files[0]), ".env")
+        if path in contents:  # `_with_env_file` handles a missing one.
+            contents[path] += b"\n" + dotenv_text({name: variables[name] for name in order.variables}).encode()
+    return replace(inputs, contents=tuple(contents.items()), variables=variables)
 
 
 def _load_files(inputs: ComposeInputs) -> dict[str, list[Any]]:

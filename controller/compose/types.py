@@ -10,15 +10,16 @@ import json
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
-from typing import Any, Generic, Literal, TypeVar
+from typing import Annotated, Any, Generic, Literal, TypeVar
 
-from msgspec import UNSET, Struct, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from controller.model.app_config import AppConfig
 from controller.model.apps import ProcessNetworks
-from controller.model.builds import COMPOSE_ARGS_VARIABLE, COMPOSE_DOCKERFILE_VARIABLE
-from controller.model.compose import ComposeInputs, LocalPath, ResolvedProject
+from controller.model.builds import COMPOSE_ARGS_VARIABLE, COMPOSE_DOCKERFILE_VARIABLE, UploadInfo
+from controller.model.compose import PATHS_MAX, ComposeInputs, LocalPath, ResolvedProject
 from controller.model.compose_overrides import ComposeOverrides
+from controller.model.projects import CheckoutOptions
 from discovery.wire.errors import ErrorBody, Invalid
 from hostd.types.images import ImageDefaults
 
@@ -325,11 +326,43 @@ class ProjectTranslation:
 
 
 class ResolveOrder(Struct, frozen=True, omit_defaults=True, tag="resolve"):
-    """Asks the compose job for a `ComposeResolution`. A public host gets the URL `SCHEME://LABEL.DOMAIN`."""
+    """Asks the compose job for a `ComposeResolution`. A public host gets the URL `SCHEME://LABEL.DOMAIN`.
+
+    `ProjectSettings` describes the two kinds of stored variables.
+    """
 
     inputs: ComposeInputs
     scheme: str = "http"
     domain: str = "localhost"
+    variables: dict[str, str] = {}
+    shell_variables: dict[str, str] = {}
+
+
+class CheckoutOrder(Struct, frozen=True, kw_only=True):
+    """Asks the checkout job for a `CheckoutResult`. See `ProjectSettings` and `ResolveOrder` for the fields."""
+
+    name: str
+    options: CheckoutOptions
+    variables: dict[str, str]
+    shell_variables: dict[str, str]
+    env_files: dict[str, str]
+    scheme: str
+    domain: str
+
+
+class CheckoutContext(Struct, frozen=True, kw_only=True):
+    """A build context. `directory` is its path in the project, and `info.directory` its real path in the archive."""
+
+    directory: str
+    info: UploadInfo
+
+
+class CheckoutResult(Struct, frozen=True, kw_only=True):
+    """A commit's project with its mounted files, and the directories to build."""
+
+    project: ResolvedProject
+    contexts: Annotated[tuple[CheckoutContext, ...], Meta(max_length=PATHS_MAX)]
+    warnings: tuple[str, ...]
 
 
 class TranslateOrder(Struct, frozen=True, tag="translate"):

@@ -36,6 +36,17 @@ class RoleGrant(RoleChoice, frozen=True, kw_only=True):
     app_id: str = ""
 
 
+class ProjectGrant(RoleGrant, frozen=True, kw_only=True):
+    """The role of a commit on the present and future apps of the project that `app_id` belongs to. It is never stored.
+
+    A project is identified by its name together with its team, and a review copy also by its fork.
+    """
+
+    project: str
+    project_team_id: str
+    fork_id: str
+
+
 class GrantInfo(RoleChoice, frozen=True, kw_only=True):
     """A grant with the name of its team or app."""
 
@@ -144,6 +155,8 @@ class PrincipalKind(StrEnum):
     """The restricted key of git-receive."""
     CODE_DEPLOY = auto()
     """No credential, but a change while it deploys built code to one app."""
+    COMMIT = auto()
+    """No credential, but a change while it deploys a commit to a compose project. It has one `ProjectGrant`."""
     USER = auto()
     """A browser session, or the token of `flynn login`."""
     API_TOKEN = auto()

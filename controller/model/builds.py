@@ -47,6 +47,9 @@ CODE_KIND = "code"
 """The kind of the change of a `NewCodeDeploy`."""
 UPLOAD_MAX_BYTES = 1024**3
 COMMIT_PATTERN = r"^([0-9a-f]{7,64})?\Z"
+COMMIT_INFO_FORMAT = "%<(200,trunc)%an%n%<(200,trunc)%s"
+"""The author and the subject, each on a line of bounded length. See "Pretty formats" in git-log(1)."""
+_COMMIT_INFO_CHARS_MAX = 200
 SOURCE_META_KEY, SOURCE_DIGEST_META_KEY = "source", "source.digest"
 """Metadata keys of a release that was not pushed: `upload`, `image` or `git`, and an upload's `UploadInfo.digest`."""
 
@@ -73,6 +76,23 @@ class GitAccess(msgspec.Struct, kw_only=True):
         return msgspec.structs.replace(self, app=self.app[:4096], branch=self.branch[:4096])
 
 
+class CommitInfo(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The first line of a commit's message, and its author's name. Both are whatever the commit claims."""
+
+    message: NameStr = ""
+    author: NameStr = ""
+
+    @classmethod
+    def from_log(cls, text: str) -> CommitInfo:
+        """Parse the output of `git log` for `COMMIT_INFO_FORMAT`, and make it safe to print."""
+        author, _, message = text.partition("\n")
+        return cls(message=_printable_line(message), author=_printable_line(author))
+
+
+def _printable_line(text: str) -> str:
+    return "".join(char if char.isprintable() else " " for char in text[:_COMMIT_INFO_CHARS_MAX]).strip()
+
+
 class UploadInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The client's description of an uploaded archive. `digest` lets the client recognize unchanged files later."""
 
@@ -85,6 +105,8 @@ class UploadInfo(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the release is deployed only after it has passed a rehearsal, even if the app does not require that."""
     discards_files: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether the release is deployed although the old jobs have data outside their volumes."""
+    directory: str | msgspec.UnsetType = msgspec.UNSET
+    """The directory of the archive to build, if that is a checkout with several build contexts."""
 
     def as_query(self) -> dict[str, str]:
         return {name: str(value) for name, value in msgspec.to_builtins(self).items()}
@@ -114,6 +136,8 @@ class GitBranch(msgspec.Struct, frozen=True, kw_only=True):
     url: LineStr
     branch: LineStr = "main"
     token: LineStr = ""
+    is_token_confined: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether submodules are fetched without the token. A commit could otherwise read any repository of its owner."""
 
 
 class NewBuild(msgspec.Struct, frozen=True, kw_only=True):
@@ -198,6 +222,16 @@ class BuildOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """False for a release that is scaled to zero, or that visitors do not reach, as in maintenance mode."""
     code: BuiltCode | msgspec.UnsetType = msgspec.UNSET
     """Set instead of those two for a build within a change, which deploys the code itself."""
+    archive_digest: str | msgspec.UnsetType = msgspec.UNSET
+    """Set instead of those two for a branch that was only fetched: the blob with the commit's files."""
+
+
+class DeployProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a running deploy knows so far: its commit, and the change to which it has handed the built code."""
+
+    commit: Annotated[NameStr, msgspec.Meta(pattern=COMMIT_PATTERN)] = ""
+    commit_info: CommitInfo = CommitInfo()
+    change_id: NameStr = ""
 
 
 class BuildEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -205,6 +239,7 @@ class BuildEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     lines: tuple[str, ...] = ()
     outcome: BuildOutcome | None = None
+    progress: DeployProgress | msgspec.UnsetType = msgspec.UNSET
 
 
 class ImageRegistry(msgspec.Struct, frozen=True, kw_only=True):

@@ -79,6 +79,8 @@ class Submitter(msgspec.Struct, frozen=True, kw_only=True):
     user_id: str = ""
     token_id: str = ""
     address: str = ""
+    project_app_id: str | msgspec.UnsetType = msgspec.UNSET
+    """Set instead of a credential if a commit deploys a project. The change acts on the project of this app."""
 
 
 class StoredChange(msgspec.Struct, frozen=True, kw_only=True):

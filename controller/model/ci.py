@@ -1,18 +1,37 @@
-"""Webhooks and their deliveries."""
+"""The stored source of an app, its webhook, and the stored record of each attempt to deploy.
+
+That record is a `Delivery`, because release 1.1.0 stored it only for the requests of a forge, and its clients still
+read it under that name. `controller.model.sources` has the types that newer clients use.
+"""
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
 from controller.model import legacy_text
-from controller.model.builds import GitBranch
+from controller.model.builds import CommitInfo, GitBranch
+from controller.model.changes import Submitter
+from controller.model.projects import Approval
 from discovery.wire.limits import NameStr
 
 DeliveryAction = Literal["none", "deploy", "review", "close"]
 DeliveryState = Literal["queued", "running", "deployed", "released", "deleted", "skipped", "ignored", "failed"]
 ForgeKind = Literal["github", "gitlab", "gitea"]
+AttemptTrigger = Literal["webhook", "push", "deploy", "retry"]
+AttemptState = Literal[
+    "queued",
+    "running",
+    "needs_approval",
+    "deployed",
+    "released",
+    "deleted",
+    "skipped",
+    "ignored",
+    "cancelled",
+    "failed",
+]
 
 CHECKS_TIMEOUT_MAX_S = 12 * 3600
 
@@ -35,12 +54,57 @@ class NewWebhook(GitBranch, frozen=True, kw_only=True):
     options: WebhookOptions | msgspec.UnsetType = msgspec.UNSET
 
 
-class Webhook(msgspec.Struct, frozen=True, kw_only=True):
-    """An app's stored webhook: the branch to deploy, and the secret that authenticates the forge."""
+class ForgeHook(msgspec.Struct, frozen=True, kw_only=True):
+    """A hook that the controller has created in the forge. It `is_confirmed` once a delivery has arrived."""
 
-    git: GitBranch
+    url: str
+    forge: ForgeKind
+    is_confirmed: bool = False
+
+
+class StoredSource(msgspec.Struct, frozen=True, kw_only=True):
+    """Where the code of an app or a project comes from: either a branch or an image.
+
+    Attributes:
+        secret: Authenticates the forge's deliveries.
+        is_default: Whether `flynn deploy` without an argument deploys this source. `flynn webhook add` does not set it,
+            because a CI job may rely on that command to upload its directory, as it did in release 1.1.0.
+    """
+
+    git: GitBranch | None
     secret: str
     options: WebhookOptions | msgspec.UnsetType = msgspec.UNSET
+    image_reference: str | msgspec.UnsetType = msgspec.UNSET
+    hook: ForgeHook | msgspec.UnsetType = msgspec.UNSET
+    is_default: bool | msgspec.UnsetType = msgspec.UNSET
+
+
+class AttemptDetails(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What release 1.2 adds to a `Delivery`.
+
+    Attributes:
+        runs_in: The leader takes an attempt from the queue and runs it. The push or upload of a single app is run by
+            git-receive, and a command such as `flynn compose up` by its change. Those two are only recorded.
+        image_reference: The image to deploy. Without it and `archive_digest`, the code is in the source's repository.
+        archive_digest: The blob with the files that were pushed or uploaded for a project.
+        change_id: The change that deploys the code, once it has been submitted.
+        is_cancelled: Whether a user has asked to stop the attempt.
+        approval: What the plan needs an approval for. The attempt waits for it until it has an `approver`.
+    """
+
+    trigger: AttemptTrigger = "webhook"
+    requester: str = ""
+    runs_in: Literal["leader", "gitreceive", "change"] = "leader"
+    commit_info: CommitInfo = CommitInfo()
+    image_reference: str = ""
+    archive_digest: str = ""
+    is_rehearsed: bool = False
+    discards_files: bool = False
+    change_id: str = ""
+    is_cancelled: bool = False
+    approval: Approval | None = None
+    approver: Submitter | None = None
+    finished_at: float = 0
 
 
 class ForgeProgress(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,7 +120,7 @@ class ForgeProgress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Delivery(msgspec.Struct, frozen=True, kw_only=True):
-    """An authenticated request from the forge, and its result. The deliveries of an app are numbered from 1.
+    """An attempt to deploy, or another request from the forge, with its result. An app numbers them from 1.
 
     `action` deploys `branch` to the app (`deploy`) or to its review app (`review`), or deletes that (`close`).
     """
@@ -73,6 +137,34 @@ class Delivery(msgspec.Struct, frozen=True, kw_only=True):
     forge: ForgeProgress | msgspec.UnsetType = msgspec.UNSET
     reason: str | msgspec.UnsetType = msgspec.UNSET
     """Why a failed delivery has failed, without the output and the advice that `message` adds."""
+    details: AttemptDetails | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def attempt(self) -> AttemptDetails:
+        """The details, or those of a plain webhook delivery."""
+        return self.details or AttemptDetails()
+
+    def with_details(self, **changes: Any) -> Delivery:
+        """Return a copy with other values for some fields of `details`."""
+        return msgspec.structs.replace(self, details=msgspec.structs.replace(self.attempt, **changes))
+
+    @property
+    def needs_approval(self) -> bool:
+        """Whether the attempt has stopped before changing anything, and continues if someone approves its plan."""
+        return self.state == "skipped" and self.attempt.approval is not None and self.attempt.approver is None
+
+    @property
+    def attempt_state(self) -> AttemptState:
+        """The state for newer clients. Two of their states are stored as `skipped`, which older clients can decode."""
+        if self.needs_approval:
+            return "needs_approval"
+        return "cancelled" if self.state == "skipped" and self.attempt.is_cancelled else self.state
+
+    @property
+    def uses_repository(self) -> bool:
+        """Whether the code is fetched from the repository of the stored source."""
+        attempt = self.attempt
+        return attempt.runs_in == "leader" and not (attempt.image_reference or attempt.archive_digest)
 
     @property
     def headline(self) -> str:

@@ -14,6 +14,7 @@ from msgspec import UNSET, Struct, UnsetType
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, App
 from controller.model.catalog import InstalledTemplate
 from controller.model.grants import GrantList
+from controller.model.projects import CommitDeploy, ProjectEdit, is_source_app
 from controller.model.releases import PROCESS_FILES_MAX
 from discovery.wire.errors import ErrorBody, Invalid
 from discovery.wire.limits import LineStr, NameList, NameStr, TextStr, max_chars, max_entries, max_items
@@ -60,6 +61,8 @@ class ComposeInputs(Struct, frozen=True, kw_only=True):
     env_files: _Paths = ()
     profiles: NameList = ()
     name: NameStr = ""
+    stored_project: NameStr | UnsetType = UNSET
+    """The project whose stored variables complete `variables`."""
 
 
 class LocalFile(Struct, frozen=True):
@@ -154,6 +157,10 @@ class ComposeRequest(Struct, frozen=True, kw_only=True):
     is_rehearsed: bool | UnsetType = UNSET
     grants: GrantList | UnsetType = UNSET
     published: _Routes | UnsetType = UNSET
+    edit: ProjectEdit | UnsetType = UNSET
+    """What the project stores besides the options above, so that a later push deploys it in the same way."""
+    commit: CommitDeploy | UnsetType = UNSET
+    """Set by the controller if the files come from a commit, and no user has seen their plan. Clients cannot set it."""
 
 
 class TemplateResolution(Struct, frozen=True, kw_only=True):
@@ -211,7 +218,8 @@ def dotenv_text(variables: Mapping[str, str]) -> str:
 
 def project_apps(apps: Iterable[App], project_name: str) -> dict[str, App]:
     """Return the apps that were created for a project, by main service."""
-    own_apps = (app for app in apps if app.meta.get(COMPOSE_PROJECT_META_KEY) == project_name)
+    members = (app for app in apps if app.meta.get(COMPOSE_PROJECT_META_KEY) == project_name)
+    own_apps = (app for app in members if not is_source_app(app))
     return {app.meta.get(COMPOSE_SERVICE_META_KEY, app.name): app for app in own_apps}
 
 

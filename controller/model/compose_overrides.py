@@ -9,7 +9,7 @@ from collections.abc import Collection
 
 import msgspec
 
-from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
+from controller.model.apps import App
 
 OVERRIDES_META_KEY = "compose.overrides"
 """App metadata key: its `ComposeOverrides` as JSON."""
@@ -40,11 +40,6 @@ class ComposeOverrides(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
 
 def _count_name(type: str) -> str:
     return f"processes.{type}.count"
-
-
-def follows_compose_file(app: App) -> bool:
-    """Return whether a deploy of a project plans this app. A fork belongs to a project that no file can name."""
-    return COMPOSE_PROJECT_META_KEY in app.meta and not app.fork
 
 
 def read_overrides(app: App) -> ComposeOverrides:

@@ -43,6 +43,12 @@ class ChangeAbandoned(ChangeFailed):
     code = "change_abandoned"
 
 
+class ApprovalRequired(ChangeFailed):
+    """A commit asks for more than a push may do. The `detail` of the change's error has the `Approval` to give."""
+
+    code = "approval_required"
+
+
 class DeploymentRolledBack(ChangeFailed):
     code = "deployment_rolled_back"
 
@@ -374,3 +380,11 @@ class RecentSigninRequired(Forbidden):
 
 class WeakPassword(Invalid):
     code = "weak_password"
+
+
+class ForgeError(Exception):
+    """A request to a forge failed. `status` is the HTTP status, or 0 if there was no usable response."""
+
+    def __init__(self, message: str, status: int = 0) -> None:
+        super().__init__(message)
+        self.status = status

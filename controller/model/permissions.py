@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import StrEnum, auto
 
-from controller.model.apps import APPLIANCE_META_KEY, App, check_changeable, is_system
-from controller.model.auth import ROLES, AccessRole, Principal, PrincipalKind, RoleChoice, RoleGrant, Team
+from controller.model.apps import APPLIANCE_META_KEY, COMPOSE_PROJECT_META_KEY, App, check_changeable, is_system
+from controller.model.auth import ROLES, AccessRole, Principal, PrincipalKind, ProjectGrant, RoleChoice, RoleGrant, Team
 from discovery.wire.errors import Forbidden
 
 ANONYMOUS = Principal(PrincipalKind.ANONYMOUS, "anonymous")
@@ -88,6 +88,8 @@ class Permission(StrEnum):
     APP_MOVE = auto()
     APP_RESTORE = auto()
     APP_PURGE = auto()
+    ATTEMPT_READ = auto()
+    """List the attempts to deploy an app, and read their logs."""
     BUILD_CREATE = auto()
     """Build and deploy code, as `git push` does."""
     CODE_DEPLOY = auto()
@@ -166,6 +168,7 @@ _PUSH_PERMISSIONS = frozenset(
         Permission.ARTIFACT_LIST,
         Permission.ARTIFACT_READ,
         Permission.ARTIFACT_CREATE,
+        Permission.ATTEMPT_READ,
         Permission.AUDIT_REPORT,
         Permission.CHANGE_MANAGE,
         Permission.SSH_KEY_READ,
@@ -190,6 +193,7 @@ _SYSTEM_APP_PERMISSIONS = frozenset(
     {
         Permission.ACCESS_LOG_READ,
         Permission.APP_READ,
+        Permission.ATTEMPT_READ,
         Permission.CHANGE_MANAGE,
         Permission.DEPLOYMENT_READ,
         Permission.DEPLOYMENT_WATCH,
@@ -237,6 +241,7 @@ _PERMISSIONS_BY_ROLE: dict[AccessRole, set[Permission]] = {
         Permission.ACCESS_LOG_READ,
         Permission.ALERT_READ,
         Permission.APP_READ,
+        Permission.ATTEMPT_READ,
         Permission.DEPLOYMENT_READ,
         Permission.DEPLOYMENT_WATCH,
         Permission.DRAIN_READ,
@@ -369,6 +374,8 @@ def _satisfies(grants: Iterable[RoleGrant], needed: RoleChoice, target: AccessTa
 
 def covers(grant: RoleGrant, target: AccessTarget) -> bool:
     """Return whether a grant applies to the target. One on the first app of a fork applies to all its apps."""
+    if isinstance(grant, ProjectGrant):
+        return isinstance(target, App) and _is_in_project(target, grant)
     if grant.app_id:
         if not isinstance(target, App):
             return False
@@ -376,6 +383,12 @@ def covers(grant: RoleGrant, target: AccessTarget) -> bool:
     if grant.team_id:
         return target is not None and grant.team_id == (target.team_id if isinstance(target, App) else target.id)
     return True
+
+
+def _is_in_project(app: App, grant: ProjectGrant) -> bool:
+    fork_id = app.fork.id if app.fork else ""
+    is_same_name = app.meta.get(COMPOSE_PROJECT_META_KEY) == grant.project
+    return is_same_name and (app.team_id or "") == grant.project_team_id and fork_id == grant.fork_id
 
 
 def _required_role(permission: Permission, target: AccessTarget) -> RoleChoice:
@@ -393,6 +406,8 @@ def _holds(principal: Principal, permission: Permission, target: AccessTarget) -
         return permission is Permission.APP_READ if is_system_app else permission in _PUSH_PERMISSIONS
     if _needs_sign_in(principal, permission) or permission in (Permission.AUDIT_REPORT, Permission.CODE_DEPLOY):
         return False
+    if principal.kind is PrincipalKind.COMMIT and _may_add_service(principal, permission, target):
+        return True
     if permission in _UNSCOPED_PERMISSIONS:
         return target is None or _holds(principal, Permission.APP_READ, target)
     targets = [target]
@@ -404,6 +419,17 @@ def _holds(principal: Principal, permission: Permission, target: AccessTarget) -
             elif grant.app_id and permission is not Permission.APP_CREATE:
                 targets.append(App(id=grant.app_id, name=""))
     return any(has_role(principal, _required_role(permission, target), item) for item in targets)
+
+
+def _may_add_service(commit: Principal, permission: Permission, target: AccessTarget) -> bool:
+    """Return whether a commit needs this permission, beyond those of a deployer, to add a private service.
+
+    The handler that creates an app keeps it within the project. A new app has a default route, which the commit must be
+    able to remove. It cannot add one, because a plan with a new route waits for an approval.
+    """
+    if permission is Permission.ROUTE_WRITE:
+        return isinstance(target, App) and not target.release_id and _holds(commit, Permission.APP_UPDATE, target)
+    return permission is Permission.APP_CREATE
 
 
 def _needs_sign_in(principal: Principal, permission: Permission) -> bool:

@@ -30,6 +30,7 @@ PROBLEM_KINDS: dict[str, ProblemSeverity] = {
     "commit-status": "warning",
     "cron-failed": "warning",
     "dashboard": "warning",
+    "deploy-approval": "warning",
     "database-change-failed": "warning",
     "database-degraded": "warning",
     "database-down": "critical",

@@ -12,6 +12,7 @@ PROGRAMS = {
     "blobstore": (_ACTIVATOR, "controller.blobstore.daemon"),
     "build": ("buildpack.builder.compile",),
     "catalog": ("controller.compose.catalog.job",),
+    "checkout": ("controller.compose.checkout",),
     "compose": ("controller.compose.job",),
     "controller": ("controller.daemon",),
     "dashboard": ("controller.web.daemon",),

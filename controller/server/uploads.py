@@ -13,7 +13,9 @@ from contextlib import AsyncExitStack
 from controller import tables
 from controller.model.auth import Principal
 from controller.model.builds import StoredUpload, UploadInfo, upload_not_found
+from controller.model.changes import Submitter
 from controller.model.errors import BudgetExceeded
+from controller.server.auth.authenticator import submitter_of
 from controller.state.builds import BuildClient
 from discovery.client import Store
 
@@ -23,7 +25,14 @@ UPLOADS_PER_OWNER_MAX = 200
 
 def owner_of(principal: Principal) -> str:
     """Return the ID under which a caller's uploads are stored and counted."""
-    return principal.account or "cluster"
+    return principal.account or submitter_owner(submitter_of(principal))
+
+
+def submitter_owner(submitter: Submitter) -> str:
+    """Return the same for the submitter of a change, unless that is the token of a fork."""
+    if submitter.project_app_id:
+        return f"commit-{submitter.project_app_id}"
+    return submitter.user_id or submitter.token_id or "cluster"
 
 
 async def add_upload(

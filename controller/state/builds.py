@@ -42,15 +42,32 @@ class BuildClient:
         self._peer = ServicePeer("gitreceive", TlsFiles(tls.ca_file)) if tls else None
 
     def build(
-        self, app: App, new: NewBuild, requester: str, *, deploys: bool = True
+        self, app: App, new: NewBuild, requester: str, *, deploys: bool = True, is_recorded: bool = False
     ) -> AsyncGenerator[BuildEvent, None]:
-        """Deploy an image or a branch. Raises `Invalid` at once for a malformed request."""
+        """Deploy an image or a branch. Raises `Invalid` at once for a malformed request.
+
+        git-receive records the attempt, unless it `is_recorded` by the caller.
+        """
         if bool(new.image_reference) == bool(new.git):
             raise Invalid("a build needs either an image reference or a git branch")
         if new.git:
             check_git_branch(new.git)
-        query = _query(requester, deploys=deploys)
+        query = _query(requester, deploys=deploys) | ({"is_recorded": "true"} if is_recorded else {})
         return self._events(f"/apps/{app.id}/builds", query, msgspec.json.encode(new), SILENCE_TIMEOUT_S)
+
+    def fetch(self, app: App, new: NewBuild, requester: str) -> AsyncGenerator[BuildEvent, None]:
+        """Store the files of a branch in the blob store, without building them. The outcome has `archive_digest`."""
+        query = _query(requester, deploys=False)
+        return self._events(f"/apps/{app.id}/fetches", query, msgspec.json.encode(new), SILENCE_TIMEOUT_S)
+
+    async def read_stored(self, digest: str) -> AsyncGenerator[bytes, None]:
+        """Yield a stored archive. Raises `NotFound` if it has expired."""
+        async with (
+            HttpClient(await self._start_instance(), key=self._key, peer=self._peer) as http,
+            http.stream("GET", f"/uploads/{digest}") as chunks,
+        ):
+            async for chunk in chunks:
+                yield chunk
 
     def upload(
         self, app: App, info: UploadInfo, archive: AsyncIterator[bytes], requester: str

@@ -22,6 +22,7 @@ from controller.model.apps import (
 from controller.model.forks import FORK_USERNAME, ForkOrigin, ForkSettings
 from controller.model.grants import shared_names
 from controller.model.names import APP_NAME_LENGTH_MAX, parse_app_name, service_name
+from controller.model.projects import COPY_PROJECT_PREFIX
 from controller.model.releases import (
     BUILD_ENV_META_KEY,
     LAUNCHER_COMMAND,
@@ -141,7 +142,7 @@ def _copied_meta(original: App, fork_name: str, branch: str) -> dict[str, str]:
     """The copies of a project form a project of their own. No compose file can name it, because of the dots."""
     meta = {LEGACY_PARENT_META_KEY: original.id} | ({LEGACY_BRANCH_META_KEY: branch} if branch else {})
     if COMPOSE_PROJECT_META_KEY in original.meta:
-        meta[COMPOSE_PROJECT_META_KEY] = f"fork.of.{fork_name}"
+        meta[COMPOSE_PROJECT_META_KEY] = COPY_PROJECT_PREFIX + fork_name
         meta[COMPOSE_SERVICE_META_KEY] = original.meta.get(COMPOSE_SERVICE_META_KEY, original.name)
     return meta
 

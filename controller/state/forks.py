@@ -23,6 +23,7 @@ from msgspec.structs import asdict, replace
 from controller import tables
 from controller.model.apps import (
     COMPOSE_PROJECT_META_KEY,
+    COMPOSE_SERVICE_META_KEY,
     App,
     check_changeable,
     is_allowed_to,
@@ -35,7 +36,7 @@ from controller.model.formations import DEFAULT_SLEEP_AFTER_S
 from controller.model.generated_secrets import generated_variables
 from controller.model.grants import GrantKind, grant_kind
 from controller.model.history import RestorePart, RestorePlan
-from controller.model.names import is_web
+from controller.model.names import is_web, parse_app_name
 from controller.model.releases import OWN_KEYS, RELEASE_PROCESS, NewRelease, Release, inherited_values, team_references
 from controller.model.resources import Appliance, CopySource, Inventory, NewAttachment, NewResource, Resource
 from controller.state import fork_settings, validation
@@ -52,7 +53,7 @@ from controller.state.resources import records
 from controller.state.resources.inventory import resource_url, with_app_logins
 from controller.state.resources.service import ResourceService
 from controller.state.shared_variables import with_own_values
-from controller.state.store import ControllerStore, add_app, event_put, outcome_put, require_app
+from controller.state.store import ControllerStore, add_app, event_put, new_id, outcome_put, require_app
 from discovery import clock
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict
@@ -435,12 +436,33 @@ class ForkService:
         await self.add_routes(app)
         return set(counts)
 
-    async def add_routes(self, app: App) -> None:
-        """Give an app its original's routes, with the password unless it is public. It then sleeps when idle."""
+    async def add_review_service(self, review_app: App, name: str, service: str) -> App:
+        """Add the app of a service to the review copy of a project. It has no route and no release yet."""
+        record = await _require_record(Transaction(self.store.raw), review_app.id)
+        app = App(
+            id=new_id(),
+            name=parse_app_name(name),
+            meta=review_app.meta | {COMPOSE_SERVICE_META_KEY: service},
+            team_id=review_app.team_id,
+            fork=review_app.fork,
+            grants=(),
+            created_at=clock.now_s(),
+            updated_at=clock.now_s(),
+        )
+        validation.check_app_size(app)
+        self.jobs.admission.check_team_bytes(app.team_id or "", is_listed=True)
+        await self.add_app(app, record)
+        return app
+
+    async def add_routes(self, app: App, original: App | None = None) -> None:
+        """Give an app its original's routes, with the password unless it is public. It then sleeps when idle.
+
+        The original is the app's parent by default.
+        """
         if not (record := app.fork and await self.record(app.fork.id)):
             raise fork_deleted()
         password = "" if is_allowed_to(app, ForkAllowance.PUBLIC) else record.password
-        routes = await self._new_routes(await self.store.app(app.parent_id), app, password)
+        routes = await self._new_routes(original or await self.store.app(app.parent_id), app, password)
 
         async def add_route(route: Route, transaction: Transaction) -> None:
             await require_app(transaction, app.id)
@@ -517,13 +539,14 @@ class ForkService:
         """Delete a fork with its data. It need not exist. The leader then removes its jobs, volumes and servers."""
         await tables.FORKS.update(self.store.raw, fork_id, lambda record: record and replace(record, expires_in_s=0))
         record = await self.record(fork_id)
-        app_ids = list(record.app_ids.values()) if record else [app.id for app in await self.apps_of(fork_id)]
+        # The record does not list the services of a project's review copy, because each commit can have others.
+        app_ids = {app.id for app in await self.apps_of(fork_id)}.union(record.app_ids.values() if record else ())
         if not app_ids:
             return
 
         def delete_resources(inventory: Inventory) -> None:
             for name, resource in inventory.resources.items():
-                if resource.review_app_id in app_ids and resource.attachments.keys() <= {*app_ids}:
+                if resource.review_app_id in app_ids and resource.attachments.keys() <= app_ids:
                     inventory.resources[name] = records.deleted(resource)
                 elif resource.review_app_id not in app_ids:
                     inventory.resources[name] = _returned(resource, app_ids)

@@ -75,7 +75,13 @@ class ReviewApps:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def list_review_apps(self, parent: App) -> list[App]:
-        return [app for app in await self._store.forks_of(parent.id) if app.fork_kind is ForkKind.REVIEW]
+        """Return one app for each branch. For a project, that is the copy of its source app."""
+        copies = [app for app in await self._store.forks_of(parent.id) if app.fork_kind is ForkKind.REVIEW]
+        return [app for app in copies if app.fork and app.fork.id == app.id]
+
+    async def delete(self, review_app: App) -> None:
+        """Delete a review app with its data, and with the apps of its services if it copies a project."""
+        await self._forks().delete(review_app.id)
 
     async def ensure(self, parent: App, branch: str) -> App:
         """Return the review app of a branch. Create it, or complete an interrupted creation, if necessary.

@@ -21,7 +21,9 @@ from rootfs.errors import ImageBuildFailed
 CLIENT_CODE_PATHS = (
     "controller/cli/**/*.py",
     "controller/client/blocking.py",
+    "controller/client/compose/*.py",
     "controller/client/lock_wait.py",
+    "controller/client/source_archive.py",
     "controller/model/**/*.py",
     "discovery/clock.py",
     "discovery/errors.py",

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
 from starlette.responses import Response
 
@@ -20,22 +22,25 @@ from buildpack.receive.pipeline import images
 from controller import tables
 from controller.blobstore.types import Blob
 from controller.client.asynchronous import ControllerClient
-from controller.compose import job
+from controller.compose import checkout, job
 from controller.compose.catalog import job as catalog_job
 from controller.model.apps import App
 from controller.model.builds import (
+    COMMIT_INFO_FORMAT,
     SOURCE_DIGEST_META_KEY,
     UNRELEASED_DETAIL,
     BuildEvent,
     BuildOutcome,
     BuiltCode,
+    CommitInfo,
+    DeployProgress,
     NewBuild,
 )
 from controller.model.endpoints.artifacts import CREATE_ARTIFACT
 from controller.model.rehearsals import OBSERVER_FINISHED, OBSERVER_READY
 from controller.model.releases import Artifact, NewArtifact, Release
 from controller.server.changes.kinds.catalog.service import CATALOG_JOB_COMMAND
-from controller.server.changes.kinds.compose.sandbox import JOB_COMMAND
+from controller.server.changes.kinds.compose.sandbox import CHECKOUT_JOB_COMMAND, JOB_COMMAND
 from controller.state.builds import BUILD_SERVICE
 from controller.state.fleet.kept_paths import COPY_PURPOSE
 from controller.state.store import ControllerStore
@@ -47,10 +52,12 @@ from discovery.wire.http import server
 from hostd.types.jobs import JobSpec
 from tests.controller.fake_host import DIGEST, LAYERS, FakeHost
 from tests.support.compose import install_compose
+from tests.support.forge import ServedRepository
 from tests.support.memory_store import MemoryDiscovery
 
 _PROGRAMS: dict[tuple[str, ...], Callable[[bytes], bytes]] = {
     JOB_COMMAND: job.answer,
+    CHECKOUT_JOB_COMMAND: checkout.answer,
     CATALOG_JOB_COMMAND: catalog_job.answer,
 }
 
@@ -127,7 +134,10 @@ async def host(
 
 
 class FakeBuilds:
-    """git-receive's API. It builds every upload, and pulls every image except `missing`."""
+    """git-receive's API. It builds every upload, and pulls every image except `missing`.
+
+    It fetches branches from the working copy `repository`. `built` has the directory of each build of a checkout.
+    """
 
     def __init__(
         self, client: ControllerClient, host: ComposeHost, process_args: dict[str, tuple[str, ...]] | None = None
@@ -135,12 +145,17 @@ class FakeBuilds:
         self._client = client
         self._process_args = process_args or {"web": ()}
         self._host = host
+        self._archives: dict[str, bytes] = {}
+        self.repository: ServedRepository | None = None
+        self.built: list[str] = []
 
     @asynccontextmanager
     async def serve(self, discovery: MemoryDiscovery) -> AsyncIterator[None]:
         endpoints = [
             server.Endpoint("GET", "/ready", self._ready, ""),
             server.Endpoint("POST", "/uploads", self._store, "", request=bytes),
+            server.Endpoint("GET", "/uploads/{digest}", self._read, ""),
+            server.Endpoint("POST", "/apps/{app}/fetches", self._fetch, "", request=NewBuild),
             server.Endpoint("POST", "/apps/{app}/builds", self._pull, "", request=NewBuild),
             server.Endpoint("POST", "/apps/{app}/builds/stored/{digest}", self._build, ""),
         ]
@@ -156,7 +171,33 @@ class FakeBuilds:
     async def _store(self, request: server.RequestContext) -> Blob:
         content = b"".join([chunk async for chunk in server.iter_body(request)])
         await self._host.on_step("upload")
-        return Blob(digest=f"sha256:{hashlib.sha256(content).hexdigest()}", size_bytes=len(content))
+        return Blob(digest=self._keep(content), size_bytes=len(content))
+
+    def _keep(self, content: bytes) -> str:
+        digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
+        self._archives[digest] = content
+        return digest
+
+    def store_commit(self, commit: str) -> str:
+        """Keep the files of a commit, and return the digest of their archive."""
+        assert self.repository
+        return self._keep(subprocess.check_output(["git", "-C", self.repository.directory, "archive", commit]))
+
+    async def _read(self, request: server.RequestContext) -> Response:
+        return Response(self._archives[request.path["digest"]])
+
+    async def _fetch(self, request: server.RequestContext) -> Response:
+        assert self.repository
+        commit = self.repository.git("rev-parse", request.body.commit or request.body.git.branch)
+        info = CommitInfo.from_log(self.repository.git("log", "-1", f"--format={COMMIT_INFO_FORMAT}", commit))
+        is_new = commit != request.body.skip_commit
+
+        async def events() -> AsyncIterator[BuildEvent]:
+            yield BuildEvent(progress=DeployProgress(commit=commit, commit_info=info))
+            digest = self.store_commit(commit) if is_new else UNSET
+            yield BuildEvent(outcome=BuildOutcome(commit=commit, archive_digest=digest))
+
+        return await server.send_events(request, events())
 
     async def _pull(self, request: server.RequestContext) -> Response:
         await self._host.on_step("pull")
@@ -169,6 +210,7 @@ class FakeBuilds:
 
     async def _build(self, request: server.RequestContext) -> Response:
         await self._host.on_step("build")
+        self.built.append(request.query.get("directory", ""))
         staged_id, meta = request.query["staged_release_id"], {SOURCE_DIGEST_META_KEY: request.query["digest"]}
         return await server.send_events(request, self._built(staged_id, meta))
 

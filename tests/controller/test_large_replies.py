@@ -11,8 +11,6 @@ import pytest
 
 from controller.blobstore.s3 import Bucket
 from controller.loops.release_feed.loop import read_feed
-from controller.loops.webhooks import transport
-from controller.loops.webhooks.forge_client import ForgeClient
 from controller.model.alerts import Alert, AlertChannel, Problem, SendRequest
 from controller.model.apps import App
 from controller.model.builds import GitBranch
@@ -20,6 +18,8 @@ from controller.model.cluster import BucketAccess
 from controller.model.signin import OidcProvider
 from controller.server.auth.signin import worker
 from controller.state.alerts.send import send
+from controller.state.webhooks import transport
+from controller.state.webhooks.forge_client import ForgeClient
 from discovery.client import Store
 from discovery.wire.errors import Unavailable
 from hostd.types.limits import MIB

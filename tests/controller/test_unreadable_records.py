@@ -195,7 +195,7 @@ async def test_unknown_fields_change_nothing_and_survive_updates(cluster: Popula
     for table in (tables.APPS, ROUTES):  # The trash and the rename have moved these to other keys.
         assert [item.key for item in await stored(store, table) if marker not in item.value] == []
     assert updated >= {
-        *(tables.APPS, tables.FORMATIONS, tables.SCHEDULES, tables.AUTOSCALE_RULES, tables.WEBHOOKS, tables.USERS),
+        *(tables.APPS, tables.FORMATIONS, tables.SCHEDULES, tables.AUTOSCALE_RULES, tables.SOURCES, tables.USERS),
         *(tables.REGISTRIES, tables.RESOURCES, tables.APPLIANCES, tables.VOLUME_POLICIES),
         *(ROUTES, POLICIES, VOLUMES, APP_LOG_DRAINS, CLUSTER_LOG_DRAINS),
     }

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from controller.cli.compose.project import LocalProject
+from controller.client.compose.project import LocalProject
 from controller.compose.reader import COMPOSE_VERSION, decode_project, resolve_project
 from controller.compose.types import ComposeProject, remark_lines
 from rootfs.build import conda, recipes

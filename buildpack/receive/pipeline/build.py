@@ -380,6 +380,7 @@ def _source_variables(source: BuildSource, env: Mapping[str, str]) -> dict[str, 
             {"buildpacks": source.app_json.buildpacks, "predeploy": source.app_json.dokku_predeploy}
         ),
         "SOURCE_VERSION": source.commit,
+        "SOURCE_DIRECTORY": source.directory,
         "SUBMODULES": source.submodules,
         "IS_REBUILD": json.dumps(source.is_rebuild),
     }

@@ -15,7 +15,7 @@ from buildpack.receive.pipeline import images
 from buildpack.receive.pipeline.jobs import CLEANUP_TIMEOUT_S, reconnecting
 from buildpack.receive.pipeline.layers import slug_of
 from buildpack.receive.pipeline.previous import describe
-from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource, ProgressCallback
+from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource, ProgressCallback, ProgressTracker
 from buildpack.receive.setup.apply import release_meta
 from buildpack.types import BuildResult
 from controller.client.asynchronous import ControllerClient
@@ -135,14 +135,20 @@ class Releaser:
         """
         new = NewCodeDeploy(code=self.built_code(source, output), commit=source.commit, requester=source.pusher)
         query = {DISCARD_FILES_PARAMETER: "true"} if source.discards_files else {}
-        return await self._run_change(source.app, new, report, query)
+        return await self._run_change(source.app, new, report, source.progress, query)
 
     async def verify(self, app: App, commit: str, requester: str, report: ProgressCallback) -> None:
         """Report whether an app that needs no new release serves. Raises `AppNotServing`."""
-        await self._run_change(app, NewCodeDeploy(code=None, commit=commit, requester=requester), report)
+        new = NewCodeDeploy(code=None, commit=commit, requester=requester)
+        await self._run_change(app, new, report, ProgressTracker())
 
     async def _run_change(
-        self, app: App, new: NewCodeDeploy, report: ProgressCallback, query: Mapping[str, str] = {}
+        self,
+        app: App,
+        new: NewCodeDeploy,
+        report: ProgressCallback,
+        progress: ProgressTracker,
+        query: Mapping[str, str] = {},
     ) -> BuildOutcome:
         call = DEPLOY_CODE(app.id, body=msgspec.structs.replace(new, request_id=secrets.token_hex(16)), query=query)
 
@@ -150,6 +156,7 @@ class Releaser:
             yield await self._controller.send(call)
 
         change = await anext(reconnecting(submit))
+        progress.update(change_id=change.id)
         try:
             outcome = await self._relay(change, report)
         except BaseException:

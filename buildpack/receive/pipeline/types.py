@@ -6,10 +6,12 @@ import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 
+import msgspec
+
 from buildpack.receive.setup.app_json import AppJson
 from buildpack.types import BuildResult
 from controller.model.apps import App
-from controller.model.builds import DEPLOY_JOB_TIMEOUT_S, SOURCE_META_KEY
+from controller.model.builds import DEPLOY_JOB_TIMEOUT_S, SOURCE_META_KEY, DeployProgress
 from controller.model.releases import Artifact
 from hostd.types.limits import MIB
 
@@ -18,6 +20,16 @@ REHEARSE_OPTION = "rehearse"
 """The push option that asks for a rehearsal."""
 DISCARD_OPTION = "discard-files"
 """The push option that deploys although the old jobs have data outside their volumes."""
+
+
+class ProgressTracker:
+    """Holds what a running deploy knows so far, for whoever reports on it."""
+
+    def __init__(self) -> None:
+        self.value = DeployProgress()
+
+    def update(self, **fields: object) -> None:
+        self.value = msgspec.structs.replace(self.value, **fields)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,6 +79,9 @@ class BuildSource:
     is_rehearsed: bool = False
     """Whether to rehearse the release even if the app does not require that."""
     discards_files: bool = False
+    directory: str = ""
+    """The directory of `content` to build, if that is not all of it."""
+    progress: ProgressTracker = field(default_factory=ProgressTracker)
     app_json: AppJson = field(default_factory=AppJson)
     """Set by the build, once it has read `content`."""
 

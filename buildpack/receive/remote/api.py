@@ -10,7 +10,6 @@ import asyncio
 import errno
 import hmac
 import logging
-import secrets
 import socket
 import tempfile
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
@@ -19,15 +18,17 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
+from msgspec import UNSET
 from starlette.requests import HTTPConnection
-from starlette.responses import Response
+from starlette.responses import Response, StreamingResponse
 
+from buildpack.receive.archives import store_archive
 from buildpack.receive.pipeline.progress import deploy_progress
 from buildpack.receive.pipeline.types import ProgressCallback
 from buildpack.receive.remote.deploys import BuildOrder, RemoteDeploys, file_chunks
 from buildpack.receive.repositories import Repositories
 from controller.blobstore.client import BlobClient
-from controller.blobstore.errors import BlobNotFound, InsufficientStorage, QuotaExceeded
+from controller.blobstore.errors import BlobNotFound, InsufficientStorage
 from controller.blobstore.types import Blob
 from controller.model.builds import BuildEvent, BuildOutcome, NewBuild, UploadInfo, upload_not_found
 from discovery.kit.sanitize import escape_controls
@@ -73,6 +74,8 @@ class BuildApi:
             Endpoint("GET", "/ready", self._ready, "Start git-receive and keep it running"),
             Endpoint("POST", "/apps/{app}/builds", self._build, "Deploy an image or a branch", request=NewBuild),
             Endpoint("POST", "/apps/{app}/builds/upload", self._upload, "Deploy a tar archive", request=bytes),
+            Endpoint("POST", "/apps/{app}/fetches", self._fetch, "Store the files of a branch", request=NewBuild),
+            Endpoint("GET", "/uploads/{digest}", self._read_stored, "Read a stored archive"),
             Endpoint("POST", "/uploads", self._store, "Store a tar archive", Blob, request=bytes),
             Endpoint("POST", "/apps/{app}/builds/stored/{digest}", self._build_stored, "Deploy a stored archive"),
         ]
@@ -95,38 +98,47 @@ class BuildApi:
         """Do nothing. Authenticating the request has already postponed the idle exit."""
 
     async def _build(self, http: RequestContext) -> Response:
-        deploy = partial(self._deploys.deploy, _order(http), http.body)
-        return await server.send_events(http, _events(deploy))
+        order = _order(http)
+        return await server.send_events(http, _events(order, partial(self._deploys.deploy, order, http.body)))
 
     async def _upload(self, http: RequestContext) -> Response:
         order, info = _order(http), _upload_info(http)
         async with self._received(http) as archive:
             deploy = partial(self._deploys.deploy_upload, order, info, archive)
-            return await server.send_events(http, _events(deploy))
+            return await server.send_events(http, _events(order, deploy))
 
     async def _store(self, http: RequestContext) -> Blob:
         async with self._received(http) as archive:
-            url, name = await self._blobstore.pick_instance(), f"upload-{secrets.token_hex(16)}"
-            await self._blobstore.put_temp(url, name, file_chunks(archive))
-        try:
-            return await self._blobstore.commit_temp(url, name, app_id=f"uploads-{http.query['owner']}")
-        except QuotaExceeded as error:
-            message = "your recent uploads together exceed the blob store's limit"
-            raise QuotaExceeded(message, hint="try again later, and list large files in .gitignore") from error
+            return await store_archive(self._blobstore, http.query["owner"], file_chunks(archive))
+
+    async def _fetch(self, http: RequestContext) -> Response:
+        order = _order(http)
+        return await server.send_events(http, _events(order, partial(self._deploys.fetch, order, http.body)))
+
+    async def _read_stored(self, http: RequestContext) -> Response:
+        async with self._stored(http.path["digest"]) as archive:
+            await StreamingResponse(file_chunks(archive))(http.raw.scope, http.raw.receive, http.send)
+        return server.RESPONSE_SENT
 
     async def _build_stored(self, http: RequestContext) -> Response:
         order, info = _order(http), _upload_info(http)
 
         async def deploy(report: ProgressCallback) -> BuildOutcome:
-            self._repositories.check_space()
-            with tempfile.TemporaryFile(dir=self._repositories.directory) as archive:
-                try:  # The file has no name, so that a crash cannot leave it behind.
-                    await self._blobstore.fetch(http.path["digest"], Path(f"/proc/self/fd/{archive.fileno()}"))
-                except BlobNotFound:
-                    raise upload_not_found() from None
+            async with self._stored(http.path["digest"]) as archive:
                 return await self._deploys.deploy_upload(order, info, archive, report)
 
-        return await server.send_events(http, _events(deploy))
+        return await server.send_events(http, _events(order, deploy))
+
+    @asynccontextmanager
+    async def _stored(self, digest: str) -> AsyncIterator[IO[bytes]]:
+        """Yield a copy of a stored archive. The file has no name, so that a crash cannot leave it behind."""
+        self._repositories.check_space()
+        with tempfile.TemporaryFile(dir=self._repositories.directory) as archive:
+            try:
+                await self._blobstore.fetch(digest, Path(f"/proc/self/fd/{archive.fileno()}"))
+            except BlobNotFound:
+                raise upload_not_found() from None
+            yield archive
 
     @asynccontextmanager
     async def _received(self, http: RequestContext) -> AsyncIterator[IO[bytes]]:
@@ -145,7 +157,9 @@ class BuildApi:
 
 
 def _order(http: RequestContext) -> BuildOrder:
-    return BuildOrder(http.path["app"], http.query["requester"], http.query_flag("build_only"))
+    return BuildOrder(
+        http.path["app"], http.query["requester"], http.query_flag("build_only"), http.query_flag("is_recorded")
+    )
 
 
 def _upload_info(http: RequestContext) -> UploadInfo:
@@ -154,6 +168,7 @@ def _upload_info(http: RequestContext) -> UploadInfo:
 
 
 async def _events(
+    order: BuildOrder,
     deploy: Callable[[ProgressCallback], Coroutine[None, None, BuildOutcome]],
 ) -> AsyncIterator[BuildEvent]:
     """Run a deploy, and yield its output and then its outcome. Closing the iterator cancels the deploy."""
@@ -171,13 +186,17 @@ async def _events(
     # A TaskGroup must not span a `yield` (PEP 789).
     task = asyncio.ensure_future(run())
     task.add_done_callback(lambda _: changed.set())
+    sent_progress = order.progress.value
     try:
         while not (task.done() and lines.empty()):
             heartbeat = asyncio.get_running_loop().call_later(HEARTBEAT_INTERVAL_S, changed.set)
             await changed.wait()
             changed.clear()
             heartbeat.cancel()
-            yield BuildEvent(lines=tuple(lines.get_nowait() for _ in range(lines.qsize())))
+            progress = order.progress.value
+            new_lines = tuple(lines.get_nowait() for _ in range(lines.qsize()))
+            yield BuildEvent(lines=new_lines, progress=progress if progress != sent_progress else UNSET)
+            sent_progress = progress
         yield BuildEvent(outcome=task.result())
     except ServiceError:
         raise

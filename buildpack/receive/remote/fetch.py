@@ -16,7 +16,7 @@ from buildpack.receive.pipeline.build import RESULT_MAX_BYTES, Builder
 from buildpack.receive.pipeline.jobs import CLEANUP_TIMEOUT_S
 from buildpack.receive.pipeline.types import BuildSettings, BuildSource, ProgressCallback
 from controller.blobstore.client import BlobClient
-from controller.model.builds import BUILD_COMMAND, UPLOAD_MAX_BYTES, GitBranch
+from controller.model.builds import BUILD_COMMAND, COMMIT_INFO_FORMAT, UPLOAD_MAX_BYTES, CommitInfo, GitBranch
 from controller.model.jobs import NewJob
 from discovery.wire.errors import ServiceError
 from hostd.types.limits import MIB, Resources
@@ -28,6 +28,7 @@ FETCH_MEMORY_BYTES = 1024 * MIB
 class _FetchResult(msgspec.Struct, frozen=True):
     commit: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{40}\Z")]
     has_dockerfile: bool
+    commit_log: str = ""
 
 
 class BranchFetcher:
@@ -49,6 +50,7 @@ class BranchFetcher:
             if job.exit_status != 0:
                 raise AppBuildFailed(f"failed to fetch {git.branch} of {git.url}", hint=job.error or "see the output")
             result = await self._blobstore.read_temp(instance, result_name, _FetchResult)
+            base.progress.update(commit=result.commit, commit_info=CommitInfo.from_log(result.commit_log))
             yield replace(
                 base,
                 commit=result.commit,
@@ -81,6 +83,8 @@ class BranchFetcher:
                 "FETCH_BRANCH": git.branch,
                 "FETCH_COMMIT": commit,
                 "FETCH_TOKEN": git.token,
+                "FETCH_CONFINES_TOKEN": "true" if git.is_token_confined else "",
+                "FETCH_LOG_FORMAT": COMMIT_INFO_FORMAT,
                 "BLOBSTORE_CA": self._blobstore.ca_pem(),
                 "ARCHIVE_URL": await upload_url(archive_name, UPLOAD_MAX_BYTES),
                 "RESULT_URL": await upload_url(result_name, RESULT_MAX_BYTES),

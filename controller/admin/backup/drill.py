@@ -29,7 +29,7 @@ _OMITTED_TABLES: Sequence[Table[Any]] = (
     *_CLUSTER_TABLES,
     APP_LOG_DRAINS,
     tables.SCHEDULES,
-    *(tables.WEBHOOKS, tables.WEBHOOK_QUEUES, tables.WEBHOOK_OUTPUTS),  # A delivery reports its status to the forge.
+    *(tables.SOURCES, tables.WEBHOOK_QUEUES),  # A delivery reports its status to the forge.
     # These could start workers.
     *(tables.FORMATIONS, tables.AUTOSCALE_RULES, tables.DEPLOYMENTS, tables.DEPLOYMENT_LOCKS, tables.DEPLOYMENT_EVENTS),
 )

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from controller.cli import output
 from controller.cli.change import new_request_id, report_denial, run_change
 from controller.cli.compose.overrides import reset
-from controller.cli.compose.paths import to_local
+from controller.cli.compose.settings import env_group, settings, stored_options
 from controller.cli.deploy import source_digest, upload_directory
 from controller.cli.options import (
     CommandCallback,
@@ -28,6 +28,8 @@ from controller.cli.options import (
     yes_option,
 )
 from controller.cli.session import Session
+from controller.client.compose.paths import to_local
+from controller.model.apps import COMPOSE_PROJECT_META_KEY
 from controller.model.compose import (
     COMPOSE_EDIT_DETAIL,
     COMPOSE_FIX_DETAIL,
@@ -36,11 +38,11 @@ from controller.model.compose import (
     ComposePlan,
     ComposeRequest,
     ResolvedProject,
-    project_apps,
     refuse_project,
 )
 from controller.model.deployments import ComposeFix
 from controller.model.endpoints.apps import LIST_APPS
+from controller.model.endpoints.cluster import GET_CLUSTER
 from controller.model.endpoints.compose import (
     COMPOSE_TIMEOUT_S,
     DEPLOY_PROJECT,
@@ -50,6 +52,8 @@ from controller.model.endpoints.compose import (
 )
 from controller.model.endpoints.resources import LIST_APP_RESOURCES
 from controller.model.endpoints.volumes import LIST_VOLUMES
+from controller.model.projects import is_source_app
+from controller.model.sources import SOURCES_API_VERSION
 from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, NotFound, Remedy, ServiceError
 
@@ -68,6 +72,8 @@ class ComposeGroup(CliGroup):
 
 
 group = ComposeGroup("compose", help="Deploy the services of a compose file.")
+group.add_command(settings)
+group.add_command(env_group)
 group.add_command(reset)
 
 
@@ -90,30 +96,7 @@ def _checked_name(name: str | None) -> str:
 @group.command("up", example="flynn compose up -f compose.yaml -p shop")
 @_project_options
 @click.option("--profile", "profiles", metavar="NAME", multiple=True, help="Also deploy this profile's services.")
-@click.option(
-    "--keep-image", "kept_images", metavar="SERVICE", multiple=True, help="Do not replace it with a resource."
-)
-@click.option(
-    "--use-resource",
-    "resource_services",
-    metavar="SERVICE",
-    multiple=True,
-    help="Replace it even if the resource has another engine, version or options.",
-)
-@click.option(
-    "--drop-privileges",
-    "unprivileged_services",
-    metavar="SERVICE",
-    multiple=True,
-    help="Run it without Docker's socket, devices and other access to the host.",
-)
-@click.option(
-    "--publish",
-    "published",
-    metavar="SERVICE[:PORT][=HOST[/PATH]]",
-    multiple=True,
-    help="Give it a URL. Repeatable.",
-)
+@stored_options
 @click.option("--pull", "pulls", is_flag=True, help="Copy and deploy the images again, in case their tags have moved.")
 @grant_option
 @rehearse_option
@@ -133,6 +116,7 @@ def up(
     resource_services: tuple[str, ...],
     unprivileged_services: tuple[str, ...],
     published: tuple[str, ...],
+    forgets_options: bool,
     pulls: bool,
     grants: tuple[str, ...],
     is_rehearsed: bool,
@@ -143,12 +127,16 @@ def up(
 
     Each service becomes the app PROJECT-SERVICE. PostgreSQL, Redis and MariaDB become resources where that is safe.
     The cluster reads the files and applies the plan, so this computer needs neither Docker nor Compose. The deploy
-    continues if the command ends, and repeating the command changes only what differs.
+    continues if the command ends, and repeating the command changes only what differs. The project stores the options,
+    the variables and the env files, so that a later push deploys it in the same way.
     """
-    from controller.cli.compose.project import LocalProject  # YAML would slow down `flynn --help` and completion.
+    from controller.client.compose.project import LocalProject  # YAML would slow down `flynn --help` and completion.
 
     local = LocalProject(files, name=_checked_name(name), profiles=profiles, env_files=env_files)
-    resolution = session.send(RESOLVE_PROJECT(body=local.inputs), timeout_s=COMPOSE_TIMEOUT_S)
+    session.send(GET_CLUSTER())  # The response tells whether the cluster can store a project's settings.
+    stores_settings = session.client.server_api_version >= SOURCES_API_VERSION
+    inputs = replace(local.inputs, stored_project=local.name) if stores_settings else local.inputs
+    resolution = session.send(RESOLVE_PROJECT(body=inputs), timeout_s=COMPOSE_TIMEOUT_S)
     for warning in resolution.warnings:
         output.print_notice(f"Compose: {warning}")
     project, directories = local.complete(resolution)
@@ -157,6 +145,8 @@ def up(
     request = ComposeRequest(project=project, contexts=contexts, kept_images=kept_images, pulls=pulls, team=team)
     request = replace(request, resource_services=resource_services, unprivileged_services=unprivileged_services)
     request = replace(request, grants=grants or UNSET, is_rehearsed=is_rehearsed or UNSET, published=published or UNSET)
+    if stores_settings:
+        request = replace(request, edit=replace(local.stored_settings(), forgets_options=forgets_options))
     plan = session.send(PLAN_PROJECT(body=request), timeout_s=COMPOSE_TIMEOUT_S)
     question = f"Apply this plan to {project.name}?"
     if plan.proposal and not is_confirmed and not is_dry_run and sys.stdin.isatty():  # Only a person accepts a guess.
@@ -241,12 +231,14 @@ def down(
 
     The apps keep their data and domains, and `flynn compose up` starts them again. With -p, no file is read.
     """
-    from controller.cli.compose.project import LocalProject
+    from controller.client.compose.project import LocalProject
 
     if not (name := _checked_name(name)):
         inputs = LocalProject(files, env_files=env_files).inputs
         name = session.send(RESOLVE_PROJECT(body=inputs), timeout_s=COMPOSE_TIMEOUT_S).project.name
-    apps = list(project_apps(session.send(LIST_APPS()), name).values())
+    deletes |= purge
+    members = [app for app in session.send(LIST_APPS()) if app.meta.get(COMPOSE_PROJECT_META_KEY) == name]
+    apps = [app for app in members if deletes or not is_source_app(app)]  # Otherwise the next push would recreate them.
     apps.sort(key=lambda app: -app.created_at)  # clients first
     if not apps:
         raise NotFound(f"the project {name} has no apps", hint="select another project with -p")
@@ -254,7 +246,6 @@ def down(
         data = [f"volume {volume.name}" for volume in session.send(LIST_VOLUMES(app.id))]
         data += [f"resource {resource.name}" for resource in session.send(LIST_APP_RESOURCES(app.id))]
         print(f"  {app.name}" + (f" ({', '.join(data)})" if data else ""), flush=True)
-    deletes |= purge
     question = f"Delete these apps with their data{' permanently' if purge else ''}?" if deletes else "Stop these apps?"
     if not is_confirmed and not output.confirm(question):
         raise CommandFailed("cancelled; nothing was changed")

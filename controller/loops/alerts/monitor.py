@@ -158,7 +158,7 @@ class ProblemMonitor:
                 return not of(tables.DEPLOYMENTS).unreadable and app_id not in of(tables.WEBHOOK_QUEUES).unreadable
             case Problem(kind="change-unfinished"):
                 return not of(tables.CHANGES).unreadable
-            case Problem(kind="commit-status"):
+            case Problem(kind="commit-status" | "deploy-approval"):
                 return app_id not in of(tables.WEBHOOK_QUEUES).unreadable
             case Problem(kind="migration-kept"):
                 return app_id not in self._kept_migrations.unreadable
@@ -189,9 +189,12 @@ class ProblemMonitor:
         deliveries = {}
         queue = self._informers.of(tables.WEBHOOK_QUEUES).last_known.get(app_id, DeliveryQueue())
         for delivery in queue.deliveries:
-            if delivery.action == "deploy" and delivery.state in ("deployed", "released", "failed"):
+            # A failed push or command has told its user, so only the failure of a webhook is a problem.
+            is_unseen_failure = delivery.state == "failed" and delivery.attempt.trigger == "webhook"
+            if delivery.action == "deploy" and (delivery.state in ("deployed", "released") or is_unseen_failure):
                 deliveries[app_id] = delivery
         conditions = self._conditions_of(app.name)
+        conditions += [problems.approval_condition(app, item) for item in queue.deliveries if item.needs_approval]
         if queue.status_error:
             conditions.append(problems.commit_status_condition(app, queue.status_error))
         changes = [record.change for record in self._changes.get(app_id).values()]

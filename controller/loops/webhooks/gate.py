@@ -16,13 +16,15 @@ from functools import partial
 from msgspec.structs import replace
 
 from controller import tables
-from controller.loops.webhooks.forge_client import CommitCheck, ForgeClient
-from controller.loops.webhooks.transport import ForgeError, ForgeTransport
 from controller.model.ci import Delivery, DeliveryQueue, ForgeProgress, WebhookOptions
+from controller.model.errors import ForgeError
 from controller.state.alerts.problems import single_line
 from controller.state.desired import DesiredState
+from controller.state.webhooks.attempts import DeployAttempts
+from controller.state.webhooks.forge_client import CommitCheck, ForgeClient
 from controller.state.webhooks.queue import with_delivery
 from controller.state.webhooks.service import WebhookService
+from controller.state.webhooks.transport import ForgeTransport
 from discovery import clock
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
@@ -43,12 +45,15 @@ class _CheckPoll:
 class DeliveryGate:
     """Polls the forges for waiting deliveries during one leader term."""
 
-    def __init__(self, webhooks: WebhookService, transport: ForgeTransport, desired: DesiredState) -> None:
+    def __init__(
+        self, webhooks: WebhookService, attempts: DeployAttempts, transport: ForgeTransport, desired: DesiredState
+    ) -> None:
         self._webhooks = webhooks
+        self._attempts = attempts
         self._transport = transport
         self._desired = desired
         self._polls: dict[str, dict[float, _CheckPoll]] = {}
-        """By app ID and `received_at`. A delivery's number is reused after a change of the repository."""
+        """By app ID and `received_at`."""
 
     def start(self, supervisor: Supervisor, informers: Informers) -> None:
         work = supervisor.queue("commit checks", self._reconcile, concurrency=sys.maxsize)
@@ -63,7 +68,7 @@ class DeliveryGate:
         await self._desired.wait_synced()
         if self._desired.is_held(app_id) or (app := self._desired.apps.get(app_id)) is None:
             return None
-        waiting = [item for item in (await self._webhooks.queue(app_id)).deliveries if item.is_waiting]
+        waiting = [item for item in (await self._attempts.queue(app_id)).deliveries if item.is_waiting]
         if not waiting:
             return None
         polls = {item.received_at: earlier_polls.get(item.received_at, _CheckPoll()) for item in waiting}
@@ -72,11 +77,11 @@ class DeliveryGate:
         poll = polls[delivery.received_at]
         if poll.due_s > clock.monotonic_s():
             return poll.due_s - clock.monotonic_s()
-        webhook = await self._webhooks.get(app_id)
-        options = webhook.options or WebhookOptions()
-        client = ForgeClient(partial(self._transport.send, app), webhook.git, options.forge)
+        source, git = await self._webhooks.get(app_id)
+        options = source.options or WebhookOptions()
+        client = ForgeClient(partial(self._transport.send, app), git, options.forge)
         result = await _advance(client, options, delivery, poll)
-        await self._webhooks.change_queue(
+        await self._attempts.change_queue(
             app_id, lambda queue: with_delivery(queue, result) if delivery in queue.deliveries else queue
         )
         return 0
@@ -141,7 +146,7 @@ def _released(delivery: Delivery) -> Delivery:
 
 def _failed(delivery: Delivery, reason: str) -> Delivery:
     progress = replace(delivery.forge or ForgeProgress(), ended_at=clock.now_s())
-    hint = "nothing was deployed; fix the cause, then push again or redeliver the event in the forge"
+    hint = "nothing was deployed; fix the cause, then push again, or use `flynn deploys retry`"
     return replace(delivery, state="failed", message=f"{reason}\n{hint}", reason=reason, forge=progress)
 
 

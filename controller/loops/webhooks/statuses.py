@@ -13,15 +13,16 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
-from controller.loops.webhooks.forge_client import CommitState, ForgeClient
-from controller.loops.webhooks.transport import ForgeError, ForgeTransport
 from controller.model.apps import App
 from controller.model.ci import Delivery, DeliveryQueue, WebhookOptions
+from controller.model.errors import ForgeError
 from controller.state import domains
 from controller.state.dashboard import dashboard_origins
 from controller.state.desired import DesiredState
 from controller.state.store import ControllerStore
-from controller.state.webhooks.service import WebhookService
+from controller.state.webhooks.attempts import DeployAttempts
+from controller.state.webhooks.forge_client import CommitState, ForgeClient
+from controller.state.webhooks.transport import ForgeTransport
 from discovery import clock
 from discovery.kit.backoff import Backoff
 from discovery.kit.informer import Informers
@@ -39,8 +40,12 @@ def status_of(app: App, delivery: Delivery) -> tuple[CommitState, str]:
     """Return the state and the description of a delivery's status."""
     if delivery.is_pending:
         return "pending", "The deploy is waiting or running"
+    if delivery.needs_approval:
+        return "pending", f"Waiting for approval: flynn -a {app.name} deploys approve {delivery.number}"
     if delivery.state == "failed":
-        return "failure", f"Failed. See: flynn -a {app.name} webhook log {delivery.number}"
+        return "failure", f"Failed. See: flynn -a {app.name} deploys log {delivery.number}"
+    if delivery.attempt_state == "cancelled":
+        return "canceled", "Not deployed: cancelled"
     if delivery.state in ("deployed", "released"):
         return "success", f"{delivery.state.capitalize()}: {delivery.message}"
     if delivery.forge and delivery.forge.target_id:
@@ -59,10 +64,10 @@ class CommitStatusReporter:
     """Posts statuses during one leader term. After a failover, a status may be posted twice."""
 
     def __init__(
-        self, store: ControllerStore, webhooks: WebhookService, transport: ForgeTransport, desired: DesiredState
+        self, store: ControllerStore, attempts: DeployAttempts, transport: ForgeTransport, desired: DesiredState
     ) -> None:
         self._store = store
-        self._webhooks = webhooks
+        self._attempts = attempts
         self._transport = transport
         self._desired = desired
         self._failure_counts: dict[str, int] = {}
@@ -71,7 +76,7 @@ class CommitStatusReporter:
         work = supervisor.queue("commit statuses", self._reconcile, concurrency=sys.maxsize)
         self._queues = informers.of(tables.WEBHOOK_QUEUES)
         self._queues.subscribe(work.add)
-        informers.of(tables.WEBHOOKS).subscribe(work.add)
+        informers.of(tables.SOURCES).subscribe(work.add)
         self._desired.subscribe(lambda app_id: work.add(app_id) if app_id in self._queues.revisions else None)
 
     async def _reconcile(self, app_id: str) -> float | None:
@@ -82,14 +87,16 @@ class CommitStatusReporter:
         await self._desired.wait_synced()
         if self._desired.is_held(app_id) or (app := self._desired.apps.get(app_id)) is None:
             return None
-        if (webhook := await tables.WEBHOOKS.get(self._store.raw, app_id)) is None:
+        source = await tables.SOURCES.get(self._store.raw, app_id)
+        if source is None or source.git is None:
             return None
-        queue, forge = await self._webhooks.queue(app_id), (webhook.options or WebhookOptions()).forge
-        client = ForgeClient(partial(self._transport.send, app), webhook.git, forge)
+        queue = await self._attempts.queue(app_id)
+        forge = (source.options or WebhookOptions()).forge
+        client = ForgeClient(partial(self._transport.send, app), source.git, forge)
         posted, error = await self._post(client, app, queue) if forge else ((), "")
         if error and queue.status_error and failure_count % 2:
             error = queue.status_error  # Each write causes a pass, so errors that alternate would defeat the backoff.
-        await self._webhooks.change_queue(
+        await self._attempts.change_queue(
             app_id, lambda latest: replace(latest, posted_statuses=posted or UNSET, status_error=error or UNSET)
         )
         if not error:
@@ -102,7 +109,7 @@ class CommitStatusReporter:
         posted, message, is_reachable = [], "", True
         for delivery in _reportable(queue):
             state, description = status_of(app, delivery)
-            key = f"{delivery.number} {delivery.commit} {state}"
+            key = f"{delivery.number} {delivery.commit} {state}" + (" approval" if delivery.needs_approval else "")
             if key in (queue.posted_statuses or ()):
                 posted.append(key)
             elif is_reachable:
@@ -115,12 +122,13 @@ class CommitStatusReporter:
         return tuple(posted), message
 
     async def _link(self, app: App, delivery: Delivery) -> str:
-        """Return the URL of the deployed app, or else of the app's page in the dashboard, or an empty string."""
+        """Return the attempt's page in the dashboard, if there is one. A review app that is up is linked directly."""
         store = self._store.raw
-        if delivery.forge and delivery.forge.target_id:
+        if delivery.is_review and delivery.forge and delivery.forge.target_id:
             nodes, routes = await NodeRecords(store).list(), await Routes(store).list(delivery.forge.target_id)
             settings = domains.with_aliases(await read_settings(store), nodes)
             for url in await domains.route_urls(store, routes, settings, domains.choose_address(nodes, ())):
                 if not url.is_wildcard:
                     return url.url
-        return next((f"{origin}/apps/{app.name}" for origin in await dashboard_origins(self._store)), "")
+        origins = await dashboard_origins(self._store)
+        return next((f"{origin}/apps/{app.name}/attempts/{delivery.number}" for origin in origins), "")

@@ -45,7 +45,7 @@ from controller.server.api.endpoints import (
     volumes,
 )
 from controller.server.api.endpoints.auth import credentials, signin, tokens, users
-from controller.server.api.endpoints.ci import builds, webhooks
+from controller.server.api.endpoints.ci import attempts, builds, projects, sources
 from controller.server.api.endpoints.edge import (
     access_log,
     autoscaling,
@@ -119,7 +119,9 @@ _RESOURCE_ENDPOINTS = (
     *builds.endpoints,
     *catalog.endpoints,
     *compose.endpoints,
-    *webhooks.endpoints,
+    *projects.endpoints,
+    *sources.endpoints,
+    *attempts.endpoints,
     *jobs.endpoints,
     *tunnels.endpoints,
     *cron.endpoints,

@@ -7,6 +7,7 @@ from typing import Any
 
 from controller import tables
 from controller.model.apps import App, AppChange, is_allowed_to, is_worker
+from controller.model.auth import PrincipalKind
 from controller.model.deployments import NewDeployment
 from controller.model.forks import ForkAllowance
 from controller.model.formations import Scale
@@ -80,7 +81,9 @@ async def _check_prepared(request: ApiRequest[Any], app: App) -> None:
 
 async def _changes_reach(request: ApiRequest[Any], fork_id: str, change: AppChange) -> bool:
     """Return whether a change alters the app's networks, or adds a link that leaves the fork."""
-    if change.networks is not None and change.networks != (request.app.networks or {}):
+    # A commit's review copy has no copied data, and its compose file decides its networks, which stay within the fork.
+    is_commit = request.principal.kind is PrincipalKind.COMMIT
+    if change.networks is not None and change.networks != (request.app.networks or {}) and not is_commit:
         return True
     new_links = [link for link in change.links or () if link.service and link not in (request.app.links or ())]
     own_names = {app.name for app in await request.backend.forks.apps_of(fork_id)} if new_links else set()

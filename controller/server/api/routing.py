@@ -39,7 +39,7 @@ from controller.model.errors import BudgetExceeded
 from controller.model.permissions import AccessTarget, Permission, is_allowed
 from controller.server.api.changes import ChangeFeed
 from controller.server.api.fairness import RequestFlow, RequestFlows
-from controller.server.auth.authenticator import token_principal
+from controller.server.auth.authenticator import submitter_of, token_principal
 from controller.server.auth.directory import DirectorySnapshot, UserDirectory, team_not_found
 from controller.server.auth.signin.service import SigninService
 from controller.server.certificates import CertificateService
@@ -65,6 +65,7 @@ from controller.state.resources.service import ResourceService
 from controller.state.review_apps import ReviewApps
 from controller.state.store import ControllerStore, app_not_found
 from controller.state.trash import AppTrash
+from controller.state.webhooks.attempts import DeployAttempts
 from controller.state.webhooks.service import WebhookService
 from discovery.kit.health import TaskHealth
 from discovery.wire.errors import Conflict, NotFound
@@ -77,6 +78,7 @@ if TYPE_CHECKING:
     from controller.server.changes.kinds.catalog.service import TemplateCatalogs
     from controller.server.data_rollbacks import DataRollbacks
     from controller.state.forks import ForkService
+    from controller.state.webhooks.transport import ForgeTransport
 
 
 class ApiBackend:
@@ -134,7 +136,15 @@ class ApiBackend:
         self.unfinished_bodies = UnfinishedBodies()
         self.volumes = AppVolumes(store, hosts)
         self.volume_backups = VolumeBackupService(store, hosts)
-        self.webhooks = WebhookService(store, routes, self.provisioner)
+        self.attempts = DeployAttempts(store.raw)
+        self.webhooks = WebhookService(store, routes, self.provisioner, self.attempts)
+
+    @cached_property
+    def forge_transport(self) -> ForgeTransport:
+        """It is loaded on first use, to save memory."""
+        from controller.state.webhooks.transport import ForgeTransport
+
+        return ForgeTransport(self.store.raw)
 
     @cached_property
     def catalogs(self) -> TemplateCatalogs:
@@ -185,10 +195,7 @@ class ApiRequest(Generic[BodyT]):
 
     @property
     def submitter(self) -> Submitter:
-        caller = self.principal
-        return Submitter(
-            name=caller.name, user_id=caller.user_id, token_id=caller.token_id, address=self.client_address
-        )
+        return submitter_of(self.principal, self.client_address)
 
     def as_caller(self) -> CallerApi:
         """Return the API with the caller's rights, for use during this request."""

@@ -11,7 +11,10 @@ import hmac
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from controller.model.auth import TOKEN_PREFIX, Principal, PrincipalKind, User
+from msgspec import UNSET
+
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
+from controller.model.auth import TOKEN_PREFIX, Principal, PrincipalKind, ProjectGrant, User
 from controller.model.changes import Submitter
 from controller.model.errors import TlsRequired
 from controller.model.permissions import ROOT_GRANT
@@ -49,6 +52,30 @@ def _invalid_token() -> Unauthorized:
 
 def user_principal(user: User, token_id: str = "") -> Principal:
     return Principal(PrincipalKind.USER, user.name, user.id, token_id, user.grants)
+
+
+def commit_principal(app: App) -> Principal:
+    """Return the rights of a commit that nobody has approved: those of a deployer, on the project of this app only."""
+    grant = ProjectGrant(
+        role="deployer",
+        can_read_secrets=True,
+        app_id=app.id,
+        project=app.meta.get(COMPOSE_PROJECT_META_KEY, app.id),
+        project_team_id=app.team_id or "",
+        fork_id=app.fork.id if app.fork else "",
+    )
+    return Principal(PrincipalKind.COMMIT, f"commit:{app.name}", grants=(grant,))
+
+
+def submitter_of(caller: Principal, address: str = "") -> Submitter:
+    """Return what `Authenticator.principal_of` needs to find a caller's rights again."""
+    return Submitter(
+        name=caller.name,
+        user_id=caller.user_id,
+        token_id=caller.token_id,
+        address=address,
+        project_app_id=caller.grants[0].app_id if caller.kind is PrincipalKind.COMMIT else UNSET,
+    )
 
 
 def token_principal(snapshot: DirectorySnapshot, token_id: str) -> Principal:
@@ -103,6 +130,8 @@ class Authenticator:
 
     async def principal_of(self, submitter: Submitter) -> Principal:
         """Return the submitter of a change with the current grants. Raises `Unauthorized` or `Unavailable`."""
+        if submitter.project_app_id:
+            return commit_principal(await self._directory.app(submitter.project_app_id))
         if submitter.token_id:
             return token_principal(await self._directory_for(submitter.token_id), submitter.token_id)
         for principal in self._principals.values():

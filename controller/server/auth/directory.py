@@ -176,6 +176,11 @@ class UserDirectory:
 
     # Users and teams
 
+    async def app(self, app_id: str) -> App:
+        """Return the app that a role is on. Raises `AppNotFound`."""
+        app, _ = await self._store.app_with_revision(app_id)
+        return app
+
     async def add_user(self, user: User, step: TransactionStep | None = None) -> None:
         """Add a user, in one transaction with `step`. Raises `InvalidName` or `AlreadyExists`."""
         check_name("user", user.name)

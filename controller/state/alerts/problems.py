@@ -118,7 +118,7 @@ def failed_deploys(
             remedies = [Remedy(purpose="keep the current release instead", command=f"{command} restart")]
         if delivery and delivery.state == "failed" and not (deployment and deployment.created_at > _due_at(delivery)):
             message = f"The last deploy of app {app.name} from its webhook failed."
-            hint = f"See `{command} webhook log {delivery.number}`. {hint}"
+            hint = f"See `{command} deploys log {delivery.number}`. {hint}"
             yield from_condition(Condition("deploy-failed", message, hint, app=app.name).offering(*remedies), app.id)
         elif deployment and deployment.status == "failed" and app.release_id == deployment.old_release_id:
             reason = failure_reason(deployment)
@@ -142,6 +142,17 @@ def failure_reason(deployment: Deployment) -> str:
 def _due_at(delivery: Delivery) -> float:
     """Return when a delivery stopped waiting for checks. A deploy during that wait must not hide its failure."""
     return max(delivery.received_at, delivery.forge.ended_at if delivery.forge else 0)
+
+
+def approval_condition(app: App, delivery: Delivery) -> Condition:
+    """Return the condition of a project whose latest commit is not deployed until someone approves its plan."""
+    command = f"flynn -a {app.name} deploys"
+    message = f"Deploy {delivery.number} of {app.name} waits for approval, so the previous version still runs."
+    hint = (
+        f"To see its plan and approve it, run `{command} approve {delivery.number}`. "
+        f"To reject it, run `{command} cancel {delivery.number}`."
+    )
+    return Condition("deploy-approval", message, hint, app=app.name)
 
 
 def kept_migration_condition(app: App, kept: KeptMigration) -> Condition:

@@ -65,8 +65,8 @@ def _identity(entry: AuditEntry) -> bytes:
 
 
 def _payer(entry: AuditEntry) -> str:
-    # An admin can create any number of webhook actors, by creating or renaming apps.
-    return f"webhook:{entry.team_id}" if entry.actor.startswith("webhook:") else entry.actor
+    # An admin can create any number of actors that are named after an app, by creating or renaming apps.
+    return f"webhook:{entry.team_id}" if entry.actor.startswith(("webhook:", "commit:")) else entry.actor
 
 
 class _PeriodCounter:

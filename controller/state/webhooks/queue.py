@@ -7,6 +7,9 @@ closing a pull request are ordered by the time in the signed payload. Within one
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.model.ci import Delivery, DeliveryQueue, PullRequest
@@ -26,16 +29,51 @@ def enqueue(queue: DeliveryQueue, delivery: Delivery, pull: PullRequest | None) 
     delivery = replace(delivery, number=queue.deliveries[-1].number + 1 if queue.deliveries else 1)
     deliveries = [
         replace(old, state="skipped", message=f"replaced by delivery {delivery.number}")
-        if delivery.is_pending and old.state == "queued" and _target(old) == _target(delivery)
+        if _replaces(delivery, old)
         else old
         for old in queue.deliveries
     ] + [delivery]
-    pending = [item for item in deliveries if item.is_pending]
+    deliveries = _without_outdated_approvals(deliveries)
+    pending = [item for item in deliveries if item.is_pending or item.needs_approval]
     if sum(item.is_review == delivery.is_review for item in pending) > PENDING_MAX:
         raise Unavailable(f"{PENDING_MAX} deliveries are waiting", hint="redeliver this one later")
     ignored = [item for item in deliveries if item.state == "ignored"][-IGNORED_MAX:]
-    finished = [item for item in deliveries if not item.is_pending and item.state != "ignored"][-FINISHED_MAX:]
+    finished = [item for item in deliveries if item not in pending and item.state != "ignored"][-FINISHED_MAX:]
     return replace(queue, deliveries=tuple(sorted(pending + ignored + finished, key=lambda item: item.number)))
+
+
+def _replaces(new: Delivery, old: Delivery) -> bool:
+    """Return whether an older delivery would deploy the same as a new one. An attempt that a user awaits is kept."""
+    are_from_forge = new.attempt.trigger == old.attempt.trigger == "webhook" and not old.attempt.approver
+    return are_from_forge and new.is_pending and old.state == "queued" and _target(old) == _target(new)
+
+
+def _without_outdated_approvals(deliveries: Sequence[Delivery]) -> list[Delivery]:
+    """End the wait of an attempt that a later one follows. Its approval would put older code over newer code."""
+    last_number = max(
+        (item.number for item in deliveries if item.action == "deploy" and item.state != "ignored"), default=0
+    )
+    return [
+        replace(item.with_details(approval=None), message=f"replaced by deploy {last_number}")
+        if item.needs_approval and item.number < last_number
+        else item
+        for item in deliveries
+    ]
+
+
+def without_source(queue: DeliveryQueue) -> DeliveryQueue:
+    """Return the queue for after a change of the repository or the branch. Its attempts remain as history.
+
+    Those that would still fetch the old source are stopped, and none reports a status to the new forge.
+    """
+
+    def detached(item: Delivery) -> Delivery:
+        if item.uses_repository and (item.is_pending or item.needs_approval):
+            item = item.with_details(approval=None) if item.details else item
+            item = replace(item, state="skipped", message="the source was changed")
+        return replace(item, forge=UNSET)
+
+    return DeliveryQueue(deliveries=tuple(map(detached, queue.deliveries)))
 
 
 def _target(delivery: Delivery) -> tuple[bool, str]:
@@ -61,14 +99,14 @@ def _track_pull_request(queue: DeliveryQueue, delivery: Delivery, pull: PullRequ
 
 def with_delivery(queue: DeliveryQueue, delivery: Delivery) -> DeliveryQueue:
     """Return the queue with a new version of one of its deliveries."""
-    items = (delivery if item.number == delivery.number else item for item in queue.deliveries)
-    return replace(queue, deliveries=tuple(items))
+    items = [delivery if item.number == delivery.number else item for item in queue.deliveries]
+    return replace(queue, deliveries=tuple(_without_outdated_approvals(items)))
 
 
 def next_delivery(queue: DeliveryQueue, *, is_review: bool) -> Delivery | None:
     """Return the running delivery of the app or of its review apps, or else the next one to run."""
     pending = (item for item in queue.deliveries if item.is_pending and not item.is_waiting)
-    own = (item for item in pending if item.is_review == is_review)
+    own = (item for item in pending if item.is_review == is_review and item.attempt.runs_in == "leader")
     return min(own, key=lambda item: item.state != "running", default=None)
 
 

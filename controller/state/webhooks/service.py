@@ -1,4 +1,4 @@
-"""Store webhooks and accept their deliveries. A delivery is acknowledged once it is in the store, before its build.
+"""Store the sources of apps, and accept their webhooks' deliveries. One is acknowledged before its build.
 
 Forges post to `gitreceive.DOMAIN`, which is routed to the controller. The controller's own name always has the
 certificate that clients pin, whereas this one gets a certificate like any app's name, and no app can claim it.
@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 import re
 import secrets
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from weakref import WeakValueDictionary
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
@@ -21,11 +22,8 @@ from controller.model.builds import GitBranch, check_git_branch
 from controller.model.ci import (
     CHECKS_TIMEOUT_MAX_S,
     Delivery,
-    DeliveryLog,
-    DeliveryQueue,
     ForgeProgress,
-    NewWebhook,
-    Webhook,
+    StoredSource,
     WebhookOptions,
 )
 from controller.model.errors import WebhookNotFound
@@ -34,13 +32,13 @@ from controller.state import validation
 from controller.state.provisioning import AppProvisioner
 from controller.state.store import ControllerStore, event_put
 from controller.state.webhooks import forges
-from controller.state.webhooks.queue import enqueue
+from controller.state.webhooks.attempts import DeployAttempts
+from controller.state.webhooks.queue import enqueue, without_source
 from discovery import clock
-from discovery.client import compare_exists
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction, transact
-from discovery.types import Delete, Put, WriteOperation
-from discovery.wire.errors import Conflict, DeadlineExceeded, Invalid, NotFound
+from discovery.types import Delete
+from discovery.wire.errors import Conflict, DeadlineExceeded, Invalid
 from router.errors import RouteExists
 from router.routes import Routes
 from router.tables import ROUTES
@@ -53,52 +51,58 @@ BODY_TIMEOUT_S = 8.0
 
 
 def _not_found() -> WebhookNotFound:
-    return WebhookNotFound("the app has no webhook", hint="to add one: flynn webhook add REPOSITORY_URL")
+    return WebhookNotFound("the app has no webhook", hint="to connect a repository: flynn source set URL")
 
 
 class WebhookService:
-    """The webhooks of all apps, at most one for each."""
+    """The sources of all apps, at most one for each. Every source that is a repository has a webhook."""
 
-    def __init__(self, store: ControllerStore, routes: Routes, provisioner: AppProvisioner) -> None:
+    def __init__(
+        self, store: ControllerStore, routes: Routes, provisioner: AppProvisioner, attempts: DeployAttempts
+    ) -> None:
         self._store = store
         self._routes = routes
         self._provisioner = provisioner
+        self._attempts = attempts
         self._request_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        self._write_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
-    async def get(self, app_id: str) -> Webhook:
-        """Return an app's webhook. Raises `WebhookNotFound`."""
-        if webhook := await tables.WEBHOOKS.get(self._store.raw, app_id):
-            return webhook
-        raise _not_found()
+    async def find(self, app_id: str) -> StoredSource | None:
+        return await tables.SOURCES.get(self._store.raw, app_id)
 
-    async def put(self, app: App, new: NewWebhook) -> Webhook:
-        """Add or update a webhook. The secret is kept. Another source of code starts with no deliveries."""
-        git = GitBranch(url=new.url, branch=new.branch, token=new.token)
-        check_git_branch(git)
-        if new.options:
-            _check_options(new.options, git)
-        await self.ensure_route()
+    async def get(self, app_id: str) -> tuple[StoredSource, GitBranch]:
+        """Return an app's source and its branch. Raises `WebhookNotFound` unless the source is a repository."""
+        source = await self.find(app_id)
+        if source is None or source.git is None:
+            raise _not_found()
+        return source, source.git
 
-        async def put(transaction: Transaction) -> Webhook:
+    async def put(self, app: App, source: StoredSource) -> None:
+        """Store a source that `check_source` has accepted."""
+        if source.git:
+            await self.ensure_route()
+
+        async def put(transaction: Transaction) -> None:
             if not await transaction.exists(tables.APPS, app.id):
                 raise Conflict(f"{app.name} was modified concurrently", hint="try again")
-            old = await transaction.get(tables.WEBHOOKS, app.id)
-            webhook = Webhook(git=git, secret=old.secret if old else secrets.token_hex(32), options=new.options)
-            await transaction.put(tables.WEBHOOKS, app.id, webhook)
+            old = await transaction.get(tables.SOURCES, app.id)
+            await transaction.put(tables.SOURCES, app.id, source)
             transaction.add(event_put("webhook", app.id, app.id))
-            if old and (replace(old.git, token=git.token) != git or _tag_pattern(old) != _tag_pattern(webhook)):
-                transaction.add(*_history_deletes(app.id))
-            return webhook
+            if old and _origin_of_code(old) != _origin_of_code(source):
+                await _detach_attempts(transaction, app.id)
 
-        return await transact(self._store.raw, put)
+        await transact(self._store.raw, put)
 
     async def remove(self, app: App) -> None:
-        """Remove a webhook and its deliveries, which cancels a running one. Raises `WebhookNotFound`."""
-        with suppress(RecordUnreadable):
-            await self.get(app.id)
-        event = event_put("webhook_deleted", app.id, app.id)
-        await self._store.raw.txn([], [Delete(tables.WEBHOOKS.key(app.id)), *_history_deletes(app.id), event])
+        """Remove a source, even an unreadable one, and stop the attempts that use it. Raises `WebhookNotFound`."""
+
+        async def remove(transaction: Transaction) -> None:
+            if not await transaction.exists(tables.SOURCES, app.id):
+                raise _not_found()
+            transaction.delete(tables.SOURCES, app.id)
+            transaction.add(event_put("webhook_deleted", app.id, app.id))
+            await _detach_attempts(transaction, app.id)
+
+        await transact(self._store.raw, remove)
 
     async def ensure_route(self) -> Route:
         """Return the route for forges under the cluster's current domain, and add it if necessary."""
@@ -124,62 +128,71 @@ class WebhookService:
 
         `charge` gets the size of an authentic body before it is parsed, and may raise an error.
         """
-        webhook = await self.get(app_id)
+        source, git = await self.get(app_id)
         slots = self._request_slots.setdefault(app_id, asyncio.Semaphore(CONCURRENT_REQUESTS_MAX))
         try:
             async with asyncio.timeout(BODY_TIMEOUT_S), slots:
                 body = await read_body()
         except TimeoutError as error:
             raise DeadlineExceeded(f"the request body was not received within {BODY_TIMEOUT_S:g} s") from error
-        forges.authenticate(headers, body, webhook.secret)
+        forges.authenticate(headers, body, source.secret)
         charge(len(body))
-        delivery, pull = forges.interpret(headers, body, webhook.git, _tag_pattern(webhook))
+        if source.hook and not source.hook.is_confirmed:
+            await tables.SOURCES.update(self._store.raw, app_id, _with_confirmed_hook)
+        delivery, pull = forges.interpret(headers, body, git, _tag_pattern(source))
         delivery = replace(delivery, received_at=clock.now_s())
-        if webhook.options and delivery.action in ("deploy", "review"):
+        if source.options and delivery.action in ("deploy", "review"):
             delivery = replace(delivery, forge=ForgeProgress())
         if delivery.action == "review" and REVIEW_TEMPLATE_META_KEY not in (await self._store.app(app_id)).meta:
             delivery = replace(delivery, state="ignored", message="review apps are disabled: flynn review enable")
-        return (await self.change_queue(app_id, lambda queue: enqueue(queue, delivery, pull))).deliveries[-1]
-
-    async def queue(self, app_id: str) -> DeliveryQueue:
-        return await tables.WEBHOOK_QUEUES.get(self._store.raw, app_id) or DeliveryQueue()
-
-    async def change_queue(self, app_id: str, change: Callable[[DeliveryQueue], DeliveryQueue]) -> DeliveryQueue:
-        """Update a queue by compare-and-swap, and delete the output of dropped deliveries. Raises `WebhookNotFound`."""
-
-        async def apply(transaction: Transaction) -> DeliveryQueue:
-            before = await transaction.get(tables.WEBHOOK_QUEUES, app_id) or DeliveryQueue()
-            if (after := change(before)) != before:
-                if not await transaction.exists(tables.WEBHOOKS, app_id):
-                    raise _not_found()
-                await transaction.put(tables.WEBHOOK_QUEUES, app_id, after)
-                for number in {item.number for item in before.deliveries} - {item.number for item in after.deliveries}:
-                    transaction.delete(tables.WEBHOOK_OUTPUTS, f"{app_id}/{number}")
-            return after
-
-        async with self._write_locks.setdefault(app_id, asyncio.Lock()):  # A burst would otherwise exhaust the retries.
-            return await transact(self._store.raw, apply)
-
-    async def save_output(self, app_id: str, number: int, output: str) -> None:
-        """Store a delivery's build output, unless the webhook has been removed."""
-        write = Put(tables.WEBHOOK_OUTPUTS.key(f"{app_id}/{number}"), output.encode())
-        await self._store.raw.txn([compare_exists(tables.WEBHOOK_QUEUES.key(app_id))], [write])
-
-    async def delivery_log(self, app_id: str, number: str) -> DeliveryLog:
-        """Return a delivery with its build output. Raises `NotFound`."""
-        for delivery in (await self.queue(app_id)).deliveries:
-            if str(delivery.number) == number:
-                output = await tables.WEBHOOK_OUTPUTS.get(self._store.raw, f"{app_id}/{number}")
-                return DeliveryLog(delivery=delivery, output=output or "")
-        raise NotFound(f"there is no delivery {number[:20]}", hint="`flynn webhook` lists the recent ones")
+        queue = await self._attempts.change_queue(app_id, lambda queue: enqueue(queue, delivery, pull))
+        return queue.deliveries[-1]
 
 
-def _history_deletes(app_id: str) -> Sequence[WriteOperation]:
-    return Delete(tables.WEBHOOK_QUEUES.key(app_id)), Delete(tables.WEBHOOK_OUTPUTS.key(f"{app_id}/"), is_prefix=True)
+def new_secret() -> str:
+    return secrets.token_hex(32)
 
 
-def _tag_pattern(webhook: Webhook) -> str:
-    return webhook.options.tag_pattern if webhook.options else ""
+def latest_code(source: StoredSource) -> Delivery:
+    """Return an attempt that deploys the latest version of a source, on the same conditions as a push to its forge."""
+    if source.git is None:
+        return Delivery(event="deploy", action="deploy").with_details(image_reference=source.image_reference)
+    branch = _tag_pattern(source) or source.git.branch
+    return Delivery(event="deploy", action="deploy", branch=branch, forge=ForgeProgress() if source.options else UNSET)
+
+
+def check_source(source: StoredSource) -> None:
+    """Raise `Invalid` unless a source can be stored."""
+    if bool(source.git) == bool(source.image_reference):
+        raise Invalid("a source is either a repository or an image", hint="pass a URL, or --image")
+    if source.git:
+        check_git_branch(source.git)
+        _check_options(source.options or WebhookOptions(), source.git)
+    elif source.options:
+        raise Invalid("an image has no forge, checks or tags to follow", hint="omit those options")
+
+
+async def _detach_attempts(transaction: Transaction, app_id: str) -> None:
+    try:
+        if queue := await transaction.get(tables.WEBHOOK_QUEUES, app_id):
+            await transaction.put(tables.WEBHOOK_QUEUES, app_id, without_source(queue))
+    except RecordUnreadable:  # Removing the source is the way to get rid of such a record.
+        transaction.delete(tables.WEBHOOK_QUEUES, app_id)
+        transaction.add(Delete(tables.WEBHOOK_OUTPUTS.key(f"{app_id}/"), is_prefix=True))
+
+
+def _with_confirmed_hook(source: StoredSource | None) -> StoredSource | None:
+    if source is None or not source.hook:
+        return source
+    return replace(source, hook=replace(source.hook, is_confirmed=True))
+
+
+def _origin_of_code(source: StoredSource) -> tuple[str, ...]:
+    return (source.git.url, source.git.branch, _tag_pattern(source)) if source.git else ()
+
+
+def _tag_pattern(source: StoredSource) -> str:
+    return source.options.tag_pattern if source.options else ""
 
 
 def _check_options(options: WebhookOptions, git: GitBranch) -> None:

@@ -103,12 +103,14 @@ async def send(
     body: bytes = b"",
     *,
     max_bytes: int,
+    method: str = "",
 ) -> AsyncIterator[httpcore2.Response]:
-    """POST `body` on an open connection, or GET if it is empty. No name is resolved, and no redirect is followed.
+    """Send a request on an open connection. No name is resolved, and no redirect is followed.
 
+    Without `method`, it is a POST, or a GET if `body` is empty.
     `aread()` returns the body. `max_bytes` includes the head. Afterwards the connection is reusable or closed.
     """
-    request = _build_request(url, headers, body)
+    request = _build_request(url, headers, body, method=method)
     connection = httpcore2.AsyncHTTP11Connection(request.url.origin, _BoundedStream(*streams, max_bytes))
     with _as_os_errors():
         async with aclosing(await connection.handle_async_request(request)) as response:
@@ -170,7 +172,7 @@ def _parse_url(url: str) -> httpcore2.URL:
 
 
 def _build_request(
-    url: str, headers: Mapping[str, str], body: bytes = b"", timeout_s: float | None = None
+    url: str, headers: Mapping[str, str], body: bytes = b"", timeout_s: float | None = None, method: str = ""
 ) -> httpcore2.Request:
     """Credentials in `url` are not sent. `headers` override `Host` and `Content-Length`."""
     defaults = {"Host": urlsplit(url).netloc.rpartition("@")[2].encode("idna").decode()}
@@ -178,7 +180,7 @@ def _build_request(
         defaults["Content-Length"] = str(len(body))
     fields = {name.lower(): (name, value.strip(" \t")) for name, value in (*defaults.items(), *headers.items())}
     return httpcore2.Request(
-        "POST" if body else "GET",
+        method or ("POST" if body else "GET"),
         _parse_url(url),
         headers=[(name.encode(), value.encode()) for name, value in fields.values()],
         content=body,

@@ -100,7 +100,7 @@ def test_malformed_hook_environment_is_refused(tmp_path: Path, env: dict[str, st
 
 def test_hook_that_connects_as_the_server_stops_leaks_no_socket(tmp_path: Path) -> None:
     async def scenario(iterations: int) -> None:
-        async with HookServer(Mock(), Mock(), Mock(), Mock(), tmp_path / "socket", builds_max=1).listening():
+        async with HookServer(Mock(), Mock(), Mock(), Mock(), Mock(), tmp_path / "socket", builds_max=1).listening():
             hooks.enter_context(socket.socket(socket.AF_UNIX)).connect(str(tmp_path / "socket"))
             await run_iterations(iterations)
 

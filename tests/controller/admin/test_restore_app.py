@@ -277,7 +277,7 @@ async def test_overwrite_replaces_history_and_schedules_but_keeps_revocations_an
     }
     kept = {
         tables.RELEASE_NUMBERS.key(id): 9,
-        tables.WEBHOOKS.key(id): "newer",
+        tables.SOURCES.key(id): "newer",
         tables.REPOSITORIES.key(id): bundle_chain(),
     }
     current = replace(SHOP, team_id="new", release_id="newer", networks={"web": ProcessNetworks(names=("back",))})
@@ -287,7 +287,7 @@ async def test_overwrite_replaces_history_and_schedules_but_keeps_revocations_an
         tables.SCHEDULES.key(f"{id}/a"): replace(
             schedule, wait_reason="x", runs=(ScheduleRun(due_at=1, state="running"),)
         ),
-        tables.WEBHOOKS.key(id): sample(tables.WEBHOOKS),
+        tables.SOURCES.key(id): sample(tables.SOURCES),
         APP_LOG_DRAINS.key(id): [],
         tables.REPOSITORIES.key(id): bundle_chain(digest_of(b"lost")),
         DATA_KEY: DATA,

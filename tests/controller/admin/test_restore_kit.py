@@ -624,7 +624,7 @@ def test_drill_keeps_only_servers_and_nothing_that_contacts_the_outside() -> Non
         timeout_s=1,
         old_processes={"web": 3},
     )
-    keys = [table.key(SHOP.id) for table in (tables.ALERT_CHANNELS, tables.SCHEDULES, tables.WEBHOOKS, APP_LOG_DRAINS)]
+    keys = [table.key(SHOP.id) for table in (tables.ALERT_CHANNELS, tables.SCHEDULES, tables.SOURCES, APP_LOG_DRAINS)]
     keys += [ACME_SETTINGS.key(), CLUSTER_LOG_DRAINS.key(), tables.AUTOSCALE_RULES.key(SHOP.id), "/unknown"]
     kept = drill_records(
         [*saved, record(tables.DEPLOYMENTS, "d", rollout), *(BackupRecord(key, b"{}") for key in keys)]

@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from controller import tables
-from controller.cli.compose.project import LocalProject
+from controller.client.compose.project import LocalProject
 from controller.compose import network
 from controller.daemon import ControllerDaemon
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, AppChange, NewApp, NewAppRestore

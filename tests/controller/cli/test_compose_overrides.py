@@ -173,7 +173,7 @@ async def test_settings_that_cannot_be_kept_are_refused_with_the_key_of_the_file
     }
     for command, key in keys.items():
         error = (await flynn(*command.split(), code=64)).err
-        assert f"change {key} in the compose file, and run `flynn compose up -p shop`" in error
+        assert f"change {key} in the compose file, and push it, or run `flynn compose up -p shop`" in error
 
     Path("app.yaml").write_text("name: shop-api\nhas_access_log: true")
     await flynn("apply", "-y", "app.yaml")

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from controller.cli.compose.paths import to_local, to_posix
-from controller.cli.compose.project import LocalProject
+from controller.client.compose.paths import to_local, to_posix
+from controller.client.compose.project import LocalProject
 from controller.compose.reader import resolve_project
 from controller.model.compose import PROJECT_MAX_BYTES, ComposeInputs, ComposeResolution, ResolvedProject
 from discovery.wire.errors import Forbidden, Invalid

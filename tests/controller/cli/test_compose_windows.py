@@ -43,7 +43,7 @@ FILES = {
 }
 SCRIPT = r"""
 import os, sys, msgspec
-from controller.cli.compose.project import LocalProject
+from controller.client.compose.project import LocalProject
 from controller.model.compose import ComposeResolution
 
 os.environ["WORD"] = "one"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec import UNSET
 
-from controller.cli.compose.project import LocalProject
+from controller.client.compose.project import LocalProject
 from controller.compose.dialect import resolve_own_project
 from controller.compose.reader import decode_project, resolve_project
 from controller.compose.translate import translate_project

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from controller.cli.compose.project import LocalProject
+from controller.client.compose.project import LocalProject
 from controller.compose.keys import JOB_CAPABILITIES
 from controller.compose.reader import COMPOSE_VERSION, resolve_project
 from controller.compose.translate import translate_project

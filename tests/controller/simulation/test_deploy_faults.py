@@ -19,7 +19,7 @@ import pytest
 from msgspec.structs import replace
 
 from controller import tables
-from controller.cli.compose.project import LocalProject
+from controller.client.compose.project import LocalProject
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App
 from controller.model.auth import RoleGrant

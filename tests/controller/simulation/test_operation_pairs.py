@@ -17,7 +17,7 @@ import msgspec
 import pytest
 
 from controller import tables
-from controller.cli.compose.project import LocalProject
+from controller.client.compose.project import LocalProject
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App, NewApp
 from controller.model.auth import NewTeam

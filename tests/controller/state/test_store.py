@@ -46,7 +46,7 @@ async def test_purge_removes_every_record_of_one_app_only(store: ControllerStore
             tables.ROUTE_MOVES.key,
             tables.RELEASE_NUMBERS.key,
             APP_LOG_DRAINS.key,
-            tables.WEBHOOKS.key,
+            tables.SOURCES.key,
             tables.WEBHOOK_QUEUES.key,
             SLEEP_STATES.key,
         )

@@ -18,7 +18,7 @@ from controller.model.apps import (
     NewApp,
     PendingSetting,
 )
-from controller.model.auth import RoleChoice, Team
+from controller.model.auth import ProjectGrant, RoleChoice, Team
 from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S, AppRename, Deployment
 from controller.model.endpoints.apps import (
     CREATE_APP,
@@ -41,7 +41,7 @@ from controller.server.status import app_statuses
 from controller.state import validation
 from controller.state.network_access import check_networks, check_new_links
 from controller.state.rename import begin_rename
-from discovery.wire.errors import Conflict, Invalid
+from discovery.wire.errors import Conflict, Forbidden, Invalid
 
 endpoints = EndpointGroup()
 
@@ -86,9 +86,7 @@ async def create_app(request: ApiRequest[NewApp]) -> App:
 
 async def admit_app(request: ApiRequest[NewApp]) -> str:
     """Check that the caller may create an app, and return the ID of its team."""
-    team = await request.find_team(request.body.team) if request.body.team else await _default_team(request)
-    check_permission(request.principal, Permission.APP_CREATE, team)
-    team_id = team.id if team else ""
+    team_id = await _new_team_id(request)
     request.backend.admission.check_team_bytes(team_id, is_listed=True)
     if (project := request.body.meta.get(COMPOSE_PROJECT_META_KEY)) and not has_role(request.principal, ROOT_GRANT):
         # A user who sees both teams would deploy the project's code and secrets to this app.
@@ -99,6 +97,18 @@ async def admit_app(request: ApiRequest[NewApp]) -> str:
             hint = "choose another project name, or set FLYNN_TEAM to that team"
             raise Conflict(f"compose project {project[:60]} belongs to another team", hint=hint)
     return team_id
+
+
+async def _new_team_id(request: ApiRequest[NewApp]) -> str:
+    """Return the ID of a new app's team, if the caller may create the app there."""
+    for grant in request.principal.grants:
+        if isinstance(grant, ProjectGrant):
+            if grant.fork_id or request.body.meta.get(COMPOSE_PROJECT_META_KEY) != grant.project:
+                raise Forbidden(f"{request.principal.name} can create apps only for the services of its project")
+            return grant.project_team_id
+    team = await request.find_team(request.body.team) if request.body.team else await _default_team(request)
+    check_permission(request.principal, Permission.APP_CREATE, team)
+    return team.id if team else ""
 
 
 async def _default_team(request: ApiRequest[NewApp]) -> Team | None:

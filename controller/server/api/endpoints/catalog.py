@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
-from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
@@ -35,16 +34,12 @@ from controller.model.names import parse_app_name
 from controller.model.permissions import Permission, check_permission, has_role
 from controller.model.releases import IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY
 from controller.server import pulls
+from controller.server.api.public_origin import public_origin
 from controller.server.api.routing import ApiRequest, EndpointGroup
-from controller.state import domains
-from controller.state.certificates.acme.names import ineligibility
 from controller.state.store import require_app
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, Forbidden, NotFound, ServiceError
-from hostd.client import NodeRecords
-from router.tables import ACME_SETTINGS
-from router.types import Route
 
 endpoints = EndpointGroup()
 
@@ -77,7 +72,7 @@ async def resolve_template(request: ApiRequest[TemplateRequest]) -> TemplateReso
     team = await _project_team(request, apps)
     old = await _disclose_installed(request, name, apps) if apps or not request.body.template else None
     new = await next_installation(catalogs, caller, request.body, old)
-    address, scheme, domain = await public_origin(request, name, new.address)
+    address, scheme, domain = await public_origin(request.backend, name, new.address)
     order = RenderOrder(
         project=name, template=new.template, options=new.options, generated=new.generated, scheme=scheme, domain=domain
     )
@@ -195,19 +190,6 @@ async def _disclose_installed(request: ApiRequest[Any], name: str, apps: Sequenc
 
 def _not_installed(name: str) -> NotFound:
     return NotFound(f"there is no project {name[:60]!r}", hint="`flynn catalog list` shows the installed ones")
-
-
-async def public_origin(request: ApiRequest[Any], name: str, preferred_address: str) -> tuple[str, str, str]:
-    """Return the node address, the scheme and the parent domain of the URLs that new apps will have."""
-    backend, store = request.backend, request.backend.store.raw
-    nodes = await NodeRecords(store).list()
-    settings = domains.with_aliases(await backend.provisioner.edge_settings(), nodes)
-    address = domains.choose_address(nodes, backend.hosts.by_id.keys(), preferred_address)
-    route = Route(id="", kind="http", domain=f"{name}.{settings.domain}", service="")
-    [route_url] = await domains.route_urls(store, [route], settings, address)
-    url, acme = urlsplit(route_url.url), await ACME_SETTINGS.get(store)
-    gets_certificate = acme and acme.cas and url.netloc == route.domain and not ineligibility(route.domain, acme)
-    return address, "https" if gets_certificate else url.scheme, url.netloc.partition(".")[2]
 
 
 async def _image_notices(request: ApiRequest[Any], apps: Sequence[App], images: set[str]) -> tuple[str, ...]:

@@ -24,6 +24,7 @@ from controller.model.errors import (
     RehearsalFailed,
     VolumeNotWritable,
 )
+from controller.model.projects import check_single_deploy
 from controller.model.release_history import process_notices, processes_for_code
 from controller.model.releases import (
     DETECTED_PORT_META_KEY,
@@ -54,6 +55,7 @@ SOURCE_KEY = "the app's code"
 
 async def prepare_code(app: App, request: NewCodeDeploy, api: CallerApi) -> NewChange:
     """Describe the change. The release is made and checked when its turn comes, from the settings of that time."""
+    check_single_deploy(app)
     subject = f"deploy {request.commit[:12] or 'new code'}" if request.code else "check the current release"
     return NewChange(summary=f"{subject} for {request.requester}", input=request, app=app, is_one_step=True)
 

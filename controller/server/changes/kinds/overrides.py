@@ -18,11 +18,11 @@ from controller.model.app_config import NO_RELEASE, AppConfig, ConfigChange, Pro
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, AppChange
 from controller.model.compose_overrides import (
     ComposeOverrides,
-    follows_compose_file,
     meta_with_overrides,
     read_overrides,
 )
 from controller.model.config_patch import ConfigPatch
+from controller.model.projects import deployed_project, is_source_app
 from controller.model.releases import ProcessType, Release
 from controller.model.routes import NewRoute
 from controller.state.store import ControllerStore
@@ -70,8 +70,11 @@ def _patched_names(patch: ConfigPatch) -> set[str]:
 
 async def check_patch(store: ControllerStore, app: App, patch: ConfigPatch) -> None:
     """Raise `Invalid` if the next deploy of the project would undo a part of a patch."""
-    if not follows_compose_file(app):
+    if not deployed_project(app):
         return
+    if is_source_app(app):
+        hint = f"select the app of a service with -a, or use `flynn -a {app.name} compose env set`"
+        raise Invalid(f"{app.name} only holds the source of its project, and runs nothing", hint=hint)
     overrides = read_overrides(app)
     if key := _deciding_key(await _current_release(store, app), overrides, patch):
         raise await _refusal(store, app, key)
@@ -105,13 +108,13 @@ def _deciding_key(release: Release, overrides: ComposeOverrides, patch: ConfigPa
 async def check_applied_changes(store: ControllerStore, app: App, changes: Iterable[ConfigChange]) -> None:
     """Raise `Invalid` if `flynn apply` would change a section that the compose file decides."""
     sections = {change.path.partition(".")[0] for change in changes}
-    if follows_compose_file(app) and sections.intersection(_PLANNED_SECTIONS):
+    if deployed_project(app) and sections.intersection(_PLANNED_SECTIONS):
         raise await _refusal(store, app, "the service")
 
 
 async def _refusal(store: ControllerStore, app: App, subject: str) -> Invalid:
     project = app.meta[COMPOSE_PROJECT_META_KEY]
-    hint = f"change {subject} in the compose file, and run `flynn compose up -p {project}`"
+    hint = f"change {subject} in the compose file, and push it, or run `flynn compose up -p {project}`"
     if installed := await tables.INSTALLED_TEMPLATES.get(store.raw, app.id):
         command = f"flynn catalog install {installed.template.name} -p {project} --override FILE"
         hint = f"change {subject} in a compose file of your own, and run `{command}`"
@@ -123,7 +126,7 @@ async def _refusal(store: ControllerStore, app: App, subject: str) -> Invalid:
 
 async def record_patch(store: ControllerStore, app: App, patch: ConfigPatch) -> None:
     """Record the settings of a patch that is now in effect, and end the overrides of variables that no longer exist."""
-    if not follows_compose_file(app):
+    if not deployed_project(app):
         return
     release = await _current_release(store, await store.app(app.id))
     existing = {_variable_name("", variable) for variable in release.env}
@@ -159,7 +162,7 @@ async def record_route(store: ControllerStore, app: App, route: Route, cluster_d
 
 
 async def _update(store: ControllerStore, app: App, update: Callable[[ComposeOverrides], ComposeOverrides]) -> None:
-    if follows_compose_file(app):
+    if deployed_project(app):
         await store.change_app(app.id, lambda current: _app_with(current, update(read_overrides(current))))
 
 

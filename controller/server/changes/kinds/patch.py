@@ -7,7 +7,6 @@ from functools import partial
 from controller.model import redaction
 from controller.model.app_config import NO_RELEASE
 from controller.model.apps import App, AppChange
-from controller.model.compose_overrides import follows_compose_file
 from controller.model.config_patch import ConfigPatch, LinkEdit, Rollback
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.apps import GET_APP, UPDATE_APP
@@ -16,6 +15,7 @@ from controller.model.endpoints.releases import GET_RELEASE
 from controller.model.endpoints.resources import GET_RESOURCE
 from controller.model.endpoints.volumes import RESIZE_VOLUME
 from controller.model.permissions import Permission
+from controller.model.projects import deployed_project
 from controller.model.releases import HIDDEN_VALUE, NewRelease, Release, ReleaseRef
 from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.records import NewChange
@@ -114,7 +114,7 @@ async def _deploy_patched(run: ChangeRun, app: AppDeploy, patch: ConfigPatch) ->
     async def record(run: ChangeRun) -> None:
         await overrides.record_patch(run.api.store, app.app, patch)
 
-    if follows_compose_file(app.app):
+    if deployed_project(app.app):
         app.settings = SettingSteps(finishing=[ChangeSetting(app=app.app, action=record)])
     await single_app.deploy_release(run, app)
 

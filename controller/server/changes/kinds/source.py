@@ -6,12 +6,14 @@ from controller.model.app_config import NO_RELEASE
 from controller.model.apps import App
 from controller.model.builds import SourceRequest, check_git_branch
 from controller.model.endpoints.releases import GET_RELEASE
+from controller.model.projects import check_single_deploy
 from controller.model.releases import NewRelease
 from controller.server.changes.deploy import deploy
 from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.records import NewChange
 from controller.server.changes.engine.run import ChangeRun, ChangeStep
 from controller.server.changes.kinds import code, single_app
+from controller.server.changes.steps.attempt import record_attempt
 from controller.server.changes.steps.plan import AppDeploy, DeployPlan
 
 _DESCRIPTION = "deploy new code"
@@ -19,6 +21,7 @@ _DESCRIPTION = "deploy new code"
 
 async def prepare_source(app: App, request: SourceRequest, api: CallerApi) -> NewChange:
     """Check a request."""
+    check_single_deploy(app)
     if request.build.git:
         check_git_branch(request.build.git)
     await api.check_release(app, await _settings(api, app, request), {})
@@ -37,6 +40,7 @@ async def run_source(run: ChangeRun) -> None:
         return await single_app.plan_of(run, app, is_rehearsed=is_rehearsed, must_serve=app.target is not None)
 
     async def carry_out() -> None:
+        await record_attempt(run, await run.api.store.app(app_id), request.build.image_reference)
         async with code.explaining_failures(run, app_id):
             (app,) = (await deploy(run, make_plan)).apps
         if app.code:

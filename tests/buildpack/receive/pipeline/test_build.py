@@ -323,7 +323,7 @@ def deploys(
     builder: Builder, push_client: ControllerClient, settings: BuildSettings, bundle_store: BundleStore
 ) -> RemoteDeploys:
     fetcher = BranchFetcher(builder, BlobClient("", ""), settings)
-    return RemoteDeploys(push_client, builder, fetcher, bundle_store, BuildQueue(1))
+    return RemoteDeploys(push_client, builder, fetcher, BlobClient("", ""), bundle_store, BuildQueue(1))
 
 
 async def test_lock_outlives_its_lease_and_excludes_only_the_same_app_and_kind(

@@ -19,16 +19,17 @@ from urllib.parse import parse_qs
 import pytest
 
 from controller.daemon import ControllerDaemon
-from controller.loops.webhooks import transport
-from controller.loops.webhooks.forge_client import ForgeClient, api_url
 from controller.loops.webhooks.gate import version_order
-from controller.loops.webhooks.transport import ForgeError, ForgeTransport
 from controller.model.apps import App
 from controller.model.builds import GitBranch
 from controller.model.ci import Delivery, ForgeKind, NewWebhook, WebhookOptions
+from controller.model.errors import ForgeError
 from controller.model.routes import NewRoute
 from controller.state import validation
 from controller.state.store import ControllerStore
+from controller.state.webhooks import transport
+from controller.state.webhooks.forge_client import ForgeClient, api_url
+from controller.state.webhooks.transport import ForgeTransport
 from discovery.wire.errors import Invalid
 from discovery.wire.tls.certificates import create_self_signed
 from hostd.tables import NODES

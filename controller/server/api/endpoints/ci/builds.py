@@ -21,6 +21,7 @@ from controller.model.builds import (
 )
 from controller.model.changes import Change
 from controller.model.endpoints.builds import CREATE_BUILD, DEPLOY_CODE, DEPLOY_SOURCE, STORE_UPLOAD, UPLOAD_BUILD
+from controller.model.projects import check_single_deploy
 from controller.server.api.endpoints.changes import submit
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
 from controller.server.changes.kinds.code import prepare_code
@@ -38,6 +39,8 @@ async def create_build(request: ApiRequest[NewBuild]) -> SentEvents[BuildEvent]:
     """Deploy an image, or build and deploy a stored upload or a branch of a git repository."""
     new, builds, requester = request.body, request.backend.builds, request.principal.name
     deploys = not request.is_local  # git-receive's change would wait for the one that makes this request.
+    if deploys:
+        check_single_deploy(request.app)
     if not new.upload_id:
         return await _relay(request, builds.build(request.app, new, requester, deploys=deploys))
     if new.image_reference or new.git:
@@ -55,6 +58,7 @@ async def create_build(request: ApiRequest[NewBuild]) -> SentEvents[BuildEvent]:
 @endpoints.add(UPLOAD_BUILD)
 async def upload_build(request: ApiRequest[None]) -> SentEvents[BuildEvent]:
     """Build and deploy the request body, a tar archive that may be compressed with gzip."""
+    check_single_deploy(request.app)
     info, archive = _upload_info(request), iter_body(request.http)
     return await _relay(request, request.backend.builds.upload(request.app, info, archive, request.principal.name))
 

@@ -8,7 +8,6 @@ from typing import Any, TypeVar
 from msgspec.structs import asdict, replace
 
 from controller.model.apps import App
-from controller.model.compose_overrides import follows_compose_file
 from controller.model.endpoints.routes import (
     ADD_ROUTE,
     LIST_ALL_ROUTES,
@@ -19,6 +18,7 @@ from controller.model.endpoints.routes import (
     UPDATE_ROUTE,
 )
 from controller.model.permissions import Permission
+from controller.model.projects import deployed_project
 from controller.model.routes import AppProbe, NewCertificate, NewRoute, RouteChange, RouteUrl
 from controller.server import probe
 from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
@@ -181,7 +181,7 @@ async def remove_route(request: ApiRequest[None]) -> None:
 
 async def _record_override(request: ApiRequest[Any], route: Route) -> None:
     """Keep the next deploy of a compose project from undoing a user's edit of a route."""
-    if follows_compose_file(request.app) and not request.is_local:
+    if deployed_project(request.app) and not request.is_local:
         settings = await request.backend.provisioner.edge_settings()
         await overrides.record_route(request.backend.store, request.app, route, settings.domain)
 

@@ -34,6 +34,7 @@ from controller.server.changes.kinds.appconfig.steps import (
     stopped_types,
 )
 from controller.server.changes.steps import operations
+from controller.server.changes.steps.attempt import record_attempt
 from controller.server.changes.steps.build import find_build
 from controller.server.changes.steps.plan import DeployPlan, Stage
 from controller.server.changes.steps.rehearsal import wants_rehearsal
@@ -121,7 +122,10 @@ async def run_apply(run: ChangeRun) -> None:
     plans = iter([plan])
 
     async def make_plan() -> DeployPlan:
-        return await _deploy_plan(run, request, next(plans, None) or await _plan_again(run, request))
+        current = next(plans, None) or await _plan_again(run, request)
+        if current.deploys_source and current.snapshot.app.id and current.target.source:
+            await record_attempt(run, current.snapshot.app, current.target.source.image)
+        return await _deploy_plan(run, request, current)
 
     async with code.explaining_failures(run, name):
         (app,) = (await deploy(run, make_plan)).apps

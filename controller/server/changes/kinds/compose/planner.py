@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import shlex
 from collections import Counter
@@ -31,6 +32,7 @@ from controller.model.endpoints.cluster import GET_CLUSTER
 from controller.model.endpoints.resources import LIST_RESOURCES
 from controller.model.endpoints.volumes import LIST_VOLUMES
 from controller.model.permissions import Permission
+from controller.model.projects import COPY_PROJECT_PREFIX, is_source_app
 from controller.model.releases import ProcessImage
 from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.records import digest
@@ -56,10 +58,14 @@ def plan_key(service: str, action: str) -> str:
 
 @dataclasses.dataclass(frozen=True)
 class ProjectPlan:
-    """A translation, and the plan of each of its apps by main service. A refused app has no plan."""
+    """A translation, and the plan of each of its apps by main service. A refused app has no plan.
+
+    `abandoned` names the project's apps that have data in volumes, and whose service is no longer in the file.
+    """
 
     translation: ProjectTranslation
     apps: dict[str, ConfigPlan]
+    abandoned: tuple[str, ...] = ()
 
     def tasks(self) -> list[ServiceStep]:
         """Return the services that have to run once."""
@@ -101,6 +107,7 @@ class ProjectPlanner:
     """Plans one request. Its methods raise `ServiceError`.
 
     Attributes:
+        request: The request to plan.
         fetched_images: By main service, the settings of an image that has been built but may not be deployed yet.
             The key of a process type's own image is `MAIN/TYPE`.
         held_images: By source, the images of process types that this change has built or pulled.
@@ -114,23 +121,26 @@ class ProjectPlanner:
         self._api = api
         self._sandbox = sandbox
         self._caller = caller
-        self._request = request
+        self.request = request
         self.fetched_images: dict[str, ImageDefaults] = {}
         self.held_images: dict[str, ProcessImage] = {}
         self.pulled_services: set[str] = set()
+        self._last_translation: tuple[TranslateOrder, ProjectTranslation] | None = None
 
     async def plan(self) -> ProjectPlan:
         """Plan all apps. The translation's remarks receive every reason to refuse the project."""
-        request, state = self._request, await self._read_state()
+        request, state = self.request, await self._read_state()
         order = TranslateOrder(
-            request.project,
+            replace(request.project, name=request.project.name.removeprefix(COPY_PROJECT_PREFIX)),
             state,
             request.kept_images,
             request.resource_services,
             request.unprivileged_services,
             request.published,
         )
-        translation = await self._sandbox.translate(self._caller, order)
+        translation = await self._translate(order)
+        if request.commit and request.commit.review_app_id:
+            _keep_routes(translation, state)
         for main, codes in translation.process_code.items():
             translation.apps[main] = self._with_images(translation.apps[main], codes, order.state.apps.get(main))
         for main in translation.apps.keys() & state.apps.keys():
@@ -150,16 +160,25 @@ class ProjectPlanner:
         for text in remarks.refused_parts if request.template else ():  # The user cannot edit a template's file.
             options = " ".join(f"--drop {shlex.quote(part)}" for part in sorted(remarks.refused_parts[text]))
             remarks.refusals[f"{text}; use --override for that, or {options}"] = remarks.refusals.pop(text)
-        return ProjectPlan(translation, plans)
+        abandoned = [
+            app.config.name for main, app in state.apps.items() if app.volumes and main not in translation.apps
+        ]
+        return ProjectPlan(translation, plans, tuple(abandoned))
+
+    async def _translate(self, order: TranslateOrder) -> ProjectTranslation:
+        """Translate in a job, unless the order is the same as last time. It usually is after the builds."""
+        if self._last_translation is None or self._last_translation[0] != order:
+            self._last_translation = (order, await self._sandbox.translate(self._caller, order))
+        return copy.deepcopy(self._last_translation[1])  # The plan edits it.
 
     def _with_images(self, config: AppConfig, codes: dict[str, AppConfig], app: DeployedApp | None) -> AppConfig:
         """Give process types their own images. One that is neither deployed nor fetched has no artifact yet."""
         old_images = [process.image for process in app.config.processes.values() if process.image] if app else []
         deployed, processes = {image.source: image for image in old_images}, {}
         for type, code in codes.items():
-            context = context_of(self._request, code)
-            source = source_name(code, context.digest, self._request.project.name, self._digest_key)
-            kept = None if self._request.pulls and not context.directory else deployed.get(source)
+            context = context_of(self.request, code)
+            source = source_name(code, context.digest, self.request.project.name, self._digest_key)
+            kept = None if self.request.pulls and not context.directory else deployed.get(source)
             image = self.held_images.get(source) or kept or ProcessImage(source=source)
             processes[type] = replace(config.processes[type], image=image)
         return replace(config, processes=config.processes | processes)
@@ -169,11 +188,11 @@ class ProjectPlanner:
             self._api,
             config,
             _PRUNED_SECTIONS,
-            source_digest=context_of(self._request, config).digest,
+            source_digest=context_of(self.request, config).digest,
             has_default_route=False,
-            grants=self._request.grants or (),
+            grants=self.request.grants or (),
         )
-        pulls = self._request.pulls and main not in self.pulled_services
+        pulls = self.request.pulls and main not in self.pulled_services
         if pulls and config.source and config.source.image and not plan.deploys_source:
             change = ConfigChange(action="~", path="source.image", detail=f"pull {config.source.image} again")
             return dataclasses.replace(plan, deploys_source=True, changes=[*plan.changes, change])
@@ -181,8 +200,8 @@ class ProjectPlanner:
 
     async def _read_state(self) -> ProjectState:
         apps = await self._api.send(LIST_APPS())
-        own_apps = project_apps(apps, self._request.project.name)
-        if own_apps:
+        own_apps = project_apps(apps, self.request.project.name)
+        if any(app.meta.get(COMPOSE_PROJECT_META_KEY) == self.request.project.name for app in apps):
             await self._check_members(apps)
         return ProjectState(
             {main: await self._read_app(main, app) for main, app in own_apps.items()},
@@ -196,14 +215,14 @@ class ProjectPlanner:
 
         Any team can take a project's name, and an app of an earlier project can return from the trash or a backup.
         """
-        name, wanted_team = self._request.project.name, self._request.team
+        name, wanted_team = self.request.project.name, self.request.team
         members = [app for app in apps if app.meta.get(COMPOSE_PROJECT_META_KEY) == name]
         team_id, *other_team_ids = {app.team_id or "" for app in members}
         listed = ", ".join(app.name for app in members)
         if other_team_ids:
             hint = "unite them with `flynn -a APP team move TEAM`, or delete the unrelated ones"
             raise Conflict(f"the apps of the project {name} are in several teams: {listed}", hint=hint)
-        if len(project_apps(members, name)) < len(members):
+        if len(project_apps(members, name)) < sum(not is_source_app(app) for app in members):
             hint = "delete the unwanted copy with `flynn -a APP delete`"
             raise Conflict(f"the project {name} has several apps for one service: {listed}", hint=hint)
         if not wanted_team and not await self._api.can(Permission.DEPLOYMENT_CREATE, None):
@@ -231,6 +250,13 @@ class ProjectPlanner:
             process_images=images,
             overrides=read_overrides(app),
         )
+
+
+def _keep_routes(translation: ProjectTranslation, state: ProjectState) -> None:
+    """Ignore the routes that a review copy's file asks for. It keeps those that were copied from its original."""
+    for main, config in translation.apps.items():
+        translation.route_keys[main] = frozenset()
+        translation.apps[main] = replace(config, routes=state.apps[main].config.routes if main in state.apps else ())
 
 
 def context_of(request: ComposeRequest, config: AppConfig) -> ComposeContext:

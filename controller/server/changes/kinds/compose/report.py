@@ -60,7 +60,7 @@ def format_new_app(config: AppConfig, steps: Sequence[ServiceStep]) -> Iterator[
         parts = ["runs once" if step.runs_once else f"{step.process_type}={process.count}"]
         parts += [f"from {process.image.source}"] if process.image else []
         for port in (port for port in process.ports if port.target):
-            routes = [route for route in config.routes if route.service == port.service]
+            routes = [route for route in config.routes if (route.service or f"{config.name}-web") == port.service]
             public = " and ".join(map(_describe_route, routes))
             parts.append(f"port {port.target} ({f'public {public}' if public else 'private'})")
         yield f"    service {step.service}: {', '.join(parts)}"

@@ -18,6 +18,8 @@ import msgspec
 
 from controller import tables
 from controller.compose.types import (
+    CheckoutOrder,
+    CheckoutResult,
     ComposeReply,
     ProjectTranslation,
     ResolveOrder,
@@ -47,14 +49,24 @@ from hostd.types.limits import MIB, Resources
 T = TypeVar("T")
 
 JOB_COMMAND = ("python3", *python_arguments("compose"))
+CHECKOUT_JOB_COMMAND = ("python3", *python_arguments("checkout"))
 JOBS_MAX = 4
 TIMEOUT_S = 60.0
+CHECKOUT_TIMEOUT_S = 300.0
+"""That job also receives a commit's files, unpacks them and reads them all."""
 REPLY_MAX_BYTES = 4 * MIB
 REPLY_ELEMENTS_MAX = 200_000
 """Estimated from the punctuation, because a decoded element can take a hundred times its size in memory."""
 _LIMITS = Resources(memory_bytes=256 * MIB, temp_disk_bytes=64 * MIB, cpu_quota_millicores=1000, pids_max=256)
+_CHECKOUT_DISK_BYTES = 5 * 1024 * MIB
+"""A commit may have 4 GiB. Only what is written takes space on the node."""
 _PAYLOAD_MAX_BYTES = frames.FRAME_MAX_BYTES - 2
 _TOO_LARGE_HINT = "use fewer aliases and ports, or split the project"
+
+
+def commits_caller(team_id: str) -> str:
+    """Return the caller for the jobs of a team's commits. With one for each project, a team could occupy all slots."""
+    return f"commits of {team_id}"
 
 
 class ComposeSandbox:
@@ -70,6 +82,10 @@ class ComposeSandbox:
     async def resolve(self, caller: str, order: ResolveOrder) -> ComposeResolution:
         """Run Compose on a project's files."""
         return await self.call(caller, order, ComposeReply[ComposeResolution])
+
+    async def read_checkout(self, caller: str, order: CheckoutOrder, archive: AsyncIterator[bytes]) -> CheckoutResult:
+        """Run Compose on the project in a tar archive."""
+        return await self.call(caller, order, ComposeReply[CheckoutResult], CHECKOUT_JOB_COMMAND, archive=archive)
 
     async def translate(self, caller: str, order: TranslateOrder) -> ProjectTranslation:
         """Translate a project to app configurations."""
@@ -92,11 +108,18 @@ class ComposeSandbox:
         command: tuple[str, ...] = JOB_COMMAND,
         *,
         inherits_proxy: bool = False,
+        archive: AsyncIterator[bytes] | None = None,
     ) -> T:
-        """Pass an order to a program in a new job. Raises `Invalid` for the program's error, or `ServiceError`."""
+        """Pass an order to a program in a new job. Raises `Invalid` for the program's error, or `ServiceError`.
+
+        An `archive` follows the order, which is then one line of the job's input.
+        """
         async with self.turn(caller):
             spec = await self._spec(command, inherits_proxy=inherits_proxy)
-            output = await self._run(spec, msgspec.json.encode(order))
+            if archive:
+                limits = msgspec.structs.replace(_LIMITS, temp_disk_bytes=_CHECKOUT_DISK_BYTES)
+                spec = msgspec.structs.replace(spec, resources=limits)
+            output = await self._run(spec, _input(order, archive), CHECKOUT_TIMEOUT_S if archive else TIMEOUT_S)
         if charge := exchange_observer.get():
             charge(len(output))
         if sum(map(output.count, b"{[,")) > REPLY_ELEMENTS_MAX:
@@ -129,21 +152,21 @@ class ComposeSandbox:
             stop_grace_s=1,
         )
 
-    async def _run(self, spec: JobSpec, request: bytes) -> bytes:
+    async def _run(self, spec: JobSpec, request: AsyncIterator[bytes], timeout_s: float) -> bytes:
         await self._jobs.wait_for_hosts()
         constraints = PlacementConstraints(("", ""), claim_of((), (), _LIMITS))
         if not (host_id := place(constraints, self._hosts.fleet.hosts_by_load())):
             raise NoHosts("no node can run the job that reads the compose file", hint="run `hostd doctor` on a node")
         host = self._hosts.by_id[host_id].client
         # The task stops the job if this controller dies.
-        task = StoredTask(timeout_s=TIMEOUT_S + CALLER_GRACE_S, state="running", attempt=Attempt(spec.id, host_id))
+        task = StoredTask(timeout_s=timeout_s + CALLER_GRACE_S, state="running", attempt=Attempt(spec.id, host_id))
         await tables.TASKS.put(self._store.raw, f"{ONE_OFF_KIND}/{spec.id}", task)
         try:
             await self._jobs.start(host_id, spec)
-            async with asyncio.timeout(TIMEOUT_S), host.attach(spec.id) as websocket:
+            async with asyncio.timeout(timeout_s), host.attach(spec.id) as websocket:
                 return await _exchange(websocket, request)
         except TimeoutError:
-            raise Invalid(f"the compose file was not read within {TIMEOUT_S:g} s", hint=_TOO_LARGE_HINT) from None
+            raise Invalid(f"the compose file was not read within {timeout_s:g} s", hint=_TOO_LARGE_HINT) from None
         except OSError as error:
             raise Unavailable(f"node {host_id} was lost while it read the compose file", hint="try again") from error
         finally:
@@ -151,12 +174,20 @@ class ComposeSandbox:
                 await host.stop(spec.id, timeout_s=5)
 
 
-async def _exchange(websocket: MessageSocket, request: bytes) -> bytes:
+async def _input(order: msgspec.Struct, archive: AsyncIterator[bytes] | None) -> AsyncIterator[bytes]:
+    yield msgspec.json.encode(order) + b"\n"
+    if archive:
+        async for chunk in archive:
+            yield chunk
+
+
+async def _exchange(websocket: MessageSocket, request: AsyncIterator[bytes]) -> bytes:
     """Send the job's input, and return its output. Its error output is dropped, because it can quote secrets."""
     with suppress(OSError):  # The last frame says why the job has ended early.
-        for start in range(0, len(request), _PAYLOAD_MAX_BYTES):
-            payload = request[start : start + _PAYLOAD_MAX_BYTES]
-            await websocket.send_bytes(frames.encode(frames.DataFrame(frames.STDIN, payload)))
+        async for chunk in request:
+            for start in range(0, len(chunk), _PAYLOAD_MAX_BYTES):
+                payload = chunk[start : start + _PAYLOAD_MAX_BYTES]
+                await websocket.send_bytes(frames.encode(frames.DataFrame(frames.STDIN, payload)))
         await websocket.send_bytes(frames.encode(frames.DataFrame(frames.STDIN, b"")))
     output, received_bytes = bytearray(), 0
     async for frame in iter_frames(websocket):

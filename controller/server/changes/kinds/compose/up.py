@@ -14,15 +14,16 @@ import msgspec
 from msgspec.structs import replace
 
 from controller.compose.types import remark_lines
-from controller.model.apps import App, AppChange
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, AppChange
 from controller.model.builds import BuiltCode
 from controller.model.compose import ComposePlan, ComposeRequest, project_apps, refuse_project
 from controller.model.endpoints.apps import LIST_APPS, UPDATE_APP
 from controller.model.endpoints.catalog import GET_INSTALLED_TEMPLATE, SET_INSTALLED_TEMPLATE
 from controller.model.endpoints.jobs import RUN_JOB
-from controller.model.errors import ChangeFailed, ReleaseOutdated
+from controller.model.errors import ApprovalRequired, ChangeFailed, ReleaseOutdated
 from controller.model.jobs import NewJob
 from controller.model.permissions import Permission
+from controller.model.projects import APPROVAL_DETAIL, APPROVAL_REASONS_MAX, Approval, CommitDeploy
 from controller.model.releases import BUILD_ENV_META_KEY, IMAGE_DIGEST_META_KEY, NewRelease, ProcessImage
 from controller.server.changes.deploy import all_steps, deploy
 from controller.server.changes.engine import locks
@@ -39,7 +40,7 @@ from controller.server.changes.kinds.appconfig.apply import (
 )
 from controller.server.changes.kinds.appconfig.planning import ConfigPlan
 from controller.server.changes.kinds.appconfig.steps import load_progress
-from controller.server.changes.kinds.compose import stages
+from controller.server.changes.kinds.compose import approval, stages
 from controller.server.changes.kinds.compose.down import project_queue
 from controller.server.changes.kinds.compose.images import pending_images, without_pending_images
 from controller.server.changes.kinds.compose.planner import (
@@ -49,12 +50,15 @@ from controller.server.changes.kinds.compose.planner import (
     plan_key,
     translated_settings,
 )
-from controller.server.changes.kinds.compose.sandbox import ComposeSandbox
+from controller.server.changes.kinds.compose.sandbox import ComposeSandbox, commits_caller
+from controller.server.changes.kinds.compose.settings import store_edit
 from controller.server.changes.kinds.compose.verification import ProjectCheck
+from controller.server.changes.steps.attempt import record_attempt
 from controller.server.changes.steps.build import find_build
 from controller.server.changes.steps.plan import DeployPlan, read_record
 from controller.server.changes.steps.settings import ChangeSetting, RestoreTemplate
 from controller.state.admission.forecast import PlanForecast
+from controller.state.projects import project_members
 from discovery.wire.errors import Conflict, Forbidden, Invalid, ServiceError
 from hostd.types.images import ImageDefaults
 
@@ -66,7 +70,7 @@ _FETCHED_KEY = "fetched"
 async def prepare_up(request: ComposeRequest, api: CallerApi) -> NewChange:
     """Describe the change. It is checked when its turn comes, because an earlier run may be changing the same apps."""
     name = request.project.name
-    apps = project_apps(await api.send(LIST_APPS()), name).values()
+    apps = [app for app in await api.send(LIST_APPS()) if app.meta.get(COMPOSE_PROJECT_META_KEY) == name]
     queues = (project_queue(name), *(app.name for app in apps))
     return NewChange(summary=f"deploy the compose project {name}", input=request, queues=queues)
 
@@ -110,7 +114,8 @@ async def run_up(sandbox: ComposeSandbox, run: ChangeRun, digest_key: str) -> No
     """Carry out one attempt."""
     request = run.input(ComposeRequest)
     await delete_trial_app(run, f"compose-check-{run.derived_id('trial')[:8]}")
-    project = _ProjectDeploy(run, request, ProjectPlanner(run.api, sandbox, run.change.actor, request, digest_key))
+    caller = commits_caller(request.team) if request.commit else run.change.actor
+    project = _ProjectDeploy(run, request, ProjectPlanner(run.api, sandbox, caller, request, digest_key))
     try:
         plan = await deploy(run, project.make_plan)
     except ServiceError as error:
@@ -128,7 +133,7 @@ async def run_up(sandbox: ComposeSandbox, run: ChangeRun, digest_key: str) -> No
 def _command(request: ComposeRequest) -> str:
     if request.template:
         return shlex.join(["flynn", "catalog", "install", request.template.template.name, "-p", request.project.name])
-    return "flynn compose up"
+    return "flynn deploys retry" if request.commit else "flynn compose up"
 
 
 class _ProjectDeploy:
@@ -145,6 +150,9 @@ class _ProjectDeploy:
         self._project: ProjectPlan | None = None
         self._code: dict[str, BuiltCode] = {}
         """The results of the builds by their source key."""
+        self._is_edit_stored = False
+        self._first_digest = ""
+        """Identifies the first plan, which is the one that an approval is for."""
 
     async def make_plan(self) -> DeployPlan:
         """Plan the project with the images that this change has built so far."""
@@ -155,8 +163,21 @@ class _ProjectDeploy:
             project = await self._plan_project()
             if not all(plan.snapshot.app.id for plan in project.apps.values()) and not is_first:
                 raise ChangeFailed(f"an app of {self._name} was deleted during the change", hint="repeat the command")
+            self._check_approval(project)
         self._project = project
+        if not self._is_edit_stored and all(plan.snapshot.app.id for plan in project.apps.values()):
+            await self._store_edit(project)
         return await self._deploy_plan(project)
+
+    async def _store_edit(self, project: ProjectPlan) -> None:
+        """Store the project's settings and this attempt. Both belong to an app, so the apps have to exist first."""
+        self._is_edit_stored = True
+        app = next((plan.snapshot.app for plan in project.apps.values()), None)
+        if app is None:
+            return
+        if not self._request.commit and project.summary().lines:  # A commit's attempt has submitted this change.
+            await record_attempt(self._run, app)
+        await store_edit(self._run.api, app, self._request)
 
     async def _first_plan(self) -> ProjectPlan:
         run = self._run
@@ -169,10 +190,91 @@ class _ProjectDeploy:
             self._planner.fetched_images = msgspec.json.decode(fetched, type=dict[str, ImageDefaults])
             self._planner.held_images = msgspec.json.decode(run.recall("held") or "{}", type=dict[str, ProcessImage])
         project = await self._plan_project()
-        if not run.recall(_CHECKED_KEY):
-            await self._check(project)
+        commit = self._request.commit
+        if commit and commit.review_app_id:
+            project = await self._with_review_apps(project, commit.review_app_id)
+        if run.recall(_CHECKED_KEY):
+            self._check_approval(project)
+        else:
+            await (self._check_commit(project, commit) if commit else self._check(project))
             await run.remember(_CHECKED_KEY, "yes")
         return project
+
+    async def _with_review_apps(self, project: ProjectPlan, review_app_id: str) -> ProjectPlan:
+        """Create the apps of a review copy, which belong to its fork. Each gets the routes of its original, if any.
+
+        A pull request can therefore neither choose a host name, nor publish a service that is private in production.
+        """
+        api = self._run.api
+        review_app, _ = await api.store.app_with_revision(review_app_id)
+        parent, _ = await api.store.app_with_revision(review_app.parent_id)
+        originals = project_apps(await project_members(api.store, parent), parent.meta[COMPOSE_PROJECT_META_KEY])
+        undeployed = {main: plan for main, plan in project.apps.items() if not plan.snapshot.deployed_types}
+        for main, plan in undeployed.items():
+            app = plan.snapshot.app
+            if not app.id:
+                app = await api.forks.add_review_service(review_app, plan.target.name, main)
+            if main in originals:
+                await api.forks.add_routes(app, originals[main])
+        return await self._plan_project() if undeployed else project
+
+    async def _check_commit(self, project: ProjectPlan, commit: CommitDeploy) -> None:
+        """Print the plan of a commit. Raise `ApprovalRequired` if it needs an approval that it has not got."""
+        approved = commit.approval
+        is_declined = bool(approved and approved.is_proposal_declined)
+        proposal = () if is_declined or commit.review_app_id else project.translation.proposal
+        if proposal:  # It is only a guess. Its route needs an approval like any other, which then accepts the guess.
+            self._planner.request = replace(self._request, published=(*(self._request.published or ()), *proposal))
+            project = await self._plan_project()
+        summary = project.summary()
+        notes = (*(summary.notes if summary.lines else ()), *summary.leftovers)
+        heading = "-----> Plan" if summary.lines else "-----> No changes"
+        for line in (heading, *summary.lines, *(f"Note: {note}" for note in notes)):
+            self._run.print(line)
+        if commit.review_app_id:  # Nobody can approve anything for it, so the rights of a commit are its limit.
+            await self._check(project)
+            return
+
+        self._first_digest = approval.plan_digest(project)
+        # Declining the proposal removes its route from the plan that the approver has seen.
+        if approved and approved.plan_digest != self._first_digest and not is_declined:
+            reasons = approval.approval_reasons(project) or ["the plan has changed since it was approved"]
+            raise self._approval_required(project, reasons, proposal)
+        self._check_approval(project, proposal)
+        try:
+            await self._check(project)
+        except Forbidden as error:  # Someone else may have the rights that the commit or its approver lacks.
+            reasons = [*approval.approval_reasons(project), approval.bounded_reason(error.message)]
+            raise self._approval_required(project, reasons, proposal) from error
+
+    def _check_approval(self, project: ProjectPlan, proposal: tuple[str, ...] = ()) -> None:
+        """Raise `ApprovalRequired` if a commit's plan has a part that needs an approval, and has not got it.
+
+        Every plan is checked, because a built image can declare other ports and volumes than the first plan assumed.
+        """
+        commit = self._request.commit
+        if not commit or commit.review_app_id:
+            return
+        approved_reasons = commit.approval.reasons if commit.approval else ()
+        reasons = approval.approval_reasons(project)
+        if set(reasons).difference(approved_reasons):
+            raise self._approval_required(project, [*approved_reasons, *reasons], proposal)
+
+    def _approval_required(
+        self, project: ProjectPlan, reasons: list[str], proposal: tuple[str, ...]
+    ) -> ApprovalRequired:
+        assert self._request.commit
+        earlier = self._request.commit.approval or Approval(reasons=(), plan_digest="")
+        needed = Approval(
+            reasons=tuple(dict.fromkeys(reasons))[-APPROVAL_REASONS_MAX:],
+            plan_digest=self._first_digest or earlier.plan_digest,
+            grants=tuple(sorted({*earlier.grants, *approval.needed_grants(project)})),
+            proposal=proposal or earlier.proposal,
+            is_proposal_declined=earlier.is_proposal_declined,
+        )
+        error = ApprovalRequired(f"the plan of {self._name} needs an approval")
+        error.detail[APPROVAL_DETAIL] = msgspec.to_builtins(needed)
+        return error
 
     async def _plan_project(self) -> ProjectPlan:
         project = await self._planner.plan()

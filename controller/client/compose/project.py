@@ -14,17 +14,17 @@ import posixpath
 import re
 import sys
 from collections import ChainMap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
-from pathlib import PureWindowsPath
+from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import TypeVar
 
 import msgspec
 import yaml
 
-from controller.cli.compose.paths import outside_paths, read_mount, to_local, to_posix, working_directory
-from controller.cli.compose.variables import env_file_templates, referenced_names, substitute, with_env_file
+from controller.client.compose.paths import outside_paths, read_mount, to_local, to_posix, working_directory
+from controller.client.compose.variables import env_file_templates, referenced_names, substitute, with_env_file
 from controller.model.compose import (
     PROJECT_MAX_BYTES,
     ComposeInputs,
@@ -32,6 +32,7 @@ from controller.model.compose import (
     ResolvedProject,
     is_system_path,
 )
+from controller.model.projects import CheckoutOptions, ProjectEdit
 from discovery.wire.errors import Forbidden, Invalid
 
 T = TypeVar("T")
@@ -88,14 +89,44 @@ class _FileScope:
             self.file.respelled[node] = spelling
 
 
+class ProjectFiles:
+    """The files, the working directory and the variables of this computer. Paths are absolute, and in POSIX form."""
+
+    def __init__(self) -> None:
+        self.cwd = to_posix(str(working_directory()))
+        self.environment: MutableMapping[str, str] = os.environ  # A copy would not ignore case on Windows.
+
+    def local(self, path: str) -> Path:
+        """Return where a path really is."""
+        return to_local(path)
+
+    def read(self, path: str) -> str | None:
+        """Return the text of a file, or `None` if there is no such file. Raises `Invalid`."""
+        local = self.local(path)
+        try:
+            if not local.exists() or local.is_dir():
+                return None
+            with local.open(encoding="utf-8-sig", errors="replace", newline="") as file:
+                return file.read(PROJECT_MAX_BYTES)  # A file that is cut off fails `_within_limit`.
+        except OSError as error:
+            raise _unreadable(f"{to_local(path)}: {error.strerror}") from error
+
+
 class LocalProject:
-    """A project on this computer. The arguments are Compose's own options. Raises `Invalid`."""
+    """A project in `source`, by default on this computer. The other arguments are Compose's. Raises `Invalid`."""
 
     def __init__(
-        self, files: Sequence[str] = (), *, name: str = "", profiles: Sequence[str] = (), env_files: Sequence[str] = ()
+        self,
+        files: Sequence[str] = (),
+        *,
+        name: str = "",
+        profiles: Sequence[str] = (),
+        env_files: Sequence[str] = (),
+        source: ProjectFiles | None = None,
     ) -> None:
-        self._cwd = to_posix(str(working_directory()))
-        self._environment = ChainMap({"PWD": self._cwd}, os.environ)  # A copy would not ignore case on Windows.
+        self._source = source or ProjectFiles()
+        self._cwd = self._source.cwd
+        self._environment = ChainMap({"PWD": self._cwd}, self._source.environment)
         self._compose_files: dict[str, _ComposeFile] = {}
         self._env_files: dict[str, str] = {}
         self._directories: set[str] = set()
@@ -103,15 +134,16 @@ class LocalProject:
         self._mounts: set[str] = set()
         self._contexts: dict[str, set[str]] = {}
         self._dockerfiles = {"Dockerfile"}
-        self._read = cache(_read)  # A pipe can be read only once.
-        self._reads_stdin = "-" in files
+        self._read = cache(self._source.read)  # A pipe can be read only once.
+        self._reads_stdin = "-" in files and source is None
 
-        paths, env_paths = self._select_files(files, env_files or _list_setting("COMPOSE_ENV_FILES"))
+        paths, env_paths = self._select_files(files, env_files or self._list_setting("COMPOSE_ENV_FILES"))
         self._directory = posixpath.dirname(paths[0])
-        name = name or os.environ.get("COMPOSE_PROJECT_NAME", "")
+        name = name or self._environment.get("COMPOSE_PROJECT_NAME", "")
         variables = self._add_env_files(env_paths, self._environment).new_child()
         try:
-            variables["COMPOSE_PROJECT_NAME"] = name or self._default_name(paths, variables)
+            self.name = name or self._default_name(paths, variables)
+            variables["COMPOSE_PROJECT_NAME"] = self.name
             self._add_project(paths, self._directory, variables)
         except RecursionError:
             raise _unreadable("its `extends`, `include` or aliases form a cycle") from None
@@ -123,7 +155,7 @@ class LocalProject:
             directories=tuple(sorted(self._directories)),
             variables={key: self._environment[key] for key in sorted(self._variable_names) if key in self._environment},
             env_files=tuple(env_paths),
-            profiles=tuple(profiles or _list_setting("COMPOSE_PROFILES")),
+            profiles=tuple(profiles or self._list_setting("COMPOSE_PROFILES")),
             name=name,
         )
         self.inputs = _within_limit(inputs)
@@ -141,9 +173,9 @@ class LocalProject:
                 continue
             if context not in named_contexts or posixpath.normpath(dockerfile) not in self._dockerfiles:
                 raise _not_named(path)
-            file = to_local(path)
+            file = self._source.local(path)
             if dockerfile == "Dockerfile" and not file.is_file():  # The builder has the same fallback as Docker.
-                file = file.with_name("dockerfile")
+                file = self._source.local(_join(context, "dockerfile"))
             if file.is_file():
                 paths[path] = read_mount(file)
                 contexts.add(context)
@@ -153,7 +185,7 @@ class LocalProject:
             if path not in self._mounts:
                 raise _not_named(path)
             if not is_system_path(path, self._directory):
-                paths[path] = read_mount(to_local(path))
+                paths[path] = read_mount(self._source.local(path))
         return _within_limit(msgspec.structs.replace(resolution.project, paths=tuple(paths.items()))), sorted(contexts)
 
     def describe_outside_sources(self, project: ResolvedProject, contexts: Sequence[str]) -> Iterator[str]:
@@ -164,6 +196,47 @@ class LocalProject:
         if names := sorted(self.inputs.variables.keys() - {"PWD"}):
             yield f"Variables from your shell: {', '.join(names)}"
 
+    def stored_settings(self) -> ProjectEdit:
+        """Return what the cluster needs besides a commit's files, so that a push deploys the same project."""
+        directories = (PurePosixPath(self._directory), *PurePosixPath(self._directory).parents)
+        root = next((path for path in directories if self._source.local(str(path / ".git")).exists()), directories[0])
+        inputs = self.inputs
+
+        def relative(path: str) -> str:
+            return str(PurePosixPath(path).relative_to(root)) if PurePosixPath(path).is_relative_to(root) else ""
+
+        # A file of secrets may be kept outside the repository. It gets a name that no commit is likely to have.
+        names = {path: relative(path) or f"stored-env-file-{index}" for index, path in enumerate(self._env_files)}
+        files = tuple(map(relative, inputs.files))
+        env_files = tuple(names[path] for path in inputs.env_files if path in names)
+        is_in_repository = all(files) and not self._reads_stdin
+        shell_variables = {name: value for name, value in inputs.variables.items() if name != "PWD"}
+        env_text = "\n".join(self._env_files.get(path, "") for path in inputs.env_files)
+        defined_names = {name for name, _ in env_file_templates(env_text)}
+        return ProjectEdit(
+            checkout=CheckoutOptions(files=files, env_files=env_files, profiles=inputs.profiles)
+            if is_in_repository
+            else None,
+            scope="shell",
+            values=shell_variables,
+            unset=tuple(sorted((defined_names & self._variable_names) - shell_variables.keys())),
+            env_files={names[path]: text for path, text in self._env_files.items()},
+        )
+
+    def _list_setting(self, name: str) -> list[str]:
+        return list(filter(None, map(str.strip, self._environment.get(name, "").split(","))))
+
+    def _default_files(self) -> list[str]:
+        """Return the nearest compose file, and its override file if there is one."""
+        for directory in (PurePosixPath(self._cwd), *PurePosixPath(self._cwd).parents):
+            main_files, override_files = (
+                [str(directory / name) for name in names if self._source.local(str(directory / name)).exists()]
+                for names in (_DEFAULT_FILES, _OVERRIDE_FILES)
+            )
+            if main_files:
+                return main_files[:1] + override_files[:1]
+        raise _unreadable("there is no compose.yaml in this directory or above it")
+
     def _select_files(self, files: Sequence[str], env_files: Sequence[str]) -> tuple[list[str], list[str]]:
         """Return the paths of the compose files, and of the env files that provide their variables."""
         env_paths, env_directories = [_join(self._cwd, to_posix(path)) for path in env_files], []
@@ -172,7 +245,7 @@ class LocalProject:
             settings = with_env_file(self._environment, "\n".join(texts))
             if listed := settings.get("COMPOSE_FILE"):
                 files, env_directories = listed.split(settings.get("COMPOSE_PATH_SEPARATOR") or os.pathsep), [self._cwd]
-        paths = [_join(self._cwd, to_posix(path)) for path in files or _default_files()]
+        paths = [_join(self._cwd, to_posix(path)) for path in files or self._default_files()]
         defaults = [_join(directory, ".env") for directory in (posixpath.dirname(paths[0]), *env_directories)]
         return paths, env_paths or [path for path in dict.fromkeys(defaults) if self._read(path) is not None]
 
@@ -271,34 +344,6 @@ def _join(directory: str, path: str) -> str:
     return posixpath.normpath(posixpath.join(directory, path))
 
 
-def _list_setting(name: str) -> list[str]:
-    return list(filter(None, map(str.strip, os.environ.get(name, "").split(","))))
-
-
-def _default_files() -> list[str]:
-    """Return the nearest compose file, and its override file if there is one."""
-    for directory in (working_directory(), *working_directory().parents):
-        main_files, override_files = (
-            [str(directory / name) for name in names if (directory / name).exists()]
-            for names in (_DEFAULT_FILES, _OVERRIDE_FILES)
-        )
-        if main_files:
-            return main_files[:1] + override_files[:1]
-    raise _unreadable("there is no compose.yaml in this directory or above it")
-
-
-def _read(path: str) -> str | None:
-    """Return the text of a file, or `None` if there is no such file."""
-    local = to_local(path)
-    try:
-        if not local.exists() or local.is_dir():
-            return None
-        with local.open(encoding="utf-8-sig", errors="replace", newline="") as file:
-            return file.read(PROJECT_MAX_BYTES)  # A file that is cut off fails `_within_limit`.
-    except OSError as error:
-        raise _unreadable(f"{local}: {error.strerror}") from error
-
-
 def _within_limit(body: T) -> T:
     if len(msgspec.json.encode(body)) > PROJECT_MAX_BYTES:
         limit = f"{PROJECT_MAX_BYTES * 3 // 4 // 1024} KiB"
@@ -307,7 +352,10 @@ def _within_limit(body: T) -> T:
 
 
 def _unreadable(reason: str) -> Invalid:
-    return Invalid(f"cannot read the compose file: {reason}", hint="fix it, or select another file with -f")
+    return Invalid(
+        f"cannot read the compose file: {reason}",
+        hint="fix it, or select another file with -f of `flynn compose up` or `flynn compose settings`",
+    )
 
 
 def _not_named(path: str) -> Forbidden:

@@ -1,23 +1,24 @@
-"""Read the refs and checks of a repository, and set commit statuses. Every URL derives from the configured one.
+"""Read the refs and checks of a repository, set commit statuses, and manage the hook that reports pushes.
 
-The sources are gitprotocol-v2(5), GitHub's REST API ("Commit statuses" and "Checks"), GitLab's Commits API, and
-Gitea's /swagger.v1.json. Forgejo has Gitea's API.
+Every URL derives from the configured one, so the token goes only to its own forge. The sources are gitprotocol-v2(5),
+GitHub's REST API ("Commit statuses", "Checks" and "Repository webhooks"), GitLab's Commits API and Project webhooks
+API, and Gitea's /swagger.v1.json. Forgejo has Gitea's API.
 """
 
 from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal, Protocol, TypeVar
 from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
 
-from controller.loops.webhooks.transport import ForgeError
 from controller.model.builds import GitBranch, is_branch
 from controller.model.ci import ForgeKind
+from controller.model.errors import ForgeError
 
 T = TypeVar("T")
 P = TypeVar("P")
@@ -91,6 +92,22 @@ class _GitLabStatus(msgspec.Struct, frozen=True):
     allow_failure: bool = False
 
 
+class _HookConfig(msgspec.Struct, frozen=True):
+    url: str = ""
+
+
+class _ListedHook(msgspec.Struct, frozen=True):
+    id: int
+    url: str = ""  # GitLab has the target here. GitHub has the hook's own address in its API.
+    config: _HookConfig = _HookConfig()
+
+
+class ForgeSender(Protocol):
+    """`ForgeTransport.send` for one app."""
+
+    async def __call__(self, url: str, headers: Mapping[str, str], body: bytes, method: str = "") -> bytes: ...
+
+
 def api_url(forge: ForgeKind | None, repository_url: str) -> str:
     """Return the URL of a repository in its forge's API."""
     url = urlsplit(repository_url)
@@ -107,9 +124,7 @@ def api_url(forge: ForgeKind | None, repository_url: str) -> str:
 class ForgeClient:
     """A client for one repository. Every method raises `ForgeError`. Only `refs` works if `forge` is `None`."""
 
-    def __init__(
-        self, send: Callable[[str, Mapping[str, str], bytes], Awaitable[bytes]], git: GitBranch, forge: ForgeKind | None
-    ) -> None:
+    def __init__(self, send: ForgeSender, git: GitBranch, forge: ForgeKind | None) -> None:
         self._send = send
         self._forge = forge
         self._git_url = git.url.rstrip("/").removesuffix(".git") + ".git"
@@ -164,26 +179,57 @@ class ForgeClient:
                 checks.append(CommitCheck("an unfinished workflow", "pending"))
         return [check for check in checks if not check.name.startswith(CONTEXT_PREFIX)]
 
+    async def create_hook(self, url: str, secret: str) -> int:
+        """Make the forge report pushes, tags and pull requests to `url`. Return the ID of the new hook.
+
+        An earlier hook with this URL is deleted instead of updated, because Gitea ignores a new secret in an update.
+        """
+        await self.delete_hooks(url)
+        settings: dict[str, object]
+        if self._forge == "gitlab":
+            events = dict.fromkeys(("push_events", "tag_push_events", "merge_requests_events"), True)
+            settings = {"url": url, "token": secret, "enable_ssl_verification": True, **events}
+        else:
+            settings = {"type": "gitea"} if self._forge == "gitea" else {"name": "web"}
+            settings["active"] = True
+            settings["events"] = ["push", "pull_request"]
+            settings["config"] = {"url": url, "secret": secret, "content_type": "json"}
+        return self._decode(await self._call("hooks", msgspec.json.encode(settings)), _ListedHook).id
+
+    async def test_hook(self, id: int) -> None:
+        """Ask the forge for a test delivery. Gitea reports success even if it sends none."""
+        action = {"github": "pings", "gitlab": "test/push_events", "gitea": "tests"}[self._forge or ""]
+        await self._call(f"hooks/{id}/{action}", b"{}")
+
+    async def delete_hooks(self, url: str) -> None:
+        """Delete the repository's hooks that deliver to `url`, if there are any."""
+        for hook in await self._list("hooks", list[_ListedHook], lambda page: page):
+            if url in (hook.url, hook.config.url):
+                await self._call(f"hooks/{hook.id}", method="DELETE")
+
+    def _decode(self, body: bytes, into: type[T]) -> T:
+        try:
+            return msgspec.json.decode(body, type=into)
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise ForgeError(f"the response does not match the API of {self._forge}; check --forge") from error
+
     async def _list(self, path: str, page_type: type[P], items_of: Callable[[P], list[T]]) -> list[T]:
         """Read all pages by number. The Link header is ignored, because it could name another server."""
         items: list[T] = []
         is_gitea = self._forge == "gitea"  # Its settings can shorten every page.
         for number in range(1, PAGES_MAX + 1):
             body = await self._call(f"{path}?page={number}&{'limit' if is_gitea else 'per_page'}={PAGE_SIZE}")
-            try:
-                page = items_of(msgspec.json.decode(body, type=page_type))
-            except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-                raise ForgeError(f"the response does not match the API of {self._forge}; check --forge") from error
+            page = items_of(self._decode(body, page_type))
             items += page
             if len(items) > PAGES_MAX * PAGE_SIZE:
                 break
             if not page or (len(page) < PAGE_SIZE and not is_gitea):
                 return items
-        raise ForgeError(f"the commit has too many checks (at least {len(items)})")
+        raise ForgeError(f"the repository has too many checks or hooks (at least {len(items)})")
 
-    async def _call(self, path: str, body: bytes = b"") -> bytes:
+    async def _call(self, path: str, body: bytes = b"", *, method: str = "") -> bytes:
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
-        return await self._send(f"{self._api_url}/{path}", headers, body)
+        return await self._send(f"{self._api_url}/{path}", headers, body, method)
 
 
 def _packet(line: str) -> bytes:

@@ -20,6 +20,7 @@ from urllib.parse import SplitResult, urlsplit
 from weakref import WeakValueDictionary
 
 from controller.model.apps import App
+from controller.model.errors import ForgeError
 from controller.state.domains import external_address
 from discovery.client import Store
 from discovery.wire.http import outbound
@@ -35,14 +36,6 @@ ROUTE_TABLE = Path("/proc/net/route")
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
-class ForgeError(Exception):
-    """A request to a forge failed. `status` is the HTTP status, or 0 if there was no usable response."""
-
-    def __init__(self, message: str, status: int = 0) -> None:
-        super().__init__(message)
-        self.status = status
-
-
 class ForgeTransport:
     """Sends the requests of all apps, and limits how many of one team run at a time."""
 
@@ -50,8 +43,11 @@ class ForgeTransport:
         self._nodes = NodeRecords(store)
         self._team_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
-    async def send(self, app: App, url: str, headers: Mapping[str, str], body: bytes) -> bytes:
-        """POST `body`, or GET if it is empty. Return the body of a 2xx response, or raise `ForgeError`."""
+    async def send(self, app: App, url: str, headers: Mapping[str, str], body: bytes, method: str = "") -> bytes:
+        """POST `body`, or GET if it is empty, unless there is a `method`.
+
+        Return the body of a 2xx response, or raise `ForgeError`.
+        """
         target, nodes = urlsplit(url), await self._nodes.list()
         node_addresses = {address for node in nodes for address in (node.address, external_address(node))}
         node_addresses |= _gateways()
@@ -62,7 +58,7 @@ class ForgeTransport:
                 is_job_port = port in APP_PORTS or (address in node_addresses and port not in _DEFAULT_PORTS.values())
                 if is_job_port or any(IPv4Address(address) in IPv4Network(item) for item in REFUSED_NETWORKS):
                     raise ForgeError(f"{address}:{port} is internal to the cluster; use the forge's public URL")
-                return await _exchange(target, address, port, headers, body)
+                return await _exchange(target, address, port, headers, body, method)
         except TimeoutError as error:
             raise ForgeError(f"{target.netloc} did not respond within {REQUEST_TIMEOUT_S:g} s") from error
         except ssl.SSLCertVerificationError as error:
@@ -97,11 +93,13 @@ def _tls_context() -> ssl.SSLContext:
     return ssl.create_default_context()
 
 
-async def _exchange(url: SplitResult, address: str, port: int, headers: Mapping[str, str], body: bytes) -> bytes:
+async def _exchange(
+    url: SplitResult, address: str, port: int, headers: Mapping[str, str], body: bytes, method: str
+) -> bytes:
     tls, headers = _tls_context() if url.scheme == "https" else None, {"User-Agent": "hostd", **headers}
     async with (
         outbound.connect(address, port, tls, url.hostname) as streams,
-        outbound.send(streams, url.geturl(), headers, body, max_bytes=RESPONSE_MAX_BYTES) as response,
+        outbound.send(streams, url.geturl(), headers, body, max_bytes=RESPONSE_MAX_BYTES, method=method) as response,
     ):
         if (status := response.status) >= 300:
             raise ForgeError(f"{url.netloc} responded with status {status}{_likely_cause(status)}", status)
