@@ -143,8 +143,10 @@ class WebhookService:
         delivery = replace(delivery, received_at=clock.now_s())
         if source.options and delivery.action in ("deploy", "review"):
             delivery = replace(delivery, forge=ForgeProgress())
-        if delivery.action == "review" and REVIEW_TEMPLATE_META_KEY not in (await self._store.app(app_id)).meta:
-            delivery = replace(delivery, state="ignored", message="review apps are disabled: flynn review enable")
+        app = await self._store.app(app_id)
+        if delivery.action == "review" and REVIEW_TEMPLATE_META_KEY not in app.meta:
+            message = f"review apps are disabled: flynn -a {app.name} review enable"
+            delivery = replace(delivery, state="ignored", message=message)
         queue = await self._attempts.change_queue(app_id, lambda queue: enqueue(queue, delivery, pull))
         return queue.deliveries[-1]
 
