@@ -119,6 +119,9 @@ class RouterDaemon:
             # These tasks continue during the drain, so that held requests are still released.
             async with supervise(self.health) as supervisor:
                 informers = Informers(self._store, supervisor)
+                # A moved route and its certificate change their owner in one transaction. With separate watches, the
+                # owners would differ for a moment, and the certificate would not be served.
+                informers.watch_together(tables.ROUTES, tables.CERTIFICATES)
                 report_task_failures(supervisor, self._store, "router", socket.gethostname())
                 self._records.start(informers)
                 self._instances.start(supervisor)

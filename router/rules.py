@@ -2,8 +2,8 @@
 
 A route is *protected* if it has basic authentication or an allow list. An app may read a path differently from the
 router, for example `/%61dmin` as `/admin`. A request could then reach a protected path through another route to the
-same app. Routes that are exposed to this are *guarded*: their requests are refused unless `canonical_path` selects the
-same route as the path that was sent.
+same app, or to an app that shares its host name. Routes that are exposed to this are *guarded*: their requests are
+refused unless `canonical_path` selects the same route as the path that was sent.
 """
 
 from __future__ import annotations
@@ -92,7 +92,9 @@ def http_rules(
     flags_by_owner = {owner: _policy_flags(owner, policy) for owner, policy in policies.items()}
     rules: dict[str, HttpRule] = {}
     rules_by_owner: dict[str, list[HttpRule]] = {}
+    partners_by_owner: dict[str, set[str]] = {}
     for route, backend in backends:
+        partners_by_owner.setdefault(route.owner, set()).update(route.shared_with or ())
         domain = route.domain.lower()
         rule = _rule(route, backend, flags_by_owner.get(route.owner, ()))
         for name in (domain, *filter(is_host_name, host_names(route, settings)[1:])):
@@ -102,8 +104,9 @@ def http_rules(
                 rules_by_owner.setdefault(route.owner, []).append(rules[key])
     if UNKNOWN_OWNER in rules_by_owner:  # An unreadable route may be a protected route of any app on its host.
         rules_by_owner = {UNKNOWN_OWNER: list(rules.values())}
-    for owner_rules in rules_by_owner.values():
-        rules |= {rule.key: _with_flag(rule, RouteFlag.GUARDED) for rule in _guarded_rules(owner_rules)}
+    for owner, owner_rules in rules_by_owner.items():
+        partner_rules = [rule for partner in partners_by_owner[owner] for rule in rules_by_owner.get(partner, ())]
+        rules |= {rule.key: _with_flag(rule, RouteFlag.GUARDED) for rule in _guarded_rules(owner_rules + partner_rules)}
     return tuple(rules.values())
 
 
@@ -155,7 +158,7 @@ def _with_flag(rule: HttpRule, flag: RouteFlag) -> HttpRule:
 
 
 def _guarded_rules(rules: Collection[HttpRule]) -> Iterator[HttpRule]:
-    """Yield those of an owner's rules whose host has both a protected rule and a rule for a path other than `/`.
+    """Yield those of the rules whose host has both a protected rule and a rule for a path other than `/`.
 
     A wildcard and the names below it count as one host, because a request falls through from one to the other.
     """

@@ -94,6 +94,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     """The requests per minute that each router admits from one IPv4 address or IPv6 /64."""
     response_timeout_s: int | msgspec.UnsetType = msgspec.UNSET
     """How long the app may be silent before or during a response. It does not apply to an open WebSocket."""
+    shared_with: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The IDs of the other apps that had a route for this name when an admin of all of them added or moved this one."""
 
     @property
     def terminates_tls(self) -> bool:

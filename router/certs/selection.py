@@ -85,12 +85,16 @@ class CertificateSelection:
         """
         pems = [route.pem for route in self.routes(name) if route.certificate]
         record = self.records.get(name)
-        if record and (not record.owner or self.owner(name) in (record.owner, UNKNOWN_OWNER)):
+        if record and (not record.owner or self._is_routed_by(name, record.owner)):
             pems.append(record.pem)
         return [pem_blocks(pem) for pem in pems]
 
+    def _is_routed_by(self, name: str, app_id: str) -> bool:
+        owners = {route.owner for route in self.routes(name)} or {self.owner(name) or ""}
+        return app_id in owners or UNKNOWN_OWNER in owners
+
     def owner(self, name: str) -> str | None:
-        """Return the app that has `name` as the domain of a route, or else as an alias."""
+        """Return the first app that has `name` as the domain of a route, or else as an alias."""
         label, settings = name.partition(".")[0], self._settings
         routes = self.routes(name) or [
             route

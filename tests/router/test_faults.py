@@ -201,9 +201,12 @@ async def test_every_task_can_fail_without_affecting_requests(rig: FaultRig, mon
 async def test_running_router_keeps_every_record(rig: FaultRig, kind: str, caplog: pytest.LogCaptureFixture) -> None:
     async with rig.running():
         await rig.wait_ready()
-        pids, watches = await rig.check_serving(), tuple(rig.router.health.pass_counts)
+        pids = await rig.check_serving()
+        # The watch of the routes and certificates covers all of `/router/`, but the router ignores its other tables.
+        watches = tuple(rig.router.health.pass_counts.keys() - {watch_name("/router/")})
         watched_tables = [table for table in tables.CATALOG if watch_name(table.prefix).startswith(watches)]
-        assert tables.ROUTES in watched_tables
+        assert tables.SETTINGS in watched_tables
+        watched_tables += [tables.ROUTES, tables.CERTIFICATES]
         keys = [key for table in watched_tables for key in await rig.damage(table, kind)]
         await async_wait_until("all are seen", lambda: all(f"{key} is unreadable" in caplog.text for key in keys))
         await tables.ROUTES.put(rig.store, "http/new.test/", route("web", "new.test"))

@@ -48,3 +48,10 @@ def test_login_guards_only_the_routes_of_its_own_app() -> None:
 
 def test_canonical_path_is_the_most_lenient_reading() -> None:
     assert canonical_path("//%41dmin;x=1\\;y/Users") == b"/admin/users"
+
+
+def test_login_guards_the_routes_of_an_app_that_shares_its_name() -> None:
+    protected = route("a", "a.test", "/admin/", owner="a", basic_auth=(BasicAuthUser(username="u", digest="0"),))
+    routes = [protected, route("b", "a.test", owner="b", shared_with=("a",))]
+    rules = http_rules([(routed, "b") for routed in routes], EdgeSettings(), {})
+    assert ["guarded" in rule.flags for rule in rules] == [True, True]

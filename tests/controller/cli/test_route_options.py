@@ -56,7 +56,7 @@ ALSO_FOR_TCP = {"allowed_networks", "balance"}
 NOT_INHERITED = {"balance", "hsts_max_age_s", "is_sticky", "redirect_host"}
 """The options that forks and review apps do not copy."""
 OTHER_FIELDS = {
-    *("id", "kind", "service", "owner", "domain", "path", "port", "created_at"),
+    *("id", "kind", "service", "owner", "domain", "path", "port", "created_at", "shared_with"),
     *("certificate", "private_key", "basic_auth", "inherited_salt"),  # Secrets have their own tests.
     *("proxy_protocol", "proxy_token", "tls_mode"),  # Only for TCP.
 }

@@ -85,3 +85,21 @@ def test_alias_belongs_to_its_own_route_or_else_to_the_oldest_route_that_has_it(
             None, route("web", "x.localhost", f"/{path}/", owner="b", created_at=created_at, certificate=pem(path * 2))
         )
     assert selection.candidates("x.localhost") == [pem("bb"), pem("aa")]
+
+
+def test_record_of_any_app_that_shares_a_name_is_served() -> None:
+    selection, served = tracked_selection()
+    record = CertificateRecord(
+        name="a.test",
+        source="custom",
+        certificate=pem("b"),
+        private_key="",
+        issuer="",
+        issued_at=0,
+        expires_at=0,
+        owner="b",
+    )
+    selection.set_record(record.name, record)
+    selection.replace_route(None, route("web", "a.test", owner="a", created_at=1))
+    selection.replace_route(None, route("web", "a.test", "/api/", owner="b", created_at=2))
+    assert served == {"a.test": pem("b")}
