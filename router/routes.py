@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import builtins
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
 from discovery.client import Store
+from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction, transact
 from discovery.types import Delete, Put
 from hostd.tables import EXTRA_APP_PORTS
@@ -27,6 +28,8 @@ from router.validation import validate_route
 
 AUTOMATIC_PORTS = range(3000, 3501)
 """The ports for TCP and UDP routes that do not specify one."""
+SharingRule = Callable[[Route, Route], Awaitable[bool]]
+"""Returns whether a new route may share its domain with an existing route of another owner."""
 
 
 def route_key(route: Route) -> str:
@@ -68,24 +71,47 @@ def route_name(route: Route) -> str:
     return f"{route.domain}:{route.port}" if route.domain else f"{route.kind.upper()} port {route.port}"
 
 
-def find_conflict(
-    new_route: Route, routes: Sequence[Route], settings: EdgeSettings, *, is_default: bool
-) -> Route | None:
-    """Return an existing route that conflicts with `new_route`, if there is one.
+async def never_share(route: Route, other: Route) -> bool:
+    """The `SharingRule` under which a domain has one owner."""
+    return False
 
-    Only routes with a domain can share a port. A domain has one owner, across HTTP and TCP routes.
-    """
+
+async def find_conflict(
+    new_route: Route,
+    routes: Sequence[Route],
+    settings: EdgeSettings,
+    *,
+    is_default: bool,
+    may_share: SharingRule = never_share,
+) -> Route | None:
+    """Return an existing route that has the address of `new_route`, or a domain that it may not share."""
+    if other := find_same_address(new_route, routes):
+        return other
+    for other in find_other_owners(new_route, routes, settings, is_default=is_default):
+        if not await may_share(new_route, other):
+            return other
+    return None
+
+
+def find_same_address(new_route: Route, routes: Iterable[Route]) -> Route | None:
+    """Return a route with the same domain and path, or the same port. Only routes with a domain can share a port."""
     for other in routes:
         has_same_port = (other.kind, other.port) == (new_route.kind, new_route.port)
         if route_key(other) == route_key(new_route) or (has_same_port and not (other.domain and new_route.domain)):
             return other
-    return find_other_owner(new_route, routes, settings, is_default=is_default) if new_route.domain else None
+    return None
 
 
-def find_other_owner(
+def find_other_owners(
     route: Route, routes: Sequence[Route], settings: EdgeSettings, *, is_default: bool
-) -> Route | None:
-    """Return a route of another owner that claims the domain of `route`, directly or as an alias."""
+) -> list[Route]:
+    """Return the routes of other owners that claim the domain of `route`: directly, as an alias or by a wildcard.
+
+    HTTP and TCP routes claim the same names. A route for exactly this domain always counts. An alias or a wildcard
+    does not count if the owner already gets all requests that `route` would get.
+    """
+    if not route.domain:
+        return []
     new_name = canonical_name(route.domain, settings)
 
     def overlapping(*, is_own: bool) -> Iterator[tuple[Route, bool]]:
@@ -96,14 +122,13 @@ def find_other_owner(
                 yield other, name == new_name
 
     foreign_routes = list(overlapping(is_own=False))
-    own_routes = list(overlapping(is_own=True)) if foreign_routes else []  # A plan can add thousands.
-    if any(other.domain == route.domain for other, _ in own_routes):
-        return None
-    has_name = any(is_same_name for _, is_same_name in own_routes)
-    for other, is_same_name in foreign_routes:
-        if is_same_name or not (is_default or has_name):
-            return other
-    return None
+    if not foreign_routes:  # A plan can add thousands of routes, so avoid the second pass.
+        return []
+    own_routes = [other for other, is_same_name in overlapping(is_own=True) if is_same_name]
+    own_domains = {other.domain for other in own_routes if route.path.startswith(other.path)}
+    if route.domain in own_domains:
+        return [other for other, _ in foreign_routes if other.domain == route.domain]
+    return [other for other, is_same_name in foreign_routes if is_same_name or not (is_default or own_domains)]
 
 
 def _with_port(route: Route, routes: Sequence[Route]) -> Route:
@@ -130,11 +155,21 @@ def _record_name(route: Route) -> str:
     return route_key(route).removeprefix(tables.ROUTES.prefix)
 
 
+def _is_same_route(stored: Route, route: Route) -> bool:
+    """Return whether a route has been neither replaced nor moved to another owner since it was read."""
+    return (stored.id, stored.owner) == (route.id, route.owner)
+
+
 def _conflict_error(existing: Route) -> RouteExists:
     if existing.owner == UNKNOWN_OWNER:
         message = f"{route_name(existing)} is reserved by a route whose record is unreadable"
         return RouteExists(message, hint="`hostd doctor` on a node shows how to repair it", owner="")
-    hint = "remove the existing route first (see `flynn route`), or choose another name"
+    hint = "choose another port, or transfer the route with `flynn route move`"
+    if existing.domain:
+        hint = (
+            "an admin of two apps in one team can share a name between them by path, "
+            "or transfer its route with `flynn route move`"
+        )
     return RouteExists(f"{route_name(existing)} is already routed", hint=hint, owner=existing.owner)
 
 
@@ -198,17 +233,20 @@ class Routes:
         count_max: int | None = None,
         replacing: bytes | None = None,
         claims: Sequence[Route] | None = None,
+        may_share: SharingRule = never_share,
     ) -> Route:
         """Add a route. A TCP or UDP route with port 0 gets the lowest free port of `AUTOMATIC_PORTS`.
 
-        The owner of a domain owns all its paths, and a wildcard claims every name that it matches. The owner of
-        `NAME.DOMAIN` also owns its aliases. An app's default domain (`is_default`) is exempt from other owners'
-        wildcards, and from `count_max`. `replacing` is an earlier stored value of the route, whose unknown fields are
-        kept. `claims` stands in for the stored routes, in a transaction that will not be committed.
+        A route claims all paths of its domain, and a wildcard claims every name that it matches. `NAME.DOMAIN` also
+        claims its aliases. `may_share` decides about the claims of other owners, who are then listed in `shared_with`.
+        An app's default domain (`is_default`) is exempt from other owners' wildcards, and from `count_max`.
+
+        `replacing` is an earlier stored value of the route, whose unknown fields are kept. `claims` stands in for the
+        stored routes. If the transaction will be committed, it must have read `LAST_ADDED` before they were listed.
 
         Raises:
             InvalidRoute: The owner already has `count_max` routes of this kind. See also `validate_route`.
-            RouteExists: The port, or the domain and path, is already routed, or the domain has another owner.
+            RouteExists: The port, or the domain and path, is already routed, or the domain may not be shared.
                 `detail["owner"]` is the owner of the existing route.
         """
         await transaction.exists(tables.LAST_ADDED)
@@ -221,13 +259,48 @@ class Routes:
                 hint="remove one with `flynn route remove`, or use a second app",
             )
         new_route = validate_route(_with_port(route, routes))
-        if conflict := find_conflict(new_route, routes, await read_settings(self._store), is_default=is_default):
+        settings = await read_settings(self._store)
+        if conflict := await find_conflict(new_route, routes, settings, is_default=is_default, may_share=may_share):
             raise _conflict_error(conflict)
+        if partners := find_other_owners(new_route, routes, settings, is_default=is_default):
+            owners = {*(new_route.shared_with or ()), *(other.owner for other in partners)}
+            new_route = msgspec.structs.replace(new_route, shared_with=tuple(sorted(owners)))
         transaction.add(
             Put(route_key(new_route), tables.ROUTES.encode(new_route, replacing=replacing)),
             Put(tables.LAST_ADDED.key(), new_route.id.encode()),
         )
         return new_route
+
+    async def move_in(
+        self,
+        transaction: Transaction,
+        route: Route,
+        owner: str,
+        service: str,
+        *,
+        count_max: int,
+        may_share: SharingRule,
+    ) -> Route:
+        """Give a route another owner and service. It keeps its ID, its options and its certificate.
+
+        Raises:
+            RouteNotFound: The route was removed or moved meanwhile. See also `add_in`.
+        """
+        name = _record_name(route)
+        await transaction.exists(tables.LAST_ADDED)
+        stored = await transaction.get(tables.ROUTES, name)
+        if stored is None or not _is_same_route(stored, route):
+            raise RouteNotFound(f"route {route.id} was just removed or moved")
+        moved = await self.add_in(
+            transaction,
+            msgspec.structs.replace(stored, owner=owner, service=service, shared_with=msgspec.UNSET),
+            count_max=count_max,
+            replacing=await transaction.value(tables.ROUTES, name),
+            claims=[other for other in await self.claims() if other.id != route.id],
+            may_share=may_share,
+        )
+        await self.hand_over_certificate(transaction, route, leaving_ids={route.id}, heir=owner)
+        return moved
 
     async def remove(self, id: str) -> Route:
         """Remove a route by its ID and return it.
@@ -275,10 +348,34 @@ class Routes:
         return len(routes)
 
     async def _delete(self, route: Route) -> None:
-        """Delete a route, unless another one has taken its name meanwhile."""
-        await tables.ROUTES.update(
-            self._store, _record_name(route), lambda stored: stored if stored and stored.id != route.id else None
-        )
+        """Delete a route, unless it was replaced or moved meanwhile."""
+
+        async def delete(transaction: Transaction) -> None:
+            stored = await transaction.get(tables.ROUTES, _record_name(route))
+            if stored and _is_same_route(stored, route):
+                transaction.delete(tables.ROUTES, _record_name(route))
+                await self.hand_over_certificate(transaction, route, leaving_ids={route.id})
+
+        await transact(self._store, delete)
+
+    async def hand_over_certificate(
+        self, transaction: Transaction, route: Route, *, leaving_ids: Container[str], heir: str = ""
+    ) -> None:
+        """Pass on the certificate for a route's domain, if its owner has no route for that domain but `leaving_ids`.
+
+        Routers serve an app's certificate only while that app routes the name, so the other apps on the domain would
+        lose it. The new owner is `heir`, or else one of those apps.
+        """
+        record = None
+        with contextlib.suppress(RecordUnreadable):  # It must not prevent the removal of a route.
+            record = await transaction.get(tables.CERTIFICATES, route.domain) if route.domain else None
+        if record is None or record.owner != route.owner:
+            return
+        routes = [*await self.list(kind=f"http/{route.domain}/"), *await self.list(kind="tcp")]
+        owners = [other.owner for other in routes if other.domain == route.domain and other.id not in leaving_ids]
+        if (heir or owners) and route.owner not in owners:
+            new_record = msgspec.structs.replace(record, owner=heir or owners[0])
+            await transaction.put(tables.CERTIFICATES, route.domain, new_record)
 
 
 def decode_route(value: bytes) -> Route:

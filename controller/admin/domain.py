@@ -26,6 +26,7 @@ from controller.cli import output
 from controller.model.apps import App, is_system
 from controller.state.dashboard import DASHBOARD, dashboard_app, dashboard_origins
 from controller.state.domains import PLACEHOLDER_DOMAINS, external_address, with_aliases
+from controller.state.shared_names import were_shared
 from controller.state.store import ControllerStore
 from controller.state.webhooks.service import ROUTE_APP
 from discovery import clock
@@ -40,7 +41,7 @@ from hostd.types.cluster import Node
 from router.certificates import Certificates, certificate_record
 from router.errors import InvalidCertificate
 from router.names import canonical_name, cluster_suffix
-from router.routes import Routes, find_other_owner, route_key, route_name
+from router.routes import Routes, find_other_owners, route_key, route_name
 from router.settings import read_settings, update_settings
 from router.tables import LAST_ADDED, ROUTES, SETTINGS
 from router.types import EdgeSettings, Route
@@ -136,7 +137,9 @@ async def _check_names(store: Store, settings: EdgeSettings) -> None:
     for route in (route for route in routes if cluster_suffix(route.domain, settings) == settings.domain):
         # A wildcard for a parent of the domain is no conflict, as default routes are exempt from it.
         other_routes = [r for r in routes if r.owner != route.owner and cluster_suffix(r.domain, settings)]
-        if other := find_other_owner(route, other_routes, settings, is_default=not route.domain.startswith("*")):
+        for other in find_other_owners(route, other_routes, settings, is_default=not route.domain.startswith("*")):
+            if were_shared(route, other):
+                continue
             name, other_name = (app_names.get(owner, "(deleted)") for owner in (route.owner, other.owner))
             raise Conflict(
                 f"app {other_name} would get {canonical_name(other.domain, settings)}, "

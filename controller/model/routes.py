@@ -19,8 +19,8 @@ HOST_REFUSAL_STATUSES = (400, 403)
 class NewRoute(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A request to add a route. `router.types.Route` describes the fields.
 
-    For a TCP or UDP route, the `port` 0 selects a free port. An empty `service` means `APP-web`. `basic_auth` maps user
-    names to passwords of at least `BASIC_AUTH_PASSWORD_LENGTH_MIN` characters.
+    For a TCP or UDP route, the `port` 0 selects a free port. An empty `service` means the app's only service, or else
+    `APP-web`. `basic_auth` maps user names to passwords of at least `BASIC_AUTH_PASSWORD_LENGTH_MIN` characters.
     """
 
     kind: RouteKind = "http"
@@ -68,6 +68,13 @@ class RouteChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     is_compressed: bool | None = None
     rate_limit_per_min: int | None = None
     response_timeout_s: int | None = None
+
+
+class RouteMove(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A request to transfer a route to another app of the same team. `service` has the default of `NewRoute`."""
+
+    app: NameStr
+    service: NameStr = ""
 
 
 class RouteUrl(msgspec.Struct, frozen=True, kw_only=True):

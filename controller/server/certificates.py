@@ -7,13 +7,14 @@ one of the cluster's domains.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 
 from controller.model.apps import App
 from controller.model.routes import CertificateInfo, NewCertificate
 from controller.state.certificates import plan
 from controller.state.certificates.acme.names import ineligibility
 from controller.state.certificates.acme.planning import AcmeSnapshot, due_at
+from controller.state.shared_names import AdminCheck, check_certificate_change
 from discovery import clock
 from discovery.client import Store
 from router.certificates import Certificates, certificate_names, certificate_record, covering_record, inline_record
@@ -40,7 +41,7 @@ class CertificateService:
         app_names = {app.id: app.name for app in apps}
         routes, settings = await self._routes.list(), await read_settings(self._store)
         all_owners = plan.name_owners(routes, settings)
-        owners = {name: owner for name, owner in all_owners.items() if owner in app_names}
+        owners = _names_of(app_names, all_owners, routes)
         if includes_shared:
             records = await self._certificates.list()
             shared_names = (name for name, record in records.items() if record.source == "custom" and not record.owner)
@@ -48,7 +49,7 @@ class CertificateService:
         else:
             names = {candidate for name in owners for candidate in covering_names(name)}
             records = await self._certificates.select(names)
-        records = plan.served_records(records, all_owners)
+        records = plan.served_records(records, plan.with_sharing_owners(all_owners, routes, records))
         for route in reversed(routes):
             if route.certificate and route.owner in app_names and (record := inline_record(route)):
                 records[route.domain] = record
@@ -63,7 +64,7 @@ class CertificateService:
         infos = (_info(name, app_names.get(owner, ""), acme, problems) for name, owner in owners.items())
         return sorted(infos, key=lambda info: info.app)
 
-    async def add(self, app: App | None, new: NewCertificate) -> list[str]:
+    async def add(self, app: App | None, new: NewCertificate, is_admin_of: AdminCheck) -> list[str]:
         """Serve a certificate for an app's names, or as a shared one if `app` is `None`. Return the names.
 
         Raises:
@@ -73,18 +74,21 @@ class CertificateService:
         owner = app.id if app else ""
         allowed_names = sorted(plan.shared_wildcards(settings))
         if app:
-            allowed_names = [name for name, app_id in plan.name_owners(routes, settings).items() if app_id == owner]
+            allowed_names = list(_names_of({owner}, plan.name_owners(routes, settings), routes))
         names = _choose_names(new, allowed_names, app)
-        records = [await self.validate(owner, name, new, routes) for name in names]
+        records = [await self.validate(owner, name, new, routes, is_admin_of) for name in names]
         for record in records:
             await self.put(record, routes)
         return names
 
-    async def validate(self, owner: str, name: str, new: NewCertificate, routes: Iterable[Route]) -> CertificateRecord:
-        """Return the record for a user's certificate. Raises `InvalidCertificate`.
+    async def validate(
+        self, owner: str, name: str, new: NewCertificate, routes: Sequence[Route], is_admin_of: AdminCheck
+    ) -> CertificateRecord:
+        """Return the record for a user's certificate. Raises `InvalidCertificate`, or `Forbidden` for a shared name.
 
         Without a key, this uses the one in the certificate's file, or else that of the owner's current certificate.
         """
+        await check_certificate_change(self._store, owner, name, routes, is_admin_of)
         key = new.private_key
         if not key and "PRIVATE KEY-----" in new.certificate:
             key = new.certificate
@@ -122,6 +126,12 @@ class CertificateService:
     async def _custom_record(self, owner: str, name: str) -> CertificateRecord | None:
         record = await self._certificates.get(name) if is_host_name(name) else None
         return record if _is_added_by(owner, record) else None
+
+
+def _names_of(app_ids: Container[str], owners: Mapping[str, str], routes: Iterable[Route]) -> dict[str, str]:
+    """Return the part of `plan.name_owners` that these apps route, including the domains that they share."""
+    domains = {route.domain: route.owner for route in routes if route.owner in app_ids and route.terminates_tls}
+    return {name: domains.get(name, owner) for name, owner in owners.items() if owner in app_ids or name in domains}
 
 
 def _is_added_by(owner: str, record: CertificateRecord | None) -> bool:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -12,14 +13,16 @@ from controller.model.errors import AppNotFound
 from controller.model.routes import NewRoute
 from controller.state import validation
 from controller.state.admission.forecast import PlanForecast
+from controller.state.shared_names import AdminCheck, can_share
 from controller.state.store import ControllerStore, add_app, require_app
-from controller.tables import APP_NAMES
+from controller.tables import APP_NAMES, APPS
 from discovery import clock
 from discovery.client import compare_exists
 from discovery.kit.table import Transaction, transact
-from router.errors import RouteExists
+from hostd import cluster_version
+from router.errors import InvalidRoute, RouteExists
 from router.names import canonical_name, covers_alias_domain
-from router.routes import Routes, placeholder_route
+from router.routes import Routes, SharingRule, placeholder_route
 from router.settings import read_settings
 from router.tables import ROUTES
 from router.types import EdgeSettings, Route
@@ -60,15 +63,37 @@ class AppProvisioner:
 
         return await (create(Transaction(self._store.raw)) if is_dry_run else transact(self._store.raw, create))
 
-    async def add_route(self, app: App, new: NewRoute) -> Route:
+    async def add_route(self, app: App, new: NewRoute, is_admin_of: AdminCheck) -> Route:
         """Add a route to an app. Raises `RouteExists`, with the name of the owner in `detail["app"]`."""
         route = validation.build_route(new, app, clock.now_s())
 
         async def add(transaction: Transaction) -> Route:
-            await require_app(transaction, app.id)  # A deletion parks only the routes that exist by then.
-            return await self._add(transaction, route, is_default=False)
+            current = await require_app(transaction, app.id)  # A deletion parks only the routes that exist by then.
+            return await self._add(transaction, current, route, is_admin_of, PlanForecast())
 
         return await transact(self._store.raw, add)
+
+    async def move_route(self, route: Route, app: App, service: str, is_admin_of: AdminCheck) -> Route:
+        """Transfer a route to another app. Raises `InvalidRoute`, `RouteNotFound`, and what `add_route` raises."""
+
+        async def move(transaction: Transaction) -> Route:
+            source = await require_app(transaction, route.owner)
+            target = await require_app(transaction, app.id)
+            if source.id == target.id or not can_share(source, target):
+                raise InvalidRoute(
+                    "a route can only move to another app of the same team, and not from or to a fork or a review app",
+                    hint="`flynn team move` changes the team of an app",
+                )
+            forecast = PlanForecast()
+            may_share = self._sharing_rule(transaction, target, is_admin_of, forecast)
+            count_max = ROUTES_PER_APP_MAX[route.kind]
+            async with self._naming_the_owner(forecast):
+                return await self._routes.move_in(
+                    transaction, route, target.id, service, count_max=count_max, may_share=may_share
+                )
+
+        await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_2, "`flynn route move`")
+        return await transact(self._store.raw, move)
 
     async def predicted_routes(self, forecast: PlanForecast) -> list[Route]:
         """Return all routes as a plan's steps so far would leave them."""
@@ -76,20 +101,40 @@ class AppProvisioner:
             forecast.routes = list(await self._routes.claims())
         return forecast.routes
 
-    async def check_route(self, app: App, new: NewRoute, forecast: PlanForecast) -> None:
+    async def check_route(self, app: App, new: NewRoute, is_admin_of: AdminCheck, forecast: PlanForecast) -> None:
         """Raise what `add_route` would raise, in a transaction that is not committed."""
         routes, route = await self.predicted_routes(forecast), validation.build_route(new, app, clock.now_s())
-        routes.append(await self._add(Transaction(self._store.raw), route, is_default=False, forecast=forecast))
+        routes.append(await self._add(Transaction(self._store.raw), app, route, is_admin_of, forecast))
 
     async def _add(
-        self, transaction: Transaction, route: Route, *, is_default: bool, forecast: PlanForecast | None = None
+        self, transaction: Transaction, app: App, route: Route, is_admin_of: AdminCheck, forecast: PlanForecast
     ) -> Route:
-        forecast = forecast or PlanForecast()
-        try:
-            count_max = ROUTES_PER_APP_MAX[route.kind]
+        may_share = self._sharing_rule(transaction, app, is_admin_of, forecast)
+        count_max = ROUTES_PER_APP_MAX[route.kind]
+        async with self._naming_the_owner(forecast):
             return await self._routes.add_in(
-                transaction, route, is_default=is_default, count_max=count_max, claims=forecast.routes
+                transaction, route, count_max=count_max, claims=forecast.routes, may_share=may_share
             )
+
+    def _sharing_rule(
+        self, transaction: Transaction, app: App, is_admin_of: AdminCheck, forecast: PlanForecast
+    ) -> SharingRule:
+        """Return the rule for a route that the caller gives to `app`. A concurrent change of teams fails the commit."""
+
+        async def may_share(_: Route, other: Route) -> bool:
+            other_app = forecast.apps.get(other.owner) or await transaction.get(APPS, other.owner)
+            if other_app is None or not can_share(app, other_app) or not is_admin_of(other_app):
+                return False
+            await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_2, "a host name in two apps")
+            return True
+
+        return may_share
+
+    @asynccontextmanager
+    async def _naming_the_owner(self, forecast: PlanForecast) -> AsyncIterator[None]:
+        """Replace the owner's ID in a `RouteExists` with the name of that app."""
+        try:
+            yield
         except RouteExists as error:
             if not error.detail["owner"]:
                 raise
@@ -114,7 +159,8 @@ class AppProvisioner:
     async def _add_default_route(self, transaction: Transaction, app: App, domain: str) -> None:
         route = validation.build_route(NewRoute(domain=f"{app.name}.{domain}"), app, clock.now_s())
         try:
-            await self._add(transaction, route, is_default=True)
+            async with self._naming_the_owner(PlanForecast()):
+                await self._routes.add_in(transaction, route, is_default=True)
         except RouteExists as error:
             if error.detail.get("app") != app.name:
                 raise
@@ -123,9 +169,10 @@ class AppProvisioner:
             transaction.require(compare_exists(APP_NAMES.key(app.name)))
 
     async def require_readable_routes(self, app: App, matters: Callable[[Route], bool] = lambda _: True) -> None:
-        """Raise `RecordUnreadable` for a route that may be the app's. A domain has only one owner."""
+        """Raise `RecordUnreadable` for a route that may be the app's, judging by the other routes of its domain."""
         listing, settings = await ROUTES.list(self._store.raw), await self.edge_settings()
         owner_ids = {route.domain: route.owner for route in listing.readable.values() if route.domain}
+        owner_ids |= {route.domain: app.id for route in listing.readable.values() if route.owner == app.id}
         for name, error in listing.unreadable.items():
             route = placeholder_route(name)
             if route is None or not matters(route):

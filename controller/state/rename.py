@@ -63,7 +63,7 @@ async def move_default_routes(
             continue
         new_route = validate_route(renamed_route(route, rename, settings))
         is_default = new_route.domain.startswith(f"{rename.new_name}.")
-        if conflict := find_conflict(new_route, routes, settings, is_default=is_default):
+        if conflict := await find_conflict(new_route, routes, settings, is_default=is_default):
             hint = "remove that route first, or choose another name"
             raise RouteExists(f"{route_name(conflict)} is already routed", hint=hint)
         moved_count += 1

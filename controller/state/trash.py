@@ -25,6 +25,7 @@ from controller.model.names import parse_app_name
 from controller.state import history_records, ownership
 from controller.state.cron_times import next_due_at
 from controller.state.rename import renamed_route
+from controller.state.shared_names import restoring_rule
 from controller.state.store import (
     ControllerStore,
     deployment_deletes,
@@ -137,7 +138,7 @@ class AppTrash:
                 if await transaction.exists(table, new_name):
                     raise AppExists(f"another app is now named {new_name}", hint="restore with --name NAME")
             await self.move_routes(app_id)
-            if (conflicts := await self._conflicts(app_id, new_name)) and not skips_conflicts:
+            if (conflicts := await self._conflicts(deleted.app, new_name)) and not skips_conflicts:
                 raise RouteExists(
                     f"other apps now use these routes of {deleted.app.name}: {', '.join(conflicts[:10])}",
                     hint="remove them from those apps, or restore without them: --skip-conflicts",
@@ -218,6 +219,11 @@ class AppTrash:
 
     async def _park(self, app: App, marker: KeyValue) -> bool:
         """Return `False` after a concurrent change. An unreadable record has no known owner, and stays."""
+        routes = await self._routes.list(app.id)
+        route_ids = {route.id for route in routes}
+        for route in routes:
+            hand_over = partial(self._routes.hand_over_certificate, route=route, leaving_ids=route_ids)
+            await transact(self._store.raw, hand_over)
         # Keys are sorted, so a route with a longer path, which may protect that path, outlasts the shorter ones.
         for table in (CERTIFICATES, ROUTES):
             items = {item.key: item for item in (await self._store.raw.range(table.prefix)).items}
@@ -236,15 +242,17 @@ class AppTrash:
         """Raises `RecordUnreadable`, because the unreadable route may be the one that protects a path."""
         return (await tables.PARKED.list(self._store.raw, app_id + ROUTES.prefix)).complete()
 
-    async def _conflicts(self, app_id: str, name: str) -> tuple[str, ...]:
+    async def _conflicts(self, app: App, name: str) -> tuple[str, ...]:
         settings = await read_settings(self._store.raw)
-        others = [route for route in await self._routes.claims() if route.owner != app_id]
-        routes = [_unparked_route(*entry, name, settings) for entry in (await self._parked_routes(app_id)).items()]
-        return tuple(
-            route_name(route)
-            for route in routes
-            if find_conflict(route, others, settings, is_default=_is_default(route, name, settings))
-        )
+        others = [route for route in await self._routes.claims() if route.owner != app.id]
+        routes = [_unparked_route(*entry, name, settings) for entry in (await self._parked_routes(app.id)).items()]
+        may_share = restoring_rule(Transaction(self._store.raw), app)
+        conflicts = []
+        for route in routes:
+            is_default = _is_default(route, name, settings)
+            if await find_conflict(route, others, settings, is_default=is_default, may_share=may_share):
+                conflicts.append(route_name(route))
+        return tuple(conflicts)
 
     async def _unpark(self, app: App, marker: KeyValue) -> None:
         settings = await read_settings(self._store.raw)
@@ -256,8 +264,11 @@ class AppTrash:
                 return  # The app was deleted again, or another controller was faster.
             route = _unparked_route(name, parked, current.name, settings)
             is_default = _is_default(route, current.name, settings)
+            may_share = restoring_rule(transaction, current)
             try:
-                await self._routes.add_in(transaction, route, is_default=is_default, replacing=parked.value)
+                await self._routes.add_in(
+                    transaction, route, is_default=is_default, replacing=parked.value, may_share=may_share
+                )
             except (RouteExists, InvalidRoute) as error:
                 log.info("skipped a route of the restored app %s: %s", app.name, error.message)
             transaction.delete(tables.PARKED, name)

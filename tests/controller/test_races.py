@@ -92,7 +92,7 @@ async def test_route_is_not_added_to_an_app_that_was_just_deleted(
     app = await provisioner.create_app(NewApp(name="shop"))
     intercept_write(store.raw, ROUTES.prefix, lambda _: AppTrash(store).delete(app.id, "ann"))
     with pytest.raises(AppNotFound):
-        await provisioner.add_route(app, NewRoute(domain="www.example.test"))
+        await provisioner.add_route(app, NewRoute(domain="www.example.test"), lambda _: True)
     assert not await Routes(store.raw).list()
 
 

@@ -114,11 +114,11 @@ def test_postgres_clients_connect_by_sni(nodes: list[Machine], ca_file: Path, ne
     assert (output.splitlines()[0], "ALPN: postgresql" in output) == ("42", True), output
 
 
-def test_apps_share_a_port_but_not_a_name(nodes: list[Machine]) -> None:
+def test_apps_share_a_port_but_not_a_route(nodes: list[Machine]) -> None:
     resolve = f"hello.example.test:5432:[{ipv6_address(nodes[2])}]"
     curl = ("curl", "-s", "-m", "10", "--cacert", CA_FILE, "--resolve", resolve, "https://hello.example.test:5432")
     wait_for_output(nodes[0], "Hello\n", *curl)
-    for args in ("http db.example.test", "tcp -p 5432", "tcp --domain rpc.example.test --tls terminate"):
+    for args in ("http rpc.example.test", "tcp -p 5432", "tcp -p 5432 --domain db.example.test --tls terminate"):
         refusal = nodes[0].try_run("flynn", "-a", "hello", "route", "add", *args.split())
         assert refusal.status == RouteExists.exit_code, refusal.text
 

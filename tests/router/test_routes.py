@@ -110,9 +110,9 @@ def sni_route(domain: str, port: int, owner: str) -> Route:
         (port_route("udp", 3000, owner="a"), port_route("udp", 3000, owner="b"), True),
     ],
 )
-def test_routes_conflict_in_either_order(first: Route, second: Route, is_conflict: bool) -> None:
-    assert (find_conflict(second, [first], EdgeSettings(), is_default=False) is not None) == is_conflict
-    assert (find_conflict(first, [second], EdgeSettings(), is_default=False) is not None) == is_conflict
+async def test_routes_conflict_in_either_order(first: Route, second: Route, is_conflict: bool) -> None:
+    assert (await find_conflict(second, [first], EdgeSettings(), is_default=False) is not None) == is_conflict
+    assert (await find_conflict(first, [second], EdgeSettings(), is_default=False) is not None) == is_conflict
 
 
 async def test_concurrent_routes_get_distinct_free_ports_for_each_protocol(tmp_path: Path) -> None:
@@ -235,11 +235,13 @@ SETTINGS = EdgeSettings(domain="c.test", alias_domains=("localhost", "a.old.test
         ({"x.localhost": "other", "x.c.test": "app"}, "x.c.test", False, False),
     ],
 )
-def test_owner_of_a_name_owns_its_aliases_and_paths(
+async def test_owner_of_a_name_owns_its_aliases_and_paths(
     existing: dict[str, str], domain: str, is_default: bool, is_conflict: bool
 ) -> None:
     routes = [replace(http_route(name), owner=owner) for name, owner in existing.items()]
-    conflict = find_conflict(replace(http_route(domain, "/new/"), owner="app"), routes, SETTINGS, is_default=is_default)
+    conflict = await find_conflict(
+        replace(http_route(domain, "/new/"), owner="app"), routes, SETTINGS, is_default=is_default
+    )
     assert conflict == (routes[0] if is_conflict else None)
 
 

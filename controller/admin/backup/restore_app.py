@@ -56,6 +56,7 @@ from controller.state.drill import refuse_in_drill
 from controller.state.fleet.volumes import new_volume_id
 from controller.state.grants import held_grants
 from controller.state.missing_blobs import find_missing, needed_blobs
+from controller.state.shared_names import restoring_rule
 from controller.state.store import ControllerStore, event_put
 from discovery import clock
 from discovery.client import compare_exists, compare_missing, compare_revision
@@ -361,9 +362,11 @@ class AppRestore:
         existing_routes = await self._router.claims()
         own_keys = {route_key(route) for route in existing_routes if route.owner == self._app.id}
         other_routes = [route for route in existing_routes if route.owner != self._app.id]
+        may_share = restoring_rule(Transaction(self._store), self._app)
         for route in (route for route in self._routes if route_key(route) not in own_keys):
-            if other := find_conflict(
-                validate_route(route), other_routes, self._edge, is_default=self._is_default_route(route)
+            is_default = self._is_default_route(route)
+            if other := await find_conflict(
+                validate_route(route), other_routes, self._edge, is_default=is_default, may_share=may_share
             ):
                 await ROUTES.get(self._store, route_key(other).removeprefix(ROUTES.prefix))  # may be unreadable
                 owner_name = names.get(other.owner, "")
@@ -629,7 +632,11 @@ class AppRestore:
             else:
                 await self._router.remove(route.id)
         for route in desired_routes.values():
-            await self._router.add(route, is_default=self._is_default_route(route))
+            await transact(self._store, partial(self._add_route, route))
+
+    async def _add_route(self, route: Route, transaction: Transaction) -> None:
+        may_share = restoring_rule(transaction, self._app)
+        await self._router.add_in(transaction, route, is_default=self._is_default_route(route), may_share=may_share)
 
     async def _set_certificates(self) -> None:
         """Store the saved certificates, unless they have expired or the cluster has a more recent one."""

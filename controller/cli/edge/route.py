@@ -11,8 +11,8 @@ from controller.cli.edge import route_options
 from controller.cli.edge.urls import get_urls, port_url
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.model.endpoints.routes import ADD_ROUTE, LIST_ROUTES, REMOVE_ROUTE, UPDATE_ROUTE
-from controller.model.routes import NewRoute, RouteChange
+from controller.model.endpoints.routes import ADD_ROUTE, LIST_ROUTES, MOVE_ROUTE, REMOVE_ROUTE, UPDATE_ROUTE
+from controller.model.routes import NewRoute, RouteChange, RouteMove
 from discovery.kit.cli import CliGroup, WholeNumber
 from discovery.wire.errors import Invalid, NotFound
 from router.types import Route, RouteStatus
@@ -206,6 +206,21 @@ def update(session: Session, name: str, removed_users: tuple[str, ...], **option
     session.send(UPDATE_ROUTE(session.app, route.id, body=RouteChange(**fields)))
     print(f"Route {_label(route)} updated")
     _print_generated_password(options, fields)
+
+
+@group.command("move", example="flynn route move www.example.test --to new-shop")
+@_route_argument
+@click.option("--to", "target", metavar="APP", required=True, help="Another app of the same team.")
+@route_options.SERVICE
+@with_app
+def move(session: Session, name: str, target: str, service: str | None) -> None:
+    """Transfer a route to another app, without a failed request.
+
+    The route keeps its options and its certificate. You must be an admin of both apps.
+    """
+    route = _find_route(session, name)
+    moved = session.send(MOVE_ROUTE(session.app, route.id, body=RouteMove(app=target, service=service or "")))
+    print(f"Route {_label(route)} moved to {target} ({moved.service})")
 
 
 @group.command("remove", example="flynn route remove www.example.test")

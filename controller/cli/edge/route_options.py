@@ -38,8 +38,11 @@ def _choice(values: object) -> click.Choice[str]:
     return click.Choice([value.replace("_", "-") for value in get_args(values)])
 
 
+SERVICE = click.option(
+    "-s", "--service", metavar="SERVICE", help="Service to route to. Default: the app's only one, or else APP-web."
+)
 COMMON = (
-    click.option("-s", "--service", metavar="SERVICE", help="Service to route to. Default: APP-web."),
+    SERVICE,
     click.option("--balance", type=_choice(Balance), help="How to choose an instance. Default: round-robin."),
     click.option(
         "--allow",

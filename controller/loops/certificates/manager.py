@@ -139,6 +139,11 @@ class CertificateManager:
         needed, obsolete = self._plan(routes, settings, records, now_s)
         if obsolete:  # The watches are independent, so a record may be newer than the cached routes.
             needed, obsolete = self._plan(await Routes(self._store).claims(), settings, records, now_s)
+        # The routes may also be newer than a record, as when both were just moved to another app. Its change will cause
+        # another pass. Acting now could remove the certificate, if the route is moved back in the meantime.
+        app_records = {name: records[name] for name in obsolete if records[name].owner}
+        if await self._certificates.select(app_records) != app_records:
+            return
         # Routers may still serve an unreadable wildcard, which a certificate for the exact name would hide.
         if issuable := {name for name in needed if unreadable_names.isdisjoint(covering_names(name))}:
             await self._issue(issuable, records, now_s)
@@ -155,6 +160,7 @@ class CertificateManager:
         other_domains = tuple(domain for domain in settings.alias_domains if domain not in wildcard_domains)
         settings = replace(settings, alias_domains=other_domains)
         owners = plan.with_presumed_owners(plan.name_owners(routes, settings), records)
+        owners = plan.with_sharing_owners(owners, routes, records)
         served = plan.served_records(records, owners)
         removals = self._removable_records(owners, records.values(), served, now_s)
         self._update_warnings(routes, served, now_s)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.model.endpoints.base import JsonEndpoint, UrlPath
 from controller.model.permissions import Permission
-from controller.model.routes import AppProbe, NewRoute, RouteChange, RouteUrl
+from controller.model.routes import AppProbe, NewRoute, RouteChange, RouteMove, RouteUrl
 from router.types import Route, RouteStatus
 
 URLS_QUERY = {"address": "the IP address at which the client reaches the cluster"}
@@ -26,5 +26,8 @@ ADD_ROUTE = JsonEndpoint(
 )
 UPDATE_ROUTE = JsonEndpoint(
     "POST", UrlPath[str, str]("/apps/{app}/routes/{route}"), Permission.ROUTE_WRITE, body=RouteChange, response=Route
+)
+MOVE_ROUTE = JsonEndpoint(
+    "PUT", UrlPath[str, str]("/apps/{app}/routes/{route}/app"), Permission.ROUTE_WRITE, body=RouteMove, response=Route
 )
 REMOVE_ROUTE = JsonEndpoint("DELETE", UrlPath[str, str]("/apps/{app}/routes/{route}"), Permission.ROUTE_WRITE)

@@ -217,7 +217,8 @@ class LocalApi:
             case NewBuild() if request.body.upload_id:
                 await find_upload(self.store.raw, request.principal, request.body.upload_id)
             case NewRoute():
-                await self._backend.provisioner.check_route(app, await routes.admit_route(request, forecast), forecast)
+                new = await routes.admit_route(request, forecast)
+                await self._backend.provisioner.check_route(app, new, request.can_write_routes, forecast)
             case NewResource():
                 await self._backend.resources.check_addition(app, request.body, forecast)
             case NewAttachment():

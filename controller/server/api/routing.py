@@ -225,6 +225,10 @@ class ApiRequest(Generic[BodyT]):
         """Return whether the caller holds a permission on an app, a team or the whole cluster."""
         return is_allowed(self.principal, permission, target)
 
+    def can_write_routes(self, app: App) -> bool:
+        """Return whether the caller may change an app's routes, which sharing a host name with that app requires."""
+        return self.can(Permission.ROUTE_WRITE, app)
+
     def check_stored_bytes(self, *, is_listed: bool = False, is_recovery: bool = False) -> None:
         """Raise `BudgetExceeded` if the app may add no further records. Rollbacks and renewals have a reserve."""
         self.backend.admission.check_team_bytes(self.app.team_id or "", is_listed=is_listed, is_recovery=is_recovery)

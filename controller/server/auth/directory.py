@@ -23,6 +23,7 @@ from controller import tables
 from controller.model.apps import App
 from controller.model.auth import DEFAULT_TOKEN_TTLS_S, TOKEN_PREFIX, AccessToken, RoleGrant, Team, TokenKind, User
 from controller.model.errors import InvalidName, TeamNotFound, UserNotFound
+from controller.state.shared_names import check_can_leave_team
 from controller.state.store import ControllerStore, event_put, new_id
 from discovery import clock
 from discovery.client import compare_revision
@@ -256,6 +257,8 @@ class UserDirectory:
         """Move an app and its review apps to a team. The new version makes controllers check open streams again."""
 
         async def move(transaction: Transaction) -> None:
+            if (team.id if team else msgspec.UNSET) != app.team_id:
+                await check_can_leave_team(transaction, app)
             # An unreadable app may be a review app, which must not stay in the old team.
             for member in (await tables.APPS.list(self._store.raw)).complete().values():
                 is_moved = app.id in (member.id, member.parent_id)

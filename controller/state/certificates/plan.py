@@ -43,6 +43,26 @@ def with_presumed_owners(owners: Mapping[str, str], records: Mapping[str, Certif
     return {**owners, **{name: record.owner for name, record in unknown.items() if record}}
 
 
+def with_sharing_owners(
+    owners: Mapping[str, str], routes: Collection[Route], records: Mapping[str, CertificateRecord]
+) -> dict[str, str]:
+    """Attribute each name that apps share to the app that has added its certificate, so that it serves all of them.
+
+    That app must still have a route for the certificate's name, which may be the wildcard above the shared name.
+    """
+    routed = {(route.domain, route.owner) for route in routes}
+    partners = {frozenset((route.owner, other)) for route in routes for other in route.shared_with or ()}
+
+    def certificate_owner(name: str, owner: str) -> str:
+        for record in filter(None, map(records.get, covering_names(name))):
+            is_usable = record.name == name or frozenset((owner, record.owner)) in partners
+            if record.owner and is_usable and (record.name, record.owner) in routed:
+                return record.owner
+        return owner
+
+    return {name: certificate_owner(name, owner) for name, owner in owners.items()}
+
+
 def _is_address(name: str) -> bool:
     return name.rpartition(".")[2].isdecimal()
 

@@ -214,7 +214,8 @@ async def test_route_options_policy_and_certificates_are_restored(
     backup: AppBackup, client: FullControllerClient, raw_store: Store
 ) -> None:
     app_id, certificates = (await client.app("shop")).id, Certificates(raw_store)
-    route = await client.add_route("shop", NewRoute(domain="shop.example", basic_auth={"ann": "x" * 16}))
+    new = NewRoute(domain="shop.example", redirect_host="www.shop.example", basic_auth={"ann": "x" * 16})
+    route = await client.add_route("shop", new)
     await update_policy(raw_store, app_id, lambda _: AppPolicy(is_in_maintenance=True))
     for name, owner in (("shop.example", app_id), ("other.example", "other")):
         pair = create_self_signed(name, [name])
@@ -232,6 +233,18 @@ async def test_route_options_policy_and_certificates_are_restored(
     assert [record for record in (await certificates.list()).values() if record.owner] == [saved_certificate]
     revisions = {item.key: item.mod_revision for item in (await raw_store.range("/router/")).items}
     assert revisions[CERTIFICATES.key("shop.example")] < revisions[route_key(route)]
+
+
+async def test_route_for_a_shared_name_is_restored(
+    backup: AppBackup, client: FullControllerClient, raw_store: Store
+) -> None:
+    route = await client.add_route("shop", NewRoute(domain="shop.example", redirect_host="www.shop.example"))
+    await client.create_app(NewApp(name="api"))
+    await client.add_route("api", NewRoute(domain="shop.example", path="/api/"))
+    backup.records = portable_records((await raw_store.range("")).items)
+    await client.remove_route("shop", route.id)
+    await backup.restore()
+    assert route.id in [item.id for item in await client.routes("shop")]
 
 
 DATA = VolumeRecord(app_id=SHOP.id, app_name="shop", name="data", id="0" * 16, host_id="two", state="ready")

@@ -33,7 +33,7 @@ def app(controller: FakeControllerApi) -> str:
     ("args", "candidates"),
     [
         (["rel"], ["release"]),
-        (["route", ""], ["add", "list", "remove", "show", "update"]),
+        (["route", ""], ["add", "list", "move", "remove", "show", "update"]),
         (["route", "add", ""], ["http", "tcp", "udp"]),
         (["-a", ""], ["example"]),
         (["info", "-a", "ex"], ["example"]),

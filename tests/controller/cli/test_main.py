@@ -158,7 +158,7 @@ def test_dashed_spellings_and_aliases_select_the_same_command(
         (["ssh", "console"], "use `flynn exec`"),
         (["xyzzy"], "`flynn --help` lists"),
         (["route", "ad"], "did you mean `flynn route add`?"),
-        (["route", "xyzzy"], "available commands: list, show, add, update, remove"),
+        (["route", "xyzzy"], "available commands: list, show, add, update, move, remove"),
         (["--bogus", "ps"], "no such option '--bogus'"),
         (["-a"], "option '-a' requires an argument"),
         (["ps", "--bogus"], "no such option '--bogus'"),

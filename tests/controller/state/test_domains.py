@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from controller.daemon import ControllerDaemon
 from controller.model.apps import App, NewApp
 from controller.model.routes import NewRoute
 from controller.state.dashboard import dashboard_origins
@@ -84,10 +85,13 @@ async def test_url_is_https_only_with_a_valid_public_certificate(
         assert [url.url for url in await client.urls("shop")] == urls
 
 
-async def test_aliases_belong_to_their_app(client: FullControllerClient, raw_store: Store) -> None:
+async def test_aliases_belong_to_their_app(
+    controller: ControllerDaemon, client: FullControllerClient, raw_store: Store
+) -> None:
     await wait_for_aliases(raw_store)
     for name in ("shop", "thief"):
-        await client.create_app(NewApp(name=name))
+        await controller.backend.directory.add_team(name)
+        await client.create_app(NewApp(name=name, team=name))
     await client.add_route("shop", NewRoute(domain=f"www.{DOMAIN}"))
     names = ("shop.localhost", "a.shop.localhost", "WWW.localhost.", "*.localhost")
     for name in (*names, "shop.10.9.9.9.sslip.io", "www.10-9-9-9.sslip.io", "*.10-9-9-9.sslip.io"):

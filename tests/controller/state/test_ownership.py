@@ -18,7 +18,7 @@ from controller.model.formations import Scale
 from controller.model.jobs import NewJob
 from controller.model.permissions import Permission
 from controller.model.releases import NewRelease, ProcessType, Release, ReleaseRef
-from controller.model.routes import NewRoute, RouteChange
+from controller.model.routes import NewRoute, RouteChange, RouteMove
 from controller.model.volumes import MoveVolume
 from controller.server.api.app import ENDPOINTS
 from controller.state import ownership, validation
@@ -144,6 +144,7 @@ async def test_cluster_key_cannot_change_system_apps(
         ("DELETE", "/apps/{app}/certificates/{name}"): None,
         ("POST", "/apps/{app}/routes"): NewRoute(domain="a.test"),
         ("POST", "/apps/{app}/routes/{route}"): RouteChange(is_sticky=True),
+        ("PUT", "/apps/{app}/routes/{route}/app"): RouteMove(app="x"),
         ("DELETE", "/apps/{app}/routes/{route}"): None,
     }
     table = [item for item in ENDPOINTS if "{app}" in item.path and item.permission is not Permission.CODE_DEPLOY]
@@ -241,8 +242,14 @@ async def test_bare_service_name_stays_with_the_app_that_already_has_it(
 # Routes
 
 
-async def test_owner_of_a_domain_owns_all_its_paths(client: FullControllerClient) -> None:
-    await create_two_apps(client)
+async def create_apps_in_two_teams(controller: ControllerDaemon, client: FullControllerClient) -> None:
+    for name in ("owner", "other"):
+        await controller.backend.directory.add_team(name)
+        await client.create_app(NewApp(name=name, team=name))
+
+
+async def test_owner_of_a_domain_owns_all_its_paths(controller: ControllerDaemon, client: FullControllerClient) -> None:
+    await create_apps_in_two_teams(controller, client)
     await client.add_route("owner", NewRoute(domain="www.a.test", path="/shop"))
     await client.add_route("owner", NewRoute(domain="*.b.test"))
     for domain in ("www.a.test", "WWW.a.test.", "*.a.test", "x.b.test", "y.x.b.test", "*.x.b.test", "*.b.test"):
@@ -254,8 +261,10 @@ async def test_owner_of_a_domain_owns_all_its_paths(client: FullControllerClient
         await client.add_route("other", NewRoute(domain=domain))
 
 
-async def test_concurrent_claims_of_overlapping_domains_have_one_winner(client: FullControllerClient) -> None:
-    await create_two_apps(client)
+async def test_concurrent_claims_of_overlapping_domains_have_one_winner(
+    controller: ControllerDaemon, client: FullControllerClient
+) -> None:
+    await create_apps_in_two_teams(controller, client)
     claims = [("owner", "*.a.test"), ("other", "x.a.test"), ("owner", "y.a.test"), ("other", "*.x.a.test")]
     requests = (client.add_route(app, NewRoute(domain=domain)) for app, domain in claims)
     results = await asyncio.gather(*requests, return_exceptions=True)
@@ -273,9 +282,6 @@ async def test_domain_already_shared_by_two_apps_stays_usable_by_both(
         await raw_store.put(f"/router/routes/http/a.test{path}", msgspec.json.encode(route))
     for app in (owner, other):
         await client.add_route(app.id, NewRoute(domain="a.test", path=app.name))
-    await client.create_app(NewApp(name="third"))
-    with pytest.raises(RouteExists):
-        await client.add_route("third", NewRoute(domain="a.test", path="third"))
 
 
 async def test_existing_wildcard_of_the_cluster_domain_does_not_block_new_apps(

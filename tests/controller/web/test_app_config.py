@@ -13,13 +13,15 @@ from controller.daemon import ControllerDaemon
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, NewApp
 from controller.model.auth import RoleGrant
 from controller.model.cron import Schedule
+from controller.model.endpoints.releases import SET_CURRENT_RELEASE
 from controller.model.formations import Scale
-from controller.model.releases import ProcessType
+from controller.model.releases import ProcessType, ReleaseRef
 from controller.model.resources import NewResource, ResourceInfo
 from controller.model.routes import CertificateInfo
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from hostd.types.limits import MIB
+from hostd.types.network import Port
 from hostd.types.volumes import VolumeMount
 from router.tables import SETTINGS
 from tests.controller.client import FullControllerClient
@@ -107,6 +109,14 @@ async def test_routes_are_added_and_removed(web: PageClient, client: FullControl
     for route in await client.routes("example"):
         await web.post(f"{path}/{route.id}/remove", {})
     assert "No routes" in (await web.get(path)).text
+
+
+async def test_route_dialog_offers_the_ports_of_the_app(web: PageClient, client: FullControllerClient) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    process = ProcessType(args=("serve",), ports=(Port(service="example--app-80"),))
+    release = await new_release(client, app, processes={"app": process})
+    await client.send(SET_CURRENT_RELEASE(app.id, body=ReleaseRef(release_id=release.id)))
+    assert '<option value="example--app-80">' in (await web.get("/apps/example/routes")).text
 
 
 async def test_expired_certificate_is_shown_with_its_error(
@@ -238,10 +248,11 @@ async def test_every_field_of_the_route_and_cron_forms_is_stored(
     await running_app(client, host, 1)
     options = {"redirect_host": "B.test", "rate_limit": "60", "is_compressed": "1"}
     await web.post("/apps/example/routes", {"location": "http://a.test/", "service": "example--a"} | options)
-    await web.post("/apps/example/routes/ports", {"kind": "udp", "port": 3100, "service": "example--b"})
-    routes = {route.service: route for route in await client.routes("example")}
-    http, udp = routes["example--a"], routes["example--b"]
-    assert (http.domain, http.path, http.redirect_host, udp.kind, udp.port) == ("a.test", "/", "b.test", "udp", 3100)
+    await web.post("/apps/example/routes/ports", {"kind": "tcp", "port": 3100, "service": "example-web"})
+    routes = {(route.kind, route.service): route for route in await client.routes("example")}
+    http = routes["http", "example--a"]
+    assert (http.domain, http.path, http.redirect_host) == ("a.test", "/", "b.test")
+    assert routes["tcp", "example-web"].port == 3100
     assert (http.rate_limit_per_min, http.is_compressed) == (60, True)
     assert "60 per minute" in (await web.get("/apps/example/routes")).text
 

@@ -28,6 +28,7 @@ from controller.model.formations import NewAutoscaleRule
 from controller.model.grants import GrantEdit
 from controller.server.changes.engine.run import ChangeRun
 from controller.server.changes.engine.steps import DeployStep, Undo
+from controller.state.shared_names import restoring_rule
 from controller.state.store import event_put, require_app
 from discovery.kit.table import Transaction, transact
 from hostd.types.volumes import BUILD_CACHE_VOLUME
@@ -218,8 +219,8 @@ class RestoreRoute(Undo, frozen=True, kw_only=True):
             return  # This is the default route of a new app, which must not become public.
 
         async def add(transaction: Transaction) -> None:
-            await require_app(transaction, self.app_id)
-            await routes.add_in(transaction, self.route, is_default=self.is_default)
+            may_share = restoring_rule(transaction, await require_app(transaction, self.app_id))
+            await routes.add_in(transaction, self.route, is_default=self.is_default, may_share=may_share)
 
         if all(route.id != self.route.id for route in await routes.list(self.app_id)):
             await transact(store.raw, add)
@@ -244,6 +245,8 @@ class RestoreRouteOptions(Undo, frozen=True, kw_only=True):
             return  # This is the default route of a new app, which must not lose its restrictions.
 
         def restore(current: Route) -> Route:
+            if current.owner != self.app_id:  # The route was moved to another app during the deploy.
+                return current
             before = asdict(self.before)
             after = asdict(self.after)
             values = {name: before[name] for name, value in asdict(current).items() if value == after[name]}

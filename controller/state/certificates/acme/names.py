@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
+from controller.state.certificates.plan import with_sharing_owners
 from router.names import covering_names, host_names, is_host_name
 from router.types import AcmeSettings, CertificateRecord, EdgeSettings, Route
 
@@ -39,7 +40,7 @@ def select_names(
     routes = [r for r in routes if is_host_name(r.domain) and r.terminates_tls]
     inline = {(route.domain, route.owner) for route in routes if route.certificate}
     owners, cluster_wildcard = {route.domain: route.owner for route in routes}, f"*.{edge.domain}"
-    owners = _earlier_names(routes, edge, records) | owners
+    owners = with_sharing_owners(_earlier_names(routes, edge, records) | owners, routes, records)
     is_writable = not settings.dns_domains or edge.domain in settings.dns_domains
     if is_writable and is_host_name(cluster_wildcard) and not ineligibility(cluster_wildcard, settings):
         owners[cluster_wildcard] = ""

@@ -7,8 +7,10 @@ from typing import cast
 from starlette.responses import Response
 
 from controller.model.endpoints.certificates import LIST_CERTIFICATES
+from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.endpoints.routes import ADD_ROUTE, LIST_ROUTES, LIST_URLS, REMOVE_ROUTE
 from controller.model.permissions import Permission
+from controller.model.route_targets import routable_services
 from controller.model.routes import NewRoute
 from controller.web.pages import PageGroup, PageRequest, fill_path
 from discovery import clock
@@ -21,11 +23,14 @@ pages = PageGroup()
 async def show_routes(request: PageRequest) -> Response:
     api, app = request.api, request.app
     certificates = await api.send(LIST_CERTIFICATES(app.id))
+    release = await api.send(GET_CURRENT_RELEASE(app.id, query={"redact": "1"})) if app.release_id else None
     return request.render(
         "app/routes.html",
         routes=await api.send(LIST_ROUTES(app.id)),
         urls={url.route_id: url for url in await api.send(LIST_URLS(app.id))},
         certificates={info.name: info for info in certificates},
+        tcp_services=routable_services(app.name, release, "tcp") if release else [],
+        udp_services=routable_services(app.name, release, "udp") if release else [],
         now_s=clock.now_s(),
     )
 

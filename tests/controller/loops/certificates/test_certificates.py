@@ -330,7 +330,9 @@ async def test_shared_certificate_in_one_file_serves_apps_and_acme_records_canno
     for owner in "abc":
         await Routes(raw_store).add(Route(id=owner, kind="http", service="s", owner=owner, domain=f"{owner}.c.test"))
     service, new = CertificateService(raw_store), new_certificate("*.c.test")
-    await service.add(None, NewCertificate(certificate=new.certificate + new.private_key, names=("*.C.test.",)))
+    await service.add(
+        None, NewCertificate(certificate=new.certificate + new.private_key, names=("*.C.test.",)), lambda _: True
+    )
     await Certificates(raw_store).put(record("b.c.test", "acme"))
     for name in ("*.c.test", "b.c.test"):
         await raw_store.put(ACME_STATUSES.key(name), encode(AcmeStatus(name=name, error="x", renew_at=5)))
@@ -405,8 +407,8 @@ async def test_renewal_reuses_the_inline_key_and_leaves_other_routes_alone(raw_s
     with pytest.raises(CertificateNotFound):
         await service.remove("other", "a.test")
     with pytest.raises(InvalidCertificate, match="no DNS names"):
-        await service.add(APP, NewCertificate(certificate=PUBLIC_CA.certificate_pem.decode()))
-    assert await service.add(APP, replace(new, private_key="", names=("a.test",))) == ["a.test"]
+        await service.add(APP, NewCertificate(certificate=PUBLIC_CA.certificate_pem.decode()), lambda _: True)
+    assert await service.add(APP, replace(new, private_key="", names=("a.test",)), lambda _: True) == ["a.test"]
     assert [route.domain for route in await Routes(raw_store).list() if route.private_key] == ["b.test"]
     assert [round((info.expires_at - clock.now_s()) / DAY_S) for info in await service.describe([APP])] == [90, 90]
 

@@ -31,7 +31,7 @@ async def list_certificates(request: ApiRequest[None]) -> list[CertificateInfo]:
 async def add_certificate(request: ApiRequest[NewCertificate]) -> list[CertificateInfo]:
     """Add or replace the certificate of an app's host names."""
     request.check_stored_bytes(is_recovery=True)
-    names = await request.backend.certificates.add(request.app, request.body)
+    names = await request.backend.certificates.add(request.app, request.body, request.can_write_routes)
     await _record_event(request, "certificate", request.app.id, names)
     return [info for info in await request.backend.certificates.describe([request.app]) if info.name in names]
 
@@ -53,7 +53,7 @@ async def list_all_certificates(request: ApiRequest[None]) -> list[CertificateIn
 @endpoints.add(ADD_SHARED_CERTIFICATE)
 async def add_shared_certificate(request: ApiRequest[NewCertificate]) -> list[CertificateInfo]:
     """Add or replace a wildcard certificate for the cluster's domain, which all apps share."""
-    names = await request.backend.certificates.add(None, request.body)
+    names = await request.backend.certificates.add(None, request.body, request.can_write_routes)
     await _record_event(request, "certificate", "", names)
     infos = await request.backend.certificates.describe([], includes_shared=True)
     return [info for info in infos if info.name in names]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from typing import Any, TypeVar
 
 from msgspec.structs import asdict, replace
@@ -13,13 +14,16 @@ from controller.model.endpoints.routes import (
     LIST_ALL_ROUTES,
     LIST_ROUTES,
     LIST_URLS,
+    MOVE_ROUTE,
     PROBE_APP,
     REMOVE_ROUTE,
     UPDATE_ROUTE,
 )
-from controller.model.permissions import Permission
+from controller.model.permissions import Permission, check_permission
 from controller.model.projects import deployed_project
-from controller.model.routes import AppProbe, NewCertificate, NewRoute, RouteChange, RouteUrl
+from controller.model.releases import Release
+from controller.model.route_targets import choose_service
+from controller.model.routes import AppProbe, NewCertificate, NewRoute, RouteChange, RouteMove, RouteUrl
 from controller.server import probe
 from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.server.changes.kinds import overrides
@@ -27,7 +31,7 @@ from controller.state import domains, ownership, validation
 from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.usage import check_route_ports
 from controller.state.store import ControllerStore, event_put
-from discovery.wire.errors import Forbidden
+from discovery.wire.errors import Conflict, Forbidden
 from hostd import cluster_version
 from hostd.client import NodeRecords
 from router.errors import CertificateNotFound, InvalidRoute, RouteNotFound
@@ -100,12 +104,15 @@ async def probe_app(request: ApiRequest[None]) -> AppProbe:
 async def add_route(request: ApiRequest[NewRoute]) -> Route:
     """Add a route."""
     backend, app, new = request.backend, request.app, await admit_route(request)
+    new = replace(new, service=choose_service(app.name, await _release_to_check(request), new))
     if new.redirect_host:
         await _check_no_loop(backend, validation.build_route(replace(new, certificate="", private_key=""), app, 0))
     record = None
     if new.certificate or new.private_key:
-        record = await _validate_certificate(backend, app, new, new.certificate, new.private_key)
-    route = await backend.provisioner.add_route(app, replace(new, certificate="", private_key=""))
+        record = await _validate_certificate(request, new, new.certificate, new.private_key)
+    route = await backend.provisioner.add_route(
+        app, replace(new, certificate="", private_key=""), request.can_write_routes
+    )
     if record:
         await backend.certificates.put(record, await backend.routes.list(app.id))
     await _record_event(backend.store, "route", route)
@@ -144,14 +151,19 @@ async def update_route(request: ApiRequest[RouteChange]) -> Route:
     fields = {name: value for name, value in asdict(change).items() if value is not None}
     if change.service is not None:
         await backend.store.check_services(request.app, {change.service})
+    if change.service is not None or change.redirect_host == "":
+        target = replace(route, **{name: fields[name] for name in ("service", "redirect_host") if name in fields})
+        choose_service(request.app.name, await _release_to_check(request), target)
     if change.redirect_host and change.redirect_host != route.redirect_host:
         await _check_no_loop(backend, replace(route, redirect_host=change.redirect_host))
     certificate, private_key = fields.pop("certificate", None), fields.pop("private_key", "")
     record = None
     if certificate or private_key:
-        record = await _validate_certificate(backend, request.app, route, certificate or "", private_key)
+        record = await _validate_certificate(request, route, certificate or "", private_key)
 
     def apply_change(current: Route) -> Route:
+        if current.owner != route.owner:
+            raise RouteNotFound(f"route {route.id} was just moved to another app")
         if change.basic_auth is not None:
             fields["basic_auth"] = validation.merge_logins(current.login_salt, current.basic_auth, change.basic_auth)
         return replace(current, **fields)
@@ -168,6 +180,51 @@ async def update_route(request: ApiRequest[RouteChange]) -> Route:
     route = await backend.routes.get(route.id)
     await _record_event(backend.store, "route", route)
     return _redact(route)
+
+
+@endpoints.add(MOVE_ROUTE)
+async def move_route(request: ApiRequest[RouteMove]) -> Route:
+    """Transfer a route, with its options and its certificate, to another app. The caller must administer both."""
+    backend = request.backend
+    route = await _find_route(backend, request.app, request.http.path["route"])
+    target = await request.find_app(request.body.app)
+    check_permission(request.principal, Permission.ROUTE_WRITE, target)
+    dataclasses.replace(request, target=target).check_stored_bytes(is_listed=True)
+    await backend.store.check_services(target, {request.body.service} - {""})
+    if route.domain:
+        await backend.provisioner.check_domain(target, route.domain)
+        await _check_operator_name(request, route.domain)
+    release = await _deployed_release(backend, target)
+    service = choose_service(target.name, release, replace(route, service=request.body.service))
+    if not route.redirect_host:
+        await _check_would_serve(backend, target, release, replace(route, service=service))
+    moved = await backend.provisioner.move_route(route, target, service, request.can_write_routes)
+    await _record_event(backend.store, "route_deleted", route)
+    await _record_event(backend.store, "route", moved)
+    await _record_override(request, route)
+    await _record_override(dataclasses.replace(request, target=target), moved)
+    return _redact(moved)
+
+
+async def _check_would_serve(backend: ApiBackend, app: App, release: Release | None, route: Route) -> None:
+    """Raise `Conflict` if the visitors of a route would get errors from `app`, whose current release is `release`."""
+    if release is None:
+        raise Conflict(f"{app.name} has not been deployed", hint="deploy it first, so that no request fails")
+    formation = await backend.store.formation(app.id, release.id)
+    policy = await read_policy(backend.store.raw, app.id)
+    obstacle = probe.find_obstacle(app.name, release, formation, [route], is_in_maintenance=policy.is_in_maintenance)
+    if obstacle:
+        raise Conflict(f"{app.name} would not serve the route: {obstacle}")
+
+
+async def _deployed_release(backend: ApiBackend, app: App) -> Release | None:
+    release = await backend.store.release(app.id, app.release_id) if app.release_id else None
+    return release if release and release.artifact_ids else None
+
+
+async def _release_to_check(request: ApiRequest[Any]) -> Release | None:
+    """Return the release that must have a route's service. A change adds its routes before it deploys their release."""
+    return None if request.is_local else await _deployed_release(request.backend, request.app)
 
 
 @endpoints.add(REMOVE_ROUTE)
@@ -214,13 +271,16 @@ async def _check_mesh_port(backend: ApiBackend, port: int) -> None:
 
 
 async def _validate_certificate(
-    backend: ApiBackend, app: App, route: Route | NewRoute, certificate: str, private_key: str
+    request: ApiRequest[Any], route: Route | NewRoute, certificate: str, private_key: str
 ) -> CertificateRecord:
     """Return the record for a certificate that was given with a route. It applies to the whole domain."""
     if route.kind != "http" and route.tls_mode != "terminate":
         raise InvalidRoute("a route that does not terminate TLS has no certificate", hint="use `--tls terminate`")
     new = NewCertificate(certificate=certificate, private_key=private_key)
-    return await backend.certificates.validate(app.id, route.domain, new, await backend.routes.list(app.id))
+    routes = await request.backend.routes.list()
+    return await request.backend.certificates.validate(
+        request.app.id, route.domain, new, routes, request.can_write_routes
+    )
 
 
 async def _find_route(backend: ApiBackend, app: App, route_id: str) -> Route:
@@ -239,7 +299,7 @@ def _redact(route: RouteT) -> RouteT:
     return replace(route, private_key="", proxy_token="", basic_auth=logins)
 
 
-async def _check_operator_name(request: ApiRequest[NewRoute], name: str) -> None:
+async def _check_operator_name(request: ApiRequest[Any], name: str) -> None:
     """Reserve the names that visitors take for the operator's: the cluster's domain, its aliases and IP addresses."""
     if request.can(Permission.ROUTE_WRITE):
         return

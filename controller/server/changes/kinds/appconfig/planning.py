@@ -20,6 +20,7 @@ from controller.model.formations import SLEEP_AFTER_MAX_S, Scale
 from controller.model.generated_secrets import generated_variables
 from controller.model.grants import grant_kind, needed_grants, shared_names
 from controller.model.releases import Release, team_references
+from controller.model.route_targets import choose_service
 from controller.model.routes import NewRoute
 from controller.server.changes.kinds.appconfig.diff import diff, resolve, route_label
 from controller.server.changes.kinds.appconfig.snapshot import (
@@ -39,8 +40,7 @@ from discovery import clock
 from discovery.wire.errors import Invalid, NotFound
 from rootfs.errors import NameInvalid
 from rootfs.oci import reference
-from router.routes import find_conflict
-from router.types import EdgeSettings
+from router.routes import find_same_address
 from router.validation import validate_route
 
 _PLACEHOLDER_PORT = 3000
@@ -98,6 +98,8 @@ def plan(
         bool(source_digest) and any(map(_selects_build, dict(target.env.items() ^ current.env.items())))
     )
     _check_processes(snapshot, current, target, deploys_source=deploys_source)
+    if snapshot.deployed_types and not deploys_source:  # New code may bring further process types and ports.
+        _check_route_targets(snapshot, current, target)
     _check_settings(snapshot, target)
     for variable, resource in wanted.resources.items():
         with _section(f"resources.{variable}"):
@@ -180,7 +182,7 @@ def _normalize(snapshot: AppSnapshot, current: AppConfig, wanted: AppConfig) -> 
 
 
 def _normalize_routes(snapshot: AppSnapshot, current: AppConfig, routes: Iterable[NewRoute]) -> Iterator[NewRoute]:
-    app, settings = replace(snapshot.app, id=snapshot.app.id or "(new)"), EdgeSettings(domain=snapshot.domain)
+    app = replace(snapshot.app, id=snapshot.app.id or "(new)")
     old_services, old_labels = {item.service for item in current.routes}, set(map(route_label, current.routes))
     others, comparison_count = [other for other in snapshot.routes if other.owner != app.id], 0
     for new in routes:
@@ -195,9 +197,10 @@ def _normalize_routes(snapshot: AppSnapshot, current: AppConfig, routes: Iterabl
             normalized = replace(route_config(snapshot, route), basic_auth=new.basic_auth)
             if route_label(normalized) not in old_labels and comparison_count < _ROUTE_COMPARISONS_MAX:
                 comparison_count += len(others)
-                if conflict := find_conflict(route, others, settings, is_default=not normalized.domain):
+                if conflict := find_same_address(route, others):
                     owner = snapshot.app_names.get(conflict.owner, "the platform")
-                    raise Invalid(f"it conflicts with a route of {owner}", hint="choose another domain or port")
+                    hint = "choose another domain, path or port, or transfer that route with `flynn route move`"
+                    raise Invalid(f"it conflicts with a route of {owner}", hint=hint)
         yield normalized
 
 
@@ -218,6 +221,16 @@ def _check_processes(snapshot: AppSnapshot, current: AppConfig, target: AppConfi
                 raise Invalid("the app has no such process type", hint="give it a command, or add it to the Procfile")
     with _section("processes"):
         _deployable_release(snapshot, target)
+
+
+def _check_route_targets(snapshot: AppSnapshot, current: AppConfig, target: AppConfig) -> None:
+    """Refuse a route that gets a service which the planned release lacks."""
+    release = _deployable_release(snapshot, target)
+    old_services = {route_label(route): route.service for route in current.routes}
+    for route in target.routes:
+        if route.service != old_services.get(route_label(route)):
+            with _section(f"routes.{route_label(route)}"):
+                choose_service(snapshot.app.name, release, route_request(snapshot, route))
 
 
 def _deployable_release(snapshot: AppSnapshot, target: AppConfig) -> Release:

@@ -57,3 +57,9 @@ def test_inline_certificates_cover_only_the_names_of_their_app() -> None:
     edge = replace(EDGE, previous_domains=("old.org",))
     settings, records = replace(WITH_DNS, dns_domains=(EDGE.domain,)), {"*.old.org": record("*.old.org", "cluster_ca")}
     assert select_names(routes, edge, settings, records).owners == {"other.a.org": "other", "*.apps.org": ""}
+
+
+def test_shared_name_is_not_ordered_while_one_of_its_apps_has_added_a_certificate() -> None:
+    routes = [route("web", "a.org", owner="front"), route("web", "a.org", "/api/", owner="api", shared_with=("front",))]
+    records = {"a.org": replace(record("a.org", "custom"), owner="front")}
+    assert select_names(routes, EDGE, PUBLIC, records).skipped == {"a.org": "has its own certificate"}
