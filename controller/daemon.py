@@ -56,6 +56,7 @@ from controller.loops.recovery_kit.problems import KitProblems
 from controller.loops.recovery_kit.writer import KitWriter
 from controller.loops.release_feed.loop import FeedChecker
 from controller.loops.rollouts.deployer import Deployer
+from controller.loops.route_targets import RouteTargetCheck
 from controller.loops.scheduler.gc import GarbageCollector
 from controller.loops.scheduler.loop import Scheduler
 from controller.loops.scheduler.problems import AppProblems
@@ -358,6 +359,7 @@ class ControllerDaemon:
         return scheduler
 
     def _start_edge(self, supervisor: Supervisor, informers: Informers, scheduler: Scheduler) -> None:
+        RouteTargetCheck(self.store, self.desired).start(supervisor, informers)
         load = LoadTracker(informers)
         sleep = SleepManager(self.store, self._services, self.desired, self.hosts, load, scheduler.crash_history)
         sleep.start(supervisor, informers)

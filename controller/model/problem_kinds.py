@@ -64,6 +64,7 @@ PROBLEM_KINDS: dict[str, ProblemSeverity] = {
     "removed": "critical",
     "restore-unfinished": "warning",
     "rotation": "warning",
+    "route-target": "warning",
     "security-updates": "warning",
     "service": "critical",
     "start-stuck": "warning",

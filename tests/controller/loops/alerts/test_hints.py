@@ -18,6 +18,7 @@ from controller.model.deployments import NewDeployment
 from controller.model.endpoints.cron import RUN_SCHEDULE
 from controller.model.formations import Scale
 from controller.model.logs import NewLogDrain
+from controller.model.releases import ProcessType
 from controller.model.resources import BackupHistory, StoredBackup
 from controller.model.routes import NewRoute
 from controller.state.fleet import ports
@@ -69,6 +70,18 @@ async def app(client: FullControllerClient, host: FakeHost, operator: Operator) 
 async def test_restart_ends_a_failed_deploy(app: App, client: FullControllerClient, operator: Operator) -> None:
     await client.create_deployment(app.id, NewDeployment(release_id=(await new_release(client, app, "crash", "7")).id))
     await operator.follow_hint("deploy-failed", "restart")
+
+
+@ends_problem("route-target")
+@pytest.mark.parametrize(("process_type", "word"), [("api-web", "update"), ("worker", "remove")])
+async def test_changing_a_route_ends_the_problem_of_its_lost_target(
+    app: App, client: FullControllerClient, operator: Operator, process_type: str, word: str
+) -> None:
+    if word == "remove":  # The default route of an app without a web process is not reported.
+        await client.add_route(app.id, NewRoute(domain="site.test"))
+    release = await new_release(client, app, processes={process_type: ProcessType(args=("serve",))})
+    await client.create_deployment(app.id, NewDeployment(release_id=release.id))
+    await operator.follow_hint("route-target", word)
 
 
 @ends_problem("limit")
