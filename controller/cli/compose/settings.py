@@ -129,11 +129,16 @@ def _print_settings(project: ProjectInfo) -> None:
 
 @env_group.command("list", example="flynn -a shop compose env")
 @_review_option
+@json_option
 @with_app
-def list_variables(session: Session, is_review: bool) -> None:
+def list_variables(session: Session, *, is_review: bool, is_json: bool) -> None:
     """List the names of the project's variables. `flynn env` shows the values that a service has got."""
     project = session.send(GET_PROJECT(session.app))
-    for name in project.review_variables if is_review else project.variables:
+    names = project.review_variables if is_review else project.variables
+    if is_json:
+        output.print_json(names)
+        return
+    for name in names:
         print(name)
 
 
