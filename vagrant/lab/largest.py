@@ -23,7 +23,7 @@ from msgspec import inspect
 
 from controller.compose.catalog.types import ENTRIES_MAX
 from controller.compose.types import SERVICES_MAX
-from controller.model.apps import COMPOSE_PROJECT_META_KEY, REVIEW_TEMPLATE_META_KEY
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, REVIEW_TEMPLATE_META_KEY, App
 from controller.model.changes import Change
 from controller.model.deployments import Deployment
 from controller.model.errors import BudgetExceeded, LimitExceeded
@@ -57,6 +57,8 @@ _LAST = (
 """The handlers that need the effect of a later one, or whose effect would make others refuse their input."""
 _ON_NEW_APP = re.compile(r"(set_up|rename|move|delete)_app|.*_resource(_job)?")
 """The handlers that act on the app that the sweep has created."""
+_ON_PROJECT = re.compile(r"(get|edit)_project|(get|set|remove)_source")
+"""The handlers that act on an app of a compose project."""
 PARSED_ONLY = {
     "plan_data_rollback app_ids (many items)": "has no restore point",
     "roll_back_data app_ids (many items)": "has no restore point",
@@ -110,6 +112,8 @@ _FIELDS: dict[str, Any] = {
     **dict.fromkeys(("AccountSetup.password", "PasswordSignin.password"), "tangerine walrus 9 orbits"),
     "PasswordSignin.name": "{user}",
     "OidcCallback.state": "{state}",
+    "NewSource.git": "",  # It is set, with the values for its own fields.
+    "CheckoutOptions.files": "{text:.200}",
     "kept": "{text}*",
     "passkey": "{passkey:16384}",
     "NewCertificate.certificate": "{chain}{text:.116000}",
@@ -142,6 +146,7 @@ _FIELDS: dict[str, Any] = {
     "extensions": None,  # Only two short names are accepted.
     "kept_paths": "/{text}",
     "ComposeRequest.template": None,  # It is the body of another endpoint.
+    "ComposeRequest.commit": None,  # Only the controller may set it.
 }
 """Values that handlers accept, by `FIELD` or `TYPE.FIELD`. For a list or map, it is each item. `None` omits a field.
 
@@ -254,6 +259,8 @@ class InputSweep:
         (node,) = (await http.request("GET", "/nodes", into=dict[str, Any]))["nodes"]
         names = {"app": app, "app_id": release.app_id, "team": team, "node": node["id"], "catalog": catalog_url}
         names |= dict.fromkeys(("template", "project", "user", "team_name"), "large") | {"resource": "large-db"}
+        service = {"name": "large-service", "team": team, "meta": {COMPOSE_PROJECT_META_KEY: "large-stored"}}
+        names["service"] = (await http.request("POST", "/apps", body=service, into=App)).name
         names |= {"volume": "data", "type": "web", "provider": "postgres", "port": "8080"}
         names |= {"outside": outside.url, "host": urlsplit(outside.url).netloc, "ca": outside.ca_pem}
         names |= dict.fromkeys(("link", "ticket", "origin"), "unknown")
@@ -315,6 +322,8 @@ class InputSweep:
             collection, name = match.groups()
             created = self._created.get(collection, {})
             known = "" if name == "app" and _ON_NEW_APP.fullmatch(name_of(endpoint)) else self._names.get(name)
+            if name == "app" and _ON_PROJECT.fullmatch(name_of(endpoint)):
+                known = self._names["service"]
             return f"{collection}/{known or created.get(name) or created.get('id') or created.get('name', 'unknown')}"
 
         path = re.sub(r"([\w-]+)/\{(\w+)\}", segment, endpoint.path)
@@ -341,6 +350,8 @@ class InputSweep:
         created = self._created[endpoint.path.rpartition("/")[2]] = msgspec.json.decode(reply)
         if "app_id" in created and name_of(endpoint) == "delete_app":
             self._names["deleted_app"] = created["app_id"]
+        if name_of(endpoint) == "add_pushed_attempt":
+            self._names["number"] = str(created["number"])
         if endpoint.response_type is Change:
             self._names["change"] = created["id"]
             await self._end_change(f"/changes/{created['id']}")
@@ -426,7 +437,9 @@ class InputSweep:
 
     async def run(self, push_key: str, sizes_bytes: Sequence[int] = SIZES_BYTES) -> None:
         """Write first, so that the reads find large records, and delete last. `push_key` is git-receive's."""
-        self._tokens = dict.fromkeys(("deploy_code", "report_git_access"), push_key)
+        self._tokens = dict.fromkeys(
+            ("deploy_code", "report_git_access", "add_pushed_attempt", "report_attempt"), push_key
+        )
         by_name = {name_of(endpoint): endpoint for endpoint in ENDPOINTS}
         others = [endpoint for endpoint in ENDPOINTS if name_of(endpoint) not in _FIRST + _LAST]
         others.sort(key=lambda endpoint: {"GET": 1, "DELETE": 2}.get(endpoint.method, 0))

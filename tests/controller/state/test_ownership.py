@@ -126,6 +126,13 @@ async def test_cluster_key_cannot_change_system_apps(
         ("POST", "/apps/{app}/builds/upload"): None,
         ("PUT", "/apps/{app}/webhook"): {"url": ""},
         ("DELETE", "/apps/{app}/webhook"): None,
+        ("PUT", "/apps/{app}/source"): {},
+        ("DELETE", "/apps/{app}/source"): None,
+        ("PATCH", "/apps/{app}/project"): {},
+        ("POST", "/apps/{app}/attempts"): {},
+        ("POST", "/apps/{app}/attempts/{number}/retry"): None,
+        ("POST", "/apps/{app}/attempts/{number}/cancel"): None,
+        ("POST", "/apps/{app}/attempts/{number}/approve"): {"plan_digest": ""},
         ("POST", "/apps/{app}/schedules/{schedule}/runs"): None,
         ("POST", "/apps/{app}/forks"): {"name": "copy"},
         ("POST", "/apps/{app}/forks/plan"): {"name": "copy"},
@@ -155,7 +162,7 @@ async def test_cluster_key_cannot_change_system_apps(
         for (method, path), body in bodies.items():
             with pytest.raises(AppProtected):
                 await http.request(
-                    method, path.format(app="router", drain="x", ended_job="x", port=80, **names), body=body
+                    method, path.format(app="router", drain="x", ended_job="x", port=80, number=1, **names), body=body
                 )
 
 

@@ -38,6 +38,8 @@ PUSH_KEY_SYSTEM_APP_ENDPOINTS = PUBLIC_ENDPOINTS | {
     "POST /audit/git",
     "GET /keys/{fingerprint}",
     "GET /keys/{fingerprint}/access/{app_id}",
+    "GET /apps/{app}/project",
+    "GET /uploads/awaited",
 }
 PUSH_KEY_ORDINARY_APP_ENDPOINTS = PUSH_KEY_SYSTEM_APP_ENDPOINTS | {
     "GET /apps/{app}/jobs",
@@ -47,6 +49,11 @@ PUSH_KEY_ORDINARY_APP_ENDPOINTS = PUSH_KEY_SYSTEM_APP_ENDPOINTS | {
     "PUT /apps/{app}/review-apps",
     "GET /apps/{app}/review-resources",
     "PUT /apps/{app}/setup",
+    "POST /apps/{app}/pushes",
+    "PUT /apps/{app}/pushes/{number}",
+    "GET /apps/{app}/attempts",
+    "GET /apps/{app}/attempts/{number}",
+    "GET /apps/{app}/attempts/{number}/events",
 }
 JOB_ACCESS_ENDPOINTS = {
     "GET /apps/{app}/jobs/{job}/attach",

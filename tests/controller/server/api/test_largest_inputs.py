@@ -46,7 +46,8 @@ REFUSED = {
     "needs data or a backup": """move_volume request_volume_verification request_volume_restore
         download_retained_files""",
     "needs another app or state": """get_fork update_fork promote_release create_rehearsal remove_drain delete_team
-        remove_certificate remove_shared_certificate drain_node check_caller_permission move_route""",
+        remove_certificate remove_shared_certificate drain_node check_caller_permission retry_attempt cancel_attempt
+        approve_attempt move_route""",
     "needs a server that this test lacks": """create_join_token upload_build get_install_commands get_client_file
         stream_access_log""",
 }
