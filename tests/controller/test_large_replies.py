@@ -15,6 +15,7 @@ from controller.model.alerts import Alert, AlertChannel, Problem, SendRequest
 from controller.model.apps import App
 from controller.model.builds import GitBranch
 from controller.model.cluster import BucketAccess
+from controller.model.errors import ForgeError
 from controller.model.signin import OidcProvider
 from controller.server.auth.signin import worker
 from controller.state.alerts.send import send
@@ -43,14 +44,14 @@ async def test_forge(server: LargeReplyServer, raw_store: Store, monkeypatch: py
     send = partial(transport.ForgeTransport(raw_store).send, App(id="a", name="a"))
     forge = ForgeClient(send, GitBranch(url=f"{server.url}/a/b", branch="main"), "github")
     for request in (forge.refs("tags", "v"), forge.checks("a"), forge.set_status("a", "a", "success", "", "")):
-        with pytest.raises(transport.ForgeError, match="larger than 4 MiB"):
+        with pytest.raises(ForgeError, match="larger than 4 MiB"):
             await request
 
 
 async def test_forge_cannot_fill_each_page_with_long_names() -> None:
     page = json.dumps({"statuses": [{"context": "a" * 2000}]}).encode()
     forge = ForgeClient(lambda *_: asyncio.sleep(0, page), GitBranch(url="https://a/b/c", branch="main"), "gitea")
-    with pytest.raises(transport.ForgeError, match="does not match the API"):
+    with pytest.raises(ForgeError, match="does not match the API"):
         await forge.checks("a")
 
 

@@ -15,6 +15,7 @@ import pytest
 
 from controller.cli import archive, git
 from controller.cli.deploy import source_digest
+from controller.client import source_archive
 from discovery.wire.errors import Invalid
 from tests.controller.cli.conftest import FlynnRunner
 
@@ -77,9 +78,9 @@ def test_digest_covers_content_names_and_modes_but_not_times(home: Path) -> None
 @pytest.mark.parametrize("limit", ["FILES_MAX", "UNPACKED_MAX_BYTES", "UPLOAD_MAX_BYTES"])
 def test_limits_name_the_file(home: Path, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
     (home / "video").write_bytes(os.urandom(100_000))
-    monkeypatch.setattr(archive, limit, 0)
+    monkeypatch.setattr(source_archive, limit, 0)
     with pytest.raises(Invalid, match=r"exceeds .* at video"):
-        source_digest(home)
+        source_archive.pack(archive.directory_files(home), io.BytesIO())
 
 
 @pytest.mark.parametrize("command", ["tar -c -C shop .", "tar -cz shop", "tar -cJ shop", "tar -c ./shop"])

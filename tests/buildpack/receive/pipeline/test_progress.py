@@ -14,7 +14,7 @@ from buildpack.receive.pipeline.jobs import JobRunner
 from buildpack.receive.pipeline.progress import deploy_progress
 from buildpack.receive.pipeline.types import BuildSettings, BuildSource, ProgressCallback
 from buildpack.receive.remote.api import _events
-from buildpack.receive.remote.deploys import file_chunks
+from buildpack.receive.remote.deploys import BuildOrder, file_chunks
 from controller.model.apps import App
 from controller.model.builds import BuildOutcome
 from controller.model.endpoints.jobs import STOP_JOB
@@ -75,7 +75,7 @@ async def test_deploy_through_the_api_reports_silences() -> None:
     async def deploy(_: ProgressCallback) -> BuildOutcome:
         return await asyncio.sleep(10, BuildOutcome(commit=""))
 
-    lines = [line.strip() async for event in _events(deploy) for line in event.lines]
+    lines = [line.strip() async for event in _events(BuildOrder("id", "ann"), deploy) for line in event.lines]
     assert lines == ["Still working (8 s): Preparing the deploy"]
 
 

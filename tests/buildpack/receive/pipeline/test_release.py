@@ -19,6 +19,7 @@ from buildpack.receive.pipeline.types import BuildSettings
 from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.setup.apply import apply_app_json
 from controller.client.asynchronous import ControllerClient
+from controller.daemon import ControllerDaemon
 from controller.model import masking, release_notices
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, AppChange, NewApp, ReviewResource
 from controller.model.config_patch import ConfigPatch, EnvEdit
@@ -30,6 +31,7 @@ from controller.model.endpoints.deployments import DIAGNOSE_RELEASE, WATCH_DEPLO
 from controller.model.endpoints.review_apps import LIST_REVIEW_RESOURCES
 from controller.model.endpoints.routes import LIST_ROUTES, REMOVE_ROUTE
 from controller.model.errors import AppNotServing, DeploymentFailed
+from controller.model.forks import ForkAllowance, ForkSettings
 from controller.model.jobs import NewJob
 from controller.model.release_history import process_notices
 from controller.model.releases import (
@@ -68,8 +70,15 @@ def releaser(push_client: ControllerClient, settings: BuildSettings) -> Releaser
     return Releaser(push_client, settings)
 
 
-async def stopped_app(client: FullControllerClient, **meta: str) -> App:
-    app = await client.create_app(NewApp(name="stopped", meta=meta))
+async def make_forked_service(controller: ControllerDaemon, app: App) -> App:
+    """Make an app a service in the fork of a project. Any other service is deployed only with its whole project."""
+    fork = ForkSettings(id=app.id, allowed=tuple(map(str, ForkAllowance)), is_ready=True)
+    meta = {COMPOSE_PROJECT_META_KEY: "project"}
+    return await controller.store.change_app(app.id, lambda app: replace(app, meta=meta, fork=fork))
+
+
+async def stopped_app(client: FullControllerClient) -> App:
+    app = await client.create_app(NewApp(name="stopped"))
     await client.create_deployment(app.id, NewDeployment(release_id=(await new_release(client, app)).id))
     for route in await client.send(LIST_ROUTES(app.id)):  # Otherwise its count of 0 would be an obstacle.
         await client.send(REMOVE_ROUTE(app.id, route.id))
@@ -263,7 +272,12 @@ async def test_push_waits_for_resources_and_reports_each_change_once(report: Pro
 
 
 async def test_release_command_keeps_its_settings_and_web_survives_another_types_override(
-    releaser: Releaser, client: FullControllerClient, host: FakeHost, app: App, report: ProgressLines
+    releaser: Releaser,
+    controller: ControllerDaemon,
+    client: FullControllerClient,
+    host: FakeHost,
+    app: App,
+    report: ProgressLines,
 ) -> None:
     processes = {
         "web": ProcessType(),
@@ -273,7 +287,7 @@ async def test_release_command_keeps_its_settings_and_web_survives_another_types
     staged = await client.create_release(
         app.id, NewRelease(artifact_ids=(), processes=processes, meta={STAGED_ON_META_KEY: ""})
     )
-    await client.send(UPDATE_APP(app.id, body=AppChange(meta={COMPOSE_PROJECT_META_KEY: "project"})))
+    await make_forked_service(controller, app)
     source = new_source(app, staged_release_id=staged.id)
     output = await built_image(client, {"web": "", "release": "migrate"})
     async with asyncio.TaskGroup() as tasks:
@@ -302,10 +316,14 @@ async def test_any_single_section_of_app_json_starts_the_setup(
 
 
 async def test_stopped_compose_service_gets_no_advice_to_scale(
-    releaser: Releaser, client: FullControllerClient, probes: ScriptedProbes, report: ProgressLines
+    releaser: Releaser,
+    controller: ControllerDaemon,
+    client: FullControllerClient,
+    probes: ScriptedProbes,
+    report: ProgressLines,
 ) -> None:
     probes.answers = [AppProbe(stopped_type="web")]
-    await releaser.verify(await stopped_app(client, **{COMPOSE_PROJECT_META_KEY: "project"}), "", "alice", report)
+    await releaser.verify(await make_forked_service(controller, await stopped_app(client)), "", "alice", report)
     assert report == ["=====> The release is current, but no processes are running"]
 
 
