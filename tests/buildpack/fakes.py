@@ -26,13 +26,16 @@ from controller.model.apps import (
 )
 from controller.model.builds import BuildOutcome, GitAccess, NewCodeDeploy
 from controller.model.changes import Change, ChangeEvent, ChangeLine, ChangeOutcome
+from controller.model.ci import AttemptDetails, Delivery
 from controller.model.cluster import ClusterInfo
 from controller.model.errors import AppNotFound, ArtifactNotFound, DeploymentFailed, NoRelease, SshKeyNotFound
 from controller.model.jobs import AppJob, JobState, NewJob
 from controller.model.release_history import processes_for_code
 from controller.model.releases import Artifact, NewArtifact, NewRelease, Release
+from controller.model.sources import AttemptReport, DeployAttempt, PushedAttempt
 from controller.model.ssh_keys import GitPermissions, SshKey
 from controller.state.admission import specs
+from controller.state.webhooks.attempts import AttemptLog, describe_attempt
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.server import Application, Endpoint, RequestContext, application, send_events
 from hostd.types.logs import LogLine
@@ -55,6 +58,16 @@ class FakeJob:
         return self.job.state in ("down", "crashed", "failed")
 
 
+@dataclass
+class FakeAttempt:
+    """What git-receive has reported on a deploy."""
+
+    pushed: PushedAttempt
+    last_report: AttemptReport = field(default_factory=AttemptReport)
+    log: AttemptLog = field(default_factory=AttemptLog)
+    is_cancelled: bool = False
+
+
 class FakeController:
     """In-memory controller state. Tests inspect its attributes, and set them to inject failures."""
 
@@ -70,6 +83,9 @@ class FakeController:
         self.stopped_jobs: list[str] = []
         self.trashed_ids: set[str] = set()
         self.git_accesses: list[GitAccess] = []
+        self.attempts: list[FakeAttempt] = []
+        self.records_attempts = True
+        self.awaited_archives: list[str] = []
         self.deployment_error = ""
         self.changes: list[list[ChangeEvent]] = []
         self.deploy_gates: dict[str, asyncio.Event] = {}
@@ -101,6 +117,9 @@ class FakeController:
             ("GET", "/artifacts", self._artifacts, None),
             ("POST", "/apps/{app}/code", self._deploy_code, NewCodeDeploy),
             ("GET", "/changes/{id}/events", self._change_events, None),
+            ("POST", "/apps/{app}/pushes", self._add_attempt, PushedAttempt),
+            ("PUT", "/apps/{app}/pushes/{number}", self._report_attempt, AttemptReport),
+            ("GET", "/uploads/awaited", self._awaited_archives, None),
         ]
         endpoints = [
             Endpoint(
@@ -222,6 +241,28 @@ class FakeController:
             yield outcome
 
         return await send_events(call, events())
+
+    # Attempts
+
+    async def _add_attempt(self, call: RequestContext) -> DeployAttempt:
+        if not self.records_attempts:
+            raise Unavailable("too many attempts are pending")
+        self.attempts.append(FakeAttempt(call.body))
+        return self._describe_attempt(call.path["app"], len(self.attempts))
+
+    async def _report_attempt(self, call: RequestContext) -> DeployAttempt:
+        number = int(call.path["number"])
+        attempt = self.attempts[number - 1]
+        attempt.last_report = call.body
+        attempt.log.add_from(call.body.position, call.body.lines)
+        return self._describe_attempt(call.path["app"], number)
+
+    def _describe_attempt(self, app_id: str, number: int) -> DeployAttempt:
+        details = AttemptDetails(is_cancelled=self.attempts[number - 1].is_cancelled)
+        return describe_attempt(App(id=app_id, name=""), Delivery(number=number, event="push", details=details))
+
+    async def _awaited_archives(self, _: RequestContext) -> list[str]:
+        return self.awaited_archives
 
     # Jobs
 

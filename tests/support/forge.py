@@ -10,7 +10,7 @@ import subprocess
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -26,6 +26,8 @@ class ServedRepository:
 
     directory: Path
     url: str
+    authorized_paths: list[str] = field(default_factory=list)
+    """The paths of the requests that have had the token."""
 
     def git(self, *arguments: str) -> str:
         command = ["git", "-c", "user.name=t", "-c", "user.email=t@example.test", *arguments]
@@ -55,6 +57,7 @@ def serve_repository(root: Path, host: str = "127.0.0.1") -> Iterator[ServedRepo
             elif not base64.b64decode(self.headers.get("Authorization", "")[6:]).endswith(f":{TOKEN}".encode()):
                 response = b'401 Unauthorized\r\nWWW-Authenticate: Basic realm="git"\r\n\r\n'
             else:
+                repository.authorized_paths.append(path)
                 environment = {
                     "PATH": os.environ["PATH"],
                     "GIT_PROJECT_ROOT": str(root),

@@ -168,3 +168,20 @@ async def test_workspace_with_many_packages_is_accepted(server: GitTestServer) -
     await git.commit({"site/package.json": "{}", "site/index.html": "1", **root, **other_packages})
     result = await git("push", server.url("example"), "master")
     assert result.status == 0, result.text
+
+
+def test_only_the_build_context_is_kept(tmp_path: Path) -> None:
+    _create_files(tmp_path, "README", "api/api/main.py", "api/Dockerfile", "web/index.html")
+    (tmp_path / "link").symlink_to("api")
+    source.keep_only(tmp_path, "link")
+    assert _remaining_files(tmp_path) == ["Dockerfile", "api/main.py"]
+
+
+@pytest.mark.parametrize("directory", ["absolute", "relative", "..", "../../outside", "file", "missing"])
+def test_build_context_must_be_a_directory_of_the_repository(tmp_path: Path, directory: str) -> None:
+    _create_files(tmp_path, "app/file", "outside/secret")
+    (tmp_path / "app/absolute").symlink_to(tmp_path / "outside")
+    (tmp_path / "app/relative").symlink_to("../../outside")  # `keep_only` first moves the link one level down.
+    with pytest.raises(BuildError, match="not a directory of the repository"):
+        source.keep_only(tmp_path / "app", directory)
+    assert (tmp_path / "outside/secret").exists()

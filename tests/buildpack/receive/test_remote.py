@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import os
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
@@ -16,10 +17,12 @@ from buildpack.receive.cleanup import UNREFERENCED_RETENTION_S
 from buildpack.receive.remote.deploys import file_chunks
 from controller import tables
 from controller.cli import archive
+from controller.client import source_archive
 from controller.model.apps import LEGACY_PARENT_META_KEY, REVIEW_TEMPLATE_META_KEY, App
 from controller.model.auth import Principal, PrincipalKind
-from controller.model.builds import UNRELEASED_DETAIL, BuildEvent, GitBranch, NewBuild, UploadInfo
+from controller.model.builds import UNRELEASED_DETAIL, BuildEvent, CommitInfo, GitBranch, NewBuild, UploadInfo
 from controller.model.errors import BudgetExceeded, DeploymentFailed
+from controller.model.sources import PushedAttempt, ReportedResult
 from controller.server import uploads
 from controller.state import builds
 from controller.state.builds import BUILD_SERVICE, BuildClient
@@ -49,7 +52,7 @@ def app(server: GitTestServer) -> App:
 @pytest.fixture
 def site(work_dir: Path) -> bytes:
     (work_dir / "index.html").write_text("uploaded")
-    archive.pack(archive.directory_files(work_dir), file := io.BytesIO())
+    source_archive.pack(archive.directory_files(work_dir), file := io.BytesIO())
     return file.getvalue()
 
 
@@ -80,6 +83,10 @@ async def test_push_after_an_upload_of_the_same_commit_is_built(
     commit = (await git("rev-parse", "HEAD")).text.strip()
     assert "Application deployed" in await output_of(upload(client, app, site, commit))
     assert server.controller.releases[-1].meta["git.commit"] == commit
+    attempt = server.controller.attempts[-1]
+    assert attempt.pushed == PushedAttempt(requester="tester", commit=commit)
+    assert attempt.last_report.result == ReportedResult(release_number=2, is_running=True)
+    assert "Application deployed" in attempt.log.text()
     assert not server.controller.jobs["job-1"].request.can_bind_mount
     assert server.temporary_blobs() == []
 
@@ -176,6 +183,8 @@ async def test_branch_is_fetched_by_a_separate_job(
         assert "is not new" in await output_of(client.build(app, NewBuild(git=git, skip_commit=latest), "tester"))
     assert [release.meta["git.commit"] for release in server.controller.releases] == [commit]
     assert [TOKEN in repr(job.request) for job in server.controller.jobs.values()] == [True, False, True]
+    progress = server.controller.attempts[0].last_report.progress
+    assert (progress.commit, progress.commit_info) == (commit, CommitInfo(message="Change", author="t"))
     assert server.temporary_blobs() == []
 
 
@@ -194,7 +203,51 @@ async def test_failed_fetch_names_the_cause_and_token_does_not_follow_a_redirect
             with pytest.raises(AppBuildFailed, match="failed to fetch") as failure:
                 await output_of(events)
             assert UNRELEASED_DETAIL in failure.value.detail
+            attempt = server.controller.attempts[-1]
+            assert attempt.last_report.result == ReportedResult(failure=failure.value.reason)
+            assert (cause in attempt.log.text(), TOKEN in repr(attempt) + attempt.log.text()) == (True, False)
     assert not server.controller.releases
+
+
+@pytest.mark.parametrize("is_confined", [True, False])
+async def test_confined_token_is_not_sent_for_a_submodule(
+    client: BuildClient, app: App, work_dir: Path, *, is_confined: bool
+) -> None:
+    with serve_repository(work_dir) as repository:
+        repository.commit(STATIC_SITE_FILES)
+        repository.git("clone", "--quiet", ".", "../private.git")
+        repository.git("-c", "protocol.file.allow=always", "submodule", "--quiet", "add", "../private.git")
+        commit = repository.commit({})
+        new = NewBuild(git=GitBranch(url=repository.url, token=TOKEN, is_token_confined=is_confined))
+        if is_confined:
+            with pytest.raises(AppBuildFailed, match="failed to fetch"):
+                await output_of(client.fetch(app, new, "tester"))
+        else:
+            (outcome,) = [event.outcome async for event in client.fetch(app, new, "tester") if event.outcome]
+            assert (outcome.commit, bool(outcome.archive_digest)) == (commit, True)
+    assert any("private.git" in path for path in repository.authorized_paths) != is_confined
+
+
+async def test_image_is_recorded_unless_the_caller_does(server: GitTestServer, client: BuildClient, app: App) -> None:
+    server.controller.command = lambda new: ["sh", "-c", "echo no such image; exit 1"]
+    for is_recorded in (False, True):
+        with pytest.raises(AppBuildFailed) as failure:
+            await output_of(client.build(app, NewBuild(image_reference="nginx"), "tester", is_recorded=is_recorded))
+    (attempt,) = server.controller.attempts
+    assert attempt.pushed == PushedAttempt(requester="tester", image_reference="nginx")
+    assert attempt.last_report.result == ReportedResult(failure=failure.value.reason)
+    assert "no such image" in attempt.log.text()
+
+
+@pytest.mark.usefixtures("_frequent_cleanup")
+async def test_cleanup_keeps_an_awaited_archive(server: GitTestServer, client: BuildClient) -> None:
+    awaited, other = [await client.store("ann", file_chunks(io.BytesIO(content))) for content in (b"awaited", b"other")]
+    server.controller.awaited_archives = [awaited]
+    paths = {f"sha256:{path.name}": path for path in server.blobs_dir.glob("sha256/*/*")}
+    for digest in (awaited, other):
+        os.utime(paths[digest], (0, 0))
+    await async_wait_until("the other archive is deleted", lambda: not paths[other].exists())
+    assert [chunk async for chunk in client.read_stored(awaited)] == [b"awaited"]
 
 
 async def test_fetch_for_a_review_app_locks_only_that_app_and_gets_no_app_variables(
