@@ -4,31 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import io
-import json
 import re
 import ssl
 import sys
-from collections.abc import AsyncIterator
-from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
-from urllib.parse import parse_qs
 
 import pytest
+from msgspec.structs import replace
 
 from controller.daemon import ControllerDaemon
 from controller.loops.webhooks.gate import version_order
-from controller.model.apps import App
+from controller.model.apps import REVIEW_TEMPLATE_META_KEY
 from controller.model.builds import GitBranch
-from controller.model.ci import Delivery, ForgeKind, NewWebhook, WebhookOptions
+from controller.model.ci import Delivery, ForgeKind, StoredSource, WebhookOptions
 from controller.model.errors import ForgeError
 from controller.model.routes import NewRoute
 from controller.state import validation
 from controller.state.store import ControllerStore
 from controller.state.webhooks import transport
 from controller.state.webhooks.forge_client import ForgeClient, api_url
+from controller.state.webhooks.service import check_source
 from controller.state.webhooks.transport import ForgeTransport
 from discovery.wire.errors import Invalid
 from discovery.wire.tls.certificates import create_self_signed
@@ -38,110 +36,36 @@ from tests.controller.cli.conftest import home as home
 from tests.controller.conftest import running_controller
 from tests.controller.loops.alerts.conftest import Operator
 from tests.controller.loops.alerts.conftest import operator as operator
+from tests.controller.loops.webhooks.support import APP, NEW, OLD, SimulatedForge
 from tests.controller.loops.webhooks.support import build_requests as build_requests
-from tests.support.forge import TOKEN, push_event
+from tests.controller.loops.webhooks.support import forge as forge
+from tests.support.dashboard import add_dashboard_route
+from tests.support.forge import TOKEN, ForgeRequest, pull_event, push_event
 from tests.support.hints import ends_problem
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.ports import free_port
 
-APP = App(id="id-shop", name="shop")
-OLD, NEW = "1" * 40, "2" * 40
-API_ROOTS = {"github": "/api/v3/repos/team/shop", "gitlab": "/api/v4/projects/team%2Fshop"}
-STATES = {"github": "error failure pending success", "gitlab": "pending running success failed canceled"}
-
 pytestmark = pytest.mark.usefixtures("build_requests")
 
 
-@dataclass
-class SimulatedForge:
-    """Follows the published APIs of GitHub and GitLab. All commits share the checks. `fault` replaces each response."""
-
-    kind: ForgeKind = "github"
-    url: str = ""
-    token: str = TOKEN
-    fault: bytes | None = None
-    refs: dict[str, str] = field(default_factory=lambda: {"heads/main": OLD})
-    checks: list[dict[str, Any]] = field(default_factory=list)
-    suites: list[dict[str, Any]] = field(default_factory=list)
-    posted: list[dict[str, str]] = field(default_factory=list)
-    request_count: int = 0
-
-    def states(self, commit: str) -> list[str]:
-        return [item["state"] for item in self.posted if item["sha"] == commit]
-
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer), suppress(OSError, EOFError):
-            head = (await reader.readuntil(b"\r\n\r\n")).decode()
-            body = await reader.readexactly(sum(map(int, re.findall(r"Content-Length: (\d+)", head))))
-            self.request_count += 1
-            if self.fault is None:
-                status, text = self._respond(head, body)
-                writer.write(f"HTTP/1.1 {status} \r\nContent-Length: {len(text)}\r\n\r\n{text}".encode())
-            else:
-                writer.write(self.fault)
-            await reader.read()
-
-    def _respond(self, head: str, body: bytes) -> tuple[int, str]:
-        path, _, query = head.split()[1].partition("?")
-        if path == "/team/shop.git/git-upload-pack":
-            lines = [f"{commit} refs/{name}\n" for name, commit in self.refs.items()]
-            return 200, "".join(f"{len(line) + 4:04x}{line}" for line in lines) + "0000"
-        if f"Authorization: Bearer {self.token}\r\n" not in head:
-            return 401, head
-        if body:
-            commit, status = path.removeprefix(f"{API_ROOTS[self.kind]}/statuses/"), json.loads(body)
-            is_repeated = self.kind == "gitlab" and self.states(commit)[-1:] == [status["state"]] == ["pending"]
-            if is_repeated or status["state"] not in STATES[self.kind].split():
-                return 400, "{}"
-            self.posted.append(status | {"sha": commit})
-            return 201, "{}"
-        number, size = (int(parse_qs(query)[name][0]) for name in ("page", "per_page"))
-        page, own = slice((number - 1) * size, number * size), self.posted[-1:]
-        own_jobs = [{"id": 0, "name": item["context"], "status": item["state"]} for item in own]
-        responses = {
-            "github/commits/status": {"statuses": own},
-            "github/commits/check-runs": {"check_runs": self.checks[page]},
-            "github/commits/check-suites": {"check_suites": self.suites},
-            "gitlab/repository/commits/statuses": (own_jobs + self.checks)[page],
-        }
-        return 200, json.dumps(responses[re.sub(r"/\w{40}", "", path.replace(API_ROOTS[self.kind], self.kind))])
-
-    def set_checks(self, **states: str) -> None:
-        """Set the checks, with GitLab's states."""
-        conclusions = {"running": None, "failed": "failure"}
-        self.checks = [
-            {"name": name, "conclusion": conclusions.get(state, state)}
-            if self.kind == "github"
-            else {"id": 1, "name": name, "status": state}
-            for name, state in states.items()
-        ]
-
-
-@pytest.fixture
-async def forge(store: ControllerStore, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SimulatedForge]:
-    monkeypatch.setattr(transport, "REFUSED_NETWORKS", ())
-    await store.create_app(App(id="id-git", name="gitreceive", meta={"system": "true"}))
-    await store.create_app(APP)
-    port = free_port()
-    forge = SimulatedForge(url=f"http://127.0.0.2:{port}/team/shop")  # The node has 127.0.0.1.
-    with closing(await asyncio.start_server(forge.serve, "127.0.0.2", port)):
-        yield forge
-
-
 async def configure(controller: ControllerDaemon, forge: SimulatedForge, **options: Any) -> None:
-    new = NewWebhook(url=forge.url, token=TOKEN, options=WebhookOptions(forge=forge.kind, **options))
-    await controller.backend.webhooks.put(APP, new)
+    git = GitBranch(url=forge.url, token=TOKEN)
+    source = StoredSource(git=git, secret="secret", options=WebhookOptions(forge=forge.kind, **options))
+    await controller.backend.webhooks.put(APP, source)
 
 
 async def last_delivery(controller: ControllerDaemon, after_s: float) -> Delivery:
     await asyncio.sleep(after_s)
-    return (await controller.backend.webhooks.queue(APP.id)).deliveries[-1]
+    return (await controller.backend.attempts.queue(APP.id)).deliveries[-1]
 
 
 async def push(controller: ControllerDaemon, ref: str = "heads/main", kind: str = "github") -> Delivery:
-    event, webhooks = push_event(kind, ref=f"refs/{ref}"), controller.backend.webhooks
-    await webhooks.receive(
-        APP.id, event.headers((await webhooks.get(APP.id)).secret), lambda: asyncio.sleep(0, event.body), lambda _: None
+    return await deliver(controller, push_event(kind, ref=f"refs/{ref}"))
+
+
+async def deliver(controller: ControllerDaemon, event: ForgeRequest) -> Delivery:
+    await controller.backend.webhooks.receive(
+        APP.id, event.headers("secret"), lambda: asyncio.sleep(0, event.body), lambda _: None
     )
     return await last_delivery(controller, 2)
 
@@ -153,7 +77,7 @@ async def test_newest_commit_is_deployed_once_all_its_checks_pass(
     controller: ControllerDaemon, forge: SimulatedForge, kind: ForgeKind, canceled: str, failed: str
 ) -> None:
     forge.kind = kind
-    await controller.routes.add(validation.build_route(NewRoute(domain="shop.example.test"), APP, 0))
+    dashboard = await add_dashboard_route(controller.store)
     await configure(controller, forge, checks_timeout_s=600)
     assert (await push(controller)).message == "waiting for the commit's first check"
     forge.refs["heads/main"] = NEW
@@ -169,7 +93,17 @@ async def test_newest_commit_is_deployed_once_all_its_checks_pass(
     forge.refs["heads/main"] = "3" * 40  # Its checks have not been read.
     delivery = await last_delivery(controller, 21)
     assert (delivery.state, delivery.commit, forge.states(NEW)) == ("deployed", NEW, [failed, "pending", "success"])
-    assert (forge.posted[-1]["context"], forge.posted[-1]["target_url"]) == ("flynn/shop", "http://shop.example.test")
+    assert forge.posted[-1]["context"] == "flynn/shop"
+    assert forge.posted[-1]["target_url"] == f"{dashboard}/apps/shop/attempts/{delivery.number}"
+
+
+async def test_status_links_to_a_review_app_that_is_up(controller: ControllerDaemon, forge: SimulatedForge) -> None:
+    await controller.store.change_app(APP.id, lambda app: replace(app, meta={REVIEW_TEMPLATE_META_KEY: ""}))
+    await controller.routes.add(validation.build_route(NewRoute(domain="shop.example.test"), APP, 0))
+    await configure(controller, forge)
+    forge.refs["heads/fix"] = NEW
+    await deliver(controller, pull_event("github", "opened"))
+    assert re.match(r"https?://shop-review-fix\.", forge.posted[-1]["target_url"])
 
 
 @pytest.mark.usefixtures("host")
@@ -287,7 +221,7 @@ async def test_addresses_inside_the_cluster_are_refused(
             await ForgeTransport(store.raw).send(APP, f"http://{host}/", {}, b"")
 
 
-async def test_options_are_validated(controller: ControllerDaemon) -> None:
+async def test_options_are_validated() -> None:
     for options, error, reason in (
         (WebhookOptions(forge="gitea"), Invalid, "need a token"),
         (WebhookOptions(checks_timeout_s=60), Invalid, "needs the forge"),
@@ -295,4 +229,4 @@ async def test_options_are_validated(controller: ControllerDaemon) -> None:
         (WebhookOptions(tag_pattern="^v.*$"), Invalid, "invalid tag pattern"),
     ):
         with pytest.raises(error, match=reason):
-            await controller.backend.webhooks.put(APP, NewWebhook(url="https://a.test/b", options=options))
+            check_source(StoredSource(git=GitBranch(url="https://a.test/b"), secret="", options=options))

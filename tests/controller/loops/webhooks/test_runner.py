@@ -16,19 +16,20 @@ from controller.daemon import ControllerDaemon
 from controller.loops.webhooks import runner
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App, AppChange
 from controller.model.builds import GitBranch, NewBuild
-from controller.model.ci import Delivery, DeliveryLog, DeliveryQueue, NewWebhook
+from controller.model.ci import Delivery, DeliveryQueue, NewWebhook, StoredSource
 from controller.model.endpoints.apps import UPDATE_APP
 from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES
 from controller.model.endpoints.base import JsonCall
 from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.endpoints.webhooks import GET_DELIVERY, GET_WEBHOOK, PUT_WEBHOOK, RECEIVE_DELIVERY, REMOVE_WEBHOOK
-from controller.model.errors import WebhookNotFound
+from controller.model.errors import AppNotFound, WebhookNotFound
 from controller.state import builds
 from controller.state.certificates.acme.names import select_names
 from controller.state.provisioning import AppProvisioner
 from controller.state.store import ControllerStore
+from controller.state.webhooks.attempts import AttemptLog, DeployAttempts
 from controller.state.webhooks.queue import enqueue
-from controller.state.webhooks.service import WebhookService
+from controller.state.webhooks.service import WebhookService, check_source
 from discovery.wire.errors import DeadlineExceeded, Invalid
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import BODY_MAX_BYTES
@@ -43,6 +44,7 @@ from tests.support.forge import FORGES, TOKEN, ForgeRequest, pull_event, push_ev
 from tests.support.waiting import async_wait_until
 
 GIT = NewWebhook(url="https://git.example.test/team/shop", token=TOKEN)
+SOURCE = StoredSource(git=GitBranch(url=GIT.url, token=TOKEN), secret="secret")
 
 
 @pytest.fixture
@@ -95,13 +97,17 @@ async def test_secrets_are_not_shown_and_survive_an_update(http: ControllerClien
     assert (await http.send(PUT_WEBHOOK("shop", body=GIT))).secret == secret
 
 
-@pytest.mark.parametrize("deletion", [DELETE_APP("shop", query={"purge": ""}), REMOVE_WEBHOOK("shop")])
+@pytest.mark.parametrize(
+    ("deletion", "keeps_history"), [(DELETE_APP("shop", query={"purge": ""}), False), (REMOVE_WEBHOOK("shop"), True)]
+)
 async def test_burst_is_accepted_and_an_outage_is_reported(
     controller: ControllerDaemon,
     http: ControllerClient,
     secret: str,
     monkeypatch: pytest.MonkeyPatch,
+    *,
     deletion: JsonCall[object],
+    keeps_history: bool,
 ) -> None:
     monkeypatch.setattr(builds, "CONNECT_TIMEOUT_S", 0)  # Otherwise each attempt of each delivery polls for 40 s.
     events = [push_event(forge) for forge in FORGES * 10]
@@ -114,7 +120,8 @@ async def test_burst_is_accepted_and_an_outage_is_reported(
     await async_wait_until("the last delivery has failed", has_failed, 600)
     await http.send(deletion)
     assert await post(http, events[0].headers(secret), events[0].body) == 404
-    assert not (await controller.store.raw.range("/controller/webhook")).items
+    assert not (await controller.store.raw.range(tables.SOURCES.prefix)).items
+    assert bool((await controller.store.raw.range("/controller/webhook")).items) == keeps_history
 
 
 @pytest.mark.usefixtures("secret")
@@ -153,38 +160,44 @@ async def test_deliveries_deploy_each_commit_once_and_manage_review_apps(
     )
     review_id = (await controller.store.app("shop-review-fix")).id
     assert build_requests == [("id-shop", "main", ""), ("id-shop", "main", "c1"), (review_id, "fix", "")]
+    failure = " !     the build failed\n !     fix it\n"
     broken = pull_event("github", "opened", branch="broken", number=8)
-    assert await deliver(broken) == ("failed", "the build failed\nfix it", output)
+    assert await deliver(broken) == ("failed", "the build failed\nfix it", output + failure)
     await SUSPENSIONS.put(controller.store.raw, review_id, Suspension(app_name="shop-review-fix"))
     assert await deliver(pull_event("github", "closed", 2)) == ("skipped", "shop-review-fix is suspended", "")
     await SUSPENSIONS.delete(controller.store.raw, review_id)
     assert await deliver(pull_event("github", "closed", 3)) == ("deleted", "shop-review-fix", "")
     assert {app.name for app in await controller.store.apps()} == {"gitreceive", "shop", "shop-review-broken"}
     assert review_id not in {route.owner for route in await controller.routes.list()}
-    await http.send(PUT_WEBHOOK("shop", body=NewWebhook(url=GIT.url, branch="other")))
-    assert not (await http.send(GET_WEBHOOK("shop"))).deliveries
+    history = (await http.send(GET_WEBHOOK("shop"))).deliveries
+    assert (await http.send(PUT_WEBHOOK("shop", body=NewWebhook(url=GIT.url, branch="other")))).deliveries == history
+    assert not (await controller.backend.attempts.queue("id-shop")).commits
 
 
 async def test_history_survives_a_new_token_and_output_ends_with_its_delivery(store: ControllerStore) -> None:
     await store.create_app(App(id="id-git", name="gitreceive"))
     app, routes = await store.create_app(App(id="1", name="shop")), Routes(store.raw)
-    service, event = WebhookService(store, routes, AppProvisioner(store, routes, DOMAIN)), push_event()
+    attempts, event = DeployAttempts(store.raw), push_event()
+    service = WebhookService(store, routes, AppProvisioner(store, routes, DOMAIN), attempts)
     with pytest.raises(Invalid):
-        await service.put(app, NewWebhook(url="file:///etc"))
-    headers = event.headers((await service.put(app, GIT)).secret)
+        check_source(StoredSource(git=GitBranch(url="file:///etc"), secret=""))
+    await service.put(app, SOURCE)
+    headers = event.headers(SOURCE.secret)
     delivery = await service.receive(app.id, headers, lambda: asyncio.sleep(0, event.body), lambda _: None)
     assert delivery.received_at
     with pytest.raises(DeadlineExceeded):
         await service.receive(app.id, headers, lambda: asyncio.sleep(60, event.body), lambda _: None)
-    await service.save_output(app.id, 1, "output")
-    await service.put(app, NewWebhook(url=GIT.url, token="new"))
-    assert await service.delivery_log(app.id, "1") == DeliveryLog(delivery=delivery, output="output")
-    await service.change_queue(app.id, lambda _: DeliveryQueue())
+    await attempts.save_log(app.id, 1, AttemptLog("output\n"))
+    await service.put(app, StoredSource(git=GitBranch(url=GIT.url, token="new"), secret=SOURCE.secret))
+    assert (await attempts.get(app.id, 1), (await attempts.log(app.id, 1)).text()) == (delivery, "output\n")
+    await attempts.change_queue(app.id, lambda _: DeliveryQueue())
     assert await store.raw.get(tables.WEBHOOK_OUTPUTS.key(f"{app.id}/1")) is None
     await service.remove(app)
-    await service.save_output(app.id, 1, "late")
-    with pytest.raises(WebhookNotFound):
-        await service.change_queue(app.id, lambda _: DeliveryQueue(deliveries=(delivery,)))
+    await tables.WEBHOOK_QUEUES.delete(store.raw, app.id)  # As the deletion of the app does.
+    await tables.APPS.delete(store.raw, app.id)
+    await attempts.save_log(app.id, 1, AttemptLog("late\n"))
+    with pytest.raises(AppNotFound):
+        await attempts.change_queue(app.id, lambda _: DeliveryQueue(deliveries=(delivery,)))
     assert not (await store.raw.range("/controller/webhook")).items
 
 
@@ -196,9 +209,9 @@ async def test_interrupted_delivery_is_resumed_until_its_attempts_are_used(contr
             (("main", runner.ATTEMPTS_MAX), ("main", runner.ATTEMPTS_MAX - 1), ("broken", 0))
         )
     )
-    await controller.backend.webhooks.change_queue("id-shop", lambda _: DeliveryQueue(deliveries=deliveries))
+    await controller.backend.attempts.change_queue("id-shop", lambda _: DeliveryQueue(deliveries=deliveries))
     await asyncio.sleep(2)
-    state = await controller.backend.webhooks.queue("id-shop")
+    state = await controller.backend.attempts.queue("id-shop")
     assert [(item.state, item.commit) for item in state.deliveries] == [
         ("failed", ""),
         ("deployed", "c1"),
@@ -242,13 +255,13 @@ async def test_busy_team_and_unreadable_queue_delay_no_other_app(
 ) -> None:
     async def push(app_id: str, branch: str) -> None:
         queue = DeliveryQueue(deliveries=(Delivery(number=1, event="push", action="deploy", branch=branch),))
-        await controller.backend.webhooks.change_queue(app_id, lambda _: queue)
+        await controller.backend.attempts.change_queue(app_id, lambda _: queue)
         await asyncio.sleep(0.1)
 
     await controller.store.raw.put(tables.WEBHOOK_QUEUES.key("id-git"), b"{")
     apps = [await controller.store.create_app(App(id=str(n), name=f"evil{n}", team_id="red")) for n in range(10)]
     for app in apps:
-        await controller.backend.webhooks.put(app, GIT)
+        await controller.backend.webhooks.put(app, SOURCE)
         await push(app.id, "slow")
     await push("id-shop", "main")
     await controller.backend.webhooks.remove(apps[0])  # This cancels its delivery, which frees a slot.
@@ -258,13 +271,13 @@ async def test_busy_team_and_unreadable_queue_delay_no_other_app(
 
 @pytest.mark.usefixtures("secret", "build_requests")
 async def test_blocked_review_apps_do_not_delay_their_parents(controller: ControllerDaemon) -> None:
-    webhooks, parents = controller.backend.webhooks, [f"parent{n}" for n in range(runner.TEAM_DELIVERIES_MAX)]
+    attempts, parents = controller.backend.attempts, [f"parent{n}" for n in range(runner.TEAM_DELIVERIES_MAX)]
     for name in parents:
         app = App(id=name, name=name, team_id="blue", meta={REVIEW_TEMPLATE_META_KEY: ""})
-        await webhooks.put(await controller.store.create_app(app), GIT)
+        await controller.backend.webhooks.put(await controller.store.create_app(app), SOURCE)
     review = Delivery(event="push", action="review", branch="slow")
     for delivery in (review, Delivery(event="push", action="deploy", branch="main")):
         for name in parents:
-            await webhooks.change_queue(name, partial(enqueue, delivery=delivery, pull=None))
+            await attempts.change_queue(name, partial(enqueue, delivery=delivery, pull=None))
         await asyncio.sleep(2)
-    assert [item.state for item in (await webhooks.queue(parents[0])).deliveries] == ["running", "released"]
+    assert [item.state for item in (await attempts.queue(parents[0])).deliveries] == ["running", "released"]
