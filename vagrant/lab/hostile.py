@@ -74,6 +74,8 @@ class ExtremeRequests:
                 return self._struct(schema, size_bytes)
             case {"pattern": str(pattern)} if hex_digits := re.fullmatch(r"\^\[0-9a-f\]\{(\d+)\}\\Z", pattern):
                 return "a" * int(hex_digits[1])
+            case {"pattern": str(pattern)} if re.match(pattern, ""):  # An optional commit or digest.
+                return ""
             case {"type": "string"}:
                 start = f"{'/' if name in ('path', 'working_dir') else ''}a{self._random.getrandbits(32):x}"
                 return start.ljust(size_bytes, "a")[: schema["maxLength"]]

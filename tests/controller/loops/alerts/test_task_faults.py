@@ -19,7 +19,7 @@ from controller.daemon import ControllerDaemon
 from controller.loops.missing_blobs import MissingBlobs
 from controller.model.apps import App, NewApp
 from controller.model.auth import RoleGrant
-from controller.model.ci import DeliveryQueue
+from controller.model.ci import Delivery, DeliveryQueue, ForgeProgress
 from controller.model.endpoints.alerts import LIST_PROBLEMS
 from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES
 from controller.model.endpoints.meta import PING
@@ -144,7 +144,12 @@ async def scenario(
     queues: dict[str, WorkQueue],
 ) -> AsyncIterator[FaultScenario]:
     app = await running_app(client, host, 1)
-    await tables.WEBHOOK_QUEUES.put(controller.store.raw, app.id, DeliveryQueue())  # This starts the loops for forges.
+    deliveries = (  # These start the loops for forges, and give work to those that observe attempts.
+        Delivery(number=1, event="push", state="deployed", forge=ForgeProgress()),
+        Delivery(number=2, event="deploy", state="running").with_details(runs_in="change", change_id="gone"),
+        Delivery(number=3, event="push", state="running").with_details(runs_in="gitreceive", is_cancelled=True),
+    )
+    await tables.WEBHOOK_QUEUES.put(controller.store.raw, app.id, DeliveryQueue(deliveries=deliveries))
     fork = StoredFork(app_ids={}, change_id="", created_by="", expires_in_s=1)
     await tables.FORKS.put(controller.store.raw, app.id, fork)  # This starts the loop for forks.
     async with (
