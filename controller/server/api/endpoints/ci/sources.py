@@ -141,7 +141,8 @@ async def _with_token(request: ApiRequest[NewSource], old: StoredSource | None) 
         return None
     git = replace(new.git, is_token_confined=not new.has_private_submodules)
     if new.has_private_submodules:
-        _check_team_admin(request, "let every commit use the token for the submodules that it names")
+        action = "let every commit use the token for the submodules that it names"
+        _check_team_admin(request, action, alternative="omit --private-submodules")
     if git.token:
         return git
     lender = await _lent_branch(request) if new.token_from else old and old.git
@@ -150,7 +151,8 @@ async def _with_token(request: ApiRequest[NewSource], old: StoredSource | None) 
     if _origin(lender.url) != _origin(git.url):
         raise Forbidden(f"the token of {new.token_from} is for another server", hint="pass a token with --token-stdin")
     if new.token_from or lender.url != git.url:
-        _check_team_admin(request, "use a stored token for another repository or app")
+        action = "use a stored token for another repository or app"
+        _check_team_admin(request, action, alternative="pass a token of your own with --token-stdin")
     return replace(git, token=lender.token)
 
 
@@ -167,11 +169,11 @@ async def _lent_branch(request: ApiRequest[NewSource]) -> GitBranch:
     return source.git
 
 
-def _check_team_admin(request: ApiRequest[Any], action: str) -> None:
+def _check_team_admin(request: ApiRequest[Any], action: str, *, alternative: str) -> None:
     team = Team(id=request.app.team_id, name="") if request.app.team_id else None
     if not has_role(request.principal, RoleChoice(role="admin", can_read_secrets=True), team):
         message = f"only an admin of the {'team' if team else 'cluster'} with access to secrets can {action}"
-        raise Forbidden(message, hint="ask such an admin, or pass a token of your own with --token-stdin")
+        raise Forbidden(message, hint=f"ask such an admin, or {alternative}")
 
 
 def _origin(url: str) -> tuple[str, ...]:
