@@ -103,7 +103,7 @@ class AttemptRecorder:
             with suppress(Unavailable):
                 attempt = await anext(self._sent(None))
                 # Once the code is with a change, the leader cancels that change, and the deploy ends with its outcome.
-                if attempt.is_cancelled and not self.progress.value.change_id and not cancellation.expired():
+                if attempt.is_cancelled and not self.progress.may_have_change and not cancellation.expired():
                     cancellation.reschedule(0)
 
     async def _sent(self, result: ReportedResult | None) -> AsyncIterator[DeployAttempt]:

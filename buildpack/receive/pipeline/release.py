@@ -155,6 +155,7 @@ class Releaser:
         async def submit() -> AsyncIterator[Change]:
             yield await self._controller.send(call)
 
+        progress.may_have_change = True
         change = await anext(reconnecting(submit))
         progress.update(change_id=change.id)
         try:

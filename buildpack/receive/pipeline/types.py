@@ -27,6 +27,8 @@ class ProgressTracker:
 
     def __init__(self) -> None:
         self.value = DeployProgress()
+        self.may_have_change = False
+        """Set before the change is submitted, because the controller may store it even if no response arrives."""
 
     def update(self, **fields: object) -> None:
         self.value = msgspec.structs.replace(self.value, **fields)
