@@ -15,6 +15,7 @@ from controller.model.builds import StoredUpload
 from controller.model.changes import Submitter
 from controller.model.ci import Delivery
 from controller.model.compose import UP_KIND, ComposeContext, ComposeRequest
+from controller.model.masking import SecretMask
 from controller.model.projects import CheckoutOptions, CommitDeploy, ProjectEdit, ProjectSettings, is_source_app
 from controller.server import uploads
 from controller.server.api.public_origin import public_origin
@@ -27,7 +28,7 @@ from controller.server.changes.kinds.compose.settings import with_stored_options
 from controller.state.projects import project_members, read_settings
 from controller.state.store import new_id
 from controller.state.webhooks.attempts import AttemptLog
-from discovery.wire.errors import Conflict
+from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.limits import check_maxima
 
 
@@ -110,8 +111,15 @@ async def _read_checkout(backend: ApiBackend, target: App, settings: ProjectSett
         scheme=scheme,
         domain=domain,
     )
-    async with aclosing(backend.builds.read_stored(digest)) as archive:
-        return await backend.compose.read_checkout(commits_caller(target.team_id or ""), order, archive)
+    try:
+        async with aclosing(backend.builds.read_stored(digest)) as archive:
+            return await backend.compose.read_checkout(commits_caller(target.team_id or ""), order, archive)
+    except Invalid as error:
+        # Compose quotes the value that it refuses, and every viewer of the project can read the attempt's log.
+        mask = SecretMask()
+        for name, value in (settings.env_files | settings.shell_variables | settings.variables).items():
+            mask.add(name, value)
+        raise Invalid(mask.apply(error.message), hint=mask.apply(error.hint)) from None
 
 
 async def _store_contexts(

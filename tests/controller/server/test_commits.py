@@ -259,10 +259,12 @@ async def test_bad_commit_is_explained_in_its_record_and_changes_nothing(project
     outside.mkdir()
     (outside / "Dockerfile").write_text("MARKER=outside")
     (project.repository.directory / "link").symlink_to(outside)
+    await project.client.send(EDIT_PROJECT("shop", body=ProjectEdit(values={"SECRET": "MARKER-of-a-secret"})))
     leads_out = "is a link that leads out of the repository"
     for services, message in (
         ({"web": WEB | {"ports": 1}}, "cannot read the compose file"),
         ({"web": WEB | {"environment": {"A": "${ABSENT:?}"}}}, "ABSENT"),
+        ({"web": WEB | {"ports": ["${SECRET}:80"]}}, "(hidden:SECRET)"),
         ({"web": WEB | {"env_file": "link/Dockerfile"}}, leads_out),
         ({"web": WEB | {"env_file": str(outside / "Dockerfile")}}, "not found"),
         ({"web": WEB | {"build": "link"}}, leads_out),
