@@ -20,7 +20,7 @@ from controller.model.ci import Delivery, DeliveryQueue, ForgeProgress, WebhookO
 from controller.model.errors import ForgeError
 from controller.state.alerts.problems import single_line
 from controller.state.desired import DesiredState
-from controller.state.webhooks.attempts import DeployAttempts, finished
+from controller.state.webhooks.attempts import DeployAttempts
 from controller.state.webhooks.forge_client import CommitCheck, ForgeClient
 from controller.state.webhooks.queue import with_delivery
 from controller.state.webhooks.service import WebhookService
@@ -80,7 +80,7 @@ class DeliveryGate:
         source, git = await self._webhooks.get(app_id)
         options = source.options or WebhookOptions()
         client = ForgeClient(partial(self._transport.send, app), git, options.forge)
-        result = finished(await _advance(client, options, delivery, poll))
+        result = await _advance(client, options, delivery, poll)
         await self._attempts.change_queue(
             app_id, lambda queue: with_delivery(queue, result) if delivery in queue.deliveries else queue
         )

@@ -19,7 +19,7 @@ from controller.model.changes import ChangeEvent
 from controller.model.ci import Delivery, DeliveryQueue
 from controller.model.errors import ChangeFailed, ChangeNotFound
 from controller.model.sources import REPORT_INTERVAL_S, failure_lines
-from controller.state.webhooks.attempts import AttemptLog, DeployAttempts, finished, with_failure
+from controller.state.webhooks.attempts import AttemptLog, DeployAttempts, with_failure
 from discovery.client import Store
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
@@ -111,7 +111,7 @@ class AttemptObserver:
             log.add(failure_lines(error) if error else ())
 
         def ended(latest: Delivery) -> Delivery:
-            return finished(with_failure(latest, error) if error else replace(latest, state="deployed"))
+            return with_failure(latest, error) if error else replace(latest, state="deployed")
 
         with suppress(NotFound):  # The change may have deleted the app, in the undo of its creation.
             await self._attempts.update(app_id, number, ended)
@@ -127,7 +127,7 @@ class AttemptObserver:
             hint = "see with `flynn release` whether it was deployed, and otherwise push again"
             error = ChangeFailed("git-receive stopped during the deploy", hint=hint)
             await self._attempts.update(
-                app_id, number, lambda latest: finished(with_failure(latest, error)) if latest.is_pending else latest
+                app_id, number, lambda latest: with_failure(latest, error) if latest.is_pending else latest
             )
         self._log_revisions.pop(key, None)
         return None

@@ -41,7 +41,6 @@ from controller.state.store import ControllerStore
 from controller.state.webhooks.attempts import (
     AttemptLog,
     DeployAttempts,
-    finished,
     short_reason,
     with_failure,
     with_outcome,
@@ -335,8 +334,8 @@ def _with_result(result: Delivery, stored: Delivery) -> Delivery:
     if not stored.is_pending:
         return stored
     if stored.attempt.is_cancelled and (result.is_pending or result.needs_approval):
-        result = with_failure(result.with_details(approval=None), ChangeCancelled("the deploy was cancelled"))
-    return finished(result)
+        return with_failure(result.with_details(approval=None), ChangeCancelled("the deploy was cancelled"))
+    return result
 
 
 def _with_target(delivery: Delivery, app_id: str) -> Delivery:

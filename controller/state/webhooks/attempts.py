@@ -136,10 +136,18 @@ def short_reason(error: ServiceError) -> str:
     return shorten_output(" ".join(error.reason.split()), _REASON_CHARS_MAX)
 
 
-def finished(delivery: Delivery) -> Delivery:
-    """Add the time at which an attempt has ended. A delivery in the form of release 1.1.0 keeps that form."""
-    is_due = delivery.details and not delivery.is_pending
-    return delivery.with_details(finished_at=clock.now_s()) if is_due else delivery
+def with_end_times(queue: DeliveryQueue, old_queue: DeliveryQueue) -> DeliveryQueue:
+    """Add the current time to each attempt that has ended since `old_queue`.
+
+    A delivery without details is in the form of release 1.1.0, and keeps that form.
+    """
+    old_states = {item.number: item.attempt_state for item in old_queue.deliveries}
+
+    def with_end_time(item: Delivery) -> Delivery:
+        has_just_ended = not item.is_pending and item.attempt_state != old_states.get(item.number)
+        return item.with_details(finished_at=clock.now_s()) if item.details and has_just_ended else item
+
+    return replace(queue, deliveries=tuple(map(with_end_time, queue.deliveries)))
 
 
 class DeployAttempts:
@@ -161,7 +169,7 @@ class DeployAttempts:
 
         async def apply(transaction: Transaction) -> DeliveryQueue:
             before = await transaction.get(tables.WEBHOOK_QUEUES, app_id) or DeliveryQueue()
-            after = change(before)
+            after = with_end_times(change(before), before)
             if after != before:
                 await require_app(transaction, app_id)
                 await transaction.put(tables.WEBHOOK_QUEUES, app_id, after)

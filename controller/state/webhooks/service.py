@@ -32,7 +32,7 @@ from controller.state import validation
 from controller.state.provisioning import AppProvisioner
 from controller.state.store import ControllerStore, event_put
 from controller.state.webhooks import forges
-from controller.state.webhooks.attempts import DeployAttempts
+from controller.state.webhooks.attempts import DeployAttempts, with_end_times
 from controller.state.webhooks.queue import enqueue, without_source
 from discovery import clock
 from discovery.errors import RecordUnreadable
@@ -177,7 +177,7 @@ def check_source(source: StoredSource) -> None:
 async def _detach_attempts(transaction: Transaction, app_id: str) -> None:
     try:
         if queue := await transaction.get(tables.WEBHOOK_QUEUES, app_id):
-            await transaction.put(tables.WEBHOOK_QUEUES, app_id, without_source(queue))
+            await transaction.put(tables.WEBHOOK_QUEUES, app_id, with_end_times(without_source(queue), queue))
     except RecordUnreadable:  # Removing the source is the way to get rid of such a record.
         transaction.delete(tables.WEBHOOK_QUEUES, app_id)
         transaction.add(Delete(tables.WEBHOOK_OUTPUTS.key(f"{app_id}/"), is_prefix=True))

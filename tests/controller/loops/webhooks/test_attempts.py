@@ -114,6 +114,7 @@ async def test_attempt_fails_is_retried_and_is_cancelled(
     await client.send(REMOVE_SOURCE("shop"))
     await asyncio.sleep(30)
     assert [state for _, state in await states(client)] == ["failed", "deployed", "cancelled", "cancelled", "skipped"]
+    assert all(attempt.finished_at for attempt in await client.send(LIST_ATTEMPTS("shop")))
 
 
 @pytest.mark.parametrize(

@@ -39,7 +39,7 @@ from controller.server.api.endpoints.ci.projects import permitted_members
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
 from controller.server.auth.authenticator import user_principal
 from controller.server.uploads import find_upload
-from controller.state.webhooks.attempts import describe_attempt, finished, with_failure, with_outcome, with_progress
+from controller.state.webhooks.attempts import describe_attempt, with_failure, with_outcome, with_progress
 from controller.state.webhooks.service import latest_code
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 from hostd import cluster_version
@@ -165,7 +165,7 @@ async def cancel_attempt(request: ApiRequest[None]) -> DeployAttempt:
             raise Conflict(f"deploy {delivery.number} has already ended", hint=hint)
         if delivery.state == "running" or delivery.attempt.change_id:
             return delivery.with_details(is_cancelled=True)  # Whoever runs it stores the outcome.
-        return finished(with_failure(delivery.with_details(approval=None), ChangeCancelled("cancelled")))
+        return with_failure(delivery.with_details(approval=None), ChangeCancelled("cancelled"))
 
     return describe_attempt(app, await request.backend.attempts.update(app.id, request.http.path["number"], cancelled))
 
@@ -254,7 +254,7 @@ async def report_attempt(request: ApiRequest[AttemptReport]) -> DeployAttempt:
 
     def reported(latest: Delivery) -> Delivery:
         latest = with_progress(latest, report.progress)
-        return finished(_with_result(app, latest, report.result)) if report.result else latest
+        return _with_result(app, latest, report.result) if report.result else latest
 
     return describe_attempt(app, await attempts.update(app.id, delivery.number, reported))
 
