@@ -46,6 +46,13 @@ def start_attempt(session: Session, new: NewAttempt) -> None:
 def follow_attempt(session: Session, attempt: DeployAttempt, position: int = 0) -> None:
     """Print an attempt's log until it ends, and raise its failure. On a terminal, offer to approve its plan."""
     attempt, position = _print_log(session, attempt, position)
+    # A forge can report one push twice, and the second attempt then replaces the first.
+    if attempt.state == "skipped" and not attempt.is_review:
+        latest = _find(session, None)
+        if latest.number > attempt.number:
+            _report_result(attempt)
+            follow_attempt(session, latest)
+            return
     if attempt.approval and sys.stdin.isatty() and _confirm(attempt, attempt.approval):
         _approve(session, attempt, ApprovalRequest(plan_digest=attempt.approval.plan_digest), position)
     else:

@@ -144,17 +144,17 @@ def set_source(
     if not skips_deploy:
         _deploy(session)
     if source.hook_problem:
-        raise CommandFailed(f"the source is stored, but {source.hook_problem}", "fix that, and repeat the command")
+        raise CommandFailed("the source is stored, but see the warning about its hook", "fix that, and set it again")
 
 
 def _deploy(session: Session) -> None:
     """Follow the deploy that the forge's test delivery has started, or else start one."""
     print(flush=True)
-    attempts = [attempt for attempt in session.send(LIST_ATTEMPTS(session.app)) if not attempt.is_review]
-    if attempts and attempts[0].trigger == "webhook" and attempts[0].is_pending:
-        follow_attempt(session, attempts[0])
-    else:
-        start_attempt(session, NewAttempt())
+    for attempt in reversed(session.send(LIST_ATTEMPTS(session.app))):
+        if attempt.trigger == "webhook" and attempt.is_pending and not attempt.is_review:
+            follow_attempt(session, attempt)
+            return
+    start_attempt(session, NewAttempt())
 
 
 @group.command("show", example="flynn source")
@@ -167,8 +167,6 @@ def show(session: Session, is_json: bool) -> None:
         output.print_json(source)
     elif source.webhook or source.image_reference:
         _print_source(source)
-        if source.hook_problem:
-            output.print_notice(f"Warning: {source.hook_problem}.")
     else:
         print(f"{source.project or source.app} has no stored source. To connect one: flynn source set URL")
 
@@ -186,15 +184,18 @@ def remove(session: Session) -> None:
 def _print_source(source: SourceInfo) -> None:
     fields = {"Project": f"{source.project} (its source is kept in the app {source.app})"} if source.project else {}
     fields |= {"Path": source.path} if source.path else {}
-    if source.webhook is None:
-        output.print_fields({"Image": source.image_reference})
-        return
+    has_working_hook = source.has_hook and not source.hook_problem
     if source.has_hook:
-        fields["Hook"] = "created in the forge" if source.hook_problem else "created, and a delivery has arrived"
-    print_webhook(source.webhook, fields)
+        fields["Hook"] = "created, and a delivery has arrived" if has_working_hook else "created in the forge"
+    if source.webhook:
+        print_webhook(source.webhook, fields, has_working_hook=has_working_hook)
+    else:
+        output.print_fields({"Image": source.image_reference})
+    if source.hook_problem:
+        output.print_notice(f"Warning: {source.hook_problem}.")
 
 
-def print_webhook(webhook: WebhookInfo, more_fields: Mapping[str, str] = {}) -> None:
+def print_webhook(webhook: WebhookInfo, more_fields: Mapping[str, str] = {}, *, has_working_hook: bool = False) -> None:
     """Print a repository's settings, and what keeps the forge and the cluster from reaching each other."""
     options = webhook.options or WebhookOptions()
     fields = {
@@ -209,7 +210,7 @@ def print_webhook(webhook: WebhookInfo, more_fields: Mapping[str, str] = {}) -> 
     output.print_fields(fields | ({"Secret": webhook.secret} if webhook.secret else {}))
     if webhook.status_error:
         output.print_notice(f"The last attempt to post a commit status failed: {webhook.status_error}.")
-    if not webhook.has_public_certificate:
+    if not webhook.has_public_certificate and not has_working_hook:
         output.print_notice(
             "The URL has no publicly trusted certificate yet. With ACME, one is ordered now: see "
             "`flynn -a gitreceive cert`. Otherwise the forge must trust `flynn cert ca`."

@@ -1,65 +1,116 @@
-"""Commit statuses, checks and tags between a real Gitea and a real node."""
+"""Hooks, commit statuses, checks, tags and compose projects between a real Gitea and a real node."""
 
 from __future__ import annotations
 
-import http.client
 import json
-import threading
+import shutil
 from collections.abc import Iterator
-from contextlib import closing
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from urllib.parse import urlsplit
+from pathlib import Path
 
 import pytest
 
+from tests.production.tickets_checkout import TicketsCheckout
 from tests.support.gitea import GiteaServer, running_gitea
+from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
+from vagrant.lab.sandbox import ProcessResult
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1200)]
 FLYNN = ("flynn", "-a", "shop")
+COMPOSE_FILE = """
+x-database: &database
+  DATABASE_URL: postgres://postgres:secret@db/postgres
+services:
+  db:
+    image: postgres:17
+    environment: {POSTGRES_PASSWORD: secret}
+  migrate:
+    build: {context: api, dockerfile: migrate.Dockerfile}
+    environment: *database
+    depends_on: [db]
+  api:
+    build: api
+    expose: [8080]
+    environment: *database
+    depends_on: {migrate: {condition: service_completed_successfully}}
+  web:
+    build: web
+    expose: [80]
+    depends_on: [api]
+"""
+WEB_DOCKERFILE = """
+FROM scratch
+COPY . /
+COPY --chmod=755 api /cgi-bin/
+CMD ["/busybox", "httpd", "-f"]
+"""
+WEB_CGI = """#!/busybox sh
+printf 'Status: 200 OK\\r\\n\\r\\n'
+/busybox wget -qO- "http://api:8080$REQUEST_URI"
+"""
+PUSH_SCRIPT = """
+set -e
+export EMAIL=me@lab.test
+cd "$(mktemp -d)"
+git clone -q "$1" .
+flynn -a shop-api remote add
+printf pushed >web/index.html
+git commit -q -a -m Pushed
+git push flynn main
+"""
 
 
 def fetch(node: Machine, url: str = "http://shop.flynn.test") -> str:
     return node.run("curl", "-sS", "--noproxy", "*", "--connect-to", "::127.0.0.1:", url)
 
 
-def add_webhook(node: Machine, gitea: GiteaServer, *options: str) -> dict[str, str]:
-    arguments = ("webhook", "add", gitea.clone.url, "--forge", "gitea", "--token-stdin", "--json", *options)
-    return dict(json.loads(node.run(*FLYNN, *arguments, stdin=gitea.token)))
+def try_connect(node: Machine, gitea: GiteaServer, *options: str, token: str = "") -> ProcessResult:
+    arguments = ("source", "set", gitea.clone.url, "--forge", "gitea", "--token-stdin", *options)
+    return node.try_run(*FLYNN, *arguments, stdin=token or gitea.token)
 
 
-@pytest.fixture(scope="module")
-def gitea(lab: Lab, node: Machine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[GiteaServer]:
-    """The cluster's domain is not in DNS, so a relay passes Gitea's deliveries to the router."""
+def connect(node: Machine, gitea: GiteaServer, *options: str) -> None:
+    """The command succeeds only if Gitea's test delivery has arrived."""
+    result = try_connect(node, gitea, *options)
+    assert result.status == 0, result.text
 
-    class DeliveryRelay(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            body = self.rfile.read(int(self.headers["Content-Length"]))
-            with closing(http.client.HTTPConnection(node.address, timeout=60)) as router:
-                router.request("POST", self.path, body, dict(self.headers) | {"Host": "gitreceive.flynn.test"})
-                self.send_response(router.getresponse().status)
-            self.end_headers()
 
-    with (
-        running_gitea(lab.gateway, tmp_path_factory.mktemp("clone")) as server,
-        ThreadingHTTPServer(("127.0.0.1", 0), DeliveryRelay) as relay,
-    ):
+def app_names(node: Machine) -> set[str]:
+    return {app["name"] for app in json.loads(node.run("flynn", "apps", "--json"))}
+
+
+def job_ids(node: Machine, app: str) -> set[str]:
+    return {job["id"] for job in json.loads(node.run("flynn", "-a", app, "ps", "--json")) if job["state"] == "up"}
+
+
+@pytest.fixture
+def gitea(lab: Lab, node: Machine, tmp_path: Path) -> Iterator[GiteaServer]:
+    """Gitea with a repository whose page says "one", and the empty app `shop`."""
+    with running_gitea(lab.gateway, node, tmp_path) as server:
+        server.push("one")
+        wait_until("Gitea has registered the push", lambda: server.call("branches/main"))
         node.run("flynn", "create", "shop")
-        webhook = add_webhook(node, server)
-        url = f"http://127.0.0.1:{relay.server_port}{urlsplit(webhook['url']).path}"
-        config = {"url": url, "secret": webhook["secret"], "content_type": "json"}
-        server.call("hooks", {"type": "gitea", "active": True, "events": ["push", "pull_request"], "config": config})
-        threading.Thread(target=relay.serve_forever).start()
         yield server
-        relay.shutdown()
+        node.try_run("flynn", "compose", "down", "-p", "shop", "--purge", "-y")
+        node.try_run(*FLYNN, "delete", "--purge", "-y")
 
 
-def test_push_and_pull_request_get_a_status_with_their_url(node: Machine, gitea: GiteaServer) -> None:
-    commit = gitea.push("one")
-    assert gitea.wait_for_status(commit, "flynn/shop", "pending")["target_url"].endswith("/apps/shop")
+def test_source_has_a_hook_and_statuses_until_it_is_removed(node: Machine, gitea: GiteaServer) -> None:
+    result = try_connect(node, gitea, token="wrong")
+    assert (result.status != 0, "401" in result.err, gitea.call("hooks")) == (True, True, []), result.text
+    result = try_connect(node, gitea, "--branch", "absent")
+    assert (result.status != 0, "absent" in result.err) == (True, True), result.text
+    connect(node, gitea)
+    assert fetch(node) == "one"
+    (hook,) = gitea.call("hooks")
+    assert hook["config"]["url"].startswith("https://gitreceive.")
+
+    commit = gitea.push("two")
     url = gitea.wait_for_status(commit, "flynn/shop", "success")["target_url"]
-    assert fetch(node, url) == "one"
+    attempt, *_ = json.loads(node.run(*FLYNN, "deploys", "--json"))
+    assert (attempt["commit"], fetch(node)) == (commit, "two")
+    assert url.endswith(f"/apps/shop/attempts/{attempt['number']}")
 
     node.run(*FLYNN, "review", "enable")
     commit = gitea.push("fixed", "fix")
@@ -67,9 +118,13 @@ def test_push_and_pull_request_get_a_status_with_their_url(node: Machine, gitea:
     url = gitea.wait_for_status(commit, "flynn/shop/review", "success")["target_url"]
     assert fetch(node, url) == "fixed"
 
+    node.run(*FLYNN, "source", "remove")
+    assert (gitea.call("hooks"), fetch(node)) == ([], "two")
+
 
 def test_only_a_commit_whose_checks_pass_is_deployed(node: Machine, gitea: GiteaServer) -> None:
-    add_webhook(node, gitea, "--wait-for-checks", "10m")
+    connect(node, gitea)
+    connect(node, gitea, "--wait-for-checks", "10m", "--no-deploy")
     superseded = gitea.push("superseded")
     gitea.wait_for_status(superseded, "flynn/shop", "pending")
     broken = gitea.push("broken")
@@ -91,7 +146,7 @@ def test_only_a_commit_whose_checks_pass_is_deployed(node: Machine, gitea: Gitea
 
 
 def test_tag_is_deployed_instead_of_the_branch(node: Machine, gitea: GiteaServer) -> None:
-    add_webhook(node, gitea, "--tag", "v*")
+    connect(node, gitea, "--tag", "v*", "--no-deploy")
     tagged, broken = gitea.push("tagged"), gitea.push("later", Procfile="release: false")
     for tag, commit, state in (("v1.9", tagged, "success"), ("v1.10", broken, "failure")):
         gitea.clone.git("tag", "--annotate", "--message", "Release", tag, commit)
@@ -99,3 +154,46 @@ def test_tag_is_deployed_instead_of_the_branch(node: Machine, gitea: GiteaServer
         gitea.wait_for_status(commit, "flynn/shop", state)
         assert fetch(node) == "tagged"
     assert gitea.token not in node.run(*FLYNN, "webhook", "log") + node.run("flynn", "-a", "controller", "log")
+
+
+def test_commits_and_pull_requests_deploy_a_whole_project(node: Machine, gitea: GiteaServer) -> None:
+    production = "http://shop-web.flynn.test"
+    TicketsCheckout(gitea.clone.directory / "api").write_next_version()
+    (gitea.clone.directory / "web").mkdir()
+    shutil.copy("/bin/busybox", gitea.clone.directory / "web")
+    web_files = {"web/Dockerfile": WEB_DOCKERFILE, "web/api": WEB_CGI, "web/index.html": "one"}
+    gitea.push("", **web_files, **{"deploy.yaml": COMPOSE_FILE})
+    result = try_connect(node, gitea, "--compose", "deploy.yaml")
+    attempt, *_ = json.loads(node.run(*FLYNN, "deploys", "--json"))
+    assert (attempt["state"], "shop-web.flynn.test" in result.text) == ("needs_approval", True), result.text
+    node.run(*FLYNN, "deploys", "approve", str(attempt["number"]), "-y")
+    fetch(node, f"{production}/cgi-bin/api/order?production")
+    assert json.loads(fetch(node, f"{production}/cgi-bin/api/tickets")).keys() == {"production"}
+
+    api_jobs, api_builds = job_ids(node, "shop-api"), node.run("flynn", "-a", "shop-api", "release", "--json")
+    gitea.wait_for_status(gitea.push("", **{"web/index.html": "two"}), "flynn/shop", "success")
+    assert fetch(node, production) == "two"
+    assert job_ids(node, "shop-api") == api_jobs
+    assert node.run("flynn", "-a", "shop-api", "release", "--json") == api_builds
+
+    node.run("bash", "-c", PUSH_SCRIPT, "bash", gitea.clone.git("remote", "get-url", "origin"))
+    assert fetch(node, production) == "pushed"
+
+    label = "    labels: {traefik.enable: 'true', traefik.http.routers.a.rule: 'Host(`bank.example.com`)'}\n"
+    commit = gitea.push("", **{"deploy.yaml": COMPOSE_FILE + label})
+    wait_until("the deploy waits", lambda: "approve" in str(gitea.call(f"statuses/{commit}")), 180)
+    assert "bank.example.com" not in node.run("flynn", "-a", "shop-web", "route")
+    assert fetch(node, production) == "pushed"
+
+    node.run(*FLYNN, "review", "enable")
+    apps = app_names(node)
+    commit = gitea.push("", "fix", **{"web/index.html": "fixed"})
+    pull = gitea.call("pulls", {"title": "Fix", "head": "fix", "base": "main"})
+    review = gitea.wait_for_status(commit, "flynn/shop/review", "success")["target_url"]
+    assert (fetch(node, review), fetch(node, production)) == ("fixed", "pushed")
+    fetch(node, f"{review}/cgi-bin/api/order?review")
+    assert json.loads(fetch(node, f"{review}/cgi-bin/api/tickets")).keys() == {"review"}
+    assert json.loads(fetch(node, f"{production}/cgi-bin/api/tickets")).keys() == {"production"}
+
+    gitea.call(f"pulls/{pull['number']}", {"state": "closed"}, method="PATCH")
+    wait_until("the review copy is deleted", lambda: app_names(node) == apps, 180)

@@ -15,13 +15,19 @@ from pathlib import Path
 from typing import Any
 
 from bench.support.conda import install_from_conda_forge
+from controller.state.domains import sslip_domain
 from tests.support.forge import REPOSITORY_NAME, ServedRepository
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
+from vagrant.lab.machine import Machine
 from vagrant.lab.node import IMAGE_CACHE_DIR
 
 VERSION = "1.25.5"
 _NOBODY = 65534  # Gitea refuses to run as root.
+_WITH_OWN_HOSTS_FILE = (
+    *("unshare", "--mount", "sh", "-c", 'mount --bind hosts /etc/hosts && exec "$@"', "sh"),
+    *("setpriv", f"--reuid={_NOBODY}", f"--regid={_NOBODY}", "--clear-groups"),
+)
 _SETTINGS = """
 [server]
 HTTP_ADDR = {host}
@@ -35,7 +41,7 @@ INSTALL_LOCK = true
 [api]
 MAX_RESPONSE_ITEMS = 2
 [webhook]
-ALLOWED_HOST_LIST = loopback
+ALLOWED_HOST_LIST = {hook_host}
 DELIVER_TIMEOUT = 60
 [cron.update_checker]
 ENABLED = false
@@ -52,11 +58,13 @@ class GiteaServer:
     clone: ServedRepository
     token: str
 
-    def call(self, path: str, body: object = None, *, root: str = f"repos/{REPOSITORY_NAME}") -> Any:
-        """POST `body` to the API as the repository's owner, or GET if there is none."""
+    def call(
+        self, path: str, body: object = None, *, root: str = f"repos/{REPOSITORY_NAME}", method: str | None = None
+    ) -> Any:
+        """Call the API as the repository's owner. The default method is POST, or GET if there is no body."""
         headers = {"Authorization": f"token {self.token}", "Content-Type": "application/json"}
         data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(f"{self.origin}/api/v1/{root}/{path}", data, headers)  # noqa: TID251
+        request = urllib.request.Request(f"{self.origin}/api/v1/{root}/{path}", data, headers, method=method)  # noqa: TID251
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as response:  # noqa: TID251
             return json.load(response)
 
@@ -87,19 +95,21 @@ def _program() -> Path:
 
 
 @contextmanager
-def running_gitea(host: str, clone_dir: Path) -> Iterator[GiteaServer]:
-    """Run Gitea at the address `host`. This needs root."""
+def running_gitea(host: str, node: Machine, clone_dir: Path) -> Iterator[GiteaServer]:
+    """Run Gitea at the address `host`. It can resolve the node's name for webhooks, and trusts its CA. Needs root."""
     port, (owner, name) = free_port(), REPOSITORY_NAME.split("/")
+    hook_host = f"gitreceive.{sslip_domain(node.address)}"
     with tempfile.TemporaryDirectory(prefix="gitea-") as home:
-        Path(home, "app.ini").write_text(_SETTINGS.format(host=host, port=port))
+        Path(home, "app.ini").write_text(_SETTINGS.format(host=host, port=port, hook_host=hook_host))
+        Path(home, "hosts").write_text(f"{node.address} {hook_host}\n")
+        Path(home, "ca.pem").write_text(node.run("flynn", "cert", "ca"))
         for path in (home, f"{home}/app.ini"):
             os.chown(path, _NOBODY, _NOBODY)
-        command = [str(_program()), "--work-path", home, "--config", f"{home}/app.ini"]
-        env = {"HOME": home, "USER": "nobody", "PATH": os.defpath}
-        options: dict[str, Any] = {"user": _NOBODY, "group": _NOBODY, "extra_groups": [], "cwd": home, "env": env}
+        command = [*_WITH_OWN_HOSTS_FILE, str(_program()), "--work-path", home, "--config", f"{home}/app.ini"]
+        env = {"HOME": home, "USER": "nobody", "PATH": os.defpath, "SSL_CERT_FILE": f"{home}/ca.pem"}
 
         def run(line: str) -> str:
-            return str(subprocess.check_output([*command, *line.split()], text=True, **options))
+            return subprocess.check_output([*command, *line.split()], text=True, cwd=home, env=env)
 
         def new_token(label: str, scope: str) -> str:
             return run(f"admin user generate-access-token -u {owner} -t {label} --scopes {scope} --raw").split()[-1]
@@ -109,7 +119,7 @@ def running_gitea(host: str, clone_dir: Path) -> Iterator[GiteaServer]:
         setup_token, token = new_token("setup", "all"), new_token("deploy", "write:repository")
         origin = f"http://{host}:{port}"
         server = GiteaServer(origin, ServedRepository(clone_dir, f"{origin}/{REPOSITORY_NAME}.git"), setup_token)
-        with subprocess.Popen([*command, "web"], **options) as process:
+        with subprocess.Popen([*command, "web"], cwd=home, env=env) as process:
             try:
                 wait_until("Gitea responds", lambda: server.call("repos", root="user") == [], 120)
                 server.call("repos", {"name": name, "private": True, "default_branch": "main"}, root="user")

@@ -209,6 +209,8 @@ async def _store_with_hook(backend: ApiBackend, app: App, source: StoredSource) 
     try:
         await client.test_hook(hook_id)
     except ForgeError as error:
+        if (source.hook.forge, error.status) == ("gitea", 404):
+            return "the hook exists, but Gitea cannot test it while the repository is empty; push a commit"
         return f"the hook exists, but the forge could not test it: {error}"
     with suppress(TimeoutError):
         async with asyncio.timeout(TEST_DELIVERY_TIMEOUT_S):

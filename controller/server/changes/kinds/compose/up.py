@@ -62,6 +62,7 @@ from controller.state.projects import project_members
 from discovery.wire.errors import Conflict, Forbidden, Invalid, ServiceError
 from hostd.types.images import ImageDefaults
 
+_OPTIONS_NOTE = "to pass an option that is named here, store it with `flynn compose settings`, and deploy again"
 _CHECKED_KEY = "checked"
 _FETCHED_KEY = "fetched"
 """Only release 1.1.0 stores this entry of the journal, once it has fetched the images and the rehearsal has passed."""
@@ -226,16 +227,16 @@ class _ProjectDeploy:
         if proposal:  # It is only a guess. Its route needs an approval like any other, which then accepts the guess.
             self._planner.request = replace(self._request, published=(*(self._request.published or ()), *proposal))
             project = await self._plan_project()
-        summary = project.summary()
-        notes = (*(summary.notes if summary.lines else ()), *summary.leftovers)
-        heading = "-----> Plan" if summary.lines else "-----> No changes"
-        for line in (heading, *summary.lines, *(f"Note: {note}" for note in notes)):
-            self._run.print(line)
         if commit.review_app_id:  # Nobody can approve anything for it, so the rights of a commit are its limit.
+            self._print_plan(project)
             await self._check(project)
             return
 
         self._first_digest = approval.plan_digest(project)
+        if approved and approved.plan_digest == self._first_digest:
+            self._run.print("-----> Continuing with the approved plan")
+        else:
+            self._print_plan(project)
         # Declining the proposal removes its route from the plan that the approver has seen.
         if approved and approved.plan_digest != self._first_digest and not is_declined:
             reasons = approval.approval_reasons(project) or ["the plan has changed since it was approved"]
@@ -246,6 +247,15 @@ class _ProjectDeploy:
         except Forbidden as error:  # Someone else may have the rights that the commit or its approver lacks.
             reasons = [*approval.approval_reasons(project), approval.bounded_reason(error.message)]
             raise self._approval_required(project, reasons, proposal) from error
+
+    def _print_plan(self, project: ProjectPlan) -> None:
+        summary = project.summary()
+        notes = [*(summary.notes if summary.lines else ()), *summary.leftovers]
+        if summary.lines and summary.notes:
+            notes.append(_OPTIONS_NOTE)
+        heading = "-----> Plan" if summary.lines else "-----> No changes"
+        for line in (heading, *summary.lines, *(f"Note: {note}" for note in notes)):
+            self._run.print(line)
 
     def _check_approval(self, project: ProjectPlan, proposal: tuple[str, ...] = ()) -> None:
         """Raise `ApprovalRequired` if a commit's plan has a part that needs an approval, and has not got it.
@@ -281,6 +291,8 @@ class _ProjectDeploy:
         if refusals := remark_lines(project.translation.remarks.refusals):
             if self._run.recall(HAS_EFFECTS_KEY):
                 raise Invalid(f"cannot deploy the rest of {self._name}: {'; '.join(refusals)}", hint="change the file")
+            if self._request.commit:
+                self._run.print(f"Note: {_OPTIONS_NOTE}")
             refuse_project(self._name, refusals, partial(self._run.print, is_notice=True))
         for main, plan in project.apps.items():
             app = plan.snapshot.app
