@@ -27,7 +27,10 @@ _WORKER_WORDS = frozenset({"worker", "cron", "scheduler", "queue", "beat"})
 def with_requested_routes(
     project: ComposeProject, state: ProjectState, published: Sequence[str], remarks: Remarks
 ) -> ComposeProject:
-    """Return the project with the requested routes. `published` replaces the proxy's labels of the same service."""
+    """Return the project with the requested routes. A host name in `published` replaces its service's proxy labels.
+
+    An entry without one does not. An accepted proposal is stored as such an entry, and the file may get labels later.
+    """
     requests = _parse_requests(project, published, remarks)
     from_variables = _parse_requests(project, project.requested_routes or (), remarks)
     services = dict(project.services)
@@ -42,8 +45,9 @@ def with_requested_routes(
         elif restriction:
             advice = "`flynn route add http` can publish it with a password or allowed addresses"
             remarks.note(name, f"gets no route that {restriction} may restrict; {advice}")
-        if name not in requests and not has_own_label:
-            requests[name] = list(_label_endpoints(project, name, remarks))
+        has_chosen_host = any(endpoint.host for endpoint in requests.get(name, ()))
+        if not has_chosen_host and not has_own_label:
+            requests.setdefault(name, []).extend(_label_endpoints(project, name, remarks))
         if name in from_variables and not has_own_label and not restriction:
             requests[name] += from_variables[name]
     return _with_endpoints(replace(project, services=services), requests, state.domain, remarks)

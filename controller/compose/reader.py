@@ -24,6 +24,7 @@ from discovery.wire.errors import Invalid, NotFound
 
 COMPOSE_VERSION = "5.5.1"
 """The version in the recipe of system-dashboard. That build reports its own version as `dev`."""
+_MISSING_VARIABLE = re.compile(r"required variable (\w+) is missing a value(.*)")
 _LOG_LINE = re.compile(r'time="[^"]*" level=\w+ msg="(.*)"')
 
 
@@ -134,6 +135,14 @@ def _run_config(
     result = subprocess.run(args, input=stdin, env=inputs.variables, cwd=cwd, capture_output=True, check=False)
     lines = _client_paths(root, result.stderr.decode(errors="replace")).splitlines()
     if result.returncode:
+        # Compose repeats its error for every use of a variable.
+        missing = {match[1]: match[2] for line in lines if (match := _MISSING_VARIABLE.search(line))}
+        if missing:
+            advice = "".join(f"\n  {name}{text}" for name, text in missing.items() if text)
+            raise Invalid(
+                f"the compose file requires a value for {', '.join(missing)}{advice}"[:2000],
+                hint="set it in .env, or with `flynn compose env set NAME=VALUE` (for review copies, add --review)",
+            )
         reason = " ".join(line.strip() for line in lines if not _LOG_LINE.fullmatch(line))[:2000]
         reason = reason or "it was killed, probably for lack of memory"
         raise Invalid(f"Compose {COMPOSE_VERSION} cannot read the compose file: {reason}", hint="correct the file")

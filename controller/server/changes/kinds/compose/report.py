@@ -5,11 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from msgspec.structs import replace
-
 from controller.compose.isolation import describe_networks
 from controller.compose.types import ProjectTranslation, ServiceStep
-from controller.model.app_config import AppConfig
+from controller.model.app_config import AppConfig, ConfigChange
 from controller.model.releases import PLACEHOLDER_PROCESS
 from controller.model.routes import NewRoute
 from controller.server.changes.kinds.appconfig.planning import GRANTS_SECTION, ConfigPlan
@@ -28,7 +26,7 @@ def format_plan(
             yield from (f"    {item}" for item in plan.changes if item.path.startswith(GRANTS_SECTION))
             continue
         lines = [
-            str(replace(item, detail="") if item.path.endswith(("command", "entrypoint")) else item)
+            _describe_change(item)
             for item in plan.changes
             if not item.path.endswith((".image.artifact_id", ".image.digest"))
         ]
@@ -42,6 +40,12 @@ def format_plan(
         if lines:
             yield f"~ {plan.target.name}"
             yield from (f"    {line}" for line in (*lines, *plan.notes))
+
+
+def _describe_change(change: ConfigChange) -> str:
+    if change.key == "+ source.directory":  # A release does not record its directory, so changed files look like this.
+        return f"build {change.detail}"
+    return change.key if change.path.endswith(("command", "entrypoint")) else str(change)
 
 
 def replaces_jobs(plan: ConfigPlan) -> bool:
