@@ -5,6 +5,7 @@ A snapshot is taken after a sync and a power cut, so starting a copy is an ordin
 
 from __future__ import annotations
 
+import base64
 import fcntl
 import functools
 import shutil
@@ -13,6 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from discovery.types import Instance
+from hostd.tables import CONTROLLER_LEADER
 from hostd.types.cluster import NodeStatus
 from hostd.types.jobs import Job
 from tests.support.checkout import PACKAGES, content_digest
@@ -53,6 +55,21 @@ def is_serving(machine: Machine) -> bool:
 def up_jobs(machine: Machine, app: str) -> list[Job]:
     jobs = machine.request("api/hostd.sock", "/jobs?active", list[Job])
     return [job for job in jobs if job.is_up and job.spec.labels.get("app_name") == app]
+
+
+def jobs_on(machine: Machine, app: str) -> list[Job]:
+    jobs = machine.request("api/hostd.sock", "/jobs?active", list[Job])
+    return [job for job in jobs if job.spec.labels.get("app_name") == app]
+
+
+def leader_node(machines: list[Machine]) -> Machine | None:
+    request = {"key": base64.b64encode(CONTROLLER_LEADER.key().encode()).decode()}
+    entries = machines[0].request("discovery/discovery.sock", "/v3/kv/range", dict, request).get("kvs")
+    leader_job_id = base64.b64decode(entries[0]["value"]).decode() if entries else ""
+    return next(
+        (machine for machine in machines if leader_job_id in {job.spec.id for job in jobs_on(machine, "controller")}),
+        None,
+    )
 
 
 def blobs_on(machine: Machine) -> set[str]:

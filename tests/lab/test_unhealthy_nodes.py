@@ -6,7 +6,6 @@ The tests share one cluster and run in order. The last one deletes the app.
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
 import time
 from collections.abc import Iterator
@@ -14,10 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from hostd.tables import CONTROLLER_LEADER
 from hostd.types.conditions import Condition
 from hostd.types.jobs import Job
-from tests.lab.snapshots import is_serving, wait_for_platform
+from tests.lab.snapshots import is_serving, jobs_on, leader_node, wait_for_platform
 from tests.lab.support import doctor_findings, expect_healthy
 from tests.lab.update_support import node_list
 from tests.support.alert_receivers import MailReceiver, mail_receiver
@@ -64,21 +62,6 @@ def expect_finding(machine: Machine, node: str, *kinds: str) -> None:
         wait_until(f"{machine.name} reports {kinds} of {node}", is_reported, 40)
     finally:
         print(f"after {time.monotonic() - started_s:.1f} s:\n{machine.try_run('hostd', 'doctor').text}")
-
-
-def jobs_on(machine: Machine, app: str) -> list[Job]:
-    jobs = machine.request("api/hostd.sock", "/jobs?active", list[Job])
-    return [job for job in jobs if job.spec.labels.get("app_name") == app]
-
-
-def leader_node(machines: list[Machine]) -> Machine | None:
-    request = {"key": base64.b64encode(CONTROLLER_LEADER.key().encode()).decode()}
-    entries = machines[0].request("discovery/discovery.sock", "/v3/kv/range", dict, request).get("kvs")
-    leader_job_id = base64.b64decode(entries[0]["value"]).decode() if entries else ""
-    return next(
-        (machine for machine in machines if leader_job_id in {job.spec.id for job in jobs_on(machine, "controller")}),
-        None,
-    )
 
 
 def web_jobs(machine: Machine) -> dict[str, str]:

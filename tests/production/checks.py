@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator
 
 from tests.production.history import (
     APPS,
+    PROJECT,
     BrokenPromise,
     ProductionHistory,
     RestoredMoment,
@@ -33,6 +34,8 @@ PAGE_AGE_MAX_S = 3
 """During a rollout, two releases answer in turn."""
 BACKUPS_KEPT_MIN = 24
 """Beyond this number, a volume's backups may expire."""
+ATTEMPTS_KEPT_MIN = 20
+"""Beyond this number, the oldest attempts to deploy are dropped."""
 FAILED_DEPLOY_KINDS = ("deploy-failed", "migration-kept")
 """The problems that a failed deploy causes although the app keeps serving. They last until the next deploy."""
 
@@ -45,8 +48,9 @@ def check_step(history: ProductionHistory, state: ShopState) -> Iterator[BrokenP
         yield from check_items(history, store, items, rewind, read_at=state.at)
     if "page" in rewinds:
         yield from check_restored_page(history, state.page, rewinds["page"])
+        yield from check_restored_project(history, state.project_version, rewinds["page"])
     else:
-        yield from check_deploys(history, state.page)
+        yield from check_deploys(history, {**state.page, PROJECT: state.project_version})
     yield from check_inventory(history, state)
     yield from check_errors(history)
     yield from check_background_work(history, state)
@@ -86,6 +90,14 @@ def check_restored_page(history: ProductionHistory, page: ShopPage, rewind: Rewi
         yield BrokenPromise("restore", f"the shop shows {page}, but showed {pages[-1]} at the restored time")
 
 
+def check_restored_project(history: ProductionHistory, version: str, rewind: Rewind) -> Iterator[BrokenPromise]:
+    """The restored compose project has a version that it had at the restored time."""
+    versions = [state.project_version for state in history.states if state.at <= rewind.earliest_at][-1:]
+    versions += [state.project_version for state in history.states if rewind.earliest_at < state.at <= rewind.latest_at]
+    if version not in versions:
+        yield BrokenPromise("restore", f"the project has version {version}, but had {versions} at the restored time")
+
+
 def check_moment(history: ProductionHistory, moment: RestoredMoment) -> Iterator[BrokenPromise]:
     """Code, schema and rows are those that the visitor saw around the restored time."""
     at, label = moment.at, f"the restore to {moment.at:.3f}"
@@ -114,18 +126,19 @@ def check_moment(history: ProductionHistory, moment: RestoredMoment) -> Iterator
 
 def check_deploys(history: ProductionHistory, page: ShopPage) -> Iterator[BrokenPromise]:
     """A deploy takes effect if it reports success, and otherwise only if a fault cut it short."""
+    old_page = {**history.states[-1].page, PROJECT: history.states[-1].project_version}
     for name, value in page.items():
         deploys = [(command, part[name]) for command, part in history.steps[-1].deploys if name in part]
         succeeded = [(command, new) for command, new in deploys if command.status == 0]
         last_started_at = max((command.started_at for command, _ in succeeded), default=0)
         expected = {new for command, new in succeeded if command.ended_at >= last_started_at}
-        expected = expected or {history.states[-1].page[name]}
+        expected = expected or {old_page[name]}
         for command, new in deploys:
             is_cut_short = history.has_fault_in(command.started_at, command.ended_at)
             if command.status != 0 and (is_cut_short or name == "products"):  # A failed deploy keeps its migrations.
                 expected.add(new)
         if value not in expected:
-            yield BrokenPromise("deploy", f"the shop's {name} is {value!r}, but the commands reported {expected}")
+            yield BrokenPromise("deploy", f"{name} is {value!r}, but the commands reported {expected}")
 
 
 def _omitted_trash(history: ProductionHistory) -> Iterator[str]:
@@ -147,6 +160,9 @@ def check_inventory(history: ProductionHistory, state: ShopState) -> Iterator[Br
     missing_ids = (earlier.backup_ids & history.states[-1].backup_ids) - state.backup_ids
     if missing_ids and len(state.backup_ids) < BACKUPS_KEPT_MIN:
         yield BrokenPromise("backups", f"no longer listed: {sorted(missing_ids)}")
+    missing_attempts = (earlier.project_attempts & history.states[-1].project_attempts) - state.project_attempts
+    if missing_attempts and len(state.project_attempts) < ATTEMPTS_KEPT_MIN:
+        yield BrokenPromise("inventory", f"no longer listed: {sorted(missing_attempts)}")
 
 
 def check_errors(history: ProductionHistory) -> Iterator[BrokenPromise]:

@@ -1,4 +1,4 @@
-"""Checks of what one operation does, which the visitor cannot see. The checks of every step are in checks.py."""
+"""Checks of what one operation does, which the visitor cannot see. The checks of the history are in checks.py."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ from tests.production.history import PROJECT, OperatorCommand
 from tests.production.operator import SETTLE_TIMEOUT_S, ClusterOperator
 from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine
+
+VERSION_READ_COUNT = 8
+"""The project has two web jobs, and each request reaches one of them."""
 
 
 def _query(operator: ClusterOperator, line: str, team: str) -> Any:
@@ -25,7 +28,7 @@ def check_exception_is_shown(operator: ClusterOperator, push: OperatorCommand, e
 
 
 def wait_for_project_versions(operator: ClusterOperator, *, code: int, schema: int) -> None:
-    """All three services of the compose project have the version `code`, and its data has the version `schema`."""
+    """The compose project serves the version `code`, and its data has the version `schema`."""
     expected = {"web": code, "worker": code, "schema": schema}
 
     def obstacle() -> str:
@@ -33,8 +36,27 @@ def wait_for_project_versions(operator: ClusterOperator, *, code: int, schema: i
         return "" if versions == expected else f"the project has the versions {versions}, instead of {expected}"
 
     operator.wait("deploy", obstacle, SETTLE_TIMEOUT_S)
-    version = operator.run(f"flynn -a {PROJECT}-migrate run -- cat /app/VERSION 2>/dev/null", PROJECT).output.strip()
-    operator.require(version == str(code), "deploy", f"the migration's app has version {version}, instead of {code}")
+
+
+def wait_for_one_project_commit(operator: ClusterOperator) -> None:
+    """Every attempt to deploy the compose project ends, and its three services then have the code of one commit."""
+
+    def pending_attempts() -> str:
+        attempts = _query(operator, "flynn deploys", PROJECT)
+        pending = [item for item in attempts if item["state"] in ("queued", "running", "needs_approval")]
+        return "; ".join(f"deploy {item['number']} is {item['state']}: {item['detail']}" for item in pending)
+
+    def other_versions() -> str:
+        for _ in range(VERSION_READ_COUNT):
+            versions = wait_until("the project serves", operator.visitor.read_project_versions)
+            if not versions["web"] == versions["worker"] == migration_version:
+                return f"the project has the versions {versions}, and its migration has version {migration_version}"
+        return ""
+
+    operator.wait("project", pending_attempts)
+    line = f"flynn -a {PROJECT}-migrate run -- cat /app/VERSION 2>/dev/null"
+    migration_version = int(operator.run(line, PROJECT).output)
+    operator.wait("project", other_versions, SETTLE_TIMEOUT_S)
 
 
 def wait_for_kept_migration(operator: ClusterOperator, remedy: str | None) -> None:

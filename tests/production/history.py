@@ -12,6 +12,8 @@ STORES = ("orders", "drafts", "uploads")
 PROJECT = "tickets"
 """The name of the compose project, of its team, and of the store of its orders. Not every cluster has it."""
 PROJECT_APP = "tickets-web"
+PROJECT_APPS = (PROJECT, PROJECT_APP, "tickets-worker", "tickets-migrate")
+"""The first one runs nothing, and holds the project's source."""
 ALL_APPS = (*APPS, PROJECT_APP)
 
 ShopPage = Mapping[str, str]
@@ -46,6 +48,10 @@ class ShopState:
     inventory: frozenset[str] = frozenset()
     """The settings and databases that the operator's commands list."""
     backup_ids: frozenset[str] = frozenset()
+    project_version: str = ""
+    """The version that all services of the compose project have."""
+    project_attempts: frozenset[str] = frozenset()
+    """The number, commit and outcome of each attempt to deploy it."""
 
 
 @dataclass(frozen=True)
@@ -122,7 +128,10 @@ class BrokenPromise:
 
 @dataclass
 class StepRecord:
-    """One step. `deploys` has the part of the page that each deploy should have changed."""
+    """One step. `deploys` has the part of the page that each deploy should have changed.
+
+    For a deploy of the compose project, that is its version under the key `PROJECT`.
+    """
 
     text: str
     started_at: float

@@ -1,4 +1,4 @@
-"""What an operator rents: machines with systemd, an S3 bucket, DNS, a certificate authority and a chat webhook."""
+"""What an operator rents: machines with systemd, an S3 bucket, DNS, a certificate authority, a chat and a forge."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from tests.production.history import ReceivedAlert
 from tests.production.visitor import DOMAIN
 from tests.support.acme import KnotServer, PebbleCa, running_knot, running_pebble
 from tests.support.checkout import content_digest
+from tests.support.forge import ServedRepository, serve_repository
 from tests.support.s3 import S3Server, best_engine, s3_server
 from vagrant.lab.cluster import BASE_IMAGE, Lab, create_base_image
 from vagrant.lab.machine import MACHINE_NAMES, Machine
@@ -44,6 +45,7 @@ class Infrastructure:
     dns: KnotServer
     ca: PebbleCa
     webhook_url: str
+    forge: ServedRepository
     prepared_image: Path
     """Libraries and unpacked layers, which do not depend on the code. It has no cluster and nothing of an app."""
 
@@ -114,5 +116,6 @@ def open_infrastructure(alerts: list[ReceivedAlert], servers: RentedServers) -> 
         dns = stack.enter_context(running_knot(lab.directory / "knot", lab.gateway, 53))
         ca = stack.enter_context(running_pebble(lab.directory / "pebble", dns))
         webhook_url = stack.enter_context(_webhook(lab.gateway, alerts))
+        forge = stack.enter_context(serve_repository(lab.directory / "forge", lab.gateway))
         image = BASE_IMAGE.with_stem(f"production-{content_digest(*PREPARED_INPUTS)}")
-        yield Infrastructure(servers, lab, s3, dns, ca, webhook_url, image)
+        yield Infrastructure(servers, lab, s3, dns, ca, webhook_url, forge, image)

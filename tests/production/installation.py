@@ -6,12 +6,14 @@ import re
 import secrets
 import shlex
 import shutil
+from collections.abc import Sequence
 from functools import partial
 
-from tests.production.history import APPS, PROJECT
+from tests.production.history import APPS, PROJECT, PROJECT_APP, PROJECT_APPS
 from tests.production.operator import ClusterOperator
 from tests.production.shop_repository import commit_all
 from tests.production.visitor import DOMAIN
+from tests.support import forge
 from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine
 from vagrant.lab.sandbox import ROOT
@@ -102,16 +104,16 @@ def set_up(operator: ClusterOperator, *, is_old: bool) -> None:
     operator.repository.commit()
     commit_all(shutil.copytree(ROOT / "examples/nodejs", operator.home("blog") / "app"))
     if operator.has_project:
-        operator.project.write_next_version()
+        operator.project.commit()
     for team in (*APPS, PROJECT) if operator.has_project else APPS:
         operator.run(f"flynn team create {team}", node)
         token = operator.run(f"flynn token create {team} --role admin --team {team} --secrets 2>/dev/null", node)
         operator.tokens[team] = token.output.strip()
     connect_teams(operator, operator.run("hostd bootstrap", node).output)
     operator.run("flynn create staging --remote staging")
-    for team, scope in (("shop", "-a shop -a staging"), ("blog", "-a blog")):
-        operator.run(f"flynn create {team} && ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519", team)
-        operator.run(f"flynn key add {scope} -", node, (operator.home(team) / ".ssh/id_ed25519.pub").read_text())
+    for team, apps in (("shop", ("shop", "staging")), ("blog", ("blog",))):
+        operator.run(f"flynn create {team}", team)
+        _add_ssh_key(operator, team, apps)
     if not is_old:
         share_variable(operator)
     with operator.threads() as threads:
@@ -125,9 +127,25 @@ def set_up(operator: ClusterOperator, *, is_old: bool) -> None:
 
 
 def _deploy_project(operator: ClusterOperator) -> None:
-    if operator.has_project:
-        operator.run("flynn compose up -y", PROJECT)
-        wait_until("the project has its certificate", operator.visitor.read_project_versions, 180)
+    """Deploy it from its directory. Then connect its repository, and add a git remote for each of its apps."""
+    if not operator.has_project:
+        return
+    operator.run("VENUE=Arena flynn compose up -y", PROJECT)
+    line = f"flynn -a {PROJECT_APP} source set {operator.site.forge.url} --token-stdin --no-deploy"
+    connected = operator.run(line, operator.node, forge.TOKEN)  # A team's token may not do this.
+    fields = dict(re.findall(r"^(\w+): +(\S+)", connected.output, re.MULTILINE))
+    operator.project_hook_url = fields["URL"]
+    operator.project_hook_secret = fields["Secret"]
+    for app in PROJECT_APPS:
+        operator.run(f"flynn -a {app} remote add {app}", PROJECT)
+    _add_ssh_key(operator, PROJECT, PROJECT_APPS)
+    wait_until("the project has its certificate", operator.visitor.read_project_versions, 180)
+
+
+def _add_ssh_key(operator: ClusterOperator, team: str, apps: Sequence[str]) -> None:
+    operator.run("ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519", team)
+    scope = " ".join(f"-a {app}" for app in apps)
+    operator.run(f"flynn key add {scope} -", operator.node, (operator.home(team) / ".ssh/id_ed25519.pub").read_text())
 
 
 def _deploy_shop(operator: ClusterOperator, web_count: int) -> None:

@@ -6,6 +6,7 @@ Its second argument is a number below `CHOICE_COUNT` that selects a variant, suc
 from __future__ import annotations
 
 import base64
+import json
 import math
 import re
 import secrets
@@ -24,13 +25,14 @@ from controller.model.resources import VALKEY_LOSS_MAX_S
 from controller.model.survival import SurvivalReport
 from discovery import clock
 from hostd import cluster_version
-from tests.lab.snapshots import up_jobs
+from tests.lab.snapshots import leader_node, up_jobs
 from tests.production import checks, effects, installation
-from tests.production.history import APPS, PROJECT, PROJECT_APP, STORES, OperatorCommand, Rewind
+from tests.production.history import APPS, PROJECT, PROJECT_APP, PROJECT_APPS, STORES, OperatorCommand, Rewind
 from tests.production.infrastructure import OPEN_FIREWALL
-from tests.production.operator import SETTLE_TIMEOUT_S, ClusterOperator
+from tests.production.operator import COMMAND_TIMEOUT_S, SETTLE_TIMEOUT_S, ClusterOperator
 from tests.production.shop_repository import ShopCommit
 from tests.production.visitor import DOMAIN, WebClient, read_state, write_item
+from tests.support.forge import push_event
 from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab.machine import Machine, cut_power
 
@@ -167,18 +169,40 @@ def deploy_blog(operator: ClusterOperator, _: int) -> None:
     operator.run(f"echo {secrets.token_hex(3)} >post.txt && flynn deploy", "blog")
 
 
-@operation(3)
-def compose_up(operator: ClusterOperator, choice: int) -> None:
-    """Deploy the next version of the compose project. An odd choice rehearses it first."""
+def _send_webhook(operator: ClusterOperator, commit_id: str) -> int:
+    """Notify the cluster of a push to the project's repository, and return the number of the attempt."""
+    url, event = urlsplit(operator.project_hook_url), push_event(commit=commit_id)
+    client = replace(operator.visitor.project, host=url.netloc, headers=event.headers(operator.project_hook_secret))
+    return int(json.loads(client.submit(url.path, event.body))["number"])
+
+
+@operation(6, "any")
+def deploy_project(operator: ClusterOperator, choice: int) -> None:
+    """Deploy the next commit of the compose project. The choice selects the way."""
     if not operator.has_project:
         print("     skipped, because this cluster has no compose project")
         return
-    version = operator.project.write_next_version()
-    is_rehearsed = choice % 2 == 1
-    output = operator.run(f"flynn compose up -y {'--rehearse' if is_rehearsed else ''}", PROJECT).output
-    has_passed = "The rehearsal passed" in output
-    operator.require(has_passed == is_rehearsed, "deploy", f"a rehearsal has passed: {has_passed}")
-    effects.wait_for_project_versions(operator, code=version, schema=version)
+    way = ("up", "rehearse", "webhook", "push", "source", "upload")[choice]
+    commit = operator.project.commit()
+    if way in ("webhook", "source"):
+        operator.site.forge.git("fetch", "-q", "--update-head-ok", str(operator.project.directory), f"{commit.id}:main")
+    if way == "webhook":
+        line = f"flynn deploys log {_send_webhook(operator, commit.id)}"
+    elif way == "source":
+        line = "flynn deploy"
+    elif way == "push":
+        line = f"git push {PROJECT_APPS[commit.version % len(PROJECT_APPS)]} {commit.id}:refs/heads/main"
+    elif way == "upload":
+        line = f"git archive {commit.id} | flynn deploy --commit {commit.id} -"
+    else:  # It needs a directory of its own, because an overlapping deploy changes the files of the checkout.
+        line = f"git worktree add -q ../{commit.version} {commit.id} && cd ../{commit.version} && flynn compose up -y"
+        line += " --rehearse" if way == "rehearse" else ""
+    command = operator.deploy(line, {PROJECT: str(commit.version)}, PROJECT)
+    if command.status == 0:
+        has_passed = "The rehearsal passed" in command.output
+        operator.require(has_passed == (way == "rehearse"), "deploy", f"a rehearsal has passed: {has_passed}")
+    if "+" not in operator.step.text:
+        effects.wait_for_project_versions(operator, code=commit.version, schema=commit.version)
 
 
 # Backups, copies and restores
@@ -300,7 +324,7 @@ def undo_compose_migration(operator: ClusterOperator, _: int) -> None:
         print("     skipped, because this cluster has no compose project")
         return
     old = operator.visitor.read_project_versions()
-    broken_version = operator.project.write_next_version(is_broken=True)
+    broken_version = operator.project.commit(is_broken=True).version
     operator.begin_fault("a migration drops a column", apps=(PROJECT_APP,))
     failed = operator.try_run("flynn compose up -y", PROJECT)
     operator.require(failed.status, "deploy", "the deploy of a crashing service succeeded")
@@ -308,6 +332,7 @@ def undo_compose_migration(operator: ClusterOperator, _: int) -> None:
     operator.require(len(remedies) == 1, "deploy", f"the output offers {remedies}: {failed.output[-600:]}")
     (remedy,) = remedies
     effects.wait_for_project_versions(operator, code=old["web"], schema=broken_version)
+    effects.wait_for_one_project_commit(operator)
     effects.wait_for_kept_migration(operator, remedy)
 
     undone = operator.run(f"{remedy} -y", PROJECT)
@@ -539,6 +564,21 @@ def kill_hostd(operator: ClusterOperator, choice: int) -> None:
     node = _nodes_by_role(operator)[choice]
     operator.begin_fault(f"hostd is killed on node {node.name}", apps=())
     operator.run("systemctl kill --kill-whom=main --signal=KILL hostd", node)
+
+
+@operation(2, "second")
+def kill_leader(operator: ClusterOperator, choice: int) -> None:
+    """Kill the leading controller. In a deploy of the project, an odd choice waits until its services differ."""
+
+    def is_half_deployed() -> bool:
+        versions = operator.visitor.read_project_versions()
+        return versions["worker"] != versions["web"]
+
+    if choice % 2 and operator.has_project and "deploy_project" in operator.step.operations:
+        wait_until("the worker has newer code than the web service", is_half_deployed, COMMAND_TIMEOUT_S)
+    node = wait_until("a controller leads", lambda: leader_node(operator.lab.machines()))
+    operator.begin_fault(f"the controller is killed on node {node.name}", apps=())
+    operator.run(f"kill -KILL {' '.join(str(job.pid) for job in up_jobs(node, 'controller'))}", node)
 
 
 @operation(2, "second")

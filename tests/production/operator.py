@@ -65,6 +65,8 @@ class ClusterOperator:
         self.apps = ALL_APPS if self.has_project else APPS
         self.secrets = {"AWS_ACCESS_KEY_ID": site.s3.key, "AWS_SECRET_ACCESS_KEY": site.s3.secret}
         self.tokens: dict[str, str] = {}
+        self.project_hook_url = ""
+        self.project_hook_secret = ""
         self.failed_node: Machine | None = None
         self.deploy_started = threading.Event()
         self._processes: set[subprocess.Popen[bytes]] = set()
@@ -150,16 +152,16 @@ class ClusterOperator:
             output.seek(0)
             return OperatorCommand(line, started_at, clock.now_s(), process.returncode, output.read())
 
-    def try_deploy(self, line: str, page: ShopPage) -> OperatorCommand:
+    def try_deploy(self, line: str, page: ShopPage, team: str = "shop") -> OperatorCommand:
         """Run a command that should change these parts of the shop's page."""
         self.deploy_started.set()
-        command = self.try_run(line)
+        command = self.try_run(line, team)
         self.step.deploys.append((command, page))
         return command
 
-    def deploy(self, line: str, page: ShopPage) -> OperatorCommand:
+    def deploy(self, line: str, page: ShopPage, team: str = "shop") -> OperatorCommand:
         """Deploy something valid. It may fail only during a fault."""
-        command = self.try_deploy(line, page)
+        command = self.try_deploy(line, page, team)
         has_fault = self.history.has_fault_in(command.started_at, command.ended_at)
         return command if has_fault else self.require_success(command)
 
@@ -188,9 +190,22 @@ class ClusterOperator:
         names = [re.sub(r"(?<=-replaced)-\w+$", "", item["name"]) for item in self.query("flynn resource list --all")]
         inventory += [f"database {name} ({names[:index].count(name) + 1})" for index, name in enumerate(names)]
         backup_ids = frozenset(item["id"] for item in self.query("flynn volume backups list uploads")[0]["backups"])
-        read = self.visitor.read_state_with_tickets if self.has_project else self.visitor.read_state
-        state = wait_until("the visitor reads the apps", read)
-        return replace(state, inventory=frozenset(inventory), backup_ids=backup_ids)
+        state = self._read_with_project() if self.has_project else self.read_shop()
+        return replace(state, inventory=state.inventory.union(inventory), backup_ids=backup_ids)
+
+    def _read_with_project(self) -> ShopState:
+        """Read the shop and the compose project. The inventory has only the project's source and settings."""
+        source = self.query("flynn source", PROJECT)["webhook"] or {}
+        inventory = [f"source: {key} {source.get(key)}" for key in ("url", "repository_url", "branch", "has_token")]
+        inventory.append(f"project: {self.query('flynn compose settings', PROJECT)}")
+        attempts = self.query("flynn deploys", PROJECT)
+        versions = wait_until("the project serves", self.visitor.read_project_versions)
+        return replace(
+            wait_until("the visitor reads the apps", self.visitor.read_state_with_tickets),
+            inventory=frozenset(inventory),
+            project_version=str(versions["web"]),
+            project_attempts=frozenset(f"deploy {a['number']} of {a['commit'][:12]}: {a['state']}" for a in attempts),
+        )
 
     def read_status(self) -> StatusReading:
         apps, findings = self.query("timeout 20 flynn apps", self.node), self.query("hostd doctor", self.node)

@@ -18,7 +18,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from discovery import clock
-from tests.production import checks, installation, timeline
+from tests.production import checks, effects, installation, timeline
 from tests.production.history import ProductionHistory, StepRecord
 from tests.production.infrastructure import RentedServers, open_infrastructure
 from tests.production.known_faults import KNOWN_FAULTS, KnownFault
@@ -155,6 +155,8 @@ def run_step(
     if not has_settled:
         step.violations += [*checks.check_errors(history), *checks.check_status(history)]
         return []
+    if operator.has_project:
+        _attempt(operator, partial(effects.wait_for_one_project_commit, operator))
     _attempt(operator, partial(_probe_isolation, operator))
     state = operator.read_state()
     step.violations += checks.check_step(history, state)

@@ -15,6 +15,7 @@ CI_STEPS = (
     "push_broken_start",
     "fork_masked",
     "restore_volume",
+    "deploy_project:2+deploy_project:3",
     "migrate+cut_all_power",
 )
 DEPLOY_STEPS = (
@@ -27,7 +28,9 @@ DEPLOY_STEPS = (
     "promote+back_up",
     "roll_back",
     "restart",
-    "compose_up:1",
+    "deploy_project:1",
+    "deploy_project:3+deploy_project:4",
+    "deploy_project:2+kill_leader:1",
 )
 RESTORE_STEPS = (
     "fork",
@@ -41,7 +44,7 @@ RESTORE_STEPS = (
     "switch_database",
     "import_orders",
     "undo_compose_migration",
-    "compose_up",
+    "deploy_project:5+deploy_project:0",
 )
 ADMINISTRATION_STEPS = (
     "rotate_password",
@@ -62,7 +65,7 @@ FAULT_STEPS = (
     "migrate+cut_all_power",
     "lose_node",
     "lose_cluster",
-    "back_up",
+    "deploy_project:2+back_up",
     "restore_earlier_cluster",
 )
 GATE_STEPS = (*DEPLOY_STEPS, *RESTORE_STEPS, *ADMINISTRATION_STEPS, *FAULT_STEPS)

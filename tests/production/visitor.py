@@ -62,8 +62,8 @@ class WebClient:
         headers = {"Content-Type": content_type, "Origin": f"https://{self.host}"}
         self._send("POST", path, body, headers, expected=f"302 {redirect}")
 
-    def submit(self, path: str) -> None:
-        self._send("POST", path, b"", {}, expected="200")
+    def submit(self, path: str, body: bytes = b"") -> str:
+        return self._send("POST", path, body, {}, expected="200")
 
     def _send(self, method: str, path: str, body: bytes | None, headers: dict[str, str], *, expected: str) -> str:
         cookie = "; ".join(f"{name}={value}" for name, value in self.cookies.items())

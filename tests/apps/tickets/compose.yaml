@@ -16,7 +16,9 @@ services:
     build: .
     ports: ["8080:8080"]
     scale: 2
-    environment: *database
+    environment:
+      <<: *database
+      VENUE: ${VENUE:?} # Only the first deploy sets it, so all others need the project's stored variables.
     # The worker starts first, so it already runs the new code when a new web process crashes.
     depends_on: {worker: {condition: service_started}}
   db:
