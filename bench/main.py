@@ -88,6 +88,7 @@ BENCHMARKS = {
     "dockerfile": Benchmark(2, ("dockerfile_build", "dockerfile_disk", "dockerfile_disk_all", "dockerfile_change")),
     "compose": Benchmark(2, ("compose_shared_build",)),
     "compose_rehearsal": Benchmark(3, ("compose_rehearsal",)),
+    "compose_push": Benchmark(5, ("compose_push", "compose_push_answer")),
     "dashboard": Benchmark(3, ("overview_paint", "overview_transfer", "open_pages_p99")),
     "hostile_deployer": Benchmark(12, ("hostile_deployer_p99",)),
     "largest_inputs": Benchmark(3, ("largest_inputs_p99", "largest_inputs_memory")),

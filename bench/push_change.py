@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from pathlib import Path
 
 from bench.idle import current_and_baseline_nodes
 from bench.measure import BASELINE_RELEASE, Row, interleave, row
@@ -28,6 +29,7 @@ class PushTimeline:
 
     first_new_answer_s: float
     last_old_answer_s: float
+    ended_s: float
     failed_request_count: int
     output: list[tuple[float, str]]
 
@@ -45,19 +47,14 @@ def timed_lines(lines: Iterable[str], started_s: float) -> list[tuple[float, str
     return [(time.monotonic() - started_s, line.rstrip()) for line in lines]
 
 
-class ShopRepository:
-    """One of `APPS`, deployed on one node."""
+class PushedShop:
+    """An app that serves the headline in `changed_file`. Its repository `directory` has the remote `flynn`."""
 
-    def __init__(self, lab: Sandbox, name: str) -> None:
-        sample, changed_file = APPS[name]
+    def __init__(self, lab: Sandbox, name: str, directory: Path, changed_file: str) -> None:
         self._lab, self._domain = lab, f"{name}.flynn.test"
-        self._directory = new_app(lab, name, ROOT / "tests/apps" / sample, "main")
-        self._changed_file = self._directory / changed_file
+        self._directory = directory
+        self._changed_file = directory / changed_file
         self._change_count = 0
-        lab.run("git", "push", "flynn", "main", cwd=self._directory)
-
-    def scale(self, web_count: int) -> None:
-        self._lab.run("flynn", "scale", f"web={web_count}", cwd=self._directory)
 
     def push_change(self) -> PushTimeline:
         """Change the headline in the app's code, push it, and request the page until git exits."""
@@ -74,12 +71,25 @@ class ShopRepository:
             while git.poll() is None and time.monotonic() < started_s + COMMAND_TIMEOUT_S:
                 answers.append((fetch_page(self._lab, self._domain), time.monotonic() - started_s))
                 time.sleep(POLL_INTERVAL_S)
+            ended_s = time.monotonic() - started_s
             git.kill()
         assert git.returncode == 0, "\n".join(line for _, line in output.result())
         old_times_s, new_times_s = ([time_s for page, time_s in answers if text in page] for text in (old, new))
         assert new_times_s, f"{self._domain} did not serve {new!r}"
         failed_count = len(answers) - len(old_times_s) - len(new_times_s)
-        return PushTimeline(new_times_s[0], old_times_s[-1], failed_count, output.result())
+        return PushTimeline(new_times_s[0], old_times_s[-1], ended_s, failed_count, output.result())
+
+
+class ShopRepository(PushedShop):
+    """One of `APPS`, deployed on one node."""
+
+    def __init__(self, lab: Sandbox, name: str) -> None:
+        sample, changed_file = APPS[name]
+        super().__init__(lab, name, new_app(lab, name, ROOT / "tests/apps" / sample, "main"), changed_file)
+        lab.run("git", "push", "flynn", "main", cwd=self._directory)
+
+    def scale(self, web_count: int) -> None:
+        self._lab.run("flynn", "scale", f"web={web_count}", cwd=self._directory)
 
 
 def compare_pushes(name: str, current: Sandbox, baseline: Sandbox, rounds: int) -> list[Row]:

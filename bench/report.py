@@ -125,6 +125,8 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "push_kit_cost": RowSpec("the same, compared with a node without a kit"),
         "compose_shared_build": RowSpec("first `flynn compose up` of three services that share one `build`"),
         "compose_rehearsal": RowSpec("`flynn compose up --rehearse` of one changed line in three such services"),
+        "compose_push": RowSpec("`git push` of one line in one of a project's five services, until git exits"),
+        "compose_push_answer": RowSpec("the same until the first new answer"),
         "dockerfile_build": RowSpec("first build of a Dockerfile with a 1 GB base and 20 steps"),
         "dockerfile_disk": RowSpec("peak disk space of that build, including the stored layers"),
         "dockerfile_disk_all": RowSpec("the same until the app answers, including the layers unpacked to run it"),
