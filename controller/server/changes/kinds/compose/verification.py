@@ -16,6 +16,7 @@ from controller.model.jobs import AppJob
 from controller.model.routes import AppProbe, NewRoute
 from controller.server.changes.engine.run import ChangeRun
 from controller.server.changes.steps.operations import not_serving, probe_app, serving_warning
+from discovery import clock
 
 STABLE_S = 2.0
 _PROTOCOL_HINT = f"for another protocol, set the label {HTTP_PORT_LABEL}=none"
@@ -35,7 +36,7 @@ class ProjectCheck:
         api = self._run.api
         configs = self._translation.apps
         first_jobs = {main: await api.send(LIST_JOBS(config.name)) for main, config in configs.items()}
-        await asyncio.sleep(STABLE_S)  # A job without a port is up as soon as it starts.
+        await asyncio.sleep(_time_until_stable_s([job for jobs in first_jobs.values() for job in jobs]))
         probes_by_id = {}
         for main, config in configs.items():
             probe = await probe_app(self._run, config.name, backend_timeout_s=START_TIMEOUT_S)
@@ -94,6 +95,16 @@ class ProjectCheck:
             run.print(f"{app:{app_width}}  {state:{state_width}}  {addresses}".rstrip())
         for line in warnings:
             run.print(line, is_notice=True)
+
+
+def _time_until_stable_s(jobs: list[AppJob]) -> float:
+    """Return how long to wait until every job that is up has run for `STABLE_S`.
+
+    A job without a port is up as soon as it starts, which does not show that it works. A rollout has usually watched
+    its jobs for longer than this already. The wait is bounded, because the clock of a job's node may be ahead.
+    """
+    last_started_at = max((job.started_at for job in jobs if job.type and job.state == "up"), default=0)
+    return min(STABLE_S, max(0, last_started_at + STABLE_S - clock.now_s()))
 
 
 def _up_jobs(jobs: list[AppJob]) -> set[tuple[str, str]]:
