@@ -36,7 +36,7 @@ class ProjectCheck:
         api = self._run.api
         configs = self._translation.apps
         first_jobs = {main: await api.send(LIST_JOBS(config.name)) for main, config in configs.items()}
-        await asyncio.sleep(_time_until_stable_s([job for jobs in first_jobs.values() for job in jobs]))
+        await asyncio.sleep(time_until_stable_s([job for jobs in first_jobs.values() for job in jobs]))
         probes_by_id = {}
         for main, config in configs.items():
             probe = await probe_app(self._run, config.name, backend_timeout_s=START_TIMEOUT_S)
@@ -97,7 +97,7 @@ class ProjectCheck:
             run.print(line, is_notice=True)
 
 
-def _time_until_stable_s(jobs: list[AppJob]) -> float:
+def time_until_stable_s(jobs: list[AppJob]) -> float:
     """Return how long to wait until every job that is up has run for `STABLE_S`.
 
     A job without a port is up as soon as it starts, which does not show that it works. A rollout has usually watched

@@ -13,7 +13,7 @@ from controller.compose.translate import translate_project
 from controller.compose.types import ComposePort, ComposeProject, ComposeService, ProjectState
 from controller.model.jobs import AppJob
 from controller.model.routes import AppProbe, RouteUrl
-from controller.server.changes.kinds.compose.verification import app_problem
+from controller.server.changes.kinds.compose.verification import STABLE_S, app_problem, time_until_stable_s
 from controller.server.changes.steps.operations import WARM_UP_S, probe_app
 from discovery import clock
 
@@ -38,6 +38,12 @@ def test_app_is_deployed_only_if_its_jobs_stay_up_and_answer(probe: AppProbe, la
     project = ComposeProject("p", {"web": ComposeService(image="app", ports=(ComposePort(80),))})
     config = translate_project(project, ProjectState()).apps["web"]
     assert re.search(problem, app_problem(config, probe, [JOB], [later_job]))
+
+
+@pytest.mark.parametrize(("age_s", "wait_s"), [(0.5, STABLE_S - 0.5), (60, 0), (-60, STABLE_S)])
+def test_verification_waits_only_for_the_youngest_job(age_s: float, wait_s: float) -> None:
+    jobs = [JOB, replace(JOB, started_at=clock.now_s() - age_s)]
+    assert time_until_stable_s(jobs) == pytest.approx(wait_s, abs=0.4)
 
 
 def _run(responses: Iterable[AppProbe]) -> Mock:
