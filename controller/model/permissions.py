@@ -426,7 +426,12 @@ def _may_add_service(commit: Principal, permission: Permission, target: AccessTa
 
     The handler that creates an app keeps it within the project. A new app has a default route, which the commit must be
     able to remove. It cannot add one, because a plan with a new route waits for an approval.
+
+    Nobody can approve the plan of a review copy, whose services must share their databases. An attachment needs this
+    permission on every app that already uses the resource, so the commit reaches only those of its own copy.
     """
+    if permission is Permission.RESOURCE_ATTACH:
+        return isinstance(target, App) and bool(target.fork) and _holds(commit, Permission.APP_UPDATE, target)
     if permission is Permission.ROUTE_WRITE:
         return isinstance(target, App) and not target.release_id and _holds(commit, Permission.APP_UPDATE, target)
     return permission is Permission.APP_CREATE
