@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from discovery import clock
 from tests.production import checks, installation
-from tests.production.history import OperatorCommand, RestoredMoment, Rewind, ShopPage
+from tests.production.history import PROJECT, OperatorCommand, RestoredMoment, Rewind, ShopPage
 from tests.production.operations import (
     DISASTER,
     WAL_LOSS_MAX_S,
@@ -192,6 +192,15 @@ def lose_cluster_in_deploy(operator: ClusterOperator, choice: int) -> None:
     commit, old_page = operator.repository.commit(has_migration=True), operator.history.states[-1].page
     lost_at = _lose_cluster_at(operator, push_line(commit), text, commit.page)
     _restore_newest(operator, lost_at, old_page, {**old_page, **commit.page})
+
+
+@operation(0)
+def lose_cluster_in_project_deploy(operator: ClusterOperator, _: int) -> None:
+    """The worker has the new commit, and the web service does not."""
+    commit = operator.project.commit()
+    line = f"git push {PROJECT} {commit.id}:refs/heads/main"
+    lost_at = _lose_cluster_at(operator, line, "Starting web", {PROJECT: str(commit.version)}, PROJECT)
+    _restore_newest(operator, lost_at, operator.history.states[-1].page)
 
 
 @operation(0)

@@ -25,6 +25,7 @@ REGRESSIONS = {
     "nodes-fail": "migrate+cut_all_power isolate_node:2 fill_disk:2 lose_node:1 lose_node:0 lose_cluster",
     "firewall-is-reloaded": "reload_firewall reload_saved_firewall reload_firewall_often",
     "kit-has-the-state-after-each-deploy": "set_variable " * 12 + "restore_earlier_cluster:5",
+    "project-is-restored-to-one-commit": "lose_cluster_in_project_deploy deploy_project:2",
 }
 
 
