@@ -108,7 +108,8 @@ def find_other_owners(
     """Return the routes of other owners that claim the domain of `route`: directly, as an alias or by a wildcard.
 
     HTTP and TCP routes claim the same names. A route for exactly this domain always counts. An alias or a wildcard
-    does not count if the owner already gets all requests that `route` would get.
+    does not count if the owner already gets all requests that `route` would get. For example, the owner of
+    `shop.example.com/` may add `shop.example.com/login`, although another app has `*.example.com`.
     """
     if not route.domain:
         return []

@@ -141,7 +141,9 @@ def list_attempts(session: Session, is_json: bool) -> None:
 @with_app
 def show_log(session: Session, number: int | None) -> None:
     """Print the end of a deploy's log, follow it while it runs, and exit with its status."""
-    attempt, _ = _print_log(session, _find(session, number), 0)
+    attempt, line_count = _print_log(session, _find(session, number), 0)
+    if not line_count:
+        output.print_notice("This deploy has no log. It has not run, or it was restored from a backup.")
     _report_result(attempt)
 
 

@@ -425,7 +425,8 @@ def _may_add_service(commit: Principal, permission: Permission, target: AccessTa
     """Return whether a commit needs this permission, beyond those of a deployer, to add a private service.
 
     The handler that creates an app keeps it within the project. A new app has a default route, which the commit must be
-    able to remove. It cannot add one, because a plan with a new route waits for an approval.
+    able to remove. This would also let it add a route to that app. A commit has no token, and acts only through
+    its deploy, which stops before a new route (`controller.server.changes.kinds.compose.approval`).
 
     Nobody can approve the plan of a review copy, whose services must share their databases. An attachment needs this
     permission on every app that already uses the resource, so the commit reaches only those of its own copy.

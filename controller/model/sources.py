@@ -154,9 +154,8 @@ class DeployAttempt(Struct, frozen=True, kw_only=True):
         if self.state == "cancelled":
             return ChangeCancelled(f"deploy {self.number} was cancelled", hint=f"see `{command}`")
         if self.state == "failed":
-            return ChangeFailed(
-                f"deploy {self.number} failed: {self.detail}", hint=f"see `{command} log {self.number}`"
-            )
+            hint = f"fix the cause, and deploy again; `{command} log {self.number}` repeats the log"
+            return ChangeFailed(f"deploy {self.number} failed: {self.detail}", hint=hint)
         return None
 
 

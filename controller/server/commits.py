@@ -9,6 +9,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
+from controller.client.compose.variables import env_file_templates, referenced_names
 from controller.compose.types import CheckoutOrder, CheckoutResult
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
 from controller.model.builds import StoredUpload
@@ -50,7 +51,7 @@ async def submit_commit(
     name = target.meta[COMPOSE_PROJECT_META_KEY]
     log.add([f"-----> Reading the project {target.name if target.fork else name}"])
     checkout = await _read_checkout(backend, target, settings, archive_digest)
-    log.add(f"       Compose: {warning}" for warning in checkout.warnings)
+    log.add(f"       Compose: {warning}" for warning in map(_mask_of(settings).apply, checkout.warnings))
 
     attempt = delivery.attempt
     approval = attempt.approval if attempt.approver else None
@@ -115,11 +116,24 @@ async def _read_checkout(backend: ApiBackend, target: App, settings: ProjectSett
         async with aclosing(backend.builds.read_stored(digest)) as archive:
             return await backend.compose.read_checkout(commits_caller(target.team_id or ""), order, archive)
     except Invalid as error:
-        # Compose quotes the value that it refuses, and every viewer of the project can read the attempt's log.
-        mask = SecretMask()
-        for name, value in (settings.env_files | settings.shell_variables | settings.variables).items():
-            mask.add(name, value)
+        mask = _mask_of(settings)
         raise Invalid(mask.apply(error.message), hint=mask.apply(error.hint)) from None
+
+
+def _mask_of(settings: ProjectSettings) -> SecretMask:
+    """Hide the project's variables. Compose quotes values, and every viewer of the project reads an attempt's log."""
+    mask = SecretMask()
+    templates = [item for text in settings.env_files.values() for item in env_file_templates(text)]
+    variables = settings.shell_variables | settings.variables
+    defined_names = {*variables, *dict(templates)}
+    for name, template in templates:
+        mask.add(name, template or "")
+        # Compose takes the rest of a password with a dollar sign for a variable, and warns that it is not set.
+        for rest in referenced_names(template or "") - defined_names:
+            mask.add(name, rest)
+    for name, value in (settings.env_files | variables).items():
+        mask.add(name, value)
+    return mask
 
 
 async def _store_contexts(

@@ -79,7 +79,8 @@ class _FileScope:
         """Return a node's absolute path. One that Compose opens is made relative, because its copy is elsewhere."""
         spelling = to_posix(self.text(node))
         path = _join(self.directory, spelling)
-        if is_input and posixpath.isabs(spelling):
+        # Without this, enough `..` would lead Compose out of the directory that has the copies.
+        if is_input and (posixpath.isabs(spelling) or ".." in PurePosixPath(spelling).parts):
             spelling = posixpath.relpath(path, self.directory)
         self.respell(node, spelling)
         return path

@@ -259,6 +259,7 @@ class DeliveryRunner:
         if isinstance(error, ApprovalRequired) and not target.fork:
             approval = msgspec.convert(error.detail[APPROVAL_DETAIL], Approval)
             waiting = active.delivery.with_details(approval=approval, approver=None, change_id="")
+            # Release 1.1.0 must be able to read the queue, and has no state for waiting. See `Delivery.needs_approval`.
             return replace(waiting, state="skipped", message=f"waits for approval: {approval.reasons[0]}")
         await self._record_commit(active, target, "" if error else active.delivery.commit)
         if error:

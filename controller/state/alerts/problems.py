@@ -147,7 +147,7 @@ def _due_at(delivery: Delivery) -> float:
 def approval_condition(app: App, delivery: Delivery) -> Condition:
     """Return the condition of a project whose latest commit is not deployed until someone approves its plan."""
     command = f"flynn -a {app.name} deploys"
-    message = f"Deploy {delivery.number} of {app.name} waits for approval, so the previous version still runs."
+    message = f"Deploy {delivery.number} of {app.name} waits for approval, so its commit is not deployed."
     hint = (
         f"To see its plan and approve it, run `{command} approve {delivery.number}`. "
         f"To reject it, run `{command} cancel {delivery.number}`."

@@ -56,6 +56,8 @@ GIT = GitBranch(url="https://git.example.test/team/shop.git", token="token-of-th
 WEB = {"build": "web", "entrypoint": ["serve"], "expose": ["80"]}
 WORKER = {"build": "worker", "entrypoint": ["work"]}
 VOLUME = {"volumes": ["data:/data"]}
+NETWORKS = {"front": {}, "back": {}, "bank": {"name": "bank_back"}, "proxy": {"external": True}}
+"""Compose drops the networks that no service uses."""
 
 
 @dataclass
@@ -68,7 +70,7 @@ class ConnectedProject:
     secret: str
 
     def commit(self, services: dict[str, Any], branch: str = "main", **files: str) -> str:
-        document = json.dumps({"services": services, "volumes": {"data": {}}})
+        document = json.dumps({"services": services, "volumes": {"data": {}}, "networks": NETWORKS})
         return self.repository.commit({"deploy.yaml": document, **files}, branch)
 
     async def ended(self, number: int) -> DeployAttempt:
@@ -198,6 +200,35 @@ async def test_commit_cannot_gain_a_name_a_grant_or_drop_data_without_an_approva
     assert [item.state for item in await project.client.send(LIST_ATTEMPTS("shop"))].count("needs_approval") == 1
 
 
+async def test_commit_cannot_join_a_network_or_open_a_service_without_an_approval(project: ConnectedProject) -> None:
+    web = WEB | {"networks": ["front"]}
+    worker = WORKER | {"networks": ["back"]}
+    await project.deploy_approved({"web": web, "worker": worker})
+    commits: dict[str, dict[str, Any]] = {
+        "shop-web joins the network bank_back": {"web": web | {"networks": ["front", "bank"]}, "worker": worker},
+        "shop-spy joins the network bank_back": {"web": web, "worker": worker, "spy": WORKER | {"networks": ["bank"]}},
+        "shop-worker is opened to the team": {"web": WEB, "worker": WORKER},
+        "shop-web is opened to the team": {"web": web | {"networks": ["front", "proxy"]}, "worker": worker},
+    }
+    for reason, services in commits.items():
+        attempt = await project.push(services)
+        assert attempt.approval, reason
+        assert reason in "\n".join(attempt.approval.reasons)
+    attempt = await project.push({"web": web | {"networks": ["front", "back"]}, "worker": worker, "mailer": worker})
+    assert attempt.state == "deployed", await project.log(attempt)
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+async def test_approval_does_not_cover_another_image(project: ConnectedProject, is_private: bool) -> None:
+    await project.client.send(EDIT_PROJECT("shop", body=ProjectEdit(values={"IMAGE": "seen"})))
+    waiting = await project.push({"web": WEB, "worker": {"image": "${IMAGE}", "entrypoint": ["work"]}})
+    await project.client.send(EDIT_PROJECT("shop", body=ProjectEdit(values={"IMAGE": "unseen"})))
+    waiting = await project.approve(waiting, is_private=is_private)
+    assert waiting.state == "needs_approval"
+    assert (await project.approve(waiting)).state == "deployed"
+    assert bool(await project.domains()) != is_private
+
+
 async def test_approval_is_for_one_commit_and_its_plan(project: ConnectedProject) -> None:
     await project.deploy_approved({"web": WEB})
     labeled = WEB | {"labels": {"flynn.routes": "80=${HOST}"}}
@@ -259,13 +290,18 @@ async def test_bad_commit_is_explained_in_its_record_and_changes_nothing(project
     outside.mkdir()
     (outside / "Dockerfile").write_text("MARKER=outside")
     (project.repository.directory / "link").symlink_to(outside)
-    await project.client.send(EDIT_PROJECT("shop", body=ProjectEdit(values={"SECRET": "MARKER-of-a-secret"})))
+    # Compose takes the end of the first value for a variable, and warns that it is not set.
+    env_files = {".env": "PW=abc$MARKERafterDollar\nPW2=MARKER-in-a-file\n"}
+    edit = ProjectEdit(values={"SECRET": "MARKER-of-a-secret"}, env_files=env_files)
+    await project.client.send(EDIT_PROJECT("shop", body=edit))
     leads_out = "is a link that leads out of the repository"
     for services, message in (
         ({"web": WEB | {"ports": 1}}, "cannot read the compose file"),
         ({"web": WEB | {"environment": {"A": "${ABSENT:?}"}}}, "ABSENT"),
         ({"web": WEB | {"ports": ["${SECRET}:80"]}}, "(hidden:SECRET)"),
+        ({"web": WEB | {"ports": ["${PW2}:80"]}}, "(hidden:PW2)"),
         ({"web": WEB | {"env_file": "link/Dockerfile"}}, leads_out),
+        ({"web": WEB | {"env_file": f"{'../' * 20}{outside}/Dockerfile"}}, "not found"),
         ({"web": WEB | {"env_file": str(outside / "Dockerfile")}}, "not found"),
         ({"web": WEB | {"build": "link"}}, leads_out),
         ({"web": WEB | {"build": str(outside)}}, "does not exist"),
@@ -280,6 +316,13 @@ async def test_bad_commit_is_explained_in_its_record_and_changes_nothing(project
         assert message in log
         assert "MARKER" not in log
         assert await project.release_ids() == before
+
+
+async def test_commit_is_read_on_a_node_whose_memory_is_reserved(project: ConnectedProject, host: ComposeHost) -> None:
+    await host.update_meta({"memory_bytes": str(300 * 2**20)})
+    await project.deploy_approved({"web": WEB | {"mem_limit": "200m"}})
+    attempt = await project.push({"web": WEB | {"mem_limit": "64m"}})
+    assert attempt.state == "deployed", await project.log(attempt)
 
 
 async def test_cancelled_deploy_returns_every_service_and_can_be_retried(

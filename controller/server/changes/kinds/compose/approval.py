@@ -7,11 +7,12 @@ the settings of a project's services, but not who can reach them, what they are 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
 from controller.model.app_config import AppConfig, to_document
+from controller.model.apps import TEAM_NETWORK, ProcessNetworks
 from controller.model.projects import APPROVAL_REASONS_MAX
 from controller.model.releases import PLACEHOLDER_PROCESS
 from controller.model.routes import NewRoute
@@ -31,6 +32,7 @@ def approval_reasons(project: ProjectPlan) -> list[str]:
     result of a step, which stays the same, and not its difference from a state that the deploy itself changes.
     """
     reasons = [f"{plan.target.name} {text}" for plan in project.apps.values() for text in _app_reasons(plan)]
+    reasons += _network_reasons(project)
     if any(not plan.snapshot.app.id for plan in project.apps.values()):
         # A renamed service looks like this. Its new app would start with empty volumes.
         reasons += [
@@ -53,8 +55,34 @@ def needed_grants(project: ProjectPlan) -> tuple[str, ...]:
 
 
 def plan_digest(project: ProjectPlan) -> str:
-    """Identify a plan by its changes and its reasons for an approval."""
-    return digest(json.dumps([sorted(project.summary().keys), sorted(approval_reasons(project))]), 16)
+    """Identify a plan by its changes, the lines that its approver reads, and its reasons for an approval."""
+    summary = project.summary()
+    return digest(json.dumps([sorted(summary.keys), sorted(summary.lines), sorted(approval_reasons(project))]), 16)
+
+
+def _network_reasons(project: ProjectPlan) -> Iterator[str]:
+    """Yield a sentence for each network that is new to the project, and for each service that opens to the team.
+
+    A compose file chooses the names of its networks, so a new name may be that of another project's private network.
+    """
+    old_networks: dict[tuple[str, str], set[str]] = {}
+    for main, plan in project.apps.items():
+        for type in plan.snapshot.deployed_types - {PLACEHOLDER_PROCESS}:
+            old_networks[main, type] = _network_names(plan.snapshot.app.networks or {}, type)
+    known_names = set[str]().union(*old_networks.values()) or {TEAM_NETWORK}
+
+    for main, plan in project.apps.items():
+        for type in plan.target.processes:
+            names = _network_names(project.translation.networks[main], type)
+            if TEAM_NETWORK in names - old_networks.get((main, type), known_names):
+                yield f"{plan.target.name} is opened to the team's other apps, for its process type {type}"
+            for name in sorted(names - known_names - {TEAM_NETWORK}):
+                yield f"{plan.target.name} joins the network {name}, for its process type {type}"
+
+
+def _network_names(networks: Mapping[str, ProcessNetworks], type: str) -> set[str]:
+    """Return the networks of a process type. One that has no entry is open to its team."""
+    return set(networks[type].names) if type in networks else {TEAM_NETWORK}
 
 
 def _app_reasons(plan: ConfigPlan) -> Iterator[str]:

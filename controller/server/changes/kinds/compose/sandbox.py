@@ -136,7 +136,7 @@ class ComposeSandbox:
         app = await dashboard_app(self._store)
         if app is None or not app.release_id:
             message = "Compose is part of the dashboard's image, and this cluster has no dashboard"
-            raise NotFound(message, hint="run `hostd doctor` on a node to see why")
+            raise NotFound(message, hint="try again after a restore has finished, or else run `hostd doctor` on a node")
         artifacts = await self._store.artifacts((await self._store.release(app.id, app.release_id)).artifact_ids)
         return JobSpec(
             id=f"compose-{secrets.token_hex(5)}",
@@ -154,7 +154,8 @@ class ComposeSandbox:
 
     async def _run(self, spec: JobSpec, request: AsyncIterator[bytes], timeout_s: float) -> bytes:
         await self._jobs.wait_for_hosts()
-        constraints = PlacementConstraints(("", ""), claim_of((), (), _LIMITS))
+        # It reserves no memory. Otherwise a node whose memory is all reserved could not deploy a lower limit.
+        constraints = PlacementConstraints(("", ""), claim_of((), (), _LIMITS, is_platform=True))
         if not (host_id := place(constraints, self._hosts.fleet.hosts_by_load())):
             raise NoHosts("no node can run the job that reads the compose file", hint="run `hostd doctor` on a node")
         host = self._hosts.by_id[host_id].client

@@ -220,25 +220,31 @@ class _ProjectDeploy:
         return await self._plan_project() if undeployed else project
 
     async def _check_commit(self, project: ProjectPlan, commit: CommitDeploy) -> None:
-        """Print the plan of a commit. Raise `ApprovalRequired` if it needs an approval that it has not got."""
-        approved = commit.approval
-        is_declined = bool(approved and approved.is_proposal_declined)
-        proposal = () if is_declined or commit.review_app_id else project.translation.proposal
-        if proposal:  # It is only a guess. Its route needs an approval like any other, which then accepts the guess.
-            self._planner.request = replace(self._request, published=(*(self._request.published or ()), *proposal))
-            project = await self._plan_project()
+        """Print the plan of a commit. Raise `ApprovalRequired` if it needs an approval that it has not got.
+
+        An approval has a digest and reasons. The digest must match the first plan, which the approver has read.
+        Later plans differ from it, because the deploy has made progress, so only their reasons are compared.
+        """
         if commit.review_app_id:  # Nobody can approve anything for it, so the rights of a commit are its limit.
             self._print_plan(project)
             await self._check(project)
             return
 
-        self._first_digest = approval.plan_digest(project)
-        if approved and approved.plan_digest == self._first_digest:
+        # A proposed URL is only a guess. Its route needs an approval like any other, which then accepts the guess.
+        # The approver has read the plan with that route, so the digest includes it even if it was declined.
+        approved = commit.approval
+        proposal = project.translation.proposal
+        proposed_project = await self._plan_with_urls(proposal) if proposal else project
+        self._first_digest = approval.plan_digest(proposed_project)
+        if not (approved and approved.is_proposal_declined):
+            project = proposed_project
+
+        is_approved_plan = approved is not None and approved.plan_digest == self._first_digest
+        if is_approved_plan:
             self._run.print("-----> Continuing with the approved plan")
         else:
             self._print_plan(project)
-        # Declining the proposal removes its route from the plan that the approver has seen.
-        if approved and approved.plan_digest != self._first_digest and not is_declined:
+        if approved and not is_approved_plan:
             reasons = approval.approval_reasons(project) or ["the plan has changed since it was approved"]
             raise self._approval_required(project, reasons, proposal)
         self._check_approval(project, proposal)
@@ -247,6 +253,14 @@ class _ProjectDeploy:
         except Forbidden as error:  # Someone else may have the rights that the commit or its approver lacks.
             reasons = [*approval.approval_reasons(project), approval.bounded_reason(error.message)]
             raise self._approval_required(project, reasons, proposal) from error
+
+    async def _plan_with_urls(self, published: tuple[str, ...]) -> ProjectPlan:
+        """Return the plan that further values of `--publish` would give. Later plans do not have them."""
+        self._planner.request = replace(self._request, published=(*(self._request.published or ()), *published))
+        try:
+            return await self._plan_project()
+        finally:
+            self._planner.request = self._request
 
     def _print_plan(self, project: ProjectPlan) -> None:
         summary = project.summary()

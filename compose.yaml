@@ -1,1 +1,0 @@
-{"name": "shop", "volumes": {"data": {}}, "services": {"web": {"image": "app:1", "entrypoint": ["serve"], "ports": ["80:80"], "labels": {"caddy": "a.example.com", "caddy.reverse_proxy": "{{upstreams}}"}}}}
