@@ -25,18 +25,22 @@ class TicketsCheckout:
         self._lock = threading.Lock()
 
     def commit(self, *, is_broken: bool = False) -> TicketsCommit:
-        """Commit the next version. A broken one drops the column that has the orders, and its web process crashes."""
+        """Write the next version, and commit it. Several threads may call this."""
         with self._lock:
-            self._version += 1
-            shutil.copytree(ROOT / "tests/apps/tickets", self.directory, dirs_exist_ok=True)
-            (self.directory / "VERSION").write_text(str(self._version))
-            if not (self.directory / "base").exists():
-                _write_base_image(self.directory / "base")
-            if is_broken:
-                with (self.directory / "migrate.sql").open("a") as file:
-                    print("ALTER TABLE tickets DROP COLUMN seat;", file=file)
-                (self.directory / "web.sh").write_text("echo The web process crashes; exit 1\n")
+            self.write_next_version(is_broken=is_broken)
             return TicketsCommit(commit_all(self.directory), self._version)
+
+    def write_next_version(self, *, is_broken: bool = False) -> None:
+        """A broken version drops the column that has the orders, and its web process crashes."""
+        self._version += 1
+        shutil.copytree(ROOT / "tests/apps/tickets", self.directory, dirs_exist_ok=True)
+        (self.directory / "VERSION").write_text(str(self._version))
+        if not (self.directory / "base").exists():
+            _write_base_image(self.directory / "base")
+        if is_broken:
+            with (self.directory / "migrate.sql").open("a") as file:
+                print("ALTER TABLE tickets DROP COLUMN seat;", file=file)
+            (self.directory / "web.sh").write_text("echo The web process crashes; exit 1\n")
 
 
 def _write_base_image(directory: Path) -> None:
