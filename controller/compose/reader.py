@@ -138,11 +138,10 @@ def _run_config(
         # Compose repeats its error for every use of a variable.
         missing = {match[1]: match[2] for line in lines if (match := _MISSING_VARIABLE.search(line))}
         if missing:
-            advice = "".join(f"\n  {name}{text}" for name, text in missing.items() if text)
-            raise Invalid(
-                f"the compose file requires a value for {', '.join(missing)}{advice}"[:2000],
-                hint="set it in .env, or with `flynn compose env set NAME=VALUE` (for review copies, add --review)",
-            )
+            explanations = "".join(f"\n{name}{text}" for name, text in missing.items() if text)
+            hint = "set each in .env, or with `flynn compose env set NAME=VALUE` (for review copies, add --review)"
+            message = f"the compose file requires a value for {', '.join(missing)}"
+            raise Invalid(message[:2000], hint=hint + explanations[:2000])
         reason = " ".join(line.strip() for line in lines if not _LOG_LINE.fullmatch(line))[:2000]
         reason = reason or "it was killed, probably for lack of memory"
         raise Invalid(f"Compose {COMPOSE_VERSION} cannot read the compose file: {reason}", hint="correct the file")
