@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -76,12 +78,20 @@ def connect(node: Machine, gitea: GiteaServer, *options: str) -> None:
     assert result.status == 0, result.text
 
 
-def app_names(node: Machine) -> set[str]:
-    return {app["name"] for app in json.loads(node.run("flynn", "apps", "--json"))}
+def app_and_resource_names(node: Machine) -> set[str]:
+    lists = (node.run("flynn", "apps", "--json"), node.run("flynn", "resource", "list", "--all", "--json"))
+    return {item["name"] for text in lists for item in json.loads(text)}
 
 
-def job_ids(node: Machine, app: str) -> set[str]:
-    return {job["id"] for job in json.loads(node.run("flynn", "-a", app, "ps", "--json")) if job["state"] == "up"}
+def only_job(node: Machine, app: str) -> Any:
+    (job,) = (job for job in json.loads(node.run("flynn", "-a", app, "ps", "--json")) if job["state"] == "up")
+    return job
+
+
+def can_connect(node: Machine, client_app: str, server_app: str) -> bool:
+    server = only_job(node, server_app)
+    command = ("timeout", "5", "wget", "-qO-", f"http://{server['host_ip']}:{server['ports'][0]}")
+    return node.try_run("hostd", "exec", only_job(node, client_app)["id"], "--", *command).status == 0
 
 
 @pytest.fixture
@@ -170,11 +180,12 @@ def test_commits_and_pull_requests_deploy_a_whole_project(node: Machine, gitea: 
     fetch(node, f"{production}/cgi-bin/api/order?production")
     assert json.loads(fetch(node, f"{production}/cgi-bin/api/tickets")).keys() == {"production"}
 
-    api_jobs, api_builds = job_ids(node, "shop-api"), node.run("flynn", "-a", "shop-api", "release", "--json")
+    api_job = only_job(node, "shop-api")
     gitea.wait_for_status(gitea.push("", **{"web/index.html": "two"}), "flynn/shop", "success")
     assert fetch(node, production) == "two"
-    assert job_ids(node, "shop-api") == api_jobs
-    assert node.run("flynn", "-a", "shop-api", "release", "--json") == api_builds
+    assert only_job(node, "shop-api")["id"] == api_job["id"]
+    log = node.run(*FLYNN, "deploys", "log")
+    assert set(re.findall(r"Building (shop-\w+)", log)) == {"shop-web"}
 
     node.run("bash", "-c", PUSH_SCRIPT, "bash", gitea.clone.git("remote", "get-url", "origin"))
     assert fetch(node, production) == "pushed"
@@ -186,7 +197,7 @@ def test_commits_and_pull_requests_deploy_a_whole_project(node: Machine, gitea: 
     assert fetch(node, production) == "pushed"
 
     node.run(*FLYNN, "review", "enable")
-    apps = app_names(node)
+    names = app_and_resource_names(node)
     commit = gitea.push("", "fix", **{"web/index.html": "fixed"})
     pull = gitea.call("pulls", {"title": "Fix", "head": "fix", "base": "main"})
     review = gitea.wait_for_status(commit, "flynn/shop/review", "success")["target_url"]
@@ -194,6 +205,8 @@ def test_commits_and_pull_requests_deploy_a_whole_project(node: Machine, gitea: 
     fetch(node, f"{review}/cgi-bin/api/order?review")
     assert json.loads(fetch(node, f"{review}/cgi-bin/api/tickets")).keys() == {"review"}
     assert json.loads(fetch(node, f"{production}/cgi-bin/api/tickets")).keys() == {"production"}
+    assert can_connect(node, "shop-api", "shop-web")
+    assert not can_connect(node, "shop-review-fix-api", "shop-web")
 
     gitea.call(f"pulls/{pull['number']}", {"state": "closed"}, method="PATCH")
-    wait_until("the review copy is deleted", lambda: app_names(node) == apps, 180)
+    wait_until("the review copy is deleted", lambda: app_and_resource_names(node) == names, 180)

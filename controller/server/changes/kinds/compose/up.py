@@ -23,7 +23,7 @@ from controller.model.endpoints.jobs import RUN_JOB
 from controller.model.errors import ApprovalRequired, ChangeFailed, ReleaseOutdated
 from controller.model.jobs import NewJob
 from controller.model.permissions import Permission
-from controller.model.projects import APPROVAL_DETAIL, APPROVAL_REASONS_MAX, Approval, CommitDeploy
+from controller.model.projects import APPROVAL_DETAIL, APPROVAL_REASONS_MAX, COPY_PROJECT_PREFIX, Approval, CommitDeploy
 from controller.model.releases import BUILD_ENV_META_KEY, IMAGE_DIGEST_META_KEY, NewRelease, ProcessImage
 from controller.server.changes.deploy import all_steps, deploy
 from controller.server.changes.engine import locks
@@ -128,7 +128,7 @@ async def run_up(sandbox: ComposeSandbox, run: ChangeRun, digest_key: str) -> No
     was_rehearsed = plan.is_rehearsed or run.recall(_FETCHED_KEY)
     if request.is_rehearsed and not was_rehearsed and any(app.target for app in plan.apps):
         run.print("The rehearsal was skipped, because no service has got new code")
-    await project.check.report(request.project.name)
+    await project.check.report(request.project.name.removeprefix(COPY_PROJECT_PREFIX))
 
 
 def _command(request: ComposeRequest) -> str:
