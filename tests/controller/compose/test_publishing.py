@@ -101,6 +101,11 @@ def test_option_replaces_the_labels_and_a_shared_domain_joins_no_apps() -> None:
     assert result.apps.keys() == {"front", "api"}
 
 
+def test_option_without_a_host_keeps_the_labels() -> None:
+    """An accepted proposal is stored as such an option, and a later commit may add labels."""
+    assert addresses(translated(CLUSTER, ["a:8000"], a=traefik())).keys() == {"a.test/", "p-a.c.test/"}
+
+
 @pytest.mark.parametrize("entry", ["other", "a:0", "a:x", "a=a.test,1=b.test", "a=https://a.test"])
 def test_invalid_option_is_refused(entry: str) -> None:
     assert translated(CLUSTER, [entry], a=EXPOSED).remarks.refusals
