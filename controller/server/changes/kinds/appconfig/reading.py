@@ -94,9 +94,13 @@ async def plan_config(
     source_digest: str = "",
     has_default_route: bool = True,
     grants: Collection[str] = (),
+    snapshot: AppSnapshot | None = None,
 ) -> planning.ConfigPlan:
-    """Validate a configuration and compare it with the app `config.name`. See `planning.plan`."""
-    snapshot = await read_snapshot(api, parse_app_name(config.name))
+    """Validate a configuration and compare it with the app `config.name`. See `planning.plan`.
+
+    A caller that has just read that app passes its `snapshot`.
+    """
+    snapshot = snapshot or await read_snapshot(api, parse_app_name(config.name))
     await api.charge(config)
     plan = partial(
         planning.plan,

@@ -38,7 +38,8 @@ from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.records import digest
 from controller.server.changes.kinds.appconfig.diff import without_secrets
 from controller.server.changes.kinds.appconfig.planning import ConfigPlan
-from controller.server.changes.kinds.appconfig.reading import plan_config, read_config
+from controller.server.changes.kinds.appconfig.reading import plan_config, read_snapshot
+from controller.server.changes.kinds.appconfig.snapshot import AppSnapshot, current_config
 from controller.server.changes.kinds.compose.images import pending_images, source_name
 from controller.server.changes.kinds.compose.report import format_plan, replaces_jobs
 from controller.server.changes.kinds.compose.sandbox import ComposeSandbox
@@ -129,7 +130,8 @@ class ProjectPlanner:
 
     async def plan(self) -> ProjectPlan:
         """Plan all apps. The translation's remarks receive every reason to refuse the project."""
-        request, state = self.request, await self._read_state()
+        request = self.request
+        state, snapshots = await self._read_state()
         order = TranslateOrder(
             replace(request.project, name=request.project.name.removeprefix(COPY_PROJECT_PREFIX)),
             state,
@@ -152,7 +154,7 @@ class ProjectPlanner:
                 remarks.refuse(main, f"ports: {port} is published by several services")
             try:
                 check_maxima(config)
-                plan = await self._plan_app(main, config)
+                plan = await self._plan_app(main, config, snapshots.get(config.name))
                 changes = network_changes(plan.snapshot.app.networks or {}, translation.networks[main])
                 plans[main] = dataclasses.replace(plan, changes=[*plan.changes, *changes])
             except Invalid as error:
@@ -183,7 +185,7 @@ class ProjectPlanner:
             processes[type] = replace(config.processes[type], image=image)
         return replace(config, processes=config.processes | processes)
 
-    async def _plan_app(self, main: str, config: AppConfig) -> ConfigPlan:
+    async def _plan_app(self, main: str, config: AppConfig, snapshot: AppSnapshot | None) -> ConfigPlan:
         plan = await plan_config(
             self._api,
             config,
@@ -191,6 +193,7 @@ class ProjectPlanner:
             source_digest=context_of(self.request, config).digest,
             has_default_route=False,
             grants=self.request.grants or (),
+            snapshot=snapshot,
         )
         pulls = self.request.pulls and main not in self.pulled_services
         if pulls and config.source and config.source.image and not plan.deploys_source:
@@ -198,17 +201,20 @@ class ProjectPlanner:
             return dataclasses.replace(plan, deploys_source=True, changes=[*plan.changes, change])
         return plan
 
-    async def _read_state(self) -> ProjectState:
+    async def _read_state(self) -> tuple[ProjectState, dict[str, AppSnapshot]]:
+        """Return what the translation needs to know, and the snapshots of the project's apps by their names."""
         apps = await self._api.send(LIST_APPS())
         own_apps = project_apps(apps, self.request.project.name)
         if any(app.meta.get(COMPOSE_PROJECT_META_KEY) == self.request.project.name for app in apps):
             await self._check_members(apps)
-        return ProjectState(
-            {main: await self._read_app(main, app) for main, app in own_apps.items()},
+        snapshots = {app.name: await read_snapshot(self._api, app.id) for app in own_apps.values()}
+        state = ProjectState(
+            {main: await self._read_app(main, snapshots[app.name]) for main, app in own_apps.items()},
             frozenset(app.name for app in apps),
             frozenset(resource.name for resource in await self._api.send(LIST_RESOURCES())),
             domain=(await self._api.send(GET_CLUSTER())).domain,
         )
+        return state, snapshots
 
     async def _check_members(self, apps: Sequence[App]) -> None:
         """Raise `Conflict` if the code and the secrets could reach an app that the caller does not mean.
@@ -233,9 +239,11 @@ class ProjectPlanner:
             hint = f"choose another name with -p NAME; to change that project, {advice}"
             raise Conflict(f"the project {name} belongs to {'another' if team_id else 'no'} team", hint=hint)
 
-    async def _read_app(self, main: str, app: App) -> DeployedApp:
+    async def _read_app(self, main: str, snapshot: AppSnapshot) -> DeployedApp:
+        app = snapshot.app
         volumes = await self._api.send(LIST_VOLUMES(app.id))
-        config, prefix = without_secrets(await read_config(self._api, app.id)), f"{main}/"
+        config = without_secrets(current_config(snapshot))
+        prefix = f"{main}/"
         images = {
             type: await _read_image(self._api, app.id, type) for type, item in config.processes.items() if item.image
         }
