@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -44,15 +44,31 @@ async def find_app(api: CallerApi, name_or_id: str) -> App | None:
 async def read_snapshot(api: CallerApi, name: str) -> AppSnapshot:
     """Read the records of an app, which need not exist. Raises `RecordUnreadable`."""
     app = await find_app(api, name) or App(id="", name=name)
-    snapshot = AppSnapshot(
+    snapshot = await _read_cluster_records(api, app)
+    return await _with_own_records(api, snapshot) if app.id else snapshot
+
+
+async def read_snapshots(api: CallerApi, apps: Sequence[App]) -> list[AppSnapshot]:
+    """Read the records of several existing apps. Those of the whole cluster are read only once."""
+    if not apps:
+        return []
+    common = await _read_cluster_records(api, apps[0])
+    own_apps = [await api.send(GET_APP(app.id)) for app in apps]
+    return [await _with_own_records(api, dataclasses.replace(common, app=app)) for app in own_apps]
+
+
+async def _read_cluster_records(api: CallerApi, app: App) -> AppSnapshot:
+    return AppSnapshot(
         app=app,
         domain=(await api.send(GET_CLUSTER())).domain,
         app_names={item.id: item.name for item in await api.send(LIST_APPS())},
         routes=await api.send(LIST_ALL_ROUTES()),
         resources=await api.send(LIST_RESOURCES()),
     )
-    if not app.id:
-        return snapshot
+
+
+async def _with_own_records(api: CallerApi, snapshot: AppSnapshot) -> AppSnapshot:
+    app = snapshot.app
     await _require_readable(api, app)
     return dataclasses.replace(
         snapshot,

@@ -38,7 +38,7 @@ from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.records import digest
 from controller.server.changes.kinds.appconfig.diff import without_secrets
 from controller.server.changes.kinds.appconfig.planning import ConfigPlan
-from controller.server.changes.kinds.appconfig.reading import plan_config, read_snapshot
+from controller.server.changes.kinds.appconfig.reading import plan_config, read_snapshots
 from controller.server.changes.kinds.appconfig.snapshot import AppSnapshot, current_config
 from controller.server.changes.kinds.compose.images import pending_images, source_name
 from controller.server.changes.kinds.compose.report import format_plan, replaces_jobs
@@ -207,14 +207,14 @@ class ProjectPlanner:
         own_apps = project_apps(apps, self.request.project.name)
         if any(app.meta.get(COMPOSE_PROJECT_META_KEY) == self.request.project.name for app in apps):
             await self._check_members(apps)
-        snapshots = {app.name: await read_snapshot(self._api, app.id) for app in own_apps.values()}
+        snapshots = await read_snapshots(self._api, list(own_apps.values()))
         state = ProjectState(
-            {main: await self._read_app(main, snapshots[app.name]) for main, app in own_apps.items()},
+            {main: await self._read_app(main, snapshot) for main, snapshot in zip(own_apps, snapshots, strict=True)},
             frozenset(app.name for app in apps),
             frozenset(resource.name for resource in await self._api.send(LIST_RESOURCES())),
             domain=(await self._api.send(GET_CLUSTER())).domain,
         )
-        return state, snapshots
+        return state, {snapshot.app.name: snapshot for snapshot in snapshots}
 
     async def _check_members(self, apps: Sequence[App]) -> None:
         """Raise `Conflict` if the code and the secrets could reach an app that the caller does not mean.
