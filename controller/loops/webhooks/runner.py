@@ -283,7 +283,10 @@ class DeliveryRunner:
         if attempt.image_reference:
             return replace(new, image_reference=attempt.image_reference)
         _, git = await self._webhooks.get(active.app.id)
-        new = replace(new, git=replace(git, branch=delivery.ref_name), commit=delivery.commit or UNSET)
+        # After an interruption, a plain delivery takes the latest commit again. A checked or approved one may not.
+        follows_branch = attempt.trigger == "webhook" and not delivery.forge and not attempt.approval
+        commit = "" if follows_branch else delivery.commit
+        new = replace(new, git=replace(git, branch=delivery.ref_name), commit=commit or UNSET)
         if attempt.trigger != "webhook":  # A user who asks for the same commit again may have changed a variable.
             return new
         return replace(new, skip_commit=(await self._attempts.queue(active.app.id)).commits.get(target.id, ""))
