@@ -43,6 +43,13 @@ async def read_settings(store: Store, members: Sequence[App]) -> ProjectSettings
     return max(filter(None, copies), key=lambda copy: copy.number, default=ProjectSettings())
 
 
+def check_settings_size(settings: ProjectSettings) -> None:
+    """Raise `Invalid` if settings are too large to be stored."""
+    if len(msgspec.json.encode(settings)) > SETTINGS_MAX_BYTES:
+        message = f"the project's variables and env files exceed {SETTINGS_MAX_BYTES // 1024} KiB"
+        raise Invalid(message, hint="mount large values as files")
+
+
 async def change_settings(
     store: Store, members: Sequence[App], change: Callable[[ProjectSettings], ProjectSettings]
 ) -> ProjectSettings:
@@ -60,9 +67,7 @@ async def change_settings(
         new = change(old)
         if new != old:
             new = replace(new, number=old.number + 1)
-        if len(msgspec.json.encode(new)) > SETTINGS_MAX_BYTES:
-            message = f"the project's variables and env files exceed {SETTINGS_MAX_BYTES // 1024} KiB"
-            raise Invalid(message, hint="mount large values as files")
+        check_settings_size(new)
         if new.number and new != own_copy:
             await transaction.put(tables.PROJECT_SETTINGS, first.id, new)
         return new

@@ -6,12 +6,16 @@ import json
 import re
 import subprocess
 import textwrap
+import tomllib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from controller.model.compose import ComposeInputs
+from controller.model.endpoints.compose import RESOLVE_PROJECT
 from discovery.wire.errors import NotFound
 from tests.support.waiting import wait_until
 from vagrant.lab.registry import LabRegistry
@@ -144,11 +148,16 @@ def test_refused_files_change_nothing(project: ComposeDirectory) -> None:
 
 
 def test_compose_cannot_open_the_nodes_files(project: ComposeDirectory) -> None:
-    # The client runs on the node. This path leaves the directory of the uploaded copies, and names the original.
-    root = "../" * (len(project.path.parts) + 4)
-    project.write("compose.yaml", f"services: {{a: {{image: a, env_file: {root}{project.path}/node.env}}}}")
+    # This path leaves the directory of the uploaded copies. `flynn` would normalize it, so the API is called directly.
     project.write("node.env", "A=1")
-    assert "node.env not found" in project.fail()
+    text = f"services: {{a: {{image: a, env_file: {'../' * 20}{project.path}/node.env}}}}"
+    inputs = ComposeInputs(contents=(("/shop/compose.yaml", text.encode()),), files=("/shop/compose.yaml",))
+    sandbox = project.sandbox
+    key = tomllib.loads((sandbox.home / ".flynnrc").read_text())["cluster"][0]["key"]
+    project.write("headers", f"Authorization: Bearer {key}\nContent-Type: application/json\n")
+    options = ("-sSk", "--noproxy", "*", "--connect-to", f"::{sandbox.host_ip}:", "-H", f"@{project.path}/headers")
+    url = f"https://controller.localhost{RESOLVE_PROJECT(body=inputs).path}"
+    assert "node.env not found" in sandbox.run("curl", *options, "-d", msgspec.json.encode(inputs).decode(), url).out
 
 
 def test_crashing_client_is_retried_and_a_silent_port_is_not_deployed(project: ComposeDirectory) -> None:

@@ -104,8 +104,13 @@ def with_delivery(queue: DeliveryQueue, delivery: Delivery) -> DeliveryQueue:
 
 
 def next_delivery(queue: DeliveryQueue, *, is_review: bool) -> Delivery | None:
-    """Return the running delivery of the app or of its review apps, or else the next one to run."""
-    pending = (item for item in queue.deliveries if item.is_pending and not item.is_waiting)
+    """Return the running delivery of the app or of its review apps, or else the next one to run.
+
+    None starts during a `flynn compose up`, because a commit must be read with the variables that it stores at its end.
+    """
+    pending = [item for item in queue.deliveries if item.is_pending and not item.is_waiting]
+    if not is_review and any(item.attempt.runs_in == "change" for item in pending):
+        pending = [item for item in pending if item.state == "running"]
     own = (item for item in pending if item.is_review == is_review and item.attempt.runs_in == "leader")
     return min(own, key=lambda item: item.state != "running", default=None)
 

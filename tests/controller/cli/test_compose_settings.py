@@ -79,6 +79,18 @@ async def test_upload_is_deployed_like_the_last_compose_up(
     assert "--drop-privileges api" in result.err
 
 
+async def test_failed_deploy_does_not_store_its_variables(
+    flynn: AsyncFlynnRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service = {"image": "${IMAGE:-app}", "entrypoint": ["serve"]}
+    Path("compose.yaml").write_text(json.dumps({"name": "shop", "services": {"api": service}}))
+    await flynn("compose", "up", "-y")
+    monkeypatch.setenv("IMAGE", "missing")
+    await flynn("compose", "up", "-y", code=64)
+    monkeypatch.delenv("IMAGE")
+    assert "No changes" in (await flynn("compose", "up", "-y")).out
+
+
 async def test_project_of_an_earlier_release_is_not_deployed_with_empty_variables(
     flynn: AsyncFlynnRunner, client: FullControllerClient, real_controller: ControllerDaemon
 ) -> None:

@@ -28,7 +28,7 @@ from controller.state.certificates.acme.names import select_names
 from controller.state.provisioning import AppProvisioner
 from controller.state.store import ControllerStore
 from controller.state.webhooks.attempts import AttemptLog, DeployAttempts
-from controller.state.webhooks.queue import enqueue
+from controller.state.webhooks.queue import enqueue, next_delivery
 from controller.state.webhooks.service import WebhookService, check_source
 from discovery.wire.errors import DeadlineExceeded, Invalid
 from discovery.wire.http.client import HttpClient
@@ -281,3 +281,10 @@ async def test_blocked_review_apps_do_not_delay_their_parents(controller: Contro
             await attempts.change_queue(name, partial(enqueue, delivery=delivery, pull=None))
         await asyncio.sleep(2)
     assert [item.state for item in (await attempts.queue(parents[0])).deliveries] == ["running", "released"]
+
+
+def test_delivery_does_not_start_during_a_compose_up() -> None:
+    compose_up = Delivery(number=1, event="deploy", action="deploy", state="running").with_details(runs_in="change")
+    push = Delivery(number=2, event="push", action="deploy")
+    assert next_delivery(DeliveryQueue(deliveries=(compose_up, push)), is_review=False) is None
+    assert next_delivery(DeliveryQueue(deliveries=(push,)), is_review=False) == push

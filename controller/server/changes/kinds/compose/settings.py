@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 from msgspec import UNSET
@@ -14,7 +15,7 @@ from controller.model.errors import ReleaseOutdated
 from controller.model.permissions import Permission
 from controller.model.projects import ProjectEdit, ProjectOptions, ProjectSettings, published_service
 from controller.server.changes.engine.caller import CallerApi
-from controller.state.projects import change_settings, project_members, read_settings
+from controller.state.projects import change_settings, check_settings_size, project_members, read_settings
 from discovery.wire.errors import Forbidden
 
 
@@ -56,13 +57,16 @@ def _for_present_services(options: ProjectOptions, request: ComposeRequest) -> P
     )
 
 
-async def store_edit(api: CallerApi, app: App, request: ComposeRequest) -> None:
-    """Apply a request's `edit` to the project of `app`. This must happen before any job uses a generated secret."""
+async def store_edit(api: CallerApi, app: App, request: ComposeRequest, *, is_only_generated: bool = False) -> None:
+    """Apply a request's `edit` to the project of `app`, or only its generated secrets. Raises `ServiceError`.
+
+    In either case, the size of the whole edit and the caller's right to make it are checked.
+    """
     edit = request.edit
     if not edit:
         return
 
-    def edited(old: ProjectSettings) -> ProjectSettings:
+    def edited(edit: ProjectEdit, old: ProjectSettings) -> ProjectSettings:
         stored = old.variables | old.shell_variables
         if any(stored.get(name, value) != value for name, value in (request.project.generated or {}).items()):
             # Data may already depend on the stored password, so it is never replaced with a generated one.
@@ -73,9 +77,12 @@ async def store_edit(api: CallerApi, app: App, request: ComposeRequest) -> None:
     members = await project_members(api.store, app)
     old = await read_settings(api.store.raw, members)
     for member in members:
-        if edited(old) != old and not await api.can(Permission.DEPLOYMENT_CREATE, member):
+        if edited(edit, old) != old and not await api.can(Permission.DEPLOYMENT_CREATE, member):
             message = (
                 f"changing the options or variables of {request.project.name} needs the deployer role on all its apps"
             )
             raise Forbidden(message, hint="an admin can grant a role on the team with `flynn user grant`")
-    await change_settings(api.store.raw, members, edited)
+    check_settings_size(edited(edit, old))
+    if is_only_generated:
+        edit = ProjectEdit(scope="shell", values=request.project.generated or {})
+    await change_settings(api.store.raw, members, partial(edited, edit))

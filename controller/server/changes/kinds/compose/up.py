@@ -24,7 +24,13 @@ from controller.model.errors import ApprovalRequired, ChangeFailed, ReleaseOutda
 from controller.model.jobs import NewJob
 from controller.model.permissions import Permission
 from controller.model.projects import APPROVAL_DETAIL, APPROVAL_REASONS_MAX, COPY_PROJECT_PREFIX, Approval, CommitDeploy
-from controller.model.releases import BUILD_ENV_META_KEY, IMAGE_DIGEST_META_KEY, NewRelease, ProcessImage
+from controller.model.releases import (
+    BUILD_ENV_META_KEY,
+    IMAGE_DIGEST_META_KEY,
+    PLACEHOLDER_PROCESS,
+    NewRelease,
+    ProcessImage,
+)
 from controller.server.changes.deploy import all_steps, deploy
 from controller.server.changes.engine import locks
 from controller.server.changes.engine.caller import CallerApi
@@ -125,6 +131,8 @@ async def run_up(sandbox: ComposeSandbox, run: ChangeRun, digest_key: str) -> No
             notice = f"The plan was not applied completely. `{_command(request)}` continues with the rest."
             run.print(notice, is_notice=True)
         raise
+    if plan.apps:
+        await store_edit(run.api, plan.apps[0].app, request)
     was_rehearsed = plan.is_rehearsed or run.recall(_FETCHED_KEY)
     if request.is_rehearsed and not was_rehearsed and any(app.target for app in plan.apps):
         run.print("The rehearsal was skipped, because no service has got new code")
@@ -178,7 +186,10 @@ class _ProjectDeploy:
             return
         if not self._request.commit and project.summary().lines:  # A commit's attempt has submitted this change.
             await record_attempt(self._run, app)
-        await store_edit(self._run.api, app, self._request)
+        # Generated secrets are stored before any job uses them. The other settings wait for the deploy to succeed,
+        # or every later deploy would repeat a wrong value. A first deploy is not undone, so it stores them at once.
+        is_deployed = any(plan.snapshot.deployed_types - {PLACEHOLDER_PROCESS} for plan in project.apps.values())
+        await store_edit(self._run.api, app, self._request, is_only_generated=is_deployed)
 
     async def _first_plan(self) -> ProjectPlan:
         run = self._run
