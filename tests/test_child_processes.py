@@ -15,7 +15,7 @@ DAEMON_PACKAGES = (
     "controller/state",
 )
 SPAWN_FUNCTIONS = ("asyncio.create_subprocess_exec", "subprocess.Popen", "subprocess.check_output", "subprocess.run")
-ONE_OFF_JOB_FILES = {"controller/compose/reader.py"}
+ONE_OFF_JOB_FILES = {"controller/compose/checkout.py", "controller/compose/reader.py"}
 
 
 def test_daemons_start_their_children_in_a_new_session() -> None:

@@ -327,7 +327,8 @@ def test_fetch_job_finds_a_dockerfile_and_refuses_lfs_pointers(
     remote = new_build(tools, {".git/HEAD": "abc\n", f"api/{name}": "", ".gitattributes": "big filter=lfs"}).app
     tools.add("git", f'[ "$1" != checkout ] || cp -r {remote}/. .')
     assert compile.main() == 0
-    assert json.loads(blob_server.blobs["result"]) == {"commit": "abc", "has_dockerfile": name == "Dockerfile"}
+    result = {"commit": "abc", "commit_log": "", "has_dockerfile": name == "Dockerfile"}
+    assert json.loads(blob_server.blobs["result"]) == result
     expected = {"FETCH_USER": user, "FETCH_TOKEN": "t", "GIT_ALLOW_PROTOCOL": "http:https"}
     assert tools.environment("git").items() >= expected.items()
     assert {"url.https://a.test:1/.insteadOf", "git@a.test:"} <= set(tools.environment("git").values())

@@ -120,14 +120,14 @@ async def test_routes_that_were_removed_or_added_by_hand_stay_so(
     flynn: AsyncFlynnRunner, client: FullControllerClient
 ) -> None:
     ports = [{"target": 53, "protocol": "udp"}]
-    await deploy(flynn, ports=ports)
+    await deploy(flynn, ports=ports, expose=["81"])
     (route,) = await client.send(LIST_ROUTES("shop-api"))
     await client.send(REMOVE_ROUTE("shop-api", route.id))
-    await flynn("route", "add", "tcp", "--service", "shop-api--other")
+    await flynn("route", "add", "tcp")
 
-    assert (await deploy(flynn, ports=ports)).startswith("No changes")
+    assert (await deploy(flynn, ports=ports, expose=["81"])).startswith("No changes")
     await flynn("compose", "reset")
-    await deploy(flynn, ports=ports)
+    await deploy(flynn, ports=ports, expose=["81"])
     assert [route.kind for route in await client.send(LIST_ROUTES("shop-api"))] == ["udp"]
 
 

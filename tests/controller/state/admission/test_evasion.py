@@ -171,10 +171,10 @@ async def test_team_cannot_take_the_last_route_ports(
     http: HttpClient, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     monkeypatch.setattr(usage, "AUTOMATIC_PORTS", range(3000, 3008))
-    for name, team in (("second", "red"), ("shop", "blue")):
+    for name, team in (("first", "red"), ("second", "red"), ("shop", "blue")):
         await http.request("POST", "/apps", body={"name": name, "team": team})
     for _ in range(7):
-        await http.request("POST", "/apps/evil/routes", body={"kind": kind})
+        await http.request("POST", "/apps/first/routes", body={"kind": kind})
     for port in (0, 3007):
         with pytest.raises(BudgetExceeded, match="last eighth"):
             await http.request("POST", "/apps/second/routes", body={"kind": kind, "port": port})
