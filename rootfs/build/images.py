@@ -104,6 +104,19 @@ def cache_stored_packages(store_dir: Path, cache_dir: Path, names: Collection[st
             build.cache_stored_packages(name)
 
 
+def _remove_tree(tree: Path) -> None:
+    """Remove a directory, even if something else removes its files meanwhile.
+
+    The cache's lock does not prevent that on a lab machine, which sees its host's cache through an overlay.
+    """
+
+    def raise_unless_missing(_function: object, _path: str, error_info: tuple[object, BaseException, object]) -> None:
+        if not isinstance(error_info[1], FileNotFoundError):
+            raise error_info[1]
+
+    shutil.rmtree(tree, onerror=raise_unless_missing)
+
+
 class BuildCache:
     """Built layers by cache key: `<key>.tar.zst` and its metadata `<key>.json`, which is written last."""
 
@@ -182,7 +195,7 @@ class BuildCache:
         used_trees = {self._trees_dir / digest_hex(digest) for digest in self.used_digests}
         for tree in self.path.glob("trees/*/*"):
             if tree not in used_trees:
-                shutil.rmtree(tree)
+                _remove_tree(tree)
         newest_first = sorted(self.path.glob("*.json"), key=lambda path: -path.stat().st_mtime_ns)
         count_by_kind: collections.Counter[str] = collections.Counter()
         for metadata_file in newest_first:

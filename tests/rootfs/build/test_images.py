@@ -227,6 +227,21 @@ def test_prune_evicts_the_oldest_unused_layers_of_each_kind(tmp_path: Path) -> N
         assert cache.get("base-1") is None
 
 
+def test_prune_tolerates_a_file_that_vanishes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    tree = tmp_path / "trees/old-boot/layer"
+    tree.mkdir(parents=True)
+    (tree / "file").touch()
+    unlink = os.unlink
+
+    def unlink_after_another_process(path: str, *, dir_fd: int) -> None:
+        unlink(path, dir_fd=dir_fd)
+        unlink(path, dir_fd=dir_fd)
+
+    monkeypatch.setattr(os, "unlink", unlink_after_another_process)
+    images.BuildCache(tmp_path, tmp_path, print).prune()
+    assert not tree.exists()
+
+
 def test_build_waits_for_a_layer_that_another_build_has_locked(tmp_path: Path) -> None:
     script = (
         "import sys; from functools import partial; from pathlib import Path\n"
