@@ -42,7 +42,9 @@ def wait_for_one_project_commit(operator: ClusterOperator) -> None:
     """Every attempt to deploy the compose project ends, and its three services then have the code of one commit."""
 
     def pending_attempts() -> str:
-        attempts = _query(operator, "flynn deploys", PROJECT)
+        attempts = operator.query("flynn deploys", PROJECT)  # The list is empty until the source is first deployed.
+        if attempts is None:
+            return "`flynn deploys` has no result"
         pending = [item for item in attempts if item["state"] in ("queued", "running", "needs_approval")]
         return "; ".join(f"deploy {item['number']} is {item['state']}: {item['detail']}" for item in pending)
 
