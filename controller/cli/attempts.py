@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import math
 import sys
-import time
 
 import click
 from msgspec.structs import replace
 
 from controller.cli import output
-from controller.cli.change import STREAM_READ_TIMEOUT_S
+from controller.cli.change import reconnecting_events
 from controller.cli.options import discard_option, json_option, with_app, yes_option
-from controller.cli.session import RECONNECT_TIMEOUT_S, Session
+from controller.cli.session import Session
 from controller.model.endpoints.sources import (
     APPROVE_ATTEMPT,
     CANCEL_ATTEMPT,
@@ -25,12 +23,10 @@ from controller.model.endpoints.sources import (
 from controller.model.errors import TooManyRequests
 from controller.model.projects import Approval
 from controller.model.sources import ApprovalRequest, DeployAttempt, NewAttempt
-from discovery import clock
 from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.kit.sanitize import escape_controls
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 
-_RETRY_DELAY_S = 0.3
 _MESSAGE_CHARS_MAX = 50
 
 group = CliGroup("deploys", help="List, follow, retry, cancel and approve deploys.", default_command="list")
@@ -67,29 +63,23 @@ def _report_result(attempt: DeployAttempt) -> None:
 
 def _print_log(session: Session, attempt: DeployAttempt, position: int) -> tuple[DeployAttempt, int]:
     """Print the log from a position on, across controller restarts. Return the ended attempt and the log's end."""
-    deadline_s = math.inf
     command = f"flynn -a {attempt.app} deploys"
+    events = reconnecting_events(
+        session, lambda: WATCH_ATTEMPT(attempt.app, attempt.number, query={"position": str(position)})
+    )
     try:
         with output.Spinner(f"deploy {attempt.number}") as spinner:
             while True:
-                call = WATCH_ATTEMPT(attempt.app, attempt.number, query={"position": str(position)})
-                try:
-                    for event in session.client.stream(call, read_timeout_s=STREAM_READ_TIMEOUT_S):
-                        deadline_s = math.inf
-                        if event.position > position:
-                            spinner.print_line("(earlier output omitted)", is_notice=True)
-                        for line in event.lines:
-                            spinner.print_line(escape_controls(line))
-                        position = event.position + len(event.lines)
-                        if not event.attempt.is_pending:
-                            return event.attempt, position
-                        if event.attempt.state == "queued" and event.attempt.detail:
-                            spinner.print_line(event.attempt.detail, is_notice=True)
-                except (Unavailable, TooManyRequests):
-                    deadline_s = min(deadline_s, clock.monotonic_s() + RECONNECT_TIMEOUT_S)
-                    if clock.monotonic_s() > deadline_s:
-                        raise
-                time.sleep(_RETRY_DELAY_S)
+                event = next(events)
+                if event.position > position:
+                    spinner.print_line("(earlier output omitted)", is_notice=True)
+                for line in event.lines:
+                    spinner.print_line(escape_controls(line))
+                position = event.position + len(event.lines)
+                if not event.attempt.is_pending:
+                    return event.attempt, position
+                if event.attempt.state == "queued" and event.attempt.detail:
+                    spinner.print_line(event.attempt.detail, is_notice=True)
     except (KeyboardInterrupt, Unavailable, TooManyRequests):
         number = attempt.number
         output.print_notice(f"The deploy continues. Use `{command} log {number}` or `{command} cancel {number}`.")

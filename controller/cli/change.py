@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 import os
 import time
+from collections.abc import Callable, Iterator
+from typing import TypeVar
 
 import click
 import msgspec
@@ -14,7 +16,7 @@ from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, RETRY_TIMEOUT_S, Session
 from controller.model.changes import Change, ChangeOutcome
 from controller.model.config_patch import ConfigPatch
-from controller.model.endpoints.base import JsonCall
+from controller.model.endpoints.base import JsonCall, StreamCall
 from controller.model.endpoints.changes import (
     CANCEL_CHANGE,
     DISCARD_FILES_PARAMETER,
@@ -27,6 +29,8 @@ from controller.model.errors import ChangeCancelled, ChangeNotFound, DeploymentR
 from discovery import clock
 from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import ErrorBody, ServiceError, Unauthorized, Unavailable
+
+T = TypeVar("T")
 
 STREAM_READ_TIMEOUT_S = 20.0
 """The idle time after which an event stream is reopened. A healthy controller sends a keepalive every 15 s."""
@@ -90,20 +94,33 @@ def follow_change(session: Session, id: str, *, is_quiet: bool = False) -> Chang
 
 
 def _read_events(session: Session, id: str, spinner: output.Spinner | None) -> ChangeOutcome:
-    number, deadline_s = 0, math.inf
+    number = 0
+    events = reconnecting_events(session, lambda: WATCH_CHANGE(id, query={"after": str(number)}))
     while True:
-        call, opened_s = WATCH_CHANGE(id, query={"after": str(number)}), clock.monotonic_s()
+        event = next(events)
+        if spinner:
+            if event.number > number + 1:
+                spinner.print_line("(earlier output omitted)", is_notice=True)
+            for line in event.lines:
+                prefix = f"{output.format_time_of_day(line.timestamp)} ==> " if line.timestamp else ""
+                spinner.print_line(prefix + line.text, is_notice=line.is_notice)
+        number = event.number
+        if event.outcome:
+            return event.outcome
+
+
+def reconnecting_events(session: Session, next_call: Callable[[], StreamCall[T]]) -> Iterator[T]:
+    """Yield a stream's events without end. Whenever the stream ends, open the one that `next_call` returns.
+
+    Raises `Unavailable` or `TooManyRequests` if the controller has not answered for `RECONNECT_TIMEOUT_S`.
+    """
+    deadline_s = math.inf
+    while True:
+        opened_s = clock.monotonic_s()
         try:
-            for event in session.client.stream(call, read_timeout_s=STREAM_READ_TIMEOUT_S):
-                if spinner:
-                    if event.number > number + 1:
-                        spinner.print_line("(earlier output omitted)", is_notice=True)
-                    for line in event.lines:
-                        prefix = f"{output.format_time_of_day(line.timestamp)} ==> " if line.timestamp else ""
-                        spinner.print_line(prefix + line.text, is_notice=line.is_notice)
-                number, deadline_s = event.number, math.inf
-                if event.outcome:
-                    return event.outcome
+            for event in session.client.stream(next_call(), read_timeout_s=STREAM_READ_TIMEOUT_S):
+                deadline_s = math.inf
+                yield event
         except (Unavailable, TooManyRequests):
             now_s = clock.monotonic_s()
             was_only_quiet = now_s - opened_s > RECONNECT_TIMEOUT_S + STREAM_READ_TIMEOUT_S

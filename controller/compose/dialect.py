@@ -17,7 +17,7 @@ import yaml
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from controller.client.compose.variables import env_file_templates
+from controller.client.compose.variables import env_file_names
 from controller.compose.catalog import coolify
 from controller.compose.catalog.document import TemplateDocument
 from controller.compose.catalog.hosts import host_names
@@ -85,7 +85,7 @@ def _with_stored_variables(order: ResolveOrder) -> ComposeInputs:
     inputs = order.inputs
     contents = dict(inputs.contents)
     env_text = "\n".join(contents.get(path, b"").decode(errors="replace") for path in inputs.env_files)
-    defined_names = {name for name, _ in env_file_templates(env_text)}
+    defined_names = env_file_names(env_text)
     remembered = {name: value for name, value in order.shell_variables.items() if name not in defined_names}
     variables = remembered | order.variables | inputs.variables
     if order.variables and inputs.files:

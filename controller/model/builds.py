@@ -47,6 +47,7 @@ CODE_KIND = "code"
 """The kind of the change of a `NewCodeDeploy`."""
 UPLOAD_MAX_BYTES = 1024**3
 COMMIT_PATTERN = r"^([0-9a-f]{7,64})?\Z"
+CommitStr = Annotated[NameStr, msgspec.Meta(pattern=COMMIT_PATTERN)]
 COMMIT_INFO_FORMAT = "%<(200,trunc)%an%n%<(200,trunc)%s"
 """The author and the subject, each on a line of bounded length. See "Pretty formats" in git-log(1)."""
 _COMMIT_INFO_CHARS_MAX = 200
@@ -229,7 +230,7 @@ class BuildOutcome(msgspec.Struct, frozen=True, kw_only=True):
 class DeployProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a running deploy knows so far: its commit, and the change to which it has handed the built code."""
 
-    commit: Annotated[NameStr, msgspec.Meta(pattern=COMMIT_PATTERN)] = ""
+    commit: CommitStr = ""
     commit_info: CommitInfo = CommitInfo()
     change_id: NameStr = ""
 

@@ -216,10 +216,14 @@ def dotenv_text(variables: Mapping[str, str]) -> str:
     return "".join(f'{key}="{value.translate(_DOTENV_ESCAPES)}"\n' for key, value in variables.items())
 
 
+def apps_of_project(apps: Iterable[App], project_name: str) -> list[App]:
+    """Return the apps of any team that carry a project's name, including the one that only holds its source."""
+    return [app for app in apps if app.meta.get(COMPOSE_PROJECT_META_KEY) == project_name]
+
+
 def project_apps(apps: Iterable[App], project_name: str) -> dict[str, App]:
     """Return the apps that were created for a project, by main service."""
-    members = (app for app in apps if app.meta.get(COMPOSE_PROJECT_META_KEY) == project_name)
-    own_apps = (app for app in members if not is_source_app(app))
+    own_apps = (app for app in apps_of_project(apps, project_name) if not is_source_app(app))
     return {app.meta.get(COMPOSE_SERVICE_META_KEY, app.name): app for app in own_apps}
 
 

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from controller.model.builds import COMMIT_PATTERN, CommitInfo, DeployProgress, GitBranch
+from controller.model.builds import CommitInfo, CommitStr, DeployProgress, GitBranch
 from controller.model.ci import AttemptState, AttemptTrigger, WebhookInfo, WebhookOptions
 from controller.model.errors import ApprovalRequired, ChangeCancelled, ChangeFailed
 from controller.model.projects import Approval, CheckoutOptions
@@ -20,8 +20,6 @@ SET_SOURCE_TIMEOUT_S = 120.0
 REPORT_INTERVAL_S = 1.0
 """How often the log of a running attempt is stored, and how soon a cancellation is noticed."""
 REPORT_LINES_MAX = 200
-
-_Commit = Annotated[NameStr, Meta(pattern=COMMIT_PATTERN)]
 
 
 class NewSource(Struct, frozen=True, kw_only=True):
@@ -81,7 +79,7 @@ class PushedAttempt(Struct, frozen=True, kw_only=True):
     fingerprint: NameStr = ""
     branch: LineStr = ""
     is_review: bool = False
-    commit: _Commit = ""
+    commit: CommitStr = ""
     commit_info: CommitInfo = CommitInfo()
     image_reference: LineStr = ""
     archive_digest: Annotated[NameStr, Meta(pattern=r"^(sha256:[0-9a-f]{64})?\Z")] = ""

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
+from controller.model.compose import apps_of_project
 from controller.model.projects import ProjectSettings, is_source_app
 from controller.state.store import ControllerStore, require_app
 from discovery.client import Store
@@ -30,8 +31,7 @@ async def project_members(store: ControllerStore, app: App) -> list[App]:
         return [app]
     members = [
         other
-        for other in await store.apps()
-        if other.meta.get(COMPOSE_PROJECT_META_KEY) == name
+        for other in apps_of_project(await store.apps(), name)
         if other.team_id == app.team_id and bool(other.fork) == bool(app.fork)
     ]
     return sorted(members or [app], key=lambda member: (not is_source_app(member), member.created_at, member.id))

@@ -29,6 +29,7 @@ from rootfs.build.debian import DebianInstaller
 from rootfs.build.recipes import Recipe
 from rootfs.errors import ImageBuildFailed, OutOfSpace
 from rootfs.files import sync_dir, try_lock
+from rootfs.layers.removal import remove_tree
 from rootfs.layers.unpack import unpack
 from rootfs.oci.store import ImageStore, digest_file
 from rootfs.prebuilt import read_manifest
@@ -102,19 +103,6 @@ def cache_stored_packages(store_dir: Path, cache_dir: Path, names: Collection[st
         )
         for name in names:
             build.cache_stored_packages(name)
-
-
-def _remove_tree(tree: Path) -> None:
-    """Remove a directory, even if something else removes its files meanwhile.
-
-    The cache's lock does not prevent that on a lab machine, which sees its host's cache through an overlay.
-    """
-
-    def raise_unless_missing(_function: object, _path: str, error_info: tuple[object, BaseException, object]) -> None:
-        if not isinstance(error_info[1], FileNotFoundError):
-            raise error_info[1]
-
-    shutil.rmtree(tree, onerror=raise_unless_missing)
 
 
 class BuildCache:
@@ -195,7 +183,7 @@ class BuildCache:
         used_trees = {self._trees_dir / digest_hex(digest) for digest in self.used_digests}
         for tree in self.path.glob("trees/*/*"):
             if tree not in used_trees:
-                _remove_tree(tree)
+                remove_tree(tree)  # It tolerates files that vanish, as when a lab machine's host prunes them too.
         newest_first = sorted(self.path.glob("*.json"), key=lambda path: -path.stat().st_mtime_ns)
         count_by_kind: collections.Counter[str] = collections.Counter()
         for metadata_file in newest_first:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from controller.cli import output
 from controller.cli.change import new_request_id, report_denial, run_change
 from controller.cli.compose.overrides import reset
-from controller.cli.compose.settings import env_group, settings, stored_options
+from controller.cli.compose.settings import env_group, profile_option, settings, stored_options
 from controller.cli.deploy import source_digest, upload_directory
 from controller.cli.options import (
     CommandCallback,
@@ -29,7 +29,6 @@ from controller.cli.options import (
 )
 from controller.cli.session import Session
 from controller.client.compose.paths import to_local
-from controller.model.apps import COMPOSE_PROJECT_META_KEY
 from controller.model.compose import (
     COMPOSE_EDIT_DETAIL,
     COMPOSE_FIX_DETAIL,
@@ -38,6 +37,7 @@ from controller.model.compose import (
     ComposePlan,
     ComposeRequest,
     ResolvedProject,
+    apps_of_project,
     refuse_project,
 )
 from controller.model.deployments import ComposeFix
@@ -95,7 +95,7 @@ def _checked_name(name: str | None) -> str:
 
 @group.command("up", example="flynn compose up -f compose.yaml -p shop")
 @_project_options
-@click.option("--profile", "profiles", metavar="NAME", multiple=True, help="Also deploy this profile's services.")
+@profile_option
 @stored_options
 @click.option("--pull", "pulls", is_flag=True, help="Copy and deploy the images again, in case their tags have moved.")
 @grant_option
@@ -237,7 +237,7 @@ def down(
         inputs = LocalProject(files, env_files=env_files).inputs
         name = session.send(RESOLVE_PROJECT(body=inputs), timeout_s=COMPOSE_TIMEOUT_S).project.name
     deletes |= purge
-    members = [app for app in session.send(LIST_APPS()) if app.meta.get(COMPOSE_PROJECT_META_KEY) == name]
+    members = apps_of_project(session.send(LIST_APPS()), name)
     apps = [app for app in members if deletes or not is_source_app(app)]  # Otherwise the next push would recreate them.
     apps.sort(key=lambda app: -app.created_at)  # clients first
     if not apps:

@@ -18,6 +18,9 @@ from discovery.wire.errors import Invalid, NotFound
 _NEXT_STEP = "This applies from the next deploy on. To start one: flynn -a {} deploy"
 
 env_group = CliGroup("env", help="Set the variables that the project's compose files use.", default_command="list")
+profile_option = click.option(
+    "--profile", "profiles", metavar="NAME", multiple=True, help="Also deploy this profile's services."
+)
 _review_option = click.option(
     "--review", "is_review", is_flag=True, help="Only for review copies, which get no others."
 )
@@ -62,7 +65,7 @@ def stored_options(callback: CommandCallback) -> CommandCallback:
 @click.option(
     "-f", "--file", "files", metavar="FILE", multiple=True, help="A compose file in the repository. Repeatable."
 )
-@click.option("--profile", "profiles", metavar="NAME", multiple=True, help="Also deploy this profile's services.")
+@profile_option
 @stored_options
 @json_option
 @with_app

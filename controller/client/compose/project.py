@@ -24,7 +24,13 @@ import msgspec
 import yaml
 
 from controller.client.compose.paths import outside_paths, read_mount, to_local, to_posix, working_directory
-from controller.client.compose.variables import env_file_templates, referenced_names, substitute, with_env_file
+from controller.client.compose.variables import (
+    env_file_names,
+    env_file_templates,
+    referenced_names,
+    substitute,
+    with_env_file,
+)
 from controller.model.compose import (
     PROJECT_MAX_BYTES,
     ComposeInputs,
@@ -213,7 +219,7 @@ class LocalProject:
         is_in_repository = all(files) and not self._reads_stdin
         shell_variables = {name: value for name, value in inputs.variables.items() if name != "PWD"}
         env_text = "\n".join(self._env_files.get(path, "") for path in inputs.env_files)
-        defined_names = {name for name, _ in env_file_templates(env_text)}
+        defined_names = env_file_names(env_text)
         return ProjectEdit(
             checkout=CheckoutOptions(files=files, env_files=env_files, profiles=inputs.profiles)
             if is_in_repository

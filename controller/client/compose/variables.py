@@ -61,6 +61,11 @@ def env_file_templates(text: str) -> Iterator[tuple[str, str | None]]:
             yield match["name"], match["plain"] and match["plain"].partition(" #")[0].rstrip()
 
 
+def env_file_names(text: str) -> set[str]:
+    """Return the names that an env file lists."""
+    return {name for name, _ in env_file_templates(text)}
+
+
 def with_env_file(variables: ChainMap[str, str], text: str) -> ChainMap[str, str]:
     """Return `variables` together with those of an env file, which have lower precedence."""
     from_file: dict[str, str] = {}

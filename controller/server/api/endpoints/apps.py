@@ -19,6 +19,7 @@ from controller.model.apps import (
     PendingSetting,
 )
 from controller.model.auth import ProjectGrant, RoleChoice, Team
+from controller.model.compose import apps_of_project
 from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S, AppRename, Deployment
 from controller.model.endpoints.apps import (
     CREATE_APP,
@@ -90,9 +91,7 @@ async def admit_app(request: ApiRequest[NewApp]) -> str:
     request.backend.admission.check_team_bytes(team_id, is_listed=True)
     if (project := request.body.meta.get(COMPOSE_PROJECT_META_KEY)) and not has_role(request.principal, ROOT_GRANT):
         # A user who sees both teams would deploy the project's code and secrets to this app.
-        members = [
-            app for app in await request.backend.store.apps() if app.meta.get(COMPOSE_PROJECT_META_KEY) == project
-        ]
+        members = apps_of_project(await request.backend.store.apps(), project)
         if members and all((app.team_id or "") != team_id for app in members):
             hint = "choose another project name, or set FLYNN_TEAM to that team"
             raise Conflict(f"compose project {project[:60]} belongs to another team", hint=hint)

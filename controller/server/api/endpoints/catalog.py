@@ -21,7 +21,7 @@ from controller.model.catalog import (
     TemplateRequest,
     catalog_url,
 )
-from controller.model.compose import TemplateResolution
+from controller.model.compose import TemplateResolution, apps_of_project
 from controller.model.endpoints.catalog import (
     GET_INSTALLED_TEMPLATE,
     GET_TEMPLATE,
@@ -132,7 +132,7 @@ async def set_installed_template(request: ApiRequest[InstalledTemplate]) -> None
 
 async def _project_apps(request: ApiRequest[Any], name: str) -> list[App]:
     """Return all apps of a project. Its record has the secrets and decides the code of each, even of a hidden one."""
-    apps = [app for app in await request.backend.store.apps() if app.meta.get(COMPOSE_PROJECT_META_KEY) == name]
+    apps = apps_of_project(await request.backend.store.apps(), name)
     needed = (Permission.DEPLOYMENT_CREATE, Permission.SECRET_READ)
     if request.is_masked or not all(request.can(permission, app) for app in apps for permission in needed):
         message = f"the project {name[:60]} needs the deployer role with access to secrets on all its apps"

@@ -35,7 +35,7 @@ from controller.model.sources import (
     PushedAttempt,
     ReportedResult,
 )
-from controller.server.api.endpoints.ci.projects import permitted_members
+from controller.server.api.endpoints.ci.projects import permitted_holder, permitted_members
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
 from controller.server.auth.authenticator import user_principal
 from controller.server.uploads import find_upload
@@ -49,11 +49,6 @@ _REQUESTER_CHARS_MAX = 200
 endpoints = EndpointGroup()
 
 
-async def _holder(request: ApiRequest[Any], permission: Permission) -> App:
-    """Return the app that holds the attempts, if the caller has a permission on all apps that they deploy."""
-    return (await permitted_members(request, permission))[0]
-
-
 async def _add(request: ApiRequest[Any], app: App, delivery: Delivery) -> DeployAttempt:
     await cluster_version.require(request.backend.store.raw, cluster_version.RELEASE_1_2, "recorded deploys")
     delivery = await request.backend.attempts.add(app.id, delivery)
@@ -64,7 +59,7 @@ async def _add(request: ApiRequest[Any], app: App, delivery: Delivery) -> Deploy
 @endpoints.add(LIST_ATTEMPTS)
 async def list_attempts(request: ApiRequest[None]) -> list[DeployAttempt]:
     """List the pending and recent attempts to deploy an app or its project, newest first."""
-    app = await _holder(request, Permission.ATTEMPT_READ)
+    app = await permitted_holder(request, Permission.ATTEMPT_READ)
     queue = await request.backend.attempts.queue(app.id)
     deploys = [item for item in queue.deliveries if item.action in ("deploy", "review") and item.state != "ignored"]
     return [describe_attempt(app, item) for item in reversed(deploys)]
@@ -73,7 +68,7 @@ async def list_attempts(request: ApiRequest[None]) -> list[DeployAttempt]:
 @endpoints.add(GET_ATTEMPT)
 async def get_attempt(request: ApiRequest[None]) -> AttemptEvent:
     """Get an attempt with the end of its log."""
-    app = await _holder(request, Permission.ATTEMPT_READ)
+    app = await permitted_holder(request, Permission.ATTEMPT_READ)
     return await request.backend.attempts.event(app, request.http.path["number"])
 
 
@@ -81,7 +76,7 @@ async def get_attempt(request: ApiRequest[None]) -> AttemptEvent:
 async def watch_attempt(request: ApiRequest[None]) -> SentEvents[AttemptEvent]:
     """Stream the log and the state of an attempt, until it has ended or waits for an approval."""
     attempts = request.backend.attempts
-    app = await _holder(request, Permission.ATTEMPT_READ)
+    app = await permitted_holder(request, Permission.ATTEMPT_READ)
     delivery = await attempts.get(app.id, request.http.path["number"])
     return await request.send_events(attempts.watch(app, delivery.number, request.http.query_int("position", 0)))
 
@@ -90,7 +85,7 @@ async def watch_attempt(request: ApiRequest[None]) -> SentEvents[AttemptEvent]:
 async def start_attempt(request: ApiRequest[NewAttempt]) -> DeployAttempt:
     """Deploy the stored source of an app or its project, or deploy a project from an upload of its repository."""
     new = request.body
-    app = await _holder(request, Permission.BUILD_CREATE)
+    app = await permitted_holder(request, Permission.BUILD_CREATE)
     if new.upload_id:
         if not deployed_project(app):
             raise Invalid(f"{app.name} is not part of a compose project", hint="deploy its upload as a build")
@@ -113,7 +108,7 @@ async def start_attempt(request: ApiRequest[NewAttempt]) -> DeployAttempt:
 @endpoints.add(RETRY_ATTEMPT)
 async def retry_attempt(request: ApiRequest[None]) -> DeployAttempt:
     """Deploy the code of an earlier attempt again, with the current settings. Its approval does not carry over."""
-    app = await _holder(request, Permission.BUILD_CREATE)
+    app = await permitted_holder(request, Permission.BUILD_CREATE)
     old = await request.backend.attempts.get(app.id, request.http.path["number"])
     _check_retry(app, old)
     delivery = Delivery(
@@ -156,7 +151,7 @@ def _check_retry(app: App, old: Delivery) -> None:
 @endpoints.add(CANCEL_ATTEMPT)
 async def cancel_attempt(request: ApiRequest[None]) -> DeployAttempt:
     """Stop an attempt, or reject one that waits for an approval. A deploy that is not verified yet is undone."""
-    app = await _holder(request, Permission.BUILD_CREATE)
+    app = await permitted_holder(request, Permission.BUILD_CREATE)
     await cluster_version.require(request.backend.store.raw, cluster_version.RELEASE_1_2, "recorded deploys")
 
     def cancelled(delivery: Delivery) -> Delivery:
@@ -173,7 +168,7 @@ async def cancel_attempt(request: ApiRequest[None]) -> DeployAttempt:
 @endpoints.add(APPROVE_ATTEMPT)
 async def approve_attempt(request: ApiRequest[ApprovalRequest]) -> DeployAttempt:
     """Continue an attempt with the caller's rights, for its one commit and the plan that the caller has seen."""
-    app = await _holder(request, Permission.DEPLOYMENT_CREATE)
+    app = await permitted_holder(request, Permission.DEPLOYMENT_CREATE)
 
     def approved(delivery: Delivery) -> Delivery:
         approval = delivery.attempt.approval

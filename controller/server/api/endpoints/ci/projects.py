@@ -84,6 +84,11 @@ async def permitted_members(request: ApiRequest[Any], permission: Permission) ->
     return members
 
 
+async def permitted_holder(request: ApiRequest[Any], permission: Permission) -> App:
+    """Return the app that holds the source and the attempts of the request's app. See `permitted_members`."""
+    return (await permitted_members(request, permission))[0]
+
+
 async def ensure_source_app(request: ApiRequest[Any]) -> App:
     """Return the source app of the request's project, and create it if necessary.
 
@@ -93,9 +98,9 @@ async def ensure_source_app(request: ApiRequest[Any]) -> App:
     if not deployed_project(request.app):
         app = await _adopt(request)
     else:
-        first, *_ = await permitted_members(request, Permission.WEBHOOK_WRITE)
-        if is_source_app(first):
-            return first
+        holder = await permitted_holder(request, Permission.WEBHOOK_WRITE)
+        if is_source_app(holder):
+            return holder
         app = await _create_source_app(request)
     await backend.routes.remove_owned(app.id)  # It runs nothing, so its default route would only answer 503.
     return app

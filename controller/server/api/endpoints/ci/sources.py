@@ -31,7 +31,7 @@ from controller.model.errors import ForgeError, TooManyRequests
 from controller.model.permissions import Permission, check_permission, has_role
 from controller.model.projects import ProjectEdit, deployed_project, is_source_app
 from controller.model.sources import NewSource, SourceInfo
-from controller.server.api.endpoints.ci.projects import edit_settings, ensure_source_app, permitted_members
+from controller.server.api.endpoints.ci.projects import edit_settings, ensure_source_app, permitted_holder
 from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.state import domains
 from controller.state.webhooks.service import check_source, new_secret
@@ -117,11 +117,11 @@ async def _holder(request: ApiRequest[Any], permission: Permission) -> App:
     """Return the app that holds the source. Release 1.1.0 may have stored a webhook with any app of a project."""
     if await request.backend.store.raw.get(tables.SOURCES.key(request.app.id)) and not is_source_app(request.app):
         return request.app
-    return (await permitted_members(request, permission))[0]
+    return await permitted_holder(request, permission)
 
 
 async def _replaced_source(request: ApiRequest[Any]) -> StoredSource | None:
-    return await _readable_source(request.backend, (await permitted_members(request, Permission.WEBHOOK_WRITE))[0])
+    return await _readable_source(request.backend, await permitted_holder(request, Permission.WEBHOOK_WRITE))
 
 
 async def _readable_source(backend: ApiBackend, app: App) -> StoredSource | None:

@@ -15,7 +15,14 @@ from controller.model.builds import BUILD_MEMORY_META_KEY
 from controller.model.cron import NewSchedule, Schedule
 from controller.model.formations import AutoscaleRule, NewAutoscaleRule
 from controller.model.names import service_name
-from controller.model.releases import IMAGE_REFERENCE_META_KEY, RELEASE_PROCESS, NewRelease, ProcessType, Release
+from controller.model.releases import (
+    IMAGE_REFERENCE_META_KEY,
+    PLACEHOLDER_PROCESS,
+    RELEASE_PROCESS,
+    NewRelease,
+    ProcessType,
+    Release,
+)
 from controller.model.resources import ResourceInfo
 from controller.model.routes import NewRoute
 from controller.model.volume_backups import NewVolumeBackupPolicy, VolumeBackupReport
@@ -55,6 +62,11 @@ class AppSnapshot:
     def deployed_types(self) -> set[str]:
         """The process types that have code to run."""
         return set(self.release.processes if self.release.artifact_ids else ())
+
+    @property
+    def configured_types(self) -> set[str]:
+        """The same without the placeholder, which is all that an app has if a deploy has only fetched its code."""
+        return self.deployed_types - {PLACEHOLDER_PROCESS}
 
 
 def convert(source: Struct, into: type[StructT], **changes: Any) -> StructT:

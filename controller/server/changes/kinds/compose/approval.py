@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from controller.model.app_config import AppConfig, to_document
 from controller.model.apps import TEAM_NETWORK, ProcessNetworks
 from controller.model.projects import APPROVAL_REASONS_MAX
-from controller.model.releases import PLACEHOLDER_PROCESS
 from controller.model.routes import NewRoute
 from controller.server.changes.engine.records import digest
 from controller.server.changes.kinds.appconfig.diff import route_label
@@ -67,7 +66,7 @@ def _network_reasons(project: ProjectPlan) -> Iterator[str]:
     """
     old_networks: dict[tuple[str, str], set[str]] = {}
     for main, plan in project.apps.items():
-        for type in plan.snapshot.deployed_types - {PLACEHOLDER_PROCESS}:
+        for type in plan.snapshot.configured_types:
             old_networks[main, type] = _network_names(plan.snapshot.app.networks or {}, type)
     known_names = set[str]().union(*old_networks.values()) or {TEAM_NETWORK}
 
@@ -87,7 +86,7 @@ def _network_names(networks: Mapping[str, ProcessNetworks], type: str) -> set[st
 
 def _app_reasons(plan: ConfigPlan) -> Iterator[str]:
     # A new app has a default route until its first deploy removes it. Keeping that route makes the service public.
-    is_deployed = bool(plan.snapshot.deployed_types - {PLACEHOLDER_PROCESS})
+    is_deployed = bool(plan.snapshot.configured_types)
     old_routes = {route_label(route): route for route in plan.current.routes} if is_deployed else {}
     new_routes = {route_label(route): route for route in plan.target.routes}
     for label, route in new_routes.items():

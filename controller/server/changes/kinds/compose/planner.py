@@ -23,8 +23,8 @@ from controller.compose.types import (
     remark_lines,
 )
 from controller.model.app_config import AppConfig, ConfigChange
-from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
-from controller.model.compose import ComposeContext, ComposePlan, ComposeRequest, project_apps
+from controller.model.apps import App
+from controller.model.compose import ComposeContext, ComposePlan, ComposeRequest, apps_of_project, project_apps
 from controller.model.compose_overrides import read_overrides
 from controller.model.endpoints.apps import LIST_APPS
 from controller.model.endpoints.artifacts import GET_IMAGE_DEFAULTS
@@ -205,8 +205,8 @@ class ProjectPlanner:
         """Return what the translation needs to know, and the snapshots of the project's apps by their names."""
         apps = await self._api.send(LIST_APPS())
         own_apps = project_apps(apps, self.request.project.name)
-        if any(app.meta.get(COMPOSE_PROJECT_META_KEY) == self.request.project.name for app in apps):
-            await self._check_members(apps)
+        if members := apps_of_project(apps, self.request.project.name):
+            await self._check_members(members)
         snapshots = await read_snapshots(self._api, list(own_apps.values()))
         state = ProjectState(
             {main: await self._read_app(main, snapshot) for main, snapshot in zip(own_apps, snapshots, strict=True)},
@@ -216,13 +216,13 @@ class ProjectPlanner:
         )
         return state, {snapshot.app.name: snapshot for snapshot in snapshots}
 
-    async def _check_members(self, apps: Sequence[App]) -> None:
+    async def _check_members(self, members: Sequence[App]) -> None:
         """Raise `Conflict` if the code and the secrets could reach an app that the caller does not mean.
 
         Any team can take a project's name, and an app of an earlier project can return from the trash or a backup.
         """
-        name, wanted_team = self.request.project.name, self.request.team
-        members = [app for app in apps if app.meta.get(COMPOSE_PROJECT_META_KEY) == name]
+        name = self.request.project.name
+        wanted_team = self.request.team
         team_id, *other_team_ids = {app.team_id or "" for app in members}
         listed = ", ".join(app.name for app in members)
         if other_team_ids:

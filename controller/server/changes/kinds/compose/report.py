@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from controller.compose.isolation import describe_networks
 from controller.compose.types import ProjectTranslation, ServiceStep
 from controller.model.app_config import AppConfig, ConfigChange
-from controller.model.releases import PLACEHOLDER_PROCESS
 from controller.model.routes import NewRoute
 from controller.server.changes.kinds.appconfig.planning import GRANTS_SECTION, ConfigPlan
 from controller.server.changes.kinds.compose.images import pending_images
@@ -20,7 +19,7 @@ def format_plan(
     """Yield a summary of each new app, and the differences of each existing one, with its pending `tasks`."""
     for main, plan in plans.items():
         steps = [step for step in translation.steps if step.main_service == main]
-        if not plan.snapshot.deployed_types - {PLACEHOLDER_PROCESS}:  # An earlier run may have only fetched its code.
+        if not plan.snapshot.configured_types:  # An earlier run may have only fetched its code.
             yield from format_new_app(translation.apps[main], steps)
             yield from (f"    {type} is {describe_networks(item)}" for type, item in translation.networks[main].items())
             yield from (f"    {item}" for item in plan.changes if item.path.startswith(GRANTS_SECTION))

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from controller.compose.types import remark_lines
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, AppChange
 from controller.model.builds import BuiltCode
-from controller.model.compose import ComposePlan, ComposeRequest, project_apps, refuse_project
+from controller.model.compose import ComposePlan, ComposeRequest, apps_of_project, project_apps, refuse_project
 from controller.model.endpoints.apps import LIST_APPS, UPDATE_APP
 from controller.model.endpoints.catalog import GET_INSTALLED_TEMPLATE, SET_INSTALLED_TEMPLATE
 from controller.model.endpoints.jobs import RUN_JOB
@@ -27,7 +27,6 @@ from controller.model.projects import APPROVAL_DETAIL, APPROVAL_REASONS_MAX, COP
 from controller.model.releases import (
     BUILD_ENV_META_KEY,
     IMAGE_DIGEST_META_KEY,
-    PLACEHOLDER_PROCESS,
     NewRelease,
     ProcessImage,
 )
@@ -77,7 +76,7 @@ _FETCHED_KEY = "fetched"
 async def prepare_up(request: ComposeRequest, api: CallerApi) -> NewChange:
     """Describe the change. It is checked when its turn comes, because an earlier run may be changing the same apps."""
     name = request.project.name
-    apps = [app for app in await api.send(LIST_APPS()) if app.meta.get(COMPOSE_PROJECT_META_KEY) == name]
+    apps = apps_of_project(await api.send(LIST_APPS()), name)
     queues = (project_queue(name), *(app.name for app in apps))
     return NewChange(summary=f"deploy the compose project {name}", input=request, queues=queues)
 
@@ -188,7 +187,7 @@ class _ProjectDeploy:
             await record_attempt(self._run, app)
         # Generated secrets are stored before any job uses them. The other settings wait for the deploy to succeed,
         # or every later deploy would repeat a wrong value. A first deploy is not undone, so it stores them at once.
-        is_deployed = any(plan.snapshot.deployed_types - {PLACEHOLDER_PROCESS} for plan in project.apps.values())
+        is_deployed = any(plan.snapshot.configured_types for plan in project.apps.values())
         await store_edit(self._run.api, app, self._request, is_only_generated=is_deployed)
 
     async def _first_plan(self) -> ProjectPlan:
