@@ -6,7 +6,6 @@ The commit's author controls every path in the project, so each is checked again
 
 from __future__ import annotations
 
-import io
 import os
 import posixpath
 import shutil
@@ -110,9 +109,8 @@ def read_checkout(order: CheckoutOrder, directory: Path) -> CheckoutResult:
     return CheckoutResult(project=project, contexts=tuple(map(files.context, contexts)), warnings=resolution.warnings)
 
 
-def answer(request: IO[bytes] | bytes) -> bytes:
+def answer(stream: IO[bytes]) -> bytes:
     """Carry out an order."""
-    stream = io.BytesIO(request) if isinstance(request, bytes) else request
     order = msgspec.json.decode(stream.readline(), type=CheckoutOrder)
     reply: ComposeReply[CheckoutResult]
     with tempfile.TemporaryDirectory() as parent:

@@ -51,7 +51,9 @@ async def submit_commit(
     name = target.meta[COMPOSE_PROJECT_META_KEY]
     log.add([f"-----> Reading the project {target.name if target.fork else name}"])
     checkout = await _read_checkout(backend, target, settings, archive_digest)
-    log.add(f"       Compose: {warning}" for warning in map(_mask_of(settings).apply, checkout.warnings))
+    if checkout.warnings:
+        mask = _mask_of(settings)
+        log.add(f"       Compose: {mask.apply(warning)}" for warning in checkout.warnings)
 
     attempt = delivery.attempt
     approval = attempt.approval if attempt.approver else None

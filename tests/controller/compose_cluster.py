@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import io
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -57,7 +58,7 @@ from tests.support.memory_store import MemoryDiscovery
 
 _PROGRAMS: dict[tuple[str, ...], Callable[[bytes], bytes]] = {
     JOB_COMMAND: job.answer,
-    CHECKOUT_JOB_COMMAND: checkout.answer,
+    CHECKOUT_JOB_COMMAND: lambda request: checkout.answer(io.BytesIO(request)),
     CATALOG_JOB_COMMAND: catalog_job.answer,
 }
 

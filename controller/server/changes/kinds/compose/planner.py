@@ -108,7 +108,6 @@ class ProjectPlanner:
     """Plans one request. Its methods raise `ServiceError`.
 
     Attributes:
-        request: The request to plan.
         fetched_images: By main service, the settings of an image that has been built but may not be deployed yet.
             The key of a process type's own image is `MAIN/TYPE`.
         held_images: By source, the images of process types that this change has built or pulled.
@@ -122,15 +121,18 @@ class ProjectPlanner:
         self._api = api
         self._sandbox = sandbox
         self._caller = caller
-        self.request = request
+        self._request = request
         self.fetched_images: dict[str, ImageDefaults] = {}
         self.held_images: dict[str, ProcessImage] = {}
         self.pulled_services: set[str] = set()
         self._last_translation: tuple[TranslateOrder, ProjectTranslation] | None = None
 
-    async def plan(self) -> ProjectPlan:
-        """Plan all apps. The translation's remarks receive every reason to refuse the project."""
-        request = self.request
+    async def plan(self, proposal: tuple[str, ...] = ()) -> ProjectPlan:
+        """Plan all apps. The translation's remarks receive every reason to refuse the project.
+
+        `proposal` has further values of `--publish`, which apply to this plan only.
+        """
+        request = self._request
         state, snapshots = await self._read_state()
         order = TranslateOrder(
             replace(request.project, name=request.project.name.removeprefix(COPY_PROJECT_PREFIX)),
@@ -138,7 +140,7 @@ class ProjectPlanner:
             request.kept_images,
             request.resource_services,
             request.unprivileged_services,
-            request.published,
+            (*(request.published or ()), *proposal) if proposal else request.published,
         )
         translation = await self._translate(order)
         if request.commit and request.commit.review_app_id:
@@ -178,9 +180,9 @@ class ProjectPlanner:
         old_images = [process.image for process in app.config.processes.values() if process.image] if app else []
         deployed, processes = {image.source: image for image in old_images}, {}
         for type, code in codes.items():
-            context = context_of(self.request, code)
-            source = source_name(code, context.digest, self.request.project.name, self._digest_key)
-            kept = None if self.request.pulls and not context.directory else deployed.get(source)
+            context = context_of(self._request, code)
+            source = source_name(code, context.digest, self._request.project.name, self._digest_key)
+            kept = None if self._request.pulls and not context.directory else deployed.get(source)
             image = self.held_images.get(source) or kept or ProcessImage(source=source)
             processes[type] = replace(config.processes[type], image=image)
         return replace(config, processes=config.processes | processes)
@@ -190,12 +192,12 @@ class ProjectPlanner:
             self._api,
             config,
             _PRUNED_SECTIONS,
-            source_digest=context_of(self.request, config).digest,
+            source_digest=context_of(self._request, config).digest,
             has_default_route=False,
-            grants=self.request.grants or (),
+            grants=self._request.grants or (),
             snapshot=snapshot,
         )
-        pulls = self.request.pulls and main not in self.pulled_services
+        pulls = self._request.pulls and main not in self.pulled_services
         if pulls and config.source and config.source.image and not plan.deploys_source:
             change = ConfigChange(action="~", path="source.image", detail=f"pull {config.source.image} again")
             return dataclasses.replace(plan, deploys_source=True, changes=[*plan.changes, change])
@@ -204,8 +206,8 @@ class ProjectPlanner:
     async def _read_state(self) -> tuple[ProjectState, dict[str, AppSnapshot]]:
         """Return what the translation needs to know, and the snapshots of the project's apps by their names."""
         apps = await self._api.send(LIST_APPS())
-        own_apps = project_apps(apps, self.request.project.name)
-        if members := apps_of_project(apps, self.request.project.name):
+        own_apps = project_apps(apps, self._request.project.name)
+        if members := apps_of_project(apps, self._request.project.name):
             await self._check_members(members)
         snapshots = await read_snapshots(self._api, list(own_apps.values()))
         state = ProjectState(
@@ -221,8 +223,8 @@ class ProjectPlanner:
 
         Any team can take a project's name, and an app of an earlier project can return from the trash or a backup.
         """
-        name = self.request.project.name
-        wanted_team = self.request.team
+        name = self._request.project.name
+        wanted_team = self._request.team
         team_id, *other_team_ids = {app.team_id or "" for app in members}
         listed = ", ".join(app.name for app in members)
         if other_team_ids:

@@ -76,13 +76,14 @@ async def store_edit(api: CallerApi, app: App, request: ComposeRequest, *, is_on
 
     members = await project_members(api.store, app)
     old = await read_settings(api.store.raw, members)
+    new = edited(edit, old)
     for member in members:
-        if edited(edit, old) != old and not await api.can(Permission.DEPLOYMENT_CREATE, member):
+        if new != old and not await api.can(Permission.DEPLOYMENT_CREATE, member):
             message = (
                 f"changing the options or variables of {request.project.name} needs the deployer role on all its apps"
             )
             raise Forbidden(message, hint="an admin can grant a role on the team with `flynn user grant`")
-    check_settings_size(edited(edit, old))
+    check_settings_size(new)
     if is_only_generated:
         edit = ProjectEdit(scope="shell", values=request.project.generated or {})
     await change_settings(api.store.raw, members, partial(edited, edit))

@@ -244,7 +244,7 @@ class _ProjectDeploy:
         # The approver has read the plan with that route, so the digest includes it even if it was declined.
         approved = commit.approval
         proposal = project.translation.proposal
-        proposed_project = await self._plan_with_urls(proposal) if proposal else project
+        proposed_project = await self._plan_project(proposal) if proposal else project
         self._first_digest = approval.plan_digest(proposed_project)
         if not (approved and approved.is_proposal_declined):
             project = proposed_project
@@ -263,14 +263,6 @@ class _ProjectDeploy:
         except Forbidden as error:  # Someone else may have the rights that the commit or its approver lacks.
             reasons = [*approval.approval_reasons(project), approval.bounded_reason(error.message)]
             raise self._approval_required(project, reasons, proposal) from error
-
-    async def _plan_with_urls(self, published: tuple[str, ...]) -> ProjectPlan:
-        """Return the plan that further values of `--publish` would give. Later plans do not have them."""
-        self._planner.request = replace(self._request, published=(*(self._request.published or ()), *published))
-        try:
-            return await self._plan_project()
-        finally:
-            self._planner.request = self._request
 
     def _print_plan(self, project: ProjectPlan) -> None:
         summary = project.summary()
@@ -310,8 +302,8 @@ class _ProjectDeploy:
         error.detail[APPROVAL_DETAIL] = msgspec.to_builtins(needed)
         return error
 
-    async def _plan_project(self) -> ProjectPlan:
-        project = await self._planner.plan()
+    async def _plan_project(self, proposal: tuple[str, ...] = ()) -> ProjectPlan:
+        project = await self._planner.plan(proposal)
         if refusals := remark_lines(project.translation.remarks.refusals):
             if self._run.recall(HAS_EFFECTS_KEY):
                 raise Invalid(f"cannot deploy the rest of {self._name}: {'; '.join(refusals)}", hint="change the file")
