@@ -368,7 +368,8 @@ class HookServer:
             await self.lock_target(push, app, report)
             await self._check_refs(push, request, report)  # An earlier push may have moved the branch.
         recorder = AttemptRecorder(self._controller, app.id, ProgressTracker(), report)
-        uploaded, lfs_digests = None, None
+        uploaded = None
+        lfs_digests = None
         try:
             async with recorder.recording(await self._describe(push, target, request)):
                 built = await self._build(push, app, target, request, recorder)

@@ -175,8 +175,8 @@ def cancel(session: Session, number: int | None) -> None:
 def approve(session: Session, number: int, *, declines_proposal: bool, is_confirmed: bool) -> None:
     """Show the plan of a deploy that waits for approval, and continue it with your rights.
 
-    A commit waits if it adds or changes a route, needs a grant, or would leave data behind. The approval applies only
-    to this commit and this plan.
+    A commit waits if it adds or changes a route, joins a network, needs a grant, or would leave data behind. The
+    approval applies only to this commit and this plan.
     """
     event = session.send(GET_ATTEMPT(session.app, number))
     attempt = event.attempt

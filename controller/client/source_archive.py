@@ -52,7 +52,10 @@ def describe(files: Iterable[SourceFile]) -> UploadInfo:
 
 
 def _add_files(files: Iterable[SourceFile], archive: tarfile.TarFile, destination: IO[bytes] | None) -> UploadInfo:
-    digest, count, total_bytes, has_dockerfile = hashlib.sha256(), 0, 0, False
+    digest = hashlib.sha256()
+    count = 0
+    total_bytes = 0
+    has_dockerfile = False
     for count, file in enumerate(files, 1):
         total_bytes += file.size_bytes
         if count > FILES_MAX or total_bytes > UNPACKED_MAX_BYTES:
@@ -61,7 +64,8 @@ def _add_files(files: Iterable[SourceFile], archive: tarfile.TarFile, destinatio
         member = tarfile.TarInfo(file.name)
         member.type = tarfile.REGTYPE if file.content else tarfile.SYMTYPE
         member.mode = 0o755 if file.mode & stat.S_IXUSR else 0o644
-        member.size, member.linkname = file.size_bytes, file.target
+        member.size = file.size_bytes
+        member.linkname = file.target
         digest.update(member.tobuf(tarfile.GNU_FORMAT))
         member.mtime = int(file.modified_at)
         archive.addfile(member, _DigestedFile(file.content, digest) if file.content else None)

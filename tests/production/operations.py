@@ -171,7 +171,8 @@ def deploy_blog(operator: ClusterOperator, _: int) -> None:
 
 def _send_webhook(operator: ClusterOperator, commit_id: str) -> int:
     """Notify the cluster of a push to the project's repository, and return the number of the attempt."""
-    url, event = urlsplit(operator.project_hook_url), push_event(commit=commit_id)
+    url = urlsplit(operator.project_hook_url)
+    event = push_event(commit=commit_id)
     client = replace(operator.visitor.project, host=url.netloc, headers=event.headers(operator.project_hook_secret))
     return int(json.loads(client.submit(url.path, event.body))["number"])
 

@@ -23,7 +23,7 @@ DISCARD_OPTION = "discard-files"
 
 
 class ProgressTracker:
-    """Holds what a running deploy knows so far, for whoever reports on it."""
+    """Holds what a running deploy knows so far, so that its attempt can be updated while it runs."""
 
     def __init__(self) -> None:
         self.value = DeployProgress()

@@ -20,6 +20,7 @@ async def public_origin(backend: ApiBackend, name: str, preferred_address: str) 
     address = domains.choose_address(nodes, backend.hosts.by_id.keys(), preferred_address)
     route = Route(id="", kind="http", domain=f"{name}.{settings.domain}", service="")
     [route_url] = await domains.route_urls(store, [route], settings, address)
-    url, acme = urlsplit(route_url.url), await ACME_SETTINGS.get(store)
+    url = urlsplit(route_url.url)
+    acme = await ACME_SETTINGS.get(store)
     gets_certificate = acme and acme.cas and url.netloc == route.domain and not ineligibility(route.domain, acme)
     return address, "https" if gets_certificate else url.scheme, url.netloc.partition(".")[2]

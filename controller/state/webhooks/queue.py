@@ -106,7 +106,8 @@ def with_delivery(queue: DeliveryQueue, delivery: Delivery) -> DeliveryQueue:
 def next_delivery(queue: DeliveryQueue, *, is_review: bool) -> Delivery | None:
     """Return the running delivery of the app or of its review apps, or else the next one to run.
 
-    None starts during a `flynn compose up`, because a commit must be read with the variables that it stores at its end.
+    Nothing starts while a command such as `flynn compose up` deploys the app. That command stores the project's
+    variables at its end, and the next commit must be read with them.
     """
     pending = [item for item in queue.deliveries if item.is_pending and not item.is_waiting]
     if not is_review and any(item.attempt.runs_in == "change" for item in pending):

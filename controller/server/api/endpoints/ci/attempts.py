@@ -159,7 +159,8 @@ async def cancel_attempt(request: ApiRequest[None]) -> DeployAttempt:
             hint = f"see `flynn -a {app.name} deploys log {delivery.number}`"
             raise Conflict(f"deploy {delivery.number} has already ended", hint=hint)
         if delivery.state == "running" or delivery.attempt.change_id:
-            return delivery.with_details(is_cancelled=True)  # Whoever runs it stores the outcome.
+            # The leader or git-receive has to stop the running deploy, and then stores its outcome.
+            return delivery.with_details(is_cancelled=True)
         return with_failure(delivery.with_details(approval=None), ChangeCancelled("cancelled"))
 
     return describe_attempt(app, await request.backend.attempts.update(app.id, request.http.path["number"], cancelled))

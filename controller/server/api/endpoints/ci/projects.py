@@ -72,7 +72,7 @@ async def edit_settings(request: ApiRequest[Any], app: App, edit: ProjectEdit) -
 async def permitted_members(request: ApiRequest[Any], permission: Permission) -> list[App]:
     """Return the `project_members` of the request's app. Raises `Forbidden` unless the caller has a permission on all.
 
-    Whoever decides a project's code or variables decides them for every service, and its logs quote every service.
+    A project's code and variables apply to all of its services, and its logs have the output of all of them.
     """
     if not deployed_project(request.app):
         return [request.app]

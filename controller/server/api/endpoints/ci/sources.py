@@ -297,7 +297,9 @@ async def get_delivery(request: ApiRequest[None]) -> DeliveryLog:
 @endpoints.add(RECEIVE_DELIVERY)
 async def receive_delivery(request: ApiRequest[None]) -> Delivery:
     """Queue an event from GitHub, GitLab or Forgejo, which is authenticated by the webhook's secret."""
-    backend, http, audit = request.backend, request.http, request.audit
+    backend = request.backend
+    http = request.http
+    audit = request.audit
     await backend.webhooks.get(http.path["app_id"])  # The error must not reveal whether the app exists.
     app = audit.app = await backend.store.app(audit.details.pop("app_id"))
 
