@@ -64,6 +64,7 @@ _LOOP_SET_CAPACITY = 0x4C07
 _FIFREEZE, _FITHAW = 0xC0045877, 0xC0045878
 _EXT4_IOC_RESIZE_FS = 0x40086610
 _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 0xC040FF0B, 1 << 3  # _IOWR(0xFF, 11, 64 bytes)
+_FALLOC_FL_KEEP_SIZE, _FALLOC_FL_PUNCH_HOLE = 0x1, 0x2
 
 # PyDLL holds the GIL during a call. These calls are short, and a child of clone3 must not inherit the GIL in a state
 # that another thread could have changed.
@@ -211,6 +212,12 @@ def loop_set_capacity(loop_fd: int) -> None:
 def ext4_resize(fd: int, block_count: int) -> None:
     """Grow a mounted ext4. Fails with EPERM without CAP_SYS_RESOURCE, even if the size is unchanged."""
     _ioctl(fd, _EXT4_IOC_RESIZE_FS, bytearray(struct.pack("=Q", block_count)), "EXT4_IOC_RESIZE_FS")
+
+
+def punch_hole(fd: int, offset_bytes: int, length_bytes: int) -> None:
+    """Deallocate a range of a file, which then reads as zeros. Source: fallocate(2)."""
+    mode = _FALLOC_FL_KEEP_SIZE | _FALLOC_FL_PUNCH_HOLE
+    _check(_libc_nogil.fallocate(fd, mode, _long(offset_bytes), _long(length_bytes)), "fallocate")
 
 
 def syncfs(path: str) -> None:

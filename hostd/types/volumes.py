@@ -143,6 +143,12 @@ def parse_volume_name(text: str) -> VolumeName | None:
     return VolumeName(*match.groups("")) if match else None
 
 
+def is_build_cache(name_on_host: str) -> bool:
+    """Return whether a volume on a host is the build cache of an app."""
+    parsed = parse_volume_name(name_on_host)
+    return parsed is not None and parsed.name == BUILD_CACHE_VOLUME
+
+
 class VolumeMove(msgspec.Struct, frozen=True, kw_only=True):
     """A move in progress: the target host, and the ID that the volume will have there."""
 

@@ -418,13 +418,18 @@ class StorageStep:
             disks.append(disk)  # For an adopted job this is its root, which can keep its volumes mounted.
         if disks and (names := self.volumes.used_by(job_id)):
             unfinished = {unmount: held for unmount, held in self._unmounts.items() if not unmount.done()}
-            self._unmounts = unfinished | {self._unmount_executor.submit(item.close): names for item in disks}
+            started = {self._unmount_executor.submit(self._unmount, item, names): names for item in disks}
+            self._unmounts = unfinished | started
         elif disks:
             self._pending_close.extend(disks)
             # Deferred so that the thread does not compete with the caller for the GIL.
             asyncio.get_running_loop().call_soon(self._close_disks)
         if (secrets_fd := self._secret_fds.pop(job_id, -1)) >= 0:
             os.close(secrets_fd)
+
+    def _unmount(self, disk: TempDisk | VolumeDisk, volume_names: set[str]) -> None:
+        disk.close()
+        self.volumes.shrink_idle_caches(volume_names)
 
     def _close_disks(self) -> None:
         while self._pending_close:

@@ -9,7 +9,8 @@ Sparse files overcommit the host's disk. When that disk is full, a write into a 
 metadata cannot be written, the volume is read-only until all jobs have unmounted it. The image is then in the same
 state as after a power failure, and the latest synced changes are only in its journal. Two rules preserve them:
 
-- The journal has no holes. If a commit fails, fsync can still report success for another file in that transaction.
+- A journal that is in use has no holes. If a commit fails, fsync can still report success for another file in that
+  transaction.
 - e2fsck never replays the journal on a full disk. A replay also writes into holes, and after a failed write e2fsck
   leaves a superblock with a wrong checksum. The kernel fails the mount instead, and can repeat the replay later.
 
@@ -247,14 +248,42 @@ def _check_and_grow(path: Path, size_bytes: int) -> None:
         _run_e2fsprogs("resize2fs", str(path))
 
 
-def _allocate_journal(path: Path) -> None:
-    """Allocate the journal (inode 8) on the host's disk. It has holes in a new image and in a sparse copy."""
+def _journal_extents(path: Path) -> list[tuple[int, int]]:
+    """Return the start and the end in bytes of each part of the journal (inode 8) in an image, in journal order."""
     inode = _run_e2fsprogs("debugfs", "-R", "stat <8>", str(path))
+    return [
+        (int(first) * loopdev.BLOCK_BYTES, (int(last or first) + 1) * loopdev.BLOCK_BYTES)
+        for first, last in re.findall(r"\([\d-]+\):(\d+)(?:-(\d+))?", inode)  # (LOGICAL BLOCKS):FIRST-LAST
+    ]
+
+
+def _allocate_journal(path: Path) -> None:
+    """Allocate the journal on the host's disk. It has holes in a new image, a sparse copy or after a release."""
     with closing(os.open(path, os.O_RDWR | os.O_CLOEXEC)) as fd:
-        for first, last in re.findall(r"\([\d-]+\):(\d+)(?:-(\d+))?", inode):  # (LOGICAL BLOCKS):FIRST-LAST
-            end_bytes = (int(last or first) + 1) * loopdev.BLOCK_BYTES
-            for offset_bytes in range(int(first) * loopdev.BLOCK_BYTES, end_bytes, _ALLOCATION_STEP_BYTES):
+        for start_bytes, end_bytes in _journal_extents(path):
+            for offset_bytes in range(start_bytes, end_bytes, _ALLOCATION_STEP_BYTES):
                 os.posix_fallocate(fd, offset_bytes, min(_ALLOCATION_STEP_BYTES, end_bytes - offset_bytes))
+
+
+def release_journal(path: Path) -> None:
+    """Free the journal's space on the host's disk until the next mount. Raises `OSError`.
+
+    After a clean unmount, the journal has no transactions, and only its first block has a meaning. This does nothing
+    if the volume is mounted or was not unmounted cleanly, because the journal may then hold its latest changes.
+    """
+    with closing(os.open(path, os.O_RDWR | os.O_CLOEXEC)) as fd:
+        if attached := _find_mounted(path):
+            os.close(attached[0])
+            return
+        image = Path(f"/proc/{os.getpid()}/fd/{fd}")  # A restore can put another file at `path` in the meantime.
+        if _needs_replay(image) or _superblock_field(image, _ERROR_COUNT_OFFSET_BYTES):
+            return
+        os.fsync(fd)  # The clean unmount must reach the disk before the holes do.
+        for index, (start_bytes, end_bytes) in enumerate(_journal_extents(image)):
+            if index == 0:
+                start_bytes += loopdev.BLOCK_BYTES  # The first block is the journal's superblock.
+            if start_bytes < end_bytes:
+                syscalls.punch_hole(fd, start_bytes, end_bytes - start_bytes)
 
 
 def _attach(path: Path) -> tuple[int, int]:

@@ -49,6 +49,7 @@ from hostd.types.volumes import (
     VolumeMount,
     VolumeSnapshot,
     VolumeUsage,
+    is_build_cache,
     parse_volume_name,
 )
 from netns.syscalls import closing
@@ -259,6 +260,17 @@ class VolumeStore:
             return None
         with self._mount_locks[name]:
             return volume_disks.mount(path, size_bytes)
+
+    def shrink_idle_caches(self, names: Iterable[str]) -> None:
+        """Free the journals of the build caches among these volumes, unless they are mounted.
+
+        A journal takes 64 MiB or more, which is far more than the files of a small app's cache. Other volumes keep
+        theirs, because their jobs must be able to start on a full disk.
+        """
+        for name in filter(is_build_cache, names):
+            # The cache may be a directory or have been removed, and not every file system can punch holes.
+            with self._mount_locks.setdefault(name, threading.Lock()), contextlib.suppress(OSError):
+                volume_disks.release_journal(self.path / name)
 
     def failed_names(self) -> tuple[str, ...]:
         """Return the volumes that jobs use and that an I/O error has made read-only, sorted."""

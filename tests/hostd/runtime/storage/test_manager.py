@@ -30,12 +30,12 @@ from hostd.types.network import JobLink, Port
 from hostd.types.volumes import BindMount, VolumeMount
 from rootfs.types import StoredImageConfig, StoredLayer
 from tests.fuzz.plans import plan_for
-from tests.hostd.runtime.storage.support import loop_devices_in
+from tests.hostd.runtime.storage.support import data_dir, loop_devices_in, mount_volume
 from tests.rootfs.support import CONTENT, DIGEST, BlobServer
 from tests.rootfs.tars import directory, file, link, tar_of
 from tests.support import web
 from tests.support.c_programs import compile_with_zygote
-from tests.support.waiting import TIMEOUT_MULTIPLIER
+from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 
 pytestmark = pytest.mark.needs_root
 
@@ -288,6 +288,23 @@ async def test_volume_grows_although_its_previous_mount_is_closed_late(step: Sto
         assert step.volumes.size_bytes("data") == size_bytes
         step._unmount_executor.submit(time.sleep, 1)  # like an unmount that has much data to write
         await step.undo("web-1")
+
+
+async def test_idle_build_cache_takes_little_space_and_keeps_its_files(step: StorageStep) -> None:
+    name = "shop.build-cache+" + "0" * 16
+    step.volumes.reserve(name)
+    image = step.volumes.path_of(name)
+    step.disks.unavailable_reason = ""
+    spec = job_spec(add_base_layer(step), volumes=(VolumeMount(name=name, path="/cache", size_bytes=30720 * MIB),))
+    for build_count in (1, 2):
+        await step.apply(spec, hostname="x")
+        assert image.stat().st_blocks * 512 > 64 * MIB, "a mounted journal must have no holes"
+        with closing(mount_volume(step.volumes, name)) as disk:
+            (data_dir(disk) / str(build_count)).touch()
+            assert len(list(data_dir(disk).iterdir())) == build_count
+        await step.undo(spec.id)
+        await async_wait_until("the journal is released", lambda: image.stat().st_blocks * 512 < 6 * MIB)
+    await asyncio.to_thread(subprocess.check_output, ["e2fsck", "-fn", str(image)])
 
 
 async def test_growing_volume_does_not_wait_for_unrelated_deletions(step: StorageStep) -> None:

@@ -378,3 +378,16 @@ def test_volume_is_mounted_after_an_automatic_repair(volumes: VolumeStore, tmp_p
     with contextlib.closing(mount_volume(volumes)) as disk:
         file = data_dir(disk) / "file"
         assert (file.read_text(), file.stat().st_nlink) == ("intact", 1)
+
+
+def test_journal_is_not_released_while_it_is_mounted_or_needs_a_replay(volumes: VolumeStore) -> None:
+    image, crashed_image = volumes.path_of("data"), volumes.path_of("crashed")
+    with contextlib.closing(mount_volume(volumes)) as disk:
+        (data_dir(disk) / "synced").mkdir()
+        sync_dir(data_dir(disk))
+        volume_disks.release_journal(image)
+        assert image.stat().st_blocks * 512 > 4 * MIB
+        shutil.copyfile(image, crashed_image)
+    volume_disks.release_journal(crashed_image)
+    with contextlib.closing(mount_volume(volumes, "crashed")) as disk:
+        assert (data_dir(disk) / "synced").exists()
