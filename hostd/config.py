@@ -279,7 +279,13 @@ SETTINGS: tuple[Setting, ...] = (
     ),
     Setting("gc_layer_keep_s", 86400.0, _parse_seconds, "time in seconds to retain an unused, unpacked layer"),
     Setting(
-        "gc_disk_high_percent", 85, _parse_percent, "disk usage above which unused layers, logs and images are deleted"
+        "gc_build_cache_percent", 20, _parse_percent, "share of the disk for the build caches of all apps together"
+    ),
+    Setting(
+        "gc_disk_high_percent",
+        85,
+        _parse_percent,
+        "disk usage above which unused caches, layers, logs and images are deleted",
     ),
     Setting("gc_disk_low_percent", 75, _parse_percent, "disk usage below which that deletion stops"),
 )
@@ -339,6 +345,7 @@ class HostdConfig(msgspec.Struct, frozen=True, kw_only=True):
     retained_files_bytes: int
     retained_files_max_age_s: float
     gc_layer_keep_s: float
+    gc_build_cache_percent: int
     gc_disk_high_percent: int
     gc_disk_low_percent: int
     external_ip: str = ""

@@ -5,12 +5,13 @@ A regular collection removes, once they are old enough:
 - the records and logs of ended jobs (`hostd.jobs.retention`),
 - the retained files of ended jobs (`hostd.files.retained`),
 - unpacked layers that no job or stored image needs,
-- blobs that no image references.
+- blobs that no image references,
+- the content of the build caches that exceed the node's budget for them.
 
-Above the high watermark, retained files give way first, until usage is below the low watermark. If that is not enough,
-layers are removed regardless of age, and the logs of ended jobs get less space. Then unused images are removed, least
-recently used first, until usage is below the low watermark. Platform images, volumes and snapshots are never removed.
-The watermarks follow kubelet's image garbage collection (85 %).
+Above the high watermark, build caches and then retained files give way, until usage is below the low watermark. If that
+is not enough, layers are removed regardless of age, and the logs of ended jobs get less space. Then unused images are
+removed, least recently used first, until usage is below the low watermark. Platform images, snapshots and all other
+volumes are never removed. The watermarks follow kubelet's image garbage collection (85 %).
 
 A dry run uses the same selection. The layers of launches in progress are checked last, on the event loop, immediately
 before removal. Each removal begins with a rename or an index update, so a crash leaves no partial object in use.
@@ -19,15 +20,19 @@ before removal. Each removal begins with a rename or an index update, so a crash
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import logging
 import os
+import shutil
 from collections.abc import Iterable
 from pathlib import Path
+from typing import NamedTuple
 
 from discovery import clock
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import Supervisor
+from discovery.wire.errors import NotFound
 from hostd.config import HostdConfig
 from hostd.files.retained import RetainedFileStore, by_value
 from hostd.jobs.jobs import JobManager, needs_restart
@@ -36,7 +41,9 @@ from hostd.node import self_update
 from hostd.runtime.storage.manager import StorageStep
 from hostd.types.disk_usage import DiskUsageEntry, RemovedObject
 from hostd.types.jobs import TERMINAL_JOB_STATUSES
+from hostd.types.volumes import is_build_cache
 from rootfs.errors import StoreBusy
+from rootfs.layers.removal import log_removal_failure, remove_tree
 from rootfs.types import RESERVED_IMAGES, StoredImage
 
 log = logging.getLogger(__name__)
@@ -48,7 +55,15 @@ _SLUG_AND_GIT_VOLUMES = ("blobstore", "gitreceive")
 PRESSURE_RETENTION_S = 600.0
 """The minimum age of an ended job under disk pressure, when an operator most needs its log."""
 PRESSURE_LOG_DIVISOR = 8
+BUILD_CACHE_RETENTION_S = 600.0
+"""The time for which a build cache is kept after its use. One job of a push leaves files in it for the next job."""
 _BLOCK_BYTES = 512
+
+
+class _BuildCacheUsage(NamedTuple):
+    name: str
+    size_bytes: int
+    used_at: float
 
 
 class DiskCollector:
@@ -92,23 +107,41 @@ class DiskCollector:
         active_records = self._jobs.records.active()
         usages = [usage for record in active_records if (usage := self._storage.usage(record.job.spec.id)) is not None]
         used_bytes = sum(usage.used_bytes for usage in usages)
+        caches = await asyncio.to_thread(self._build_caches)
         rows[2:2] = [
             DiskUsageEntry(kind="temp disks", count=len(usages), size_bytes=used_bytes),
             *await self._volumes_by_kind(),
+            DiskUsageEntry(
+                kind="build caches",
+                count=len(caches),
+                size_bytes=sum(cache.size_bytes for cache in caches),
+                reclaimable_bytes=reclaimable_bytes.get("build caches", 0),
+            ),
         ]
         return rows
 
     async def _volumes_by_kind(self) -> list[DiskUsageEntry]:
-        """Measure volumes, separating app data from slugs, git repositories and build caches."""
+        """Measure volumes, separating app data from slugs and git repositories. Build caches are left out."""
         store = self._storage.volumes
-        sizes_bytes: dict[str, list[int]] = {"volumes": [], "slugs and git": [], "build caches": []}
+        sizes_bytes: dict[str, list[int]] = {"volumes": [], "slugs and git": []}
         for name in store.names():
-            kind = "build caches" if name.partition("+")[0].endswith(".build-cache") else "volumes"
-            size_bytes = await asyncio.to_thread(tree_bytes, store.path / name)
-            sizes_bytes["slugs and git" if name in _SLUG_AND_GIT_VOLUMES else kind].append(size_bytes)
+            if not is_build_cache(name):
+                kind = "slugs and git" if name in _SLUG_AND_GIT_VOLUMES else "volumes"
+                sizes_bytes[kind].append(await asyncio.to_thread(tree_bytes, store.path / name))
         return [
             DiskUsageEntry(kind=kind, count=len(values), size_bytes=sum(values)) for kind, values in sizes_bytes.items()
         ]
+
+    def _build_caches(self) -> list[_BuildCacheUsage]:
+        """Measure the build caches that have content, and return them with the most recently used first."""
+        store = self._storage.volumes
+        caches = []
+        for name in filter(is_build_cache, store.names()):
+            path = store.path_of(name)
+            with contextlib.suppress(NotFound, FileNotFoundError):  # It was removed in the meantime.
+                if not store.is_placeholder(name):
+                    caches.append(_BuildCacheUsage(name, tree_bytes(path), path.stat().st_mtime))
+        return sorted(caches, key=lambda cache: cache.used_at, reverse=True)
 
     async def df_volumes(self) -> list[DiskUsageEntry]:
         """Return the disk usage of each volume and snapshot. A snapshot may share blocks with its volume."""
@@ -133,7 +166,9 @@ class DiskCollector:
         async with self._lock:
             config = self._config
             needed_bytes = excess_bytes(config.state_dir, config.gc_disk_low_percent) if has_disk_pressure else 0
-            removed_objects = await self._gc_retained_files(needed_bytes, is_dry_run=is_dry_run)
+            removed_objects = await self._gc_build_caches(needed_bytes, is_dry_run=is_dry_run)
+            freed_bytes = sum(item.size_bytes for item in removed_objects)
+            removed_objects += await self._gc_retained_files(needed_bytes - freed_bytes, is_dry_run=is_dry_run)
             if 0 < needed_bytes <= sum(item.size_bytes for item in removed_objects):
                 has_disk_pressure = False
             removed_objects += await self._gc_ended_jobs(is_dry_run=is_dry_run, has_disk_pressure=has_disk_pressure)
@@ -142,6 +177,39 @@ class DiskCollector:
             if has_disk_pressure:
                 removed_objects += await self._gc_images(is_dry_run=is_dry_run)
         return removed_objects
+
+    async def _gc_build_caches(self, needed_bytes: int, *, is_dry_run: bool) -> list[RemovedObject]:
+        """Keep the most recently used caches that fit into the budget and leave `needed_bytes` free. Empty the rest."""
+        caches = await asyncio.to_thread(self._build_caches)
+        budget_bytes = shutil.disk_usage(self._config.state_dir).total * self._config.gc_build_cache_percent // 100
+        spare_bytes = min(budget_bytes, sum(cache.size_bytes for cache in caches) - needed_bytes)
+        idle_caches = [cache for cache in caches if self._is_idle(cache.name)]
+        spare_bytes -= sum(cache.size_bytes for cache in set(caches).difference(idle_caches))
+        removed_objects = []
+        for cache in idle_caches:
+            if cache.size_bytes <= spare_bytes:
+                spare_bytes -= cache.size_bytes
+            elif is_dry_run or await self._empty_build_cache(cache.name):
+                removed_objects.append(RemovedObject(kind="build caches", name=cache.name, size_bytes=cache.size_bytes))
+        return removed_objects
+
+    def _is_idle(self, cache_name: str) -> bool:
+        store = self._storage.volumes
+        try:
+            age_s = clock.now_s() - store.path_of(cache_name).stat().st_mtime
+        except FileNotFoundError:
+            return False
+        # The age is negative if the clock was set back. Such a cache must not be kept until the clock catches up.
+        return abs(age_s) >= BUILD_CACHE_RETENTION_S and not store.users(cache_name)
+
+    async def _empty_build_cache(self, name: str) -> bool:
+        """Delete a cache's content. Return False if a build has used the cache since it was selected."""
+        # Jobs acquire their volumes on the event loop, so no build can start between the check and the replacement.
+        content = self._storage.volumes.empty_if_unused(name) if self._is_idle(name) else None
+        if content is None:
+            return False
+        await asyncio.to_thread(remove_tree, content, log_removal_failure)
+        return True
 
     async def _gc_retained_files(self, needed_bytes: int, *, is_dry_run: bool) -> list[RemovedObject]:
         """Remove the retained files that have expired, and then the least valuable until `needed_bytes` are free."""

@@ -257,6 +257,8 @@ class VolumeStore:
         """
         path = self.ensure(name, size_bytes, fill)
         if path.is_dir():
+            if is_build_cache(name):
+                path.touch()  # The garbage collector reads the time of the last use. Mounting an image updates it too.
             return None
         with self._mount_locks[name]:
             return volume_disks.mount(path, size_bytes)
@@ -355,6 +357,23 @@ class VolumeStore:
             path.rename(trash)
             sync_dir(self.path)
             remove_tree(trash)
+
+    def empty_if_unused(self, name: str) -> Path | None:
+        """Replace a volume with a placeholder, and return its former content, which the caller must delete.
+
+        Returns None if the volume is in use or does not exist. A job that starts afterwards finds the placeholder and
+        gets an empty volume, whereas after `remove` it would fail. A crash or a full disk can leave no placeholder.
+        This does not wait for any data to be written, so the event loop may call it.
+        """
+        path = self.path / check_volume_name(name)
+        trash = self.path / f"{_STAGING_PREFIX}{secrets.token_hex(6)}"
+        with self._usage_lock:
+            if self.users(name) or name in self._busy_volumes or not path.exists():
+                return None
+            path.rename(trash)
+            with contextlib.suppress(OSError):
+                path.mkdir(mode=0)
+        return trash
 
     def _existing_volume(self, name: str) -> Path:
         path = self.path / check_volume_name(name)

@@ -26,6 +26,8 @@ from hostd.logs.logs import LogManager
 from hostd.runtime.storage.manager import StorageStep
 from hostd.types.images import HostImage, ImageDefaults, LayerRef
 from hostd.types.jobs import JobSpec
+from hostd.types.limits import MIB
+from hostd.types.volumes import VolumeMount
 from rootfs.layers.removal import remove_tree
 from rootfs.types import PLATFORM_IMAGES, StoredImageConfig, StoredLayer
 from tests.hostd.jobs.support import ended_record, make_record
@@ -85,6 +87,13 @@ class GcHarness:
         for layer in layers:
             path = self.storage.layers.path_of(layer.digest)
             os.utime(path.with_name(path.name + ".ready"), times=(clock.now_s() - age_s,) * 2)
+
+    def add_volume(self, name: str, size_mib: int, age_s: float) -> str:
+        """Create an image file that was last written `age_s` ago, and return its name on the host."""
+        path = self.storage.volumes.path_of(f"{name}+{'0' * 16}")
+        path.write_bytes(bytes(size_mib * MIB))
+        os.utime(path, times=(clock.now_s() - age_s,) * 2)
+        return path.name
 
     def add_running_job(self, job_id: str, *layers: LayerRef) -> None:
         record = make_record(job_id)
@@ -277,6 +286,69 @@ async def test_df_separates_app_data_from_slugs_and_build_caches(harness: GcHarn
         "build caches": 1,
         "logs": 1,
     }
+
+
+def fake_disk(monkeypatch: pytest.MonkeyPatch, used_percent: int) -> None:
+    """Pretend that the disk has 100 MiB."""
+    free_count = 100 - used_percent
+    stats = os.statvfs_result((MIB, MIB, 100, free_count, free_count, 0, 0, 0, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _: stats)
+
+
+async def test_build_caches_beyond_the_budget_are_emptied_unless_they_are_needed(
+    harness: GcHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake_disk(monkeypatch, 50)
+    harness.configure(gc_build_cache_percent=7)
+    volumes = harness.storage.volumes
+    harness.add_volume("shop.data", 8, age_s=9000)
+    mounted = harness.add_volume("mounted.build-cache", 2, age_s=9000)
+    oldest = harness.add_volume("oldest.build-cache", 2, age_s=3000)
+    harness.add_volume("older.build-cache", 2, age_s=2000)
+    oversized = harness.add_volume("oversized.build-cache", 8, age_s=1000)
+    harness.add_volume("fresh.build-cache", 2, age_s=0)
+    volumes.acquire("build", [VolumeMount(name=mounted, path="/cache")])
+    for expected, removed in (((5, 16, 10), {oldest, oversized}), ((3, 6, 0), set())):
+        (row,) = [row for row in await harness.collector.df() if row.kind == "build caches"]
+        assert (row.count, row.size_bytes // MIB, row.reclaimable_bytes // MIB) == expected
+        assert {item.name for item in await harness.collector.gc()} == removed
+    assert len(list(volumes.path.iterdir())) == 6
+    assert volumes.ensure(oldest).is_dir(), "a build that was already placed must start with an empty cache"
+    harness.configure(gc_build_cache_percent=1)
+    assert [item.name.partition(".")[0] for item in await harness.collector.gc()] == ["older"]
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+async def test_build_cache_is_kept_if_a_build_uses_it_during_the_collection(
+    harness: GcHarness, monkeypatch: pytest.MonkeyPatch, has_ended: bool
+) -> None:
+    fake_disk(monkeypatch, 50)
+    harness.configure(gc_build_cache_percent=1)
+    volumes = harness.storage.volumes
+    names = [harness.add_volume(f"{app}.build-cache", 2, age_s=9000) for app in "ab"]
+
+    def start_builds_and_remove(path: Path, *_: object) -> None:
+        for name in names:
+            if has_ended:
+                os.utime(volumes.path_of(name))
+            else:
+                volumes.acquire(name, [VolumeMount(name=name, path="/cache")])
+        remove_tree(path)
+
+    monkeypatch.setattr(gc, "remove_tree", start_builds_and_remove)
+    assert len(await harness.collector.gc()) == 1
+    assert sorted(volumes.path_of(name).is_file() for name in names) == [False, True]
+
+
+async def test_build_caches_give_way_first_under_disk_pressure(
+    harness: GcHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness.add_image("unused", await harness.add_layer("a"))
+    oldest = harness.add_volume("oldest.build-cache", 4, age_s=3000)
+    harness.add_volume("newer.build-cache", 4, age_s=2000)
+    fake_disk(monkeypatch, 78)
+    harness.configure(gc_disk_high_percent=77, gc_disk_low_percent=75)
+    assert [item.name for item in await harness.collector.run_once()] == [oldest]
 
 
 async def test_image_below_a_job_is_neither_removed_nor_pruned(harness: GcHarness) -> None:
