@@ -166,7 +166,7 @@ def delete(session: Session, is_confirmed: bool, with_volumes: bool, purge: bool
 
     This deletes its git repository, releases, routes, schedules, review apps, forks, build cache and volumes, and
     removes the local git remote. Resources that no other app uses are deleted too. For 7 days, `flynn trash restore`
-    brings back everything except review apps and forks.
+    brings back everything except review apps, forks and the build cache.
     """
     app = session.send(GET_APP(session.app))
     volumes = session.send(LIST_VOLUMES(session.app))

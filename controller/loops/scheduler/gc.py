@@ -41,7 +41,7 @@ from discovery.wire.errors import NotFound, ServiceError
 from hostd.tables import NODES
 from hostd.types.jobs import TERMINAL_JOB_STATUSES
 from hostd.types.limits import MIB
-from hostd.types.volumes import parse_volume_name
+from hostd.types.volumes import BUILD_CACHE_VOLUME, parse_volume_name
 from router.tables import ROUTES
 
 log = logging.getLogger(__name__)
@@ -205,6 +205,7 @@ class GarbageCollector:
     def start(self, supervisor: Supervisor, informers: Informers) -> None:
         self._routes = informers.of(ROUTES)
         self._purged_apps = supervisor.queue("purged app cleanup", self.collect_purged_app, concurrency=2)
+        self._build_caches = supervisor.queue("build cache cleanup", self._collect_build_cache, concurrency=2)
         self._route_loop = supervisor.loop("route cleanup", self._collect_routes)
         self._event_loop = supervisor.every("event cleanup", RELEASE_SWEEP_INTERVAL_S, self._store.prune_events)
         self._port_loop = supervisor.loop("port cleanup", self._collect_ports)
@@ -227,10 +228,14 @@ class GarbageCollector:
         self._event_loop.add_after("", SWEEP_INTERVAL_S)
         if app_id not in self._desired.apps:
             self._route_loop.add_after("", SWEEP_INTERVAL_S)
+        if app_id in self._desired.trashed_apps:
+            self._build_caches.add(app_id)
         self._queue_if_purged(app_id)
 
     def _host_changed(self, host_id: str) -> None:
         self._port_loop.add_after("", SWEEP_INTERVAL_S)
+        for app_id in self._desired.trashed_apps:
+            self._build_caches.add(app_id)
         host = self._hosts.by_id.get(host_id)
         for app_id in (*self._desired.deleted_apps, *(host.jobs_by_app if host else ())):
             self._queue_if_purged(app_id)
@@ -283,6 +288,31 @@ class GarbageCollector:
         if not hosts.by_id or hosts.down_nodes() or not all(host.is_current for host in hosts.by_id.values()):
             return False
         return all(job.group.type != type for job in hosts.fleet.jobs_of(app_id))
+
+    # Apps in the trash
+
+    async def _collect_build_cache(self, app_id: str) -> float | None:
+        """Remove the build cache of an app in the trash. A node that is down queues the app again when it returns.
+
+        The volume's record stays. If the app is restored, its next build finds no cache and creates an empty one.
+        """
+        await self._desired.wait_synced()
+        cache = self._desired.volumes_of(app_id).get(f"{app_id}.{BUILD_CACHE_VOLUME}")
+        if cache is None:
+            return None
+        delay_s = None
+        for name, host_id in (cache.obsolete_copies | {cache.name_on_host: cache.host_id}).items():
+            if await tables.TRASH.get(self._store.raw, app_id) is None:
+                return None  # The app was restored or purged.
+            try:
+                if self._hosts.node_state(host_id) == "up":
+                    await self._hosts.by_id[host_id].client.remove_volume(name)
+                    log.info("removed volume %s from %s", name, host_id)
+            except NotFound:
+                pass
+            except ServiceError:  # A build is still stopping, or the node did not respond.
+                delay_s = GC_INTERVAL_S
+        return delay_s
 
     # Purged apps
 

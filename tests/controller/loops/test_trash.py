@@ -28,6 +28,7 @@ from discovery import clock
 from discovery.types import Delete, Put
 from discovery.wire.errors import Invalid, Unavailable
 from discovery.wire.tls import certificates
+from hostd.types.volumes import is_build_cache
 from router.certificates import Certificates, certificate_record
 from router.errors import RouteExists
 from router.routes import Routes
@@ -59,7 +60,8 @@ async def test_deleted_app_stops_and_is_restored_with_everything(
 
     async def state() -> object:
         schedules = await backend.schedules.list_schedules(app)
-        return await client.routes(app.id), await client.releases(app.id), schedules, set(host.volumes)
+        volumes = {name for name in host.volumes if not is_build_cache(name)}
+        return await client.routes(app.id), await client.releases(app.id), schedules, volumes
 
     before = await state()
     await client.delete_app(app.id, with_volumes=True)

@@ -11,8 +11,11 @@ from msgspec.structs import replace
 from controller import tables
 from controller.daemon import ControllerDaemon
 from controller.loops.scheduler import gc
-from controller.model.apps import NewApp
+from controller.model.apps import NewApp, NewAppRestore
+from controller.model.builds import BUILD_COMMAND
+from controller.model.endpoints.deletion import RESTORE_APP
 from controller.model.errors import AppHasVolumes, ArtifactNotFound
+from controller.model.jobs import NewJob
 from controller.model.releases import Artifact, NewArtifact, NewRelease, Release
 from controller.model.ssh_keys import NewSshKey
 from controller.state.fleet.ports import PortReservations
@@ -23,7 +26,7 @@ from controller.state.trash import AppTrash
 from hostd.types.files import RetainedFiles
 from hostd.types.images import LayerRef
 from hostd.types.limits import MIB
-from hostd.types.volumes import VolumeMove
+from hostd.types.volumes import VolumeMount, VolumeMove
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, running_controller
 from tests.controller.fake_host import DIGEST, FakeHost
@@ -50,6 +53,40 @@ async def test_volumes_and_caches_have_a_size_and_are_deleted_with_their_app(
     assert (await client.delete_app("example", with_volumes=True, purges=True)).volume_count == 1
     assert len(other_volumes) == 2
     await async_wait_until("the app's volumes are deleted", lambda: host.volumes == other_volumes)
+
+
+async def test_app_in_the_trash_loses_only_its_build_cache_and_builds_again_once_restored(
+    client: FullControllerClient, host: FakeHost
+) -> None:
+    await app_with_volume(client, host, "other")
+    app = await app_with_volume(client, host)
+    build = NewJob(args=BUILD_COMMAND, is_detached=True, volumes=(VolumeMount(name="build-cache", path="/cache"),))
+    await client.run_job(app.id, build)
+    kept_volumes = {name for name in host.volumes if not name.startswith("example.build-cache")}
+    await client.delete_app("example", with_volumes=True)
+    await async_wait_until("the cache is deleted", lambda: host.volumes == kept_volumes, gc.GC_INTERVAL_S / 2)
+    await client.send(RESTORE_APP(app.id, body=NewAppRestore()))
+    await client.run_job(app.id, build)
+    await asyncio.sleep(2 * gc.GC_INTERVAL_S)
+    (cache_name,) = host.volumes - kept_volumes
+    assert cache_name.startswith("example.build-cache+")
+
+
+async def test_build_cache_of_a_deleted_app_is_removed_when_its_node_returns(
+    store: ControllerStore, host: FakeHost, discovery: MemoryDiscovery
+) -> None:
+    cache = replace(VOLUME, name="build-cache", host_id="two", state="ready")
+    await store.create_app(APP)
+    await store.swap_volumes((None, cache))
+    await AppTrash(store).delete(APP.id, "ann")
+    other_host = FakeHost("two", discovery.directory / "two", discovery.address)
+    other_host.volumes = {cache.name_on_host}
+    async with leader_term(store, host) as term:
+        collector = gc.GarbageCollector(store, term.desired, term.hosts, PortReservations(store.raw))
+        collector.start(term.supervisor, term.informers)
+        await asyncio.sleep(3 * gc.GC_INTERVAL_S)
+        async with other_host.serve(), other_host.register():
+            await async_wait_until("the cache is deleted", lambda: not other_host.volumes)
 
 
 async def test_next_controller_finishes_an_interrupted_cleanup(discovery: MemoryDiscovery, host: FakeHost) -> None:
