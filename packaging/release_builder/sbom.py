@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import email
 import json
+import os
 import tarfile
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -90,7 +91,10 @@ def python_packages() -> Iterator[tuple[ShippedPackage, str]]:
 
 
 def npm_packages() -> Iterator[tuple[ShippedPackage, str]]:
-    """Yield each of the dashboard's packages, with its location."""
+    """Yield each npm package of a recipe and of the dashboard, with its location."""
+    for name, recipe in recipes.load().items():
+        for package in recipe.npm_packages_for(os.uname().machine):
+            yield ShippedPackage("npm", package.name, package.version), f"image {name}"
     for path, entry in json.loads((ASSETS_PROJECT_DIR / "package-lock.json").read_text())["packages"].items():
         if path:  # The empty path is the project itself.
             yield ShippedPackage("npm", path.rpartition("node_modules/")[2], entry["version"]), "dashboard"

@@ -420,22 +420,25 @@ class _ImageBuild:
         return self._deps_layer(base_layer) if kind == "deps" else self._code_layer(base_layer)
 
     def _tools_layer(self, recipe: Recipe, python_layer: StoredLayer | None) -> StoredLayer:
-        """Return the layer with the recipe's wheels. The Python in `python_layer`, if given, compiles their modules."""
+        """Return the layer with the recipe's tools. The Python in `python_layer`, if given, compiles their modules."""
         label = f"{recipe.name} tools"
         wheels = msgspec.json.encode(recipe.wheels, order="deterministic").decode()
         python_digests = [python_layer.digest] if python_layer else []
         machine = os.uname().machine
-        packages = [msgspec.json.encode(package).decode() for package in recipe.conda_packages]
+        npm_packages = recipe.npm_packages_for(machine)
+        packages = [msgspec.json.encode(package).decode() for package in (*npm_packages, *recipe.conda_packages)]
         key = f"tools-{recipes.cache_key('tools', machine, wheels, *python_digests, *packages)}"
 
         def build(target: Path) -> StoredLayer:
             names = [wheel.requirement for wheel in recipe.wheels]
+            names += [package.spec for package in npm_packages]
             names += [program for package in recipe.conda_packages for program in package.programs]
             self._report(f"{label}: fetching {', '.join(names)}")
             files = [file for wheel in recipe.wheels for file in python_layers.wheel_files(wheel, self._cache.scratch)]
             if python_layer:
                 tree = self._tree(python_layer)
                 files = python_layers.with_bytecode(files, tree)
+            files += npm.package_files(npm_packages, self._cache.scratch)
             for package in recipe.conda_packages:
                 files += conda.program_files(package, machine, self._cache.scratch)
             return layer_tar.pack_files(files, target)

@@ -18,11 +18,11 @@ import subprocess
 import sys
 import tempfile
 import zipfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from importlib import metadata
 from pathlib import Path
 
-from rootfs.build.recipes import Wheel
+from rootfs.build.recipes import NpmPackage, Wheel
 from rootfs.errors import ImageBuildFailed
 
 _PUBLIC_MODULES = ("__init__", "client", "errors", "tables")
@@ -232,14 +232,25 @@ def wheel_files(wheel: Wheel, scratch: Path) -> list[LayerFile]:
     requirements_file.write_text(" ".join([wheel.requirement, *(f"--hash=sha256:{sha256}" for sha256 in wheel.sha256)]))
     run_pip(["download", f"--dest={directory}"], requirements_file, wheel.requirement)
     wheels = list(directory.glob("*.whl"))
-    files: list[LayerFile] = []
     with zipfile.ZipFile(wheels[0]) as archive:
-        for source, target in wheel.files.items():
-            matches = list(_selected_wheel_files(archive, source, target))
-            if not matches:
-                raise ImageBuildFailed(f"{wheels[0].name} has no {source}")
-            files += matches
-    return [*files, *((name, link_target, 0o777) for name, link_target in wheel.links.items())]
+        names = [info.filename for info in archive.infolist() if not info.is_dir()]
+        return selected_files(wheel, wheels[0].name, names, archive.read)
+
+
+def selected_files(
+    package: Wheel | NpmPackage, label: str, names: Collection[str], read: Callable[[str], bytes]
+) -> list[LayerFile]:
+    """Return a package's links, and the files that it selects from an archive's `names`. Raises `ImageBuildFailed`."""
+    files: list[LayerFile] = []
+    for source, target in package.files.items():
+        matches = [name for name in names if name == source or (source.endswith("/") and name.startswith(source))]
+        if not matches:
+            raise ImageBuildFailed(f"{label} has no {source}")
+        for name in matches:
+            content = read(name)
+            is_program = content.startswith((b"#!", b"\x7fELF"))
+            files.append((target + name.removeprefix(source), content, 0o755 if is_program else 0o644))
+    return [*files, *((name, link_target, 0o777) for name, link_target in package.links.items())]
 
 
 def run_pip(command: list[str], requirements_file: Path, label: str) -> None:
@@ -255,12 +266,3 @@ def run_pip(command: list[str], requirements_file: Path, label: str) -> None:
     if result.returncode != 0:
         text = "\n  ".join([f"pip cannot download {label}:", *result.stderr.strip().splitlines()[-5:]])
         raise ImageBuildFailed(text, hint="check that the package index is reachable and has the pinned file")
-
-
-def _selected_wheel_files(archive: zipfile.ZipFile, source: str, target: str) -> Iterator[LayerFile]:
-    for info in archive.infolist():
-        is_selected = info.filename == source or (source.endswith("/") and info.filename.startswith(source))
-        if is_selected and not info.is_dir():
-            content = archive.read(info)
-            is_program = content.startswith((b"#!", b"\x7fELF"))
-            yield target + info.filename.removeprefix(source), content, 0o755 if is_program else 0o644

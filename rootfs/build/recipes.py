@@ -9,7 +9,7 @@ A recipe is a TOML file with the following keys. Unknown keys are errors.
 - `packages`: Debian packages.
 - `post_install`: a shell script that runs in the image after its packages are installed. It needs `extends`.
 - `layers`: any of `tools`, `deps`, `code`, `assets`, `client` and `wheelhouse`, stacked in the listed order.
-- `wheels`: the content of the `tools` layer.
+- `wheels` and `npm_packages`: the content of the `tools` layer.
 - `conda_packages`: further programs for that layer. It is built without them if they cannot be downloaded.
 - `env`: environment variables.
 """
@@ -52,6 +52,24 @@ class Wheel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         return any(target.startswith(_DIST_PACKAGES) for target in self.files.values())
 
 
+class NpmPackage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Files to extract from the tarball of an npm package. `files` and `links` are as in `Wheel`.
+
+    `integrity` is the output of `npm view NAME@VERSION dist.integrity`. `machine` limits the package to one `uname -m`.
+    """
+
+    name: str
+    version: str
+    integrity: str
+    machine: str = ""
+    files: dict[str, str]
+    links: dict[str, str] = {}
+
+    @property
+    def spec(self) -> str:
+        return f"{self.name}@{self.version}"
+
+
 class CondaPackage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Programs to extract from a package of conda-forge, without its dependencies.
 
@@ -74,8 +92,13 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     post_install: str = ""
     layers: tuple[ExtraLayer, ...] = ()
     wheels: tuple[Wheel, ...] = ()
+    npm_packages: tuple[NpmPackage, ...] = ()
     conda_packages: tuple[CondaPackage, ...] = ()
     env: dict[str, str] = {}
+
+    def npm_packages_for(self, machine: str) -> list[NpmPackage]:
+        """Return the npm packages that the image has on a `uname -m`."""
+        return [package for package in self.npm_packages if package.machine in ("", machine)]
 
 
 def load(directory: Path = RECIPES_DIR) -> dict[str, Recipe]:

@@ -25,7 +25,7 @@ def tools_dir() -> Path:
 
 
 def node_program() -> Path:
-    return _cached(npm.node_wheel().requirement.replace("==", "-"), npm.unpack_node) / "usr/local/bin/node"
+    return _cached(npm.NODE_WHEEL.requirement.replace("==", "-"), npm.unpack_node) / "usr/local/bin/node"
 
 
 def _node_modules(project_dir: Path) -> Path:

@@ -49,7 +49,7 @@ def test_lists_each_installed_package_once_in_a_stable_order(tmp_path: Path) -> 
     )
     assert debian["evidence"]["occurrences"] == [{"location": "image base"}, {"location": "image stack"}]
     names = {component["purl"].partition("@")[0].removeprefix("pkg:") for component in others}
-    assert names >= {"pypi/asyncssh", "pypi/pip", "pypi/patroni", "npm/%40xterm/xterm"}
+    assert names >= {"pypi/asyncssh", "pypi/pip", "pypi/patroni", "npm/%40xterm/xterm", "npm/corepack"}
     assert "deb/debian/removed" not in names
 
 

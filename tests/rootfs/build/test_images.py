@@ -99,10 +99,11 @@ def test_programs_in_the_stack_image_run(tmp_path: Path, source_dir: Path) -> No
     layers = unpack_layers(ImageStore(tmp_path / "images"), image.layers, tmp_path / "layers")
     script = ["node --version", "npm --version", "npx --version", "uv --version", "gcc --version | head -1"]
     script += ["python3 -m venv --without-pip /tmp/v", "git --version", "/usr/sbin/nginx -v 2>&1", "id -u nobody"]
+    script += ["corepack --version", "test -f /usr/local/include/node/common.gypi"]
     script += [time_zone_check(), LOCALE_CHECK, "TZ=US/Eastern date -d @0 +%z | grep -qx -- -0500"]
     script += ["locale 2>&1 | head -1", "dpkg --audit", "stat -c %a /tmp", "node -p process.arch"]
     output = run_in_overlay(layers, tmp_path / "job", *script, env=image.config.env).splitlines()
-    assert output[0] == "v22.20.0"
+    assert output[0] == "v22.24.0"
     assert output[-4:-1] == ["65534", "LANG=C.UTF-8", "1777"]
     assert list((layers[0] / "dev").iterdir()) == []
     assert not [path for path in (layers[0] / "usr/share/man").rglob("*") if not path.is_dir()]

@@ -8,8 +8,9 @@ import shutil
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from rootfs.build import npm, python_layers
+from rootfs.build import npm, python_layers, recipes
 from rootfs.errors import ImageBuildFailed
 from tests.hostd.stand_in import write_script
 from tests.support.npm import TOOLS_PROJECT_DIR, assets_dir
@@ -37,6 +38,23 @@ def test_package_with_another_hash_is_refused(tmp_path: Path) -> None:
     lock_file.write_text(json.dumps(lock))
     with pytest.raises(ImageBuildFailed, match="EINTEGRITY"):
         npm.install(lock_file.parent, tmp_path)
+
+
+def test_package_of_a_recipe_is_extracted_only_if_it_has_the_pinned_hash(tmp_path: Path) -> None:
+    (package,) = [package for package in recipes.load()["stack"].npm_packages if package.name == "corepack"]
+    modes = {name: mode for name, _, mode in npm.package_files([package], tmp_path)}
+    assert modes["usr/local/lib/node_modules/corepack/dist/corepack.js"] == 0o755
+    assert "usr/local/bin/corepack" in modes
+    with pytest.raises(ImageBuildFailed, match="does not have the hash"):
+        npm.package_files([replace(package, integrity=f"sha512-{'A' * 86}==")], tmp_path)
+
+
+def test_stack_has_the_same_node_22_on_both_architectures() -> None:
+    stack = recipes.load()["stack"]
+    (x64,) = [package for package in stack.npm_packages_for("x86_64") if package.machine]
+    (arm64,) = [package for package in stack.npm_packages_for("aarch64") if package.machine]
+    assert (x64.version, x64.files) == (arm64.version, arm64.files)
+    assert x64.version.startswith("22.")
 
 
 def test_assets_are_the_files_that_npm_installs_without_running_scripts(
