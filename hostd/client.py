@@ -369,7 +369,7 @@ class HostClient:
         await self._http.request("DELETE", "/images/" + quote(name, safe=""))
 
     async def stack_runtime(self, layers: tuple[LayerRef, ...]) -> str:
-        """Name the Debian release and the Node.js version in a stack. Raises `ImageNotFound`."""
+        """Name the Debian release and the major version of Node.js in a stack. Raises `ImageNotFound`."""
         body = LayerList(layers=layers)
         return await self._http.request("POST", "/layers/runtime", body=body, into=str, timeout_s=600.0)
 

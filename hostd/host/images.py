@@ -116,11 +116,14 @@ class ImageService:
                 log.info("%s", line)
 
     async def runtime(self, layers: tuple[LayerRef, ...]) -> str:
-        """Name what a slug depends on in a stack. The Debian release determines Python and the libraries' ABIs."""
+        """Name what a slug depends on in a stack. The Debian release determines Python and the libraries' ABIs.
+
+        Only the major version of Node.js counts, because native add-ons keep working within it.
+        """
         os_release = await self._storage.read_file(layers, "usr/lib/os-release")
         header = await self._storage.read_file(layers, "usr/local/include/node/node_version.h")
         suite = b"".join(re.findall(rb"(?m)^VERSION_CODENAME=(\w{1,32})", os_release)[:1])
-        node = b".".join(re.findall(rb"(?m)^#define NODE_(?:MAJOR|MINOR|PATCH)_VERSION (\d{1,9})", header)[:3])
+        node = b"".join(re.findall(rb"(?m)^#define NODE_MAJOR_VERSION (\d{1,9})", header)[:1])
         return f"Debian {suite.decode() or '(unknown)'} with Node.js {node.decode() or '(none)'}"
 
     def blob(self, digest: str) -> Path:

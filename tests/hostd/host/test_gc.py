@@ -389,6 +389,19 @@ async def test_missing_platform_images_are_copied_from_a_peer_that_responds(
     assert harness.storage.layers.has(layer.digest)
 
 
+@pytest.mark.parametrize(("major", "minor"), [(22, 20), (22, 24), (24, 20)])
+async def test_runtime_of_a_stack_depends_only_on_the_major_version_of_node(
+    harness: GcHarness, major: int, minor: int
+) -> None:
+    header = f"#define NODE_MAJOR_VERSION {major}\n#define NODE_MINOR_VERSION {minor}\n".encode()
+    content = tar_of(
+        file("usr/lib/os-release", b"VERSION_CODENAME=trixie\n"), file("usr/local/include/node/node_version.h", header)
+    )
+    layer = LayerRef(digest=harness.storage.images.add_blob(content), size_bytes=len(content))
+    images = ImageService(harness.config, harness.storage, cast(Any, None))
+    assert await images.runtime((layer,)) == f"Debian trixie with Node.js {major}"
+
+
 async def test_periodic_collection_continues_after_a_disk_error(
     task_bugs: list[BaseException], stand_in: StandInNode, harness: GcHarness, tmp_path: Path
 ) -> None:
