@@ -1,4 +1,4 @@
-"""Build a Dockerfile with a 1 GB base and 20 steps, by `git push` and with the same buildah directly on the host.
+"""Build a Dockerfile with a 1 GB base and 20 steps, by `git push` and with buildah directly on the host.
 
 Each round starts a new node, so the first push finds no layer in any cache. The second push changes one line of the
 file that the last step copies.
@@ -20,15 +20,14 @@ from pathlib import Path
 
 from bench.idle import running_platform
 from bench.measure import Row, row
-from bench.support.conda import install_from_conda_forge
 from bench.support.interrupts import raise_if_interrupted
-from buildpack.builder.packs.docker.buildah import VERSION
-from buildpack.builder.packs.dockerfile import BUILD_OPTIONS
 from hostd.types.limits import MIB
 from vagrant.lab.apps import commit, new_app
 from vagrant.lab.registry import open_registry
 from vagrant.lab.sandbox import Sandbox
 
+BUILDAH_VERSION = "1.43"
+BUILDAH_OPTIONS = ("--isolation=chroot", "--network=host", "--layers", "--format=docker", "--pull=newer")
 BUILD_TIMEOUT_S = 1800.0
 DISK_SAMPLE_INTERVAL_S = 0.2
 STEPS = """\
@@ -68,8 +67,9 @@ class PushSample:
 
 
 def install_buildah(prefix: Path) -> None:
-    """Install the version of buildah that build jobs use."""
-    install_from_conda_forge("buildah", VERSION, prefix)
+    """Install the baseline's buildah into a new directory."""
+    command = ["micromamba", "create", "-qy", "-c", "conda-forge", "-p", str(prefix), f"buildah={BUILDAH_VERSION}"]
+    subprocess.run(command, stdout=sys.stderr, check=True)
     (prefix / "netavark").symlink_to("/bin/false")  # required, but never run
 
 
@@ -79,7 +79,7 @@ def build_on_host(lab: Sandbox, prefix: Path, source: Path) -> tuple[float, floa
     buildah = [f"{prefix}/bin/buildah", f"--root={root}", f"--runroot={root}-run", "--storage-driver=overlay"]
     limits = {"nofile": resource.RLIMIT_NOFILE, "nproc": resource.RLIMIT_NPROC}  # which buildah would try to raise
     options = ["--ulimit={}={}:{}".format(name, *resource.getrlimit(limit)) for name, limit in limits.items()]
-    command = ["unshare", "--mount", *buildah, "build", *BUILD_OPTIONS, *options, "--tls-verify=false", str(source)]
+    command = ["unshare", "--mount", *buildah, "build", *BUILDAH_OPTIONS, *options, "--tls-verify=false", str(source)]
     os.sync()
     started_s = time.monotonic()
     lab.run(*command, environment={"CONTAINERS_HELPER_BINARY_DIR": str(prefix)}, timeout_s=BUILD_TIMEOUT_S)
@@ -142,13 +142,14 @@ def run_round(lab: Sandbox, base: str, prefix: Path, *, is_host_first: bool) -> 
 def measure(rounds: int) -> list[Row]:
     """Return the rows `dockerfile_build`, `dockerfile_disk`, `dockerfile_disk_all` and `dockerfile_change`."""
     samples = []
-    with tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-", dir="/var/tmp") as prefix:
-        install_buildah(Path(prefix))
+    with tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-", dir="/var/tmp") as directory:
+        prefix = Path(directory, "buildah")
+        install_buildah(prefix)
         for number in range(rounds):
             raise_if_interrupted()
             with running_platform() as lab, open_registry(lab.gateway) as registry:
                 lab.run("flynn", "key-add")
-                samples.append(run_round(lab, registry.add("python:3.13"), Path(prefix), is_host_first=number % 2 == 1))
+                samples.append(run_round(lab, registry.add("python:3.13"), prefix, is_host_first=number % 2 == 1))
     baselines = {
         "dockerfile_build": ("buildah on the host", "s"),
         "dockerfile_disk": ("the image's size", "MiB"),
