@@ -6,10 +6,13 @@ from typing import Annotated
 
 import msgspec
 
+from controller.model.shared_layers import BaseImage, Runtime, RuntimeRequest
+from discovery.wire.limits import LineStr
 from hostd.types.images import ImageDefaults
 
 LAYERS_MAX = 127
-DEPENDENCY_LAYERS_MAX = 2
+BASE_IMAGES_MAX = 30
+DEPENDENCY_LAYERS_MAX = 4
 
 
 class BuiltLayer(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,6 +35,8 @@ class BuildChoices(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the app runs on another Python than the stack's."""
     node_major: int | msgspec.UnsetType = msgspec.UNSET
     """The app's major version of Node.js, or 0 if it has none."""
+    has_sqlite_icu: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the app's Python has an SQLite with ICU. Its indexes depend on that."""
 
 
 class BuildResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,8 +59,20 @@ class BuildResult(msgspec.Struct, frozen=True, kw_only=True):
     lfs_digests: tuple[str, ...] = ()
     paths: tuple[str, ...] = ()
     image: ImageDefaults | None = None
-    required_images: Annotated[tuple[str, ...], msgspec.Meta(max_length=50)] = ()
-    """If set, nothing was built, because a pull job must first copy these images into the build cache."""
+    required_images: Annotated[tuple[LineStr, ...], msgspec.Meta(max_length=BASE_IMAGES_MAX)] = ()
+    """If set, nothing was built, because the job needs the current versions of these base images."""
+    required_runtime: RuntimeRequest | None = None
+    """If set, nothing was built, because the job needs this runtime."""
+    used_images: frozenset[str] = frozenset()
+    """The references of the mounted base images that the build has used."""
+    used_runtimes: frozenset[str] = frozenset()
+    """The prefixes of the mounted runtimes and tools that the build has used."""
+    released_runtimes: frozenset[str] = frozenset()
+    """The prefixes of those that the slug needs at run time."""
+    runtime: Runtime | None = None
+    """What a pull job has found. It has `layers` only if the cluster did not have them yet."""
+    base_image: BaseImage | None = None
+    """Like `runtime`."""
     dependency_layers: Annotated[tuple[BuiltLayer, ...], msgspec.Meta(max_length=DEPENDENCY_LAYERS_MAX)] = ()
     """The layers that the next build can start on, lowest first. See `buildpack.builder.dependencies`."""
     released_layer_count: Annotated[int, msgspec.Meta(ge=0)] = 0

@@ -125,8 +125,10 @@ def check_files(spec: JobSpec) -> None:
     if not spec.layers:
         raise InvalidSpec("layers: at least one is required", hint="specify an image", field="layers")
     try:
-        for layer in spec.layers:
+        for layer in spec.all_layers:
             digest_hex(layer.digest)
+        for image in spec.image_mounts or ():
+            check_target(image.path)
         for path in {*spec.directories, *(path for path in spec.read_only_paths if path != "/")}:
             check_target(path)
     except NameInvalid as error:

@@ -39,7 +39,16 @@ from hostd.types.cluster import ClusterReport, HostStatus, JoinToken, JoinTokenR
 from hostd.types.conditions import Condition
 from hostd.types.disk_usage import DiskUsageEntry, RemovedObject
 from hostd.types.files import FileScan, FileSelection, FileSummary, RetainedFiles
-from hostd.types.images import HostImage, ImageSet, ImageUser, LayerList, PruneResult
+from hostd.types.images import (
+    HostImage,
+    ImageSet,
+    ImageUser,
+    LayerList,
+    PruneResult,
+    RuntimeLocation,
+    RuntimeUse,
+    StackRuntime,
+)
 from hostd.types.jobs import TERMINAL_JOB_STATUSES, ExecSpec, ExecStarted, Job, JobEvent, JobSpec, SignalRequest
 from hostd.types.logs import ALL_TIME, LOG_BUFFER_MIN_BYTES, LogDrainProgress, LogLine, LogPeriod, LogSearch, LogTail
 from hostd.types.network import PortWithdrawal
@@ -410,6 +419,11 @@ class HostApi:
                 request=FileSelection, kind="bytes",
             ),
             Endpoint(
+                "POST", "/jobs/{id}/runtime-use",
+                lambda request: host.files.runtime_use(request.path["id"], request.body),
+                "Find the copies of Node.js or Python that a job runs", RuntimeUse, request=RuntimeLocation,
+            ),
+            Endpoint(
                 "POST", "/jobs/{id}/pause", lambda request: host.files.pause(request.path["id"]),
                 "Stop all processes of a job",
             ),
@@ -541,7 +555,7 @@ class HostApi:
             ),
             Endpoint(
                 "POST", "/layers/runtime", lambda request: images.runtime(request.body.layers),
-                "Name the Debian release and the Node.js version in a stack", str, request=LayerList,
+                "Get the Debian release and the Node.js version in a stack", StackRuntime, request=LayerList,
             ),
             Endpoint(
                 "GET", "/images/{name}", lambda request: images.get(request.path["name"]), "Get an image", HostImage,

@@ -36,7 +36,16 @@ from hostd.types.cluster import (
 )
 from hostd.types.conditions import Condition
 from hostd.types.files import FileScan, FileSelection, FileSummary, RetainedFiles
-from hostd.types.images import HostImage, ImageContent, ImageSet, LayerList, LayerRef
+from hostd.types.images import (
+    HostImage,
+    ImageContent,
+    ImageSet,
+    LayerList,
+    LayerRef,
+    RuntimeLocation,
+    RuntimeUse,
+    StackRuntime,
+)
 from hostd.types.jobs import ExecSpec, Job, JobEvent, JobSpec, SignalRequest
 from hostd.types.logs import ALL_TIME, LogDrainProgress, LogLine, LogPeriod, LogSearch
 from hostd.types.network import PortWithdrawal
@@ -187,6 +196,10 @@ class HostClient:
     def export_files(self, job_id: str, selection: FileSelection) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
         """Stream files that a job has written as a tar archive. Raises `JobNotFound` or `JobNotRunning`."""
         return self._http.stream("POST", _job_path(job_id) + "/files/content", body=selection)
+
+    async def runtime_use(self, job_id: str, location: RuntimeLocation) -> RuntimeUse:
+        """Return which copies of a runtime a job's processes run. Raises `JobNotFound` or `JobNotRunning`."""
+        return await self._http.request("POST", _job_path(job_id) + "/runtime-use", body=location, into=RuntimeUse)
 
     async def pause(self, job_id: str) -> None:
         """Stop all processes of a job until `resume`. Raises `JobNotFound` or `JobNotRunning`."""
@@ -368,10 +381,10 @@ class HostClient:
         """Delete an image. Raises `ImageNotFound`, or `Conflict` if a job uses it."""
         await self._http.request("DELETE", "/images/" + quote(name, safe=""))
 
-    async def stack_runtime(self, layers: tuple[LayerRef, ...]) -> str:
-        """Name the Debian release and the major version of Node.js in a stack. Raises `ImageNotFound`."""
+    async def stack_runtime(self, layers: tuple[LayerRef, ...]) -> StackRuntime:
+        """Return the Debian release and the version of Node.js in a stack. Raises `ImageNotFound`."""
         body = LayerList(layers=layers)
-        return await self._http.request("POST", "/layers/runtime", body=body, into=str, timeout_s=600.0)
+        return await self._http.request("POST", "/layers/runtime", body=body, into=StackRuntime, timeout_s=600.0)
 
     async def unpack_layers(self, layers: tuple[LayerRef, ...]) -> None:
         """Fetch and unpack layers, so that a job that needs them starts at once."""

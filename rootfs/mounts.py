@@ -131,6 +131,7 @@ def plan(
     work: Path,
     kernel: KernelPaths,
     binds: Iterable[Bind] = (),
+    images: Mapping[str, Sequence[Path]] = {},
     shm_bytes: int = 64 * 1024 * 1024,
     cgroups: Mapping[str, str] | None = None,
     uid_base: int = 0,
@@ -145,6 +146,7 @@ def plan(
         work: The overlay's work directory.
         kernel: The result of `probe_kernel_paths`.
         binds: Bind mounts, in any order.
+        images: The layers of other images, bottom first, by the path at which the job can read their files.
         shm_bytes: The size of /dev/shm.
         cgroups: The job's cgroup directories on the host, by controller ("" for cgroup v2). They are mounted
             read-only under /sys/fs/cgroup.
@@ -157,7 +159,13 @@ def plan(
     """
     steps: list[PlanStep] = [("idmap", path) for path in idmaps] if uid_base else []
     steps.extend(("attach", *arguments) for arguments in attached)
-    steps.extend(_overlay_steps(lower, upper, work))
+    # volatile: the upper directory is discarded with the job, so fsync and unmount need not wait for the disk.
+    root_options = _overlay_options(lower, f",upperdir={_escape(upper)},workdir={_escape(work)},volatile", steps)
+    image_steps = [step for path, layers in images.items() for step in _image_steps(path, layers, steps)]
+    # nosuid: no_new_privs already disables setuid bits and file capabilities. But without nosuid, a program with a file
+    # capability that the job may not have would fail to start.
+    steps.append(("mount", "overlay", "/", "overlay", MS_NODEV | MS_NOSUID, root_options))
+    steps.extend(image_steps)
     steps.append(("mount", "proc", "/proc", "proc", _RESTRICTED_FLAGS, None))
     steps.extend(_dev_steps(has_mqueue=kernel.has_mqueue, shm_bytes=shm_bytes, uid_base=uid_base))
     steps.append(("mount", "sysfs", "/sys", "sysfs", _RESTRICTED_FLAGS | MS_RDONLY, None))
@@ -196,22 +204,34 @@ def check_target(path: str) -> str:
     return path
 
 
-def _overlay_steps(lower: Sequence[Path], upper: Path, work: Path) -> list[PlanStep]:
-    # volatile: the upper directory is discarded with the job, so fsync and unmount need not wait for the disk.
-    other_options = f",upperdir={_escape(upper)},workdir={_escape(work)},volatile"
-    steps: list[PlanStep] = []
+def _overlay_options(lower: Sequence[Path], other_options: str, early_steps: list[PlanStep]) -> str:
+    """Return the options of an overlay. If its paths are too long, add steps that open them to `early_steps`."""
     options = "lowerdir=" + ":".join(_escape(path) for path in reversed(lower)) + other_options
     if len(options.encode()) > _OPTIONS_MAX_BYTES:
-        layer_fds = list(enumerate(reversed(lower), _FIRST_LAYER_FD))
-        steps = [("open", str(path), fd) for fd, path in layer_fds]
+        first_fd = _FIRST_LAYER_FD + sum(step[0] == "open" for step in early_steps)
+        layer_fds = list(enumerate(reversed(lower), first_fd))
+        early_steps += [("open", str(path), fd) for fd, path in layer_fds]
         options = "lowerdir=" + ":".join(f"/proc/self/fd/{fd}" for fd, _ in layer_fds) + other_options
     if len(options.encode()) > _OPTIONS_MAX_BYTES:
         raise NameInvalid(
             f"{len(lower)} layers do not fit into one mount", hint="use fewer layers or a shorter state_dir"
         )
-    # nosuid: no_new_privs already disables setuid bits and file capabilities. But without nosuid, a program with a file
-    # capability that the job may not have would fail to start.
-    return [*steps, ("mount", "overlay", "/", "overlay", MS_NODEV | MS_NOSUID, options)]
+    return options
+
+
+def _image_steps(target: str, layers: Sequence[Path], early_steps: list[PlanStep]) -> list[PlanStep]:
+    """Return the steps that mount an image read-only.
+
+    Other jobs use the same layers. The mount is made before the job enters its user namespace, so the kernel refuses
+    to make it writable again, even for a job that may create mounts (mount_namespaces(7), "Restrictions").
+    """
+    if len(layers) == 1:  # An overlay without an upper directory needs at least two layers.
+        return _bind_steps(Bind(source=str(layers[0]), target=target, is_read_only=True))
+    options = _overlay_options(layers, "", early_steps)
+    return [
+        ("mkdir", check_target(target), 0o755),
+        ("mount", "overlay", target, "overlay", MS_RDONLY | MS_NODEV | MS_NOSUID, options),
+    ]
 
 
 def _escape(path: Path) -> str:

@@ -1,6 +1,6 @@
 # Long tests and measurements of single parts. `make campaigns` lists them.
 
-.PHONY: long-tests apps test-vm test-vagrant database-failover-test partition-test wake-test hostile-deployer-test soak-test crash-recovery-test crash-test corruption-test hostile-clients properties failover scale simulation growth fuzz bench
+.PHONY: long-tests apps test-vm test-vagrant build-cache-test database-failover-test partition-test wake-test hostile-deployer-test soak-test crash-recovery-test crash-test corruption-test hostile-clients properties failover scale simulation growth fuzz bench
 
 ##@ The rest of the test suite
 
@@ -18,6 +18,9 @@ test-vm: images vm-deps ## Run the kernel tests in a VM with cgroup v2, systemd 
 test-vagrant: deps ## Run vagrant up, the README and hostd patch on three emulated machines (root, a release, two hours; STAGE=up, walkthrough, patch or down)
 	@$(PROVISION) packages vagrant
 	@$(VENV)/bin/python -m tests.vm.lab $(STAGE)
+
+build-cache-test: deps ## Compare cached and uncached Dockerfile builds after random edits (root, 25 minutes; EDITS=500 SEED=1)
+	@EDITS=$(or $(EDITS),500) SEED=$(or $(SEED),1) $(PYTEST) -m slow -s tests/dockerfiles/test_random_edits.py
 
 ##@ Clusters under faults
 

@@ -10,6 +10,8 @@ Environment:
     MEMORY_LIMIT_BYTES, SWAP_LIMIT_BYTES: what hostd has granted.
     PLACEHOLDER_ENV: see `controller.state.jobs.builds`. APP_ENV overrides the placeholders.
     PREVIOUS_BUILD: a `context.PreviousBuild` as JSON.
+    PREVIOUS_SLUG_DIR: the files of the current slug, if PREVIOUS_BUILD lacks what they show.
+    SHARED_LAYERS: see `buildpack.builder.shared`.
     SOURCE_URL, SLUG_URL, RESULT_URL: one-time blob store URLs.
     SOURCE_VERSION, SUBMODULES: the commit, and its submodules as `git ls-tree` lines.
     SOURCE_DIRECTORY: the only directory of the source to keep, if that is a checkout with several build contexts.
@@ -51,6 +53,7 @@ from buildpack.builder import (
     output,
     overrides,
     procfile,
+    shared,
     slug,
     source,
     suggestions,
@@ -59,7 +62,7 @@ from buildpack.builder import (
     version_files,
 )
 from buildpack.builder.dependencies import DependencyLayers
-from buildpack.builder.errors import BuildError, BuildRemedy, DependenciesChanged, DiagnosedBuildError, ImagesRequired
+from buildpack.builder.errors import BuildError, BuildRemedy, DependenciesChanged, DiagnosedBuildError
 from buildpack.builder.inputs import InstallInputs
 from buildpack.builder.memory import BuildMemory
 from buildpack.builder.packs import ruby, static
@@ -103,6 +106,7 @@ class BuildTask:
     buildpacks: Sequence[str] = ()
     predeploy: str = ""
     source_directory: str = ""
+    shared_layers: shared.SharedLayers = field(default_factory=shared.SharedLayers)
 
     @property
     def is_compose_service(self) -> bool:
@@ -119,6 +123,11 @@ class BuildTask:
         """Read the task from the job's environment. Raises `KeyError` if a required variable is missing."""
         app_environment = json.loads(environment.get("PLACEHOLDER_ENV", "{}"))
         app_environment |= json.loads(environment.get("APP_ENV", "{}"))
+        previous = context.PreviousBuild(**json.loads(environment.get("PREVIOUS_BUILD", "{}")))
+        if slug_dir := environment.get("PREVIOUS_SLUG_DIR"):
+            previous_app_dir = Path(slug_dir, "app", context.app_subdirectory(app_environment))
+            has_icu = detect.Buildpack("python").module().has_sqlite_icu(previous_app_dir)
+            previous = replace(previous, has_sqlite_icu=has_icu)
         return cls(
             app_name=environment["APP_NAME"],
             source_url=environment["SOURCE_URL"],
@@ -135,14 +144,21 @@ class BuildTask:
             cache_dir=Path(environment.get("CACHE_DIR", "/cache")),
             work_dir=Path(tempfile.mkdtemp(prefix="build-", dir=environment.get("WORK_DIR", "/tmp"))),
             unpacked_max_bytes=int(environment["SLUG_UNPACKED_MAX_BYTES"]),
-            previous=context.PreviousBuild(**json.loads(environment.get("PREVIOUS_BUILD", "{}"))),
+            previous=previous,
+            shared_layers=shared.SharedLayers.read(environment),
             **json.loads(environment.get("APP_JSON", "{}")),
         )
 
     def app_context(self, environment: Mapping[str, str]) -> context.BuildContext:
         """Return the context for the app's directory, with `environment` for its tools."""
-        variables = self.app_environment
-        return context.BuildContext(self.app_dir, self.cache_dir, variables, environment, previous=self.previous)
+        return context.BuildContext(
+            self.app_dir,
+            self.cache_dir,
+            self.app_environment,
+            environment,
+            previous=self.previous,
+            shared=self.shared_layers,
+        )
 
 
 def tool_environment(task: BuildTask, job_environment: Mapping[str, str]) -> dict[str, str]:
@@ -192,6 +208,8 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
     if detection.pack.name != "dockerfile":
         overrides.write_files(staged.app_dir, task.app_environment, procfile_types)
     dependencies.prepare(staged.root_dir, None if detection.preceding else install_inputs(detection.pack, staged))
+    if mounted and not task.shared_layers.use_recorded(task.app_dir):
+        raise DependenciesChanged  # They were installed with a runtime that the cluster has lost.
     output.step(f"{detection.display_name} app detected")
     if detection.explanation and not task.is_compose_service:
         output.detail(detection.explanation)
@@ -228,7 +246,10 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
         "publishes_source": static.check_published_source(task.app_context(environment), processes),
         "has_other_python": (task.app_dir / context.CONDA_PYTHON_DIR).exists(),
         "node_major": _node_major(task.app_dir),
+        "has_sqlite_icu": task.previous.has_sqlite_icu,
     }
+    source_fields["used_images"] = sorted(task.shared_layers.used_references)
+    source_fields["used_runtimes"] = sorted(map(str, task.shared_layers.used_prefixes))
     if detection.pack == detect.Buildpack("dockerfile"):
         image_fields = json.loads((task.app_dir / context.IMAGE_RESULT_FILE).read_bytes())
         upload_result(task, detection.display_name, processes, {**source_fields, **image_fields})
@@ -236,6 +257,7 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
     if detect.Buildpack("ruby") in detection.packs and ruby.has_rails(task.app_dir):
         key = previous_secret_key(task, job_environment.get("KEY_LAYER", ""), root_ctx)
         source_fields |= {"needs_secret_key": True, "secret_key": key}
+    source_fields["released_runtimes"] = sorted(map(str, shared.recorded_prefixes(task.app_dir)))
     launcher.install(task.root_dir, processes, task.subdirectory)
     upload_result(task, detection.display_name, processes, {**source_fields, **upload_slug(task, dependencies)})
 
@@ -385,7 +407,7 @@ def run_buildpack(
         if not hasattr(pack.module(), "install_inputs"):
             dependencies.install(lambda: None)  # The layer has only the packages of the Aptfile.
         variables = context.read_env_dir(env_dir)
-        ctx = context.BuildContext(task.app_dir, cache, variables, environment, dependencies, task.previous)
+        ctx = replace(task.app_context(environment), cache=cache, app_environment=variables, dependencies=dependencies)
         pack.module().compile(ctx)
         return
     status = output.run(
@@ -489,9 +511,9 @@ def upload_slug(task: BuildTask, dependencies: DependencyLayers) -> dict[str, ob
     output.step(
         summary + (f", of which {format_bytes_short(packed.size_bytes)} is new" if dependencies.is_reused else "")
     )
-    dependencies.upload()
     with file.open("rb") as content:
         transfer.upload(task.slug_url, "Failed to upload the slug", content, packed.size_bytes)
+    dependencies.wait_for_uploads()
     return {
         "digest": packed.digest,
         "size_bytes": packed.size_bytes,
@@ -566,12 +588,19 @@ def main() -> int:
         if "FETCH_URL" in os.environ:
             fetch.fetch_branch(os.environ)
             return 0
+        if "INSPECT_RUNTIMES" in os.environ:
+            # Importing this loads two buildpacks, which would delay every build of another language.
+            from buildpack.builder.inspection import inspect_slug
+
+            inspect_slug(os.environ)
+            return 0
         task = BuildTask.read(os.environ)
         BuildMemory.read(os.environ).limit_cpus()
         try:
             build(task, os.environ)
-        except ImagesRequired as request:
-            output.detail("The build will restart after its images were pulled with the cluster's registry login")
+        except shared.RuntimeRequired as request:
+            upload_result(task, "", {}, {"required_runtime": request.fields})
+        except shared.ImagesRequired as request:
             upload_result(task, "", {}, {"required_images": request.references})
         except DependenciesChanged:
             output.step("The dependencies have changed")

@@ -21,6 +21,7 @@ from typing import Any
 
 from buildpack.builder import output
 from buildpack.builder.errors import BuildError, BuildRemedy
+from buildpack.builder.shared import SharedLayers
 
 IMAGE_RESULT_FILE = Path(".hostd/image.json")
 """Where the Dockerfile buildpack writes the `layers` and `image` fields of the `BuildResult`."""
@@ -29,6 +30,7 @@ COMPOSE_ARGS_VARIABLE = "DOCKERFILE_COMPOSE_ARGS"
 COMPOSE_DOCKERFILE_VARIABLE = "DOCKERFILE_COMPOSE_TEXT"
 """See `controller.model.builds`."""
 CONDA_PYTHON_DIR = Path(".hostd/conda-python")
+"""A link to the shared runtime, if the app does not use the stack's Python. Until 1.1.0, it was a copy."""
 NODE_TOOLS_FILE = Path(".hostd/node/tools.json")
 """Records the versions of Node.js and the package manager that the app was built with."""
 GIT_NO_PROMPT = {"GIT_TERMINAL_PROMPT": "0", "GIT_SSH_COMMAND": "ssh -oBatchMode=yes"}
@@ -50,7 +52,7 @@ class PreviousBuild:
     """The app's current release. `builder` is its `Detection.display_name`, or empty before the first build.
 
     `has_own_commands` means that the operator chose what some process type runs. The remaining fields are those of
-    `buildpack.types.BuildChoices`, or None if they were not recorded.
+    `buildpack.types.BuildChoices`, or their defaults if they were not recorded.
     """
 
     builder: str = ""
@@ -60,6 +62,7 @@ class PreviousBuild:
     publishes_source: bool | None = None
     has_other_python: bool | None = None
     node_major: int | None = None
+    has_sqlite_icu: bool = False
 
 
 @dataclass(frozen=True)
@@ -72,6 +75,7 @@ class BuildContext:
     environment: Mapping[str, str]
     dependencies: DependencyInstaller = field(default_factory=DependencyInstaller)
     previous: PreviousBuild = PreviousBuild()
+    shared: SharedLayers = field(default_factory=SharedLayers)
 
     def with_app_env(self, **variables: str) -> BuildContext:
         """Return a context whose subprocesses also see the app's variables.

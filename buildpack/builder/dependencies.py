@@ -1,7 +1,7 @@
 """Keep an app's installed dependencies in an image layer of their own, which its next build starts on.
 
 The layer holds what the install added to the source. The slug holds the source and all later changes, with whiteouts
-for deleted files.
+for deleted files. Many files are divided among several such layers, which are always used together.
 
 The layer is packed before any script of the app runs. A build that reuses it therefore continues from the same
 files as a clean build. It does not read the layer to find its changes (`buildpack.builder.mounted`).
@@ -15,6 +15,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable, Collection, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 from buildpack.builder import context, debian, image, output, slug
@@ -24,16 +25,20 @@ from buildpack.builder.mounted import MountedLayers, write_index
 from discovery.text import format_bytes_short
 
 KEY_FILE = ".hostd/dependency-key"
+LAYERS_MAX = 4
+"""Must match `buildpack.types.DEPENDENCY_LAYERS_MAX`."""
+_FILES_PER_LAYER_MIN = 1500
+"""A node needs about as long to start on a layer as to unpack a third of this many files."""
 
 
 class DependencyLayers(context.DependencyInstaller):
-    """The dependency layer of one build. `layers` has it, if there is one. `ctx.app` is the root of the source."""
+    """The dependency layers of one build, which are in `layers` if it has any. `ctx.app` is the root of the source."""
 
     def __init__(self, ctx: context.BuildContext, mounted: Sequence[slug.PackedLayer], max_bytes: int) -> None:
         self.layers = list(mounted)
         self.is_reused = bool(mounted)
         self._root = ctx.app
-        self._layer_file = Path(ctx.environment["TMPDIR"], "dependencies.tar.zst")
+        self._work_dir = Path(ctx.environment["TMPDIR"])
         self._max_bytes = max_bytes
         self._key = ""
         self._input_files: set[str] = set()
@@ -41,6 +46,7 @@ class DependencyLayers(context.DependencyInstaller):
         self._layered: slug.FileTree = {}
         self._mounted: MountedLayers | None = None
         self._is_omitted = False
+        self._uploads: list[Future[None]] = []
 
     def prepare(self, source_dir: Path, inputs: InstallInputs | None) -> None:
         """Compute the key. With mounted layers, check it and then move the source from `source_dir` to the root.
@@ -84,7 +90,7 @@ class DependencyLayers(context.DependencyInstaller):
                 return
         context.write(self._root / KEY_FILE, self._key)
         try:
-            self._pack_layer()
+            self._pack_layers()
         except SlugTooLarge:  # The app may still fit, because its scripts can remove files.
             output.detail("The next build cannot reuse the dependencies, because they exceed the size limit of a slug")
             return
@@ -92,13 +98,23 @@ class DependencyLayers(context.DependencyInstaller):
         tree = slug.scan(self._root)
         self._layered = {name: tree[name] for name in slug.with_parents(slug.changed_paths(self._source, tree))}
 
-    def _pack_layer(self) -> None:
+    def _pack_layers(self) -> None:
+        """Pack what the install has added, and start to upload it. Raises `SlugTooLarge`."""
         app_tree = _without(slug.scan(self._root), [str(debian.SYSTEM_DIR)])
         write_index(self._root, app_tree, slug.changed_paths(self._source, app_tree))
-        packed = slug.pack(self._root, self._layer_file, self._max_bytes, self._source)
-        if packed.size_bytes > slug.MAX_BYTES:
-            raise SlugTooLarge(f"The dependencies are more than {format_bytes_short(slug.MAX_BYTES)} compressed")
-        self.layers.append(packed)
+        tree = slug.scan(self._root)
+        uploader = image.LayerUploader()
+        upload_thread = ThreadPoolExecutor(1)
+        layers: list[slug.PackedLayer] = []
+        for index, names in enumerate(_divide(slug.changed_paths(self._source, tree))):
+            other_files = {name: state for name, state in tree.items() if name not in names}
+            file = self._work_dir / f"dependencies-{index}.tar.zst"
+            limit_bytes = self._max_bytes - sum(layer.unpacked_max_bytes for layer in layers)
+            layers.append(slug.pack(self._root, file, limit_bytes, other_files, tree))
+            if sum(layer.size_bytes for layer in layers) > slug.MAX_BYTES:
+                raise SlugTooLarge(f"The dependencies are more than {format_bytes_short(slug.MAX_BYTES)} compressed")
+            self._uploads.append(upload_thread.submit(uploader.add, layers[-1], file))
+        self.layers = layers
 
     def omit(self) -> None:
         """Leave the layer out of the release. It is still stored for the next build."""
@@ -112,10 +128,20 @@ class DependencyLayers(context.DependencyInstaller):
         limit_bytes = self._max_bytes - sum(layer.unpacked_max_bytes for layer in self.layers)
         return [*self.layers, slug.pack(self._root, destination, limit_bytes, self._layered, tree)]
 
-    def upload(self) -> None:
-        """Upload the layer, if it is new. Raises `BuildError`."""
-        if self.layers and not self.is_reused:
-            image.LayerUploader().add(self.layers[0], self._layer_file)
+    def wait_for_uploads(self) -> None:
+        """Return once the new layers have been uploaded. Raises `BuildError`."""
+        for upload in self._uploads:
+            upload.result()
+
+
+def _divide(names: Sequence[str]) -> list[set[str]]:
+    """Return the files of each layer.
+
+    Packing, uploading and unpacking a layer are steps in series, and each uses one CPU. With several layers, a node
+    unpacks the first while the build is still packing the next.
+    """
+    count = min(max(len(names) // _FILES_PER_LAYER_MIN, 1), LAYERS_MAX)
+    return [set(names[len(names) * index // count : len(names) * (index + 1) // count]) for index in range(count)]
 
 
 def _without(tree: slug.FileTree, paths: Collection[str]) -> slug.FileTree:

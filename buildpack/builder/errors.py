@@ -33,14 +33,6 @@ class DiagnosedBuildError(BuildError):
     """A failure whose cause the buildpack knows better than the general rules of `buildpack.builder.diagnosis`."""
 
 
-class ImagesRequired(Exception):
-    """The build can continue only after a pull job has downloaded these images with the cluster's logins."""
-
-    def __init__(self, references: list[str]) -> None:
-        super().__init__(*references)
-        self.references = references
-
-
 class DependenciesChanged(Exception):
     """The job's dependency layers do not fit the source, so the build must restart without them."""
 

@@ -15,10 +15,11 @@ import posixpath
 import re
 import subprocess
 import tarfile
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from buildpack.builder import output, slug, transfer
 from buildpack.builder.errors import BuildError
@@ -31,6 +32,8 @@ LAYERS_MAX = 127
 """Docker's limit. Must match `buildpack.types.LAYERS_MAX`."""
 IMAGE_PORT_LABEL = "flynn.own-port"
 """See `controller.model.builds`."""
+UPLOAD_NOTICE = "Uploaded a layer: "
+"""git-receive reads this line, and starts to store and unpack that layer while the build continues."""
 _CHECK_DURATION_MAX_S = 3600.0
 _ACCOUNT_FILES = ("etc/passwd", "etc/group")
 _EXPOSE_INSTRUCTION = re.compile(r"^\s*EXPOSE\s+(.+)", re.IGNORECASE | re.MULTILINE)
@@ -54,6 +57,7 @@ class LayerUploader:
                 transfer.upload(url, "Failed to upload a layer", content, layer.size_bytes)
             self.stored_digests.add(layer.digest)
             self._uploaded_sizes_bytes.append(layer.size_bytes)
+            output.detail(UPLOAD_NOTICE + json.dumps({"index": len(self._layers), "layer": asdict(layer)}))
         self._layers.append(layer)
 
     def finish(self) -> list[dict[str, Any]]:
@@ -87,23 +91,39 @@ def publish_directory(directory: Path, work_dir: Path) -> dict[str, Any]:
     (accounts / "etc").mkdir(parents=True)
     for descriptor in manifest.get("layers") or ():
         file = blob_path(directory, descriptor)
-        limit_bytes = _scan_layer(file, accounts)
+        limit_bytes = scan_layer(file, accounts).limit_bytes
         uploader.add(PackedLayer(descriptor["digest"], file.stat().st_size, descriptor["mediaType"], limit_bytes), file)
     config = json.loads(blob_path(directory, manifest["config"]).read_bytes()).get("config") or {}
     return {"layers": uploader.finish(), "image": image_defaults(config, [accounts])}
 
 
-def _scan_layer(file: Path, accounts: Path) -> int:
-    """Return a layer's unpack limit in bytes, and copy its user and group databases into `accounts`."""
+class LayerScan(NamedTuple):
+    """A layer's unpack limit, and the largest user or group ID that owns one of its files."""
+
+    limit_bytes: int
+    largest_id: int
+
+
+def scan_layer(file: Path, accounts: Path | None = None) -> LayerScan:
+    """Read a layer, and copy its user and group databases into `accounts`. Raises `BuildError`."""
+    with open_layer(file) as tar:
+        for member in tar:
+            name = posixpath.normpath(member.name).lstrip("/")
+            if accounts and name in _ACCOUNT_FILES and member.isreg() and (content := tar.extractfile(member)):
+                (accounts / name).write_bytes(content.read())
+        members = tar.getmembers()
+        largest_id = max((max(member.uid, member.gid) for member in members), default=0)
+        return LayerScan(slug.unpack_limit_bytes(tar.offset, len(members)), largest_id)
+
+
+@contextmanager
+def open_layer(file: Path) -> Iterator[tarfile.TarFile]:
+    """Yield a layer as a stream of members. Raises `BuildError`."""
     # With -f, zstd also reads gzip and passes an uncompressed tar through.
     with file.open("rb") as source, subprocess.Popen(["zstd", "-qdcf"], stdin=source, stdout=subprocess.PIPE) as zstd:
         try:
             with tarfile.open(fileobj=zstd.stdout, mode="r|") as tar:
-                for member in tar:
-                    name = posixpath.normpath(member.name).lstrip("/")
-                    if name in _ACCOUNT_FILES and member.isreg() and (content := tar.extractfile(member)):
-                        (accounts / name).write_bytes(content.read())
-                return slug.unpack_limit_bytes(tar.offset, len(tar.getmembers()))
+                yield tar
         except tarfile.TarError as error:
             raise BuildError(f"Layer {file.name[:12]} of the image is not a valid tar archive: {error}") from error
 

@@ -38,6 +38,11 @@ def detail(text: str) -> None:
     _print(DETAIL_PREFIX, text)
 
 
+def tool_line(text: str) -> None:
+    """Print a line as if a program had printed it."""
+    _print(TOOL_PREFIX, text)
+
+
 def warn(text: str) -> None:
     """Print a warning."""
     _print(WARNING_PREFIX, text)
@@ -59,11 +64,13 @@ def run(
     silent: bool = False,
     captured_lines: list[str] | None = None,
     on_line: Callable[[str], None] | None = None,
+    rewrite: Callable[[str], str | None] = lambda line: line,
 ) -> int:
     """Run a program, print its stdout and stderr with `prefix` on each line, and return its exit status.
 
     With `silent`, the output is printed only if the program fails. Every line is also appended to `captured_lines` and
-    passed to `on_line`, if given. Raises `BuildError` if the program cannot be started.
+    passed to `on_line`, if given. `rewrite` returns what is printed for a line, or None to omit it.
+    Raises `BuildError` if the program cannot be started.
     """
     buffered_lines: list[str] = []
     failure_lines.clear()
@@ -89,10 +96,12 @@ def run(
                 on_line(line)
             if captured_lines is not None:
                 captured_lines.append(line)
+            if (shown_line := rewrite(line)) is None:
+                continue
             if silent:
-                buffered_lines.append(line)
+                buffered_lines.append(shown_line)
             else:
-                _print(prefix, line.rstrip("\r\n"))
+                _print(prefix, shown_line.rstrip("\r\n"))
     if process.returncode == 0:
         failure_lines.clear()
     else:

@@ -1,4 +1,4 @@
-"""Configure buildah and skopeo with the cluster's registry settings, which the controller mounts into the job.
+"""Configure skopeo with the cluster's registry settings, which the controller mounts into the job.
 
 Source: containers-registries.conf(5), containers-certs.d(5), containers-auth.json(5).
 """
@@ -6,20 +6,19 @@ Source: containers-registries.conf(5), containers-certs.d(5), containers-auth.js
 from __future__ import annotations
 
 import base64
-import hashlib
 import json
 import os
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from buildpack.builder import context
 from rootfs.errors import NameInvalid
 from rootfs.oci.reference import parse
+from rootfs.oci.skopeo import Skopeo
 
 DEFAULT_REGISTRY = "docker.io"
 ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, os.uname().machine)
-PULLED_IMAGES_DIR = "pulled-images"
-"""The directory of the build cache in which a pull job leaves images, in skopeo's `dir:` format."""
 
 
 def read_settings() -> dict[str, dict[str, Any]]:
@@ -40,14 +39,13 @@ def has_login(reference: str) -> bool:
     return bool(registry.get("username") or mirror.get("username"))
 
 
-def pulled_image_name(reference: str, digest: str) -> str:
-    """Return the name of an image in `PULLED_IMAGES_DIR`."""
-    return f"{hashlib.sha256(reference.encode()).hexdigest()[:16]}-{digest.removeprefix('sha256:')}"
-
-
-def pulled_image(cache_dir: Path, reference: str) -> Path | None:
-    """Return the directory in which the last pull job left an image."""
-    return next((cache_dir / PULLED_IMAGES_DIR).glob(pulled_image_name(reference, "*")), None)
+def skopeo(home: Path, environment: Mapping[str, str]) -> Skopeo:
+    """Return skopeo with the cluster's settings, which are written into `home`."""
+    return Skopeo(
+        environment={**environment, **configure(home)},
+        login_command="flynn registry login",
+        tls_hint="for a private CA or plain HTTP, run `flynn registry add HOST` with --ca-file or --insecure",
+    )
 
 
 def configure(home: Path) -> dict[str, str]:

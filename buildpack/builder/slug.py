@@ -33,21 +33,11 @@ TOO_LARGE_HINT = "List files that the app does not need at run time in .slugigno
 _READ_AHEAD_BYTES = 1024**2
 _ENTRY_OVERHEAD_BYTES = 3072
 """The tar header and padding of an entry, with extra blocks for a long name and a long link target."""
-_TAR_COMMAND = [
-    "tar",
-    "-c",
-    "--null",
-    "--no-recursion",
-    "--files-from=-",
-    "--format=gnu",
-    "--numeric-owner",
-    "--owner=0",
-]
-_TAR_COMMAND += [
-    "--group=0",
-    "--mode=u=rwX,go=rX",
-    rf"--transform=flags=rhS;s,^\./\?,app/,;s,^app/{re.escape(str(SYSTEM_DIR))}/,,",
-]
+_TAR_COMMAND = (
+    *("tar", "-c", "--null", "--no-recursion", "--files-from=-", "--format=gnu"),
+    *("--numeric-owner", "--owner=0", "--group=0", "--mode=u=rwX,go=rX"),
+)
+_MOVE_INTO_APP_OPTION = rf"--transform=flags=rhS;s,^\./\?,app/,;s,^app/{re.escape(str(SYSTEM_DIR))}/,,"
 
 
 @dataclass(frozen=True)
@@ -138,18 +128,30 @@ def pack(
     try:
         for path in whiteouts:
             (app / path).touch()
-        _write_archive(app, members, destination)
+        _write_archive(app, members, destination, [_MOVE_INTO_APP_OPTION])
     finally:
         for path in whiteouts:
             (app / path).unlink(missing_ok=True)
     return from_file(destination, unpack_limit_bytes(tar_bytes, len(members)))
 
 
-def _write_archive(app: Path, members: Iterable[str], destination: Path) -> None:
+def pack_directory(root: Path, name: str, destination: Path, *, keeps_times: bool = True) -> PackedLayer:
+    """Write a layer with the file or directory `name`, at the path that it has below `root`. Raises `BuildError`.
+
+    Without `keeps_times`, equal files give equal layers. But Python would take its bytecode for outdated.
+    """
+    tree = scan(root / name) if (root / name).is_dir() else {}
+    members = [name, *(f"{name}/{path}" for path in sorted(tree))]
+    _write_archive(root, members, destination, [] if keeps_times else ["--mtime=@0"])
+    tar_bytes = sum((root / member).lstat().st_size + _ENTRY_OVERHEAD_BYTES for member in members)
+    return from_file(destination, unpack_limit_bytes(tar_bytes, len(members)))
+
+
+def _write_archive(root: Path, members: Iterable[str], destination: Path, options: Iterable[str]) -> None:
     names = b"".join(os.fsencode(f"./{name}") + b"\0" for name in members)
     with destination.open("wb") as file:
         with (
-            subprocess.Popen(_TAR_COMMAND, cwd=app, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as tar,
+            subprocess.Popen([*_TAR_COMMAND, *options], cwd=root, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as tar,
             subprocess.Popen(["zstd", "-q", "-T0", "-3", "-c"], stdin=tar.stdout, stdout=file) as compressor,
         ):
             assert tar.stdin is not None

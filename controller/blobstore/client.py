@@ -199,11 +199,19 @@ class BlobClient:
             async for chunk in chunks:
                 yield chunk
 
-    async def commit_temp(self, url: str, name: str, *, app_id: str = "") -> Blob:
-        """Make a temporary blob permanent, and charge it to an app's quota. Raises `BlobNotFound`, `QuotaExceeded`."""
-        path, query = f"/temp/{name}/commit", {"app": app_id}
+    async def commit_temp(self, url: str, name: str, *, app_id: str = "", is_local: bool = False) -> Blob:
+        """Make a temporary blob permanent, and charge it to an app's quota. Raises `BlobNotFound`, `QuotaExceeded`.
+
+        With `is_local`, the blob can be read at once, but it is durable only after `replicate`.
+        """
+        query = {"app": app_id, "local": str(is_local)}
+        path = f"/temp/{name}/commit"
         blob: Blob = await self._request(url, "POST", path, into=Blob, query=query, timeout_s=UPLOAD_TIMEOUT_S)
         return blob
+
+    async def replicate(self, url: str, digest: str) -> None:
+        """Copy a blob from the instance `url` to a second disk or to the bucket. Raises `Unavailable`."""
+        await self._request(url, "POST", f"{_blob_url_path(digest)}/replicate", timeout_s=UPLOAD_TIMEOUT_S)
 
     async def disk_status(self, url: str) -> DiskStatus:
         """Return the identity and free space of an instance's disk."""

@@ -163,7 +163,7 @@ class BlobStore:
         min_age_query = {"min_age_s": "keep the blob if it is younger than this, by the instance's clock"}
         replica_query = {"stored_at": "marks a replica: the Unix time at which the original was stored"}
         ticket_query = {"ticket": "a ticket's token, instead of the key"}
-        app_query = {"app": "the ID of the app whose quota is charged"}
+        commit_query = {"app": "the ID of the app whose quota is charged", "local": "do not replicate the blob yet"}
         read_summary, write_summary = "Read a temporary blob; a ticket permits one read", "Store a temporary blob"
         return [
             Endpoint("GET", "/disk", self._disk_status, "Get the disk's identity and free space", DiskStatus),
@@ -172,6 +172,7 @@ class BlobStore:
                 "GET", blob_path, self._read, "Read a blob", bytes, kind="bytes", is_public=True, query=ticket_query
             ),
             Endpoint("PUT", blob_path, self._store, "Store a blob", Blob, request=bytes, query=replica_query),
+            Endpoint("POST", f"{blob_path}/replicate", self._replicate, "Replicate a blob of this instance"),
             Endpoint("DELETE", blob_path, self._delete, "Delete a blob", query=min_age_query),
             Endpoint("GET", "/bucket", self._list_bucket, "List the blobs in the S3 bucket", list[Blob]),
             Endpoint("POST", "/bucket", self._probe_bucket, "Test access to an S3 bucket", request=BucketAccess),
@@ -190,7 +191,9 @@ class BlobStore:
             ),
             Endpoint("DELETE", temp_path, self._delete_temp, "Delete a temporary blob and revoke its tickets"),
             Endpoint("POST", f"{temp_path}/tickets", self._add_ticket, "Register a ticket", request=NewTicket),
-            Endpoint("POST", f"{temp_path}/commit", self._commit_temp, "Make a blob permanent", Blob, query=app_query),
+            Endpoint(
+                "POST", f"{temp_path}/commit", self._commit_temp, "Make a blob permanent", Blob, query=commit_query
+            ),
         ]
 
     async def authorize(self, connection: HTTPConnection) -> str:
@@ -341,8 +344,12 @@ class BlobStore:
                 path.unlink()
                 raise
         blob = await asyncio.to_thread(self._disk.commit_temp, name)
-        await self._replicator.replicate(blob.digest)
+        if not request.query_flag("local"):
+            await self._replicator.replicate(blob.digest)
         return blob
+
+    async def _replicate(self, request: RequestContext) -> None:
+        await self._replicator.replicate(f"sha256:{parse_hex_digest(request.path['hex'])}")
 
     @asynccontextmanager
     async def _receive_upload(self, request: RequestContext, ticket: Ticket | None) -> AsyncIterator[Upload]:

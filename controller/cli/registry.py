@@ -14,6 +14,7 @@ from controller.cli.options import json_option, with_cluster
 from controller.cli.session import Session
 from controller.model.builds import DEFAULT_REGISTRY, REGISTRY_LOGIN_TIMEOUT_S, ImageRegistry, RegistryChange
 from controller.model.endpoints.artifacts import CHANGE_REGISTRY, GET_REGISTRY, LIST_REGISTRIES
+from controller.model.endpoints.users import LIST_TEAMS
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
@@ -57,6 +58,12 @@ def _connection(registry: ImageRegistry) -> str:
     return "insecure" if registry.is_insecure else "TLS, private CA" if registry.ca_pem else "TLS"
 
 
+def _user(registry: ImageRegistry, team_names: dict[str, str]) -> str:
+    if not registry.team_id:
+        return registry.username or "-"
+    return f"{registry.username} (team {team_names.get(registry.team_id, registry.team_id)})"
+
+
 @group.command("list", example="flynn registry")
 @json_option
 @with_cluster
@@ -66,7 +73,9 @@ def list_registries(session: Session, is_json: bool) -> None:
     if is_json:
         output.print_json(registries)
     else:
-        rows = [(item.host, item.username or "-", item.mirror or "-", _connection(item)) for item in registries]
+        teams = session.send(LIST_TEAMS()) if any(item.team_id for item in registries) else []
+        team_names = {team.id: team.name for team in teams}
+        rows = [(item.host, _user(item, team_names), item.mirror or "-", _connection(item)) for item in registries]
         output.print_table(("REGISTRY", "USER", "MIRROR", "CONNECTION"), rows)
 
 
@@ -74,23 +83,31 @@ def list_registries(session: Session, is_json: bool) -> None:
 @click.argument("host", default=DEFAULT_REGISTRY, help="The registry, as HOST or HOST:PORT. Default: Docker Hub.")
 @click.option("-u", "--username", required=True, metavar="USER", help="User name at the registry.")
 @click.option("--password-stdin", is_flag=True, help="Read the password or token from stdin instead of prompting.")
+@click.option("--team", metavar="TEAM", help="Let only the apps of this team use the login. Default: all apps.")
 @_insecure_option
 @_ca_option
 @with_cluster
 def login(
-    session: Session, host: str, username: str, password_stdin: bool, is_insecure: bool | None, ca_file: Path | None
+    session: Session,
+    host: str,
+    username: str,
+    password_stdin: bool,
+    team: str | None,
+    is_insecure: bool | None,
+    ca_file: Path | None,
 ) -> None:
     """Verify a login from the cluster, and store it.
 
-    All apps use it, for `flynn deploy --image` and for the images that a Dockerfile names. Build steps cannot read it.
+    Apps use it for `flynn deploy --image` and for the images that a Dockerfile names. Build steps cannot read it.
     """
     if not password_stdin and not sys.stdin.isatty():
         raise Invalid("cannot prompt for the password without a terminal", hint="pass --password-stdin")
     password = sys.stdin.read().rstrip("\r\n") if password_stdin else click.prompt("Password", hide_input=True)
     if not username or not password:
         raise Invalid("the user name or the password is empty")
-    registry = _change(session, host, replace(_tls_change(is_insecure, ca_file), username=username, password=password))
-    print(f"Logged in to {registry.host} as {username}")
+    change = replace(_tls_change(is_insecure, ca_file), username=username, password=password)
+    registry = _change(session, host, change if team is None else replace(change, team_id=team))
+    print(f"Logged in to {registry.host} as {username}, for " + (f"the team {team}" if team else "all apps"))
 
 
 @group.command("logout", example="flynn registry logout registry.example.com")

@@ -12,6 +12,8 @@ import msgspec
 
 from controller.model.cron import SCHEDULES_MAX
 from controller.model.programs import python_arguments
+from controller.model.releases import ARTIFACTS_MAX
+from controller.model.shared_layers import RuntimePlan
 from discovery.wire.errors import Invalid, NotFound
 from discovery.wire.limits import LineStr, Metadata, NameStr, TextStr, max_entries, max_items
 from hostd.types.limits import ArgumentList, Variables
@@ -36,7 +38,10 @@ PUBLIC_VARIABLE = re.compile(r"(?:(?:NEXT_|NUXT_|EXPO_)?PUBLIC|VITE|(?:REACT|VUE
 IMAGE_PORT_LABEL = "flynn.own-port"
 """An image's label with its own `PORT`. If that is empty, the builder may have set `PORT` to an exposed port."""
 PULL_COMMAND = ("/usr/bin/python3", "-P", *python_arguments("pull"))
-PULL_VARIABLES = frozenset({"PULL_IMAGE", "PULL_BASES", "BLOBSTORE_CA", "KNOWN_LAYERS", "LAYERS_URL", "RESULT_URL"})
+PULL_VARIABLES = frozenset(
+    {"PULL_IMAGE", "PULL_BASE", "PULL_BASES", "PULL_RUNTIME"}
+    | {"BLOBSTORE_CA", "KNOWN_IDENTITIES", "KNOWN_LAYERS", "LAYERS_URL", "RESULT_URL"}
+)
 """The only variables that a client may set for a job that gets the registry passwords."""
 
 UNRELEASED_DETAIL = "is_unreleased"
@@ -177,7 +182,7 @@ class BuiltCode(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a build or a pull, from which the controller makes a release.
 
     Attributes:
-        artifact_ids: An image, or the stack and a slug.
+        artifact_ids: An image, or the stack, the runtimes and a slug.
         process_args: By process type. They are empty for an image's default command.
         secret_key: The app's `SECRET_KEY_BASE`, if that was in the slug which this code replaces.
         postdeploy: The shell command of app.json's `postdeploy` script, if it has yet to succeed.
@@ -188,7 +193,7 @@ class BuiltCode(msgspec.Struct, frozen=True, kw_only=True):
         staged_release_id, is_rehearsed: See `UploadInfo`.
     """
 
-    artifact_ids: Annotated[tuple[NameStr, ...], msgspec.Meta(min_length=1), max_items(2)]
+    artifact_ids: Annotated[tuple[NameStr, ...], msgspec.Meta(min_length=1), max_items(ARTIFACTS_MAX)]
     process_args: Annotated[dict[str, ArgumentList], max_entries(4096)]
     meta: Metadata = {}
     secret_key: LineStr = ""
@@ -225,6 +230,8 @@ class BuildOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """Set instead of those two for a build within a change, which deploys the code itself."""
     archive_digest: str | msgspec.UnsetType = msgspec.UNSET
     """Set instead of those two for a branch that was only fetched: the blob with the commit's files."""
+    runtime_plan: RuntimePlan | msgspec.UnsetType = msgspec.UNSET
+    """Set instead of all others if only the runtimes of the current release were examined."""
 
 
 class DeployProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -247,7 +254,8 @@ class ImageRegistry(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's settings for the registry at `host` (`HOST[:PORT]`), without its password.
 
     `mirror` (`HOST[:PORT][/PREFIX]`) is tried first, with the settings of its own host. `is_insecure` allows plain HTTP
-    and any certificate. `ca_pem` is trusted in addition to the public CAs.
+    and any certificate. `ca_pem` is trusted in addition to the public CAs. With `team_id`, only the apps of that team
+    can use the login.
     """
 
     host: str
@@ -255,6 +263,7 @@ class ImageRegistry(msgspec.Struct, frozen=True, kw_only=True):
     mirror: str = ""
     is_insecure: bool = False
     ca_pem: str = ""
+    team_id: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class RegistryChange(msgspec.Struct, frozen=True, kw_only=True):
@@ -265,6 +274,8 @@ class RegistryChange(msgspec.Struct, frozen=True, kw_only=True):
     mirror: LineStr | None = None
     is_insecure: bool | None = None
     ca_pem: TextStr | None = None
+    team_id: NameStr | msgspec.UnsetType = msgspec.UNSET
+    """The ID or the name of the only team that may use the new login. A login without this is for all apps."""
 
 
 def build_variables(env: Mapping[str, T]) -> dict[str, T]:

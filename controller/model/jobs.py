@@ -8,6 +8,7 @@ import msgspec
 
 from controller.model.releases import ARTIFACTS_MAX, RELEASE_COMMAND, RELEASE_PROCESS, SHELL_COMMAND, Release
 from discovery.wire.limits import LineStr, Metadata, NameStr, max_items
+from hostd.types.images import ImageMounts
 from hostd.types.limits import ArgumentList, Resources, Variables
 from hostd.types.volumes import VolumeMount
 
@@ -76,7 +77,8 @@ class NewJob(msgspec.Struct, frozen=True, kw_only=True):
 
     An empty `release_id` means the current release. `artifact_ids`, if set, replace the release's artifacts, and
     `inherits_env=False` omits the release's environment. Unless `is_detached` is set, the job waits for a client to
-    attach. `volumes`, `resources`, `inherits_proxy` and `can_bind_mount` mirror `hostd.types.jobs.JobSpec`.
+    attach. `volumes`, `resources`, `image_mounts`, `inherits_proxy` and `can_bind_mount` mirror
+    `hostd.types.jobs.JobSpec`.
     """
 
     args: ArgumentList
@@ -92,6 +94,7 @@ class NewJob(msgspec.Struct, frozen=True, kw_only=True):
     is_detached: bool = False
     has_log: bool = True
     volumes: Annotated[tuple[VolumeMount, ...], max_items(64)] = ()
+    image_mounts: ImageMounts | msgspec.UnsetType = msgspec.UNSET
     resources: Resources = Resources()
     can_bind_mount: bool = False
     inherits_proxy: bool = False

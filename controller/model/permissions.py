@@ -146,6 +146,8 @@ class Permission(StrEnum):
     REVIEW_APP_CREATE = auto()
     ROUTE_READ = auto()
     ROUTE_WRITE = auto()
+    RUNTIME_PLAN = auto()
+    """Fetch newer runtimes for an app, and inspect its slug. Only the cluster key may do this."""
     SCHEDULE_READ = auto()
     SCHEDULE_RUN = auto()
     SCHEDULE_WRITE = auto()
@@ -401,6 +403,8 @@ def _required_role(permission: Permission, target: AccessTarget) -> RoleChoice:
 def _holds(principal: Principal, permission: Permission, target: AccessTarget) -> bool:
     if permission is Permission.PUBLIC or principal.kind is PrincipalKind.ANONYMOUS:
         return permission is Permission.PUBLIC
+    if permission is Permission.RUNTIME_PLAN:
+        return principal.kind is PrincipalKind.CLUSTER_KEY
     if principal.kind is PrincipalKind.PUSH_KEY:
         is_system_app = isinstance(target, App) and is_system(target)
         return permission is Permission.APP_READ if is_system_app else permission in _PUSH_PERMISSIONS
@@ -461,6 +465,8 @@ def _denial_hint(principal: Principal, permission: Permission, target: AccessTar
         return "use the cluster key; if this was a push during `hostd update`, push again when that has finished"
     if permission is Permission.AUDIT_REPORT:
         return "only git-receive reports git accesses"
+    if permission is Permission.RUNTIME_PLAN:
+        return "only root updates runtimes; run `hostd rebase` on a node"
     if permission is Permission.CODE_DEPLOY:
         return "only git-receive deploys the result of a build; use `flynn deploy`"
     if _needs_sign_in(principal, permission):

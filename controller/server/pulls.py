@@ -23,7 +23,7 @@ from controller.model.builds import (
 )
 from controller.model.cluster import StoredRegistry
 from controller.model.jobs import AppJob, NewJob
-from controller.server.registries import parse_host, read_registries
+from controller.server.registries import parse_host, registries_of
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
 from controller.state.store import ControllerStore
@@ -47,7 +47,10 @@ def _settings_file(registries: Iterable[ImageRegistry]) -> SecretFile:
 
 
 async def is_pull_job(store: ControllerStore, new: NewJob) -> bool:
-    """Return whether a request differs from a plain pull job only in its task, its limits and the build cache."""
+    """Return whether a request differs from a plain pull job only in its task, its limits and the build cache.
+
+    Only git-receive of release 1.1.0 gives it that cache, while the cluster is being updated.
+    """
     cache = VolumeMount(name=BUILD_CACHE_VOLUME, path="/cache")
     return (
         replace(new, artifact_ids=(), env={}, volumes=(), resources=_PULL_JOB.resources) == _PULL_JOB
@@ -59,7 +62,7 @@ async def is_pull_job(store: ControllerStore, new: NewJob) -> bool:
 
 def _pulled_hosts(env: Mapping[str, str], registries: Mapping[str, StoredRegistry]) -> set[str]:
     """Return the registries of a pull job's images, and their mirrors. The job itself reports invalid references."""
-    references, hosts = [env.get("PULL_IMAGE", "")], set()
+    references, hosts = [env.get("PULL_IMAGE") or env.get("PULL_BASE", "")], set()
     with suppress(*DECODE_ERRORS):
         references = decode(env.get("PULL_BASES", ""), type=list[str])
     for text in references:
@@ -71,17 +74,17 @@ def _pulled_hosts(env: Mapping[str, str], registries: Mapping[str, StoredRegistr
     return hosts
 
 
-async def _pull_settings(store: ControllerStore, env: Mapping[str, str]) -> list[ImageRegistry]:
-    registries = await read_registries(store)
+async def _pull_settings(store: ControllerStore, team_id: str, env: Mapping[str, str]) -> list[ImageRegistry]:
+    registries = await registries_of(store, team_id)
     hosts = _pulled_hosts(env, registries)
     return [item if item.host in hosts else item.without_password() for item in registries.values()]
 
 
-async def registry_files(store: ControllerStore, new: NewJob) -> tuple[SecretFile, ...]:
-    """Return the file with the registry settings that a one-off job may see, if any."""
+async def registry_files(store: ControllerStore, team_id: str, new: NewJob) -> tuple[SecretFile, ...]:
+    """Return the file with the registry settings that a one-off job of a team may see, if any."""
     if await is_pull_job(store, new):
-        return (_settings_file(await _pull_settings(store, new.env)),)
-    if new.args == BUILD_COMMAND and (registries := await read_registries(store)):
+        return (_settings_file(await _pull_settings(store, team_id, new.env)),)
+    if new.args == BUILD_COMMAND and (registries := await registries_of(store, team_id)):
         return (_settings_file(registry.without_password() for registry in registries.values()),)
     return ()
 
@@ -104,12 +107,12 @@ async def check_login(store: ControllerStore, hosts: HostTracker, jobs: AppJobs,
 
 
 async def current_digests(
-    store: ControllerStore, hosts: HostTracker, jobs: AppJobs, references: Sequence[str]
+    store: ControllerStore, hosts: HostTracker, jobs: AppJobs, team_id: str, references: Sequence[str]
 ) -> dict[str, str]:
     """Return the digest that each reference has now, for those whose registry answers. Raises `ServiceError`."""
-    env = {"PULL_BASES": encode(references).decode(), "PULL_DIGESTS_ONLY": "true"}
+    env = {"PULL_BASES": encode(references).decode()}
     with suppress(TimeoutError):
-        _, lines = await _run_pull_job(store, hosts, jobs, env, await _pull_settings(store, env))
+        _, lines = await _run_pull_job(store, hosts, jobs, env, await _pull_settings(store, team_id, env))
         digests = dict(line.split(" ") for line in lines if line.count(" ") == 1)
         return {reference: digests[reference] for reference in references if reference in digests}
     return {}

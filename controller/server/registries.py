@@ -29,7 +29,10 @@ def parse_host(text: str) -> str:
 
 def with_change(registry: StoredRegistry, change: RegistryChange) -> StoredRegistry:
     """Return the changed settings. Raises `Invalid`."""
-    registry = replace(registry, **{name: value for name, value in asdict(change).items() if value is not None})
+    fields = {name: value for name, value in asdict(change).items() if value is not None}
+    if change.username is None:  # The team belongs to the login, and changes only with it.
+        del fields["team_id"]
+    registry = replace(registry, **fields)
     if bool(registry.username) != bool(registry.password):
         raise Invalid(f"a login to {registry.host} needs both a user name and a password")
     if ":" in registry.username or not registry.username.isprintable():
@@ -49,6 +52,14 @@ def with_change(registry: StoredRegistry, change: RegistryChange) -> StoredRegis
 async def read_registries(store: ControllerStore) -> dict[str, StoredRegistry]:
     """Return the settings by host."""
     return await tables.REGISTRIES.get(store.raw) or {}
+
+
+async def registries_of(store: ControllerStore, team_id: str) -> dict[str, StoredRegistry]:
+    """Return the settings by host, without the logins of other teams. `team_id` is empty for an app without a team."""
+    return {
+        host: replace(item, username="", password="") if item.team_id and item.team_id != team_id else item
+        for host, item in (await read_registries(store)).items()
+    }
 
 
 async def change_registry(store: ControllerStore, host: str, change: RegistryChange) -> StoredRegistry:

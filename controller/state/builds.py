@@ -60,6 +60,10 @@ class BuildClient:
         query = _query(requester, deploys=False)
         return self._events(f"/apps/{app.id}/fetches", query, msgspec.json.encode(new), SILENCE_TIMEOUT_S)
 
+    def plan_runtimes(self, app: App, requester: str) -> AsyncGenerator[BuildEvent, None]:
+        """Decide which runtimes of the current release can be replaced. The outcome has `runtime_plan`."""
+        return self._events(f"/apps/{app.id}/runtime-plans", _query(requester, deploys=False), b"", SILENCE_TIMEOUT_S)
+
     async def read_stored(self, digest: str) -> AsyncGenerator[bytes, None]:
         """Yield a stored archive. Raises `NotFound` if it has expired."""
         async with (

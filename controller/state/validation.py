@@ -13,7 +13,7 @@ import hashlib
 import json
 import re
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -44,6 +44,7 @@ from controller.state.fleet import kept_paths
 from controller.state.ownership import JOB_PORT_MIN, SYSTEM_PORTS, qualify_volumes
 from discovery.wire.errors import Invalid
 from discovery.wire.limits import check_maxima
+from hostd.types.images import LayerRef
 from hostd.types.limits import MIB
 from hostd.types.network import check_link_names
 from hostd.types.volumes import BUILD_CACHE_VOLUME, BindMount, VolumeMount, check_mounts
@@ -164,10 +165,7 @@ def validate_app(new: NewApp, now_s: float, *, is_system: bool = False) -> App:
 
 
 def validate_artifact(new: NewArtifact, now_s: float) -> Artifact:
-    """Validate a new artifact and return its record.
-
-    Layer URLs must point to cluster services, because hosts fetch them and have wider network access than jobs.
-    """
+    """Validate a new artifact and return its record."""
     check_maxima(new)
     new.config.stop_signal_number()
     if (check := new.config.health_check) and check.effective_start_timeout_s > DEPLOY_TIMEOUT_MAX_S:
@@ -180,7 +178,14 @@ def validate_artifact(new: NewArtifact, now_s: float) -> Artifact:
         raise Invalid(f"the image's VOLUME paths exceed {IMAGE_VOLUME_CHARS_MAX} characters", hint="declare fewer")
     if not new.layers:
         raise Invalid("an artifact needs at least one layer")
-    for layer in new.layers:
+    check_layers(new.layers)
+    fields: dict[str, Any] = msgspec.structs.asdict(new) | {"id": checked_id(new.id)}
+    return Artifact(**fields, created_at=now_s)
+
+
+def check_layers(layers: Iterable[LayerRef]) -> None:
+    """Validate layers. Their URLs must point to cluster services, because hosts have wider network access than jobs."""
+    for layer in layers:
         if not _DIGEST_PATTERN.fullmatch(layer.digest) or layer.size_bytes < 0:
             raise Invalid(
                 f"invalid digest or size of layer {layer.digest[:80]!r}",
@@ -191,8 +196,6 @@ def validate_artifact(new: NewArtifact, now_s: float) -> Artifact:
                 f"invalid layer URL {layer.url[:80]!r}",
                 hint="use the URL of a cluster service: http://SERVICE.discoverd/PATH",
             )
-    fields: dict[str, Any] = msgspec.structs.asdict(new) | {"id": checked_id(new.id)}
-    return Artifact(**fields, created_at=now_s)
 
 
 def check_env(env: Mapping[str, str]) -> None:
@@ -373,6 +376,7 @@ def validate_scale(scale: Scale, release: Release, owner: App, before: Mapping[s
 def check_job(new: NewJob, owner: App) -> None:
     """Validate a one-off job."""
     check_env(new.env)
+    check_layers(layer for mount in new.image_mounts or () for layer in mount.layers)
     if new.args not in (BUILD_COMMAND, PULL_COMMAND):
         _check_volumes(owner, new.volumes)
     if new.process_type and (new.args or new.artifact_ids or not new.inherits_env):

@@ -24,9 +24,11 @@ from discovery.wire.http.server import RequestContext, send_stream
 from hostd.errors import FilesNotFound, JobNotRunning
 from hostd.files.processes import open_reader, reader_failure, run_scan
 from hostd.files.reader import EXIT_NOTHING_FOUND
+from hostd.host.runtime_use import find_runtime_use
 from hostd.jobs.context import HostContext
 from hostd.runtime.storage.manager import UpperHandle, run_to_completion
 from hostd.types.files import FileScan, FileSelection, FileSummary
+from hostd.types.images import RuntimeLocation, RuntimeUse
 from hostd.types.jobs import TEAM_LABEL, JobSpec
 from rootfs.errors import NameInvalid
 from rootfs.layers import lookup
@@ -123,6 +125,16 @@ class JobFileService:
         # The reader holds the archive's index in memory for as long as a slow client takes, so a team gets only one.
         async with self._download_locks.setdefault(record.team_id, asyncio.Lock()):
             return await _send_archive(request, task)
+
+    async def runtime_use(self, job_id: str, location: RuntimeLocation) -> RuntimeUse:
+        """Return which copies of a runtime a job's processes run. Raises `JobNotRunning` or `Unavailable`."""
+        if (status := self._context.records.get(job_id).job.status) != "running":
+            raise JobNotRunning(f"job {job_id} is {status}")
+        try:
+            async with self._scan_slots:
+                return await run_to_completion(find_runtime_use, self._context.cgroups.pids(job_id), location)
+        except OSError as error:
+            raise Unavailable(f"failed to read a process of job {job_id}: {error.strerror}") from error
 
     async def pause(self, job_id: str) -> None:
         """Stop all of a job's processes until `resume`. Their files are then as a crash would leave them.

@@ -56,7 +56,7 @@ PRESSURE_RETENTION_S = 600.0
 """The minimum age of an ended job under disk pressure, when an operator most needs its log."""
 PRESSURE_LOG_DIVISOR = 8
 BUILD_CACHE_RETENTION_S = 600.0
-"""The time for which a build cache is kept after its use. One job of a push leaves files in it for the next job."""
+"""The time for which a build cache is kept after its use. A user who is fixing a build pushes again soon."""
 _BLOCK_BYTES = 512
 
 
@@ -256,7 +256,7 @@ class DiskCollector:
             for record in self._jobs.records
             if record.job.status not in TERMINAL_JOB_STATUSES or needs_restart(record)
         ]
-        job_digests = {layer.digest for record in records for layer in record.job.spec.layers}
+        job_digests = {layer.digest for record in records for layer in record.job.spec.all_layers}
         return job_digests | self._storage.layers_in_use() | self_update.prebuilt_digests()
 
     async def _gc_layers(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[RemovedObject]:

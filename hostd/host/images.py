@@ -18,7 +18,7 @@ from hostd.errors import ImageNotFound
 from hostd.jobs.records import JobRecords
 from hostd.node import self_update
 from hostd.runtime.storage.manager import StorageStep
-from hostd.types.images import HostImage, ImageContent, ImageUser, LayerRef, PruneResult
+from hostd.types.images import HostImage, ImageContent, ImageUser, LayerRef, PruneResult, StackRuntime
 from rootfs.errors import RootfsError, StoreBusy
 from rootfs.prebuilt import prebuilt_layers
 from rootfs.types import ON_DEMAND_IMAGES, PLATFORM_IMAGES, RESERVED_IMAGES, StoredImageConfig, StoredLayer
@@ -115,16 +115,13 @@ class ImageService:
             async for line in lines:
                 log.info("%s", line)
 
-    async def runtime(self, layers: tuple[LayerRef, ...]) -> str:
-        """Name what a slug depends on in a stack. The Debian release determines Python and the libraries' ABIs.
-
-        Only the major version of Node.js counts, because native add-ons keep working within it.
-        """
+    async def runtime(self, layers: tuple[LayerRef, ...]) -> StackRuntime:
+        """Return what a slug depends on in a stack."""
         os_release = await self._storage.read_file(layers, "usr/lib/os-release")
         header = await self._storage.read_file(layers, "usr/local/include/node/node_version.h")
         suite = b"".join(re.findall(rb"(?m)^VERSION_CODENAME=(\w{1,32})", os_release)[:1])
-        node = b"".join(re.findall(rb"(?m)^#define NODE_MAJOR_VERSION (\d{1,9})", header)[:1])
-        return f"Debian {suite.decode() or '(unknown)'} with Node.js {node.decode() or '(none)'}"
+        numbers = re.findall(rb"(?m)^#define NODE_(?:MAJOR|MINOR|PATCH)_VERSION (\d{1,9})", header)[:3]
+        return StackRuntime(debian_release=suite.decode(), node_version=tuple(map(int, numbers)))
 
     def blob(self, digest: str) -> Path:
         """Return the path of a layer's blob. Raises `ImageNotFound`."""
@@ -197,7 +194,7 @@ class ImageService:
 
     async def prune(self) -> PruneResult:
         """Remove the blobs and layers that no image or job needs. Raises `Conflict` if the image store is busy."""
-        digests = {layer.digest for record in self._records for layer in record.job.spec.layers}
+        digests = {layer.digest for record in self._records for layer in record.job.spec.all_layers}
         digests |= self_update.prebuilt_digests()
         try:
             freed_bytes = await asyncio.to_thread(self._storage.images.remove_unused_blobs, digests)

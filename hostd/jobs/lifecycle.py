@@ -215,7 +215,7 @@ class JobRun:
     @contextlib.asynccontextmanager
     async def _slot_unless_stopped(self) -> AsyncIterator[None]:
         """Hold a launch or download slot. After a stop request, the block may run without one."""
-        has_layers = all(self._context.storage.layers.has(layer.digest) for layer in self.spec.layers)
+        has_layers = all(self._context.storage.layers.has(layer.digest) for layer in self.spec.all_layers)
         slots = self._context.launch_slots if has_layers else self._context.download_slots
         async with contextlib.AsyncExitStack() as stack:
             async with asyncio.TaskGroup() as group:

@@ -6,7 +6,7 @@ import posixpath
 import re
 import signal
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -30,6 +30,16 @@ class LayerRef(msgspec.Struct, frozen=True, kw_only=True):
     media_type: NameStr = "application/vnd.oci.image.layer.v1.tar"
     url: LineStr = ""
     unpacked_max_bytes: int = 0
+
+
+class ImageMount(msgspec.Struct, frozen=True, kw_only=True):
+    """The files of some layers, lowest first, which a job can read at `path`."""
+
+    path: LineStr
+    layers: Annotated[tuple[LayerRef, ...], msgspec.Meta(min_length=1), max_items(128)]
+
+
+ImageMounts = Annotated[tuple[ImageMount, ...], max_items(64)]
 
 
 class ImageDefaults(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,3 +134,40 @@ class LayerList(msgspec.Struct, frozen=True, kw_only=True):
     """The layers of a job that is about to start."""
 
     layers: Annotated[tuple[LayerRef, ...], max_items(512)]
+
+
+class StackRuntime(msgspec.Struct, frozen=True, kw_only=True):
+    """What a slug depends on in a stack. The Debian release determines Python and the ABIs of the libraries."""
+
+    debian_release: str
+    node_version: tuple[int, ...]
+
+    def can_replace(self, old: StackRuntime) -> bool:
+        """Return whether a slug that ran on `old` can run on this stack.
+
+        Native add-ons keep working within a major version of Node.js, but may need what an earlier release lacks.
+        """
+        is_same_line = self.debian_release == old.debian_release and self.node_version[:1] == old.node_version[:1]
+        return is_same_line and self.node_version >= old.node_version
+
+    def __str__(self) -> str:
+        node_version = ".".join(map(str, self.node_version))
+        return f"Debian {self.debian_release or '(unknown)'} with Node.js {node_version or '(none)'}"
+
+
+ReplaceableRuntime = Literal["node", "python"]
+"""The language runtimes that can be replaced under a built app."""
+
+
+class RuntimeLocation(msgspec.Struct, frozen=True, kw_only=True):
+    """The directory of a runtime's layer in a job."""
+
+    name: ReplaceableRuntime
+    prefix: LineStr
+
+
+class RuntimeUse(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether a process of a job runs on a runtime's layer, and some of the other copies that its processes run."""
+
+    uses_layer: bool
+    other_paths: tuple[str, ...] = ()

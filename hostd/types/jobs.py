@@ -15,7 +15,7 @@ import msgspec
 from discovery.wire.errors import ErrorBody, Invalid
 from discovery.wire.limits import LineStr, Metadata, NameList, NameStr, max_chars, max_items
 from hostd.types.conditions import Condition
-from hostd.types.images import LayerRef
+from hostd.types.images import ImageMounts, LayerRef
 from hostd.types.limits import MIB, ArgumentList, Resources, Variables
 from hostd.types.network import LINKS_MAX, JobLink, Port, RoutedUrl
 from hostd.types.platform import DEFAULT_DRAIN_TIMEOUT_S
@@ -120,6 +120,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
         attach_timeout_s: The time that a job with `has_tty` or `has_stdin` waits for its first client before it starts.
         has_log: If false, output goes only to attached clients.
         links: Names for other services. A name whose links all lead to the job's own ports is the job's own address.
+        image_mounts: Other images that the job can read, such as the base images of a build.
         directories: Directories to create, owned by root, if the image lacks them.
         read_only_paths: Image directories that the job cannot change. `/` leaves `/tmp` and mounts writable.
         can_bind_mount: Allow mount namespaces and bind mounts of the job's own files, which image builders need.
@@ -160,6 +161,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     links: Annotated[tuple[JobLink, ...], max_items(LINKS_MAX)] | msgspec.UnsetType = msgspec.UNSET
     volumes: Annotated[tuple[VolumeMount, ...], max_items(64)] = ()
     mounts: Annotated[tuple[BindMount, ...], max_items(64)] = ()
+    image_mounts: ImageMounts | msgspec.UnsetType = msgspec.UNSET
     secrets: Annotated[tuple[SecretFile, ...], max_items(64)] = ()
     directories: Annotated[tuple[LineStr, ...], max_items(2048)] = ()
     read_only_paths: Annotated[tuple[LineStr, ...], max_items(2048)] = ()
@@ -179,6 +181,11 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     stop_grace_s: float = 10.0
     drain_timeout_s: float = DEFAULT_DRAIN_TIMEOUT_S
     labels: Metadata = {}
+
+    @property
+    def all_layers(self) -> tuple[LayerRef, ...]:
+        """The layers of the job's root and of its image mounts."""
+        return (*self.layers, *(layer for mount in self.image_mounts or () for layer in mount.layers))
 
     @property
     def stop_duration_max_s(self) -> float:

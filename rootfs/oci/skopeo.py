@@ -62,6 +62,10 @@ class Skopeo:
             raise BlobMismatch(f"cannot pull {reference}: the registry sent a manifest with another digest")
         return content
 
+    def digest(self, reference: Reference) -> str:
+        """Return the digest of what the registry serves for a reference now."""
+        return f"sha256:{hashlib.sha256(self.manifest(reference)).hexdigest()}"
+
     def copy(self, reference: Reference, directory: Path, max_bytes: int) -> None:
         """Copy an image unchanged into a new directory: `manifest.json`, and one file per blob, named by its digest.
 

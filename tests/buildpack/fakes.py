@@ -32,10 +32,12 @@ from controller.model.errors import AppNotFound, ArtifactNotFound, DeploymentFai
 from controller.model.jobs import AppJob, JobState, NewJob
 from controller.model.release_history import processes_for_code
 from controller.model.releases import Artifact, NewArtifact, NewRelease, Release
+from controller.model.shared_layers import SHARED_ID_PREFIX
 from controller.model.sources import AttemptReport, DeployAttempt, PushedAttempt
 from controller.model.ssh_keys import GitPermissions, SshKey
 from controller.state.admission import specs
 from controller.state.webhooks.attempts import AttemptLog, describe_attempt
+from discovery import clock
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.server import Application, Endpoint, RequestContext, application, send_events
 from hostd.types.logs import LogLine
@@ -112,6 +114,7 @@ class FakeController:
             ("DELETE", "/apps/{app}/jobs/{job}", self._stop_job, None),
             ("GET", "/apps/{app}/jobs/{job}/wait", self._wait_job, None),
             ("GET", "/apps/{app}/log", self._log, None),
+            ("POST", "/apps/{app}/layers", self._unpack_layers, NewArtifact),
             ("POST", "/artifacts", self._new_artifact, NewArtifact),
             ("GET", "/artifacts/{id}", self._artifact, None),
             ("GET", "/artifacts", self._artifacts, None),
@@ -186,8 +189,12 @@ class FakeController:
             raise NoRelease("nothing was pushed")
         return release
 
-    async def _artifacts(self, _: RequestContext) -> list[Artifact]:
-        return list(self.artifacts.values())
+    async def _unpack_layers(self, _: RequestContext) -> None:
+        """Do nothing, because these jobs have no node."""
+
+    async def _artifacts(self, call: RequestContext) -> list[Artifact]:
+        prefix = SHARED_ID_PREFIX if call.query_flag("shared") else ""
+        return [artifact for artifact in self.artifacts.values() if artifact.id.startswith(prefix)]
 
     async def _artifact(self, call: RequestContext) -> Artifact:
         if call.path["id"] not in self.artifacts:
@@ -196,9 +203,8 @@ class FakeController:
 
     async def _new_artifact(self, call: RequestContext) -> Artifact:
         new: NewArtifact = call.body
-        artifact = Artifact(
-            id=f"artifact-{len(self.artifacts)}", kind=new.kind, layers=new.layers, config=new.config, meta=new.meta
-        )
+        fields: dict[str, Any] = asdict(new) | {"id": new.id or f"artifact-{len(self.artifacts)}"}
+        artifact = Artifact(**fields, created_at=clock.now_s())
         self.artifacts[artifact.id] = artifact
         return artifact
 
@@ -288,6 +294,7 @@ class FakeController:
                 "BUILD_DIR": str(directories["build"]),
                 "CACHE_DIR": str(directories["cache"]),
                 "WORK_DIR": str(directories["work"]),
+                "RUNTIMES_DIR": str(self.scratch_dir / "runtimes"),  # Never this machine's /opt.
                 **new.env,
             },
             cwd="/",

@@ -7,7 +7,7 @@ import os
 import signal
 import socket
 import subprocess
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,6 +19,7 @@ import pytest
 import yaml
 
 from controller.model.jobs import NewJob
+from hostd.types.images import LayerRef
 from rootfs.build.images import build_images
 from rootfs.layers.stream import UnpackLimits
 from rootfs.layers.unpack import unpack
@@ -46,7 +47,7 @@ BUILD_ENV = {"PATH": "/usr/local/bin:/usr/bin:/bin", "PYTHONPATH": "/opt/hostd/c
 # A minimal version of the root filesystem that hostd sets up for a job.
 _JOB_ROOTFS_SCRIPT = """
 set -e
-lower=$1 scratch=$2 cache=$3 code=$4 packaging=$5 yaml=$6; shift 6
+lower=$1 scratch=$2 cache=$3 code=$4 packaging=$5 yaml=$6 images=$7; shift 7
 mount --make-rprivate /
 mount -t tmpfs t "$scratch"
 mkdir "$scratch/upper" "$scratch/work" "$scratch/root"
@@ -59,6 +60,11 @@ mount --bind "$cache" cache
 mount --bind -o ro "$code" opt/hostd/code
 mount --bind -o ro "$packaging" opt/hostd/deps/packaging
 mount --bind -o ro "$yaml" opt/hostd/deps/yaml
+mkdir "$scratch/empty"
+for image in $images; do
+    mkdir -p "./${image%%=*}"
+    mount -t overlay o -o "ro,lowerdir=${image#*=}:$scratch/empty" "./${image%%=*}"
+done
 cp /etc/resolv.conf /etc/hosts etc
 [ ! -f "$CA_BUNDLE" ] || { touch "./$CA_BUNDLE"; mount --bind "$CA_BUNDLE" "./$CA_BUNDLE"; }
 unset CA_BUNDLE
@@ -73,8 +79,14 @@ class ImageChroot:
     layers: tuple[Path, ...]
     scratch_dir: Path
 
-    def command(self, arguments: list[str], environment: Mapping[str, str], *layers: Path) -> list[str]:
-        """Return the command for a job. `layers` are added to the image, top first."""
+    def command(
+        self,
+        arguments: list[str],
+        environment: Mapping[str, str],
+        *layers: Path,
+        images: Mapping[str, Sequence[Path]] = {},
+    ) -> list[str]:
+        """Return the command for a job. `layers` are added to the image, and `images` are mounted, both top first."""
         lower = ":".join(map(str, (*layers, *self.layers)))
         (self.scratch_dir / "root").mkdir(exist_ok=True)
         (self.scratch_dir / "cache").mkdir(exist_ok=True)
@@ -85,6 +97,7 @@ class ImageChroot:
             str(PROJECT_ROOT),
             *packaging.__path__,
             *yaml.__path__,
+            " ".join(f"{target}={':'.join(map(str, paths))}" for target, paths in images.items()),
         ]
         job_command = ["env", "-i", *(f"{name}={value}" for name, value in environment.items()), *arguments]
         unshare_command = [
@@ -125,12 +138,13 @@ def image_server(server: GitTestServer, image_chroot: ImageChroot) -> GitTestSer
 
 
 def build_in(server: GitTestServer, image_chroot: ImageChroot) -> None:
-    """Run the server's build jobs in these images."""
+    """Run the server's build jobs and pull jobs in these images."""
     environment = {**BUILD_ENV, "LANG": "C.UTF-8"}
 
     def command(new: NewJob) -> list[str]:
-        layers = [path for id in new.artifact_ids[1:] for path in unpack_layers(server, id)]
-        return image_chroot.command(list(new.args), {**environment, **new.env}, *layers)
+        layers = unpack_artifacts(server, new.artifact_ids[1:])
+        images = {mount.path: unpack_layers(server, mount.layers) for mount in new.image_mounts or ()}
+        return image_chroot.command(list(new.args), {**environment, **new.env}, *layers, images=images)
 
     server.controller.command = command
 
@@ -150,10 +164,15 @@ def example_files(name: str) -> dict[str, str]:
     return {str(path.relative_to(directory)): path.read_text() for path in paths}
 
 
-def unpack_layers(server: GitTestServer, artifact_id: str) -> list[Path]:
-    """Unpack an artifact's layers once and within their limits, as a host does. Return them top first."""
+def unpack_artifacts(server: GitTestServer, ids: Sequence[str]) -> list[Path]:
+    """Unpack the layers of artifacts that lie on top of each other. Return them top first."""
+    return unpack_layers(server, [layer for id in ids for layer in server.controller.artifacts[id].layers])
+
+
+def unpack_layers(server: GitTestServer, layers: Sequence[LayerRef]) -> list[Path]:
+    """Unpack layers once and within their limits, as a host does. Return them top first."""
     directories: list[Path] = []
-    for layer in server.controller.artifacts[artifact_id].layers:
+    for layer in layers:
         name = layer.digest.removeprefix("sha256:")
         directory = server.scratch_dir / "layers" / name
         if not directory.exists():
@@ -165,8 +184,8 @@ def unpack_layers(server: GitTestServer, artifact_id: str) -> list[Path]:
 
 
 def unpack_slug(server: GitTestServer, destination: Path) -> Path:
-    """Copy the files of the latest slug, as overlayfs merges its layers."""
-    layers = unpack_layers(server, server.controller.releases[-1].artifact_ids[1])
+    """Copy the files of the latest slug and its runtimes, as overlayfs merges their layers."""
+    layers = unpack_artifacts(server, server.controller.releases[-1].artifact_ids[1:])
     empty_dir = server.scratch_dir / "layers/empty"
     empty_dir.mkdir(exist_ok=True)
     script = 'mount -t overlay o -o "lowerdir=$1:$2" "$2" && cp -a "$2" "$3"'

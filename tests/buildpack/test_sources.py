@@ -22,7 +22,7 @@ LFS_FILTER = "git-lfs filter-process"
 
 async def _slug_file(server: GitTestServer, name: str) -> str:
     """Return the text of a file in the latest slug."""
-    layer = server.controller.artifacts[server.controller.releases[-1].artifact_ids[1]].layers[-1]
+    layer = server.controller.artifacts[server.controller.releases[-1].artifact_ids[-1]].layers[-1]
     blob = server.blobs_dir / "sha256" / layer.digest[7:9] / layer.digest[7:]
     tar = await asyncio.create_subprocess_exec(
         "tar", "--zstd", "-xOf", str(blob), f"app/{name}", stdout=asyncio.subprocess.PIPE

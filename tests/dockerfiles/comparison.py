@@ -147,7 +147,7 @@ class BuildComparison:
         blobs_dir = self._sandbox.state_dir / "volumes/blobstore"
         blobs = [next(blobs_dir.rglob(layer.digest.removeprefix("sha256:"))) for layer in artifact.layers]
         layers = (subprocess.run(["zstd", "-dcf", blob], capture_output=True, check=True).stdout for blob in blobs)
-        return BuiltImage(result.text, _properties(_flatten(layers), artifact.config))
+        return BuiltImage(result.text, image_properties(flatten(layers), artifact.config))
 
 
 @contextmanager
@@ -187,23 +187,24 @@ def _describe_saved_image(directory: Path, dockerfile: str) -> dict[str, object]
             return content.read()
 
         (manifest,) = json.loads(read("manifest.json"))
-        files = _flatten(map(read, manifest["Layers"]))
+        files = flatten(map(read, manifest["Layers"]))
         config = json.loads(read(manifest["Config"]))["config"]
     (directory / "etc").mkdir()
     for name in ("etc/passwd", "etc/group"):
         if name in files:
             (directory / name).write_text(files[name].content)
-    return _properties(files, msgspec.convert(image_defaults(config, [directory], dockerfile), ImageDefaults))
+    return image_properties(files, msgspec.convert(image_defaults(config, [directory], dockerfile), ImageDefaults))
 
 
-def _properties(files: dict[str, ImageFile], defaults: ImageDefaults) -> dict[str, object]:
+def image_properties(files: dict[str, ImageFile], defaults: ImageDefaults) -> dict[str, object]:
+    """Return the `properties` of a `BuiltImage`."""
     kept_files = {f"/{path}": file for path, file in files.items() if path not in _MOUNT_POINTS or file.content}
     for volume in defaults.volumes:  # Docker creates a missing one when it starts the container.
         kept_files.setdefault(volume.rstrip("/"), ImageFile(tarfile.DIRTYPE, "755", "0:0", ""))
     return {**kept_files, **msgspec.structs.asdict(defaults)}
 
 
-def _flatten(layers: Iterable[bytes]) -> dict[str, ImageFile]:
+def flatten(layers: Iterable[bytes]) -> dict[str, ImageFile]:
     """Apply uncompressed layers, lowest first, and return the files by relative path (OCI image-spec, `layer.md`)."""
     files: dict[str, ImageFile] = {}
 

@@ -263,7 +263,8 @@ def test_advice_for_an_unusable_registry_leads_to_a_serving_app(
         try:
             app.run(f"flynn registry add {host} --insecure")
             log = app.push({"Dockerfile": f"FROM {host}/library/tiny\n{COPY_PAGE}"}).text
-            app.follow(log, f"{cause}. To use a mirror", {"MIRROR": registry.address, "HOST": host})
+            assert ("limits downloads" if cause == "limits downloads" else "that this node can reach it") in log
+            app.follow(log, "To use a mirror", {"MIRROR": registry.address, "HOST": host})
         finally:
             server.shutdown()
     assert app.page() == PAGE

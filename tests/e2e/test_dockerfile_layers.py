@@ -110,8 +110,8 @@ def test_buildkit_syntax_builds_and_cache_survives_an_interrupted_build(sandbox:
 
     log = push(sandbox, repository, {"docker/web.df": DOCKERFILE, "site/page": "two\n"})
     assert sandbox.curl("layered.flynn.test").out == "two\n2\n"
-    assert "uploaded 2 of" in log
-    assert "Installing buildah" not in log
+    assert "uploaded 1 of" in log
+    assert "conda-forge" not in log
 
     log = push(sandbox, repository, {"docker/web.df": "ARG BASE\nFROM $BASE:missing AS site\n"})
     assert re.search(UNKNOWN_IMAGE_PATTERN, log), log
@@ -119,11 +119,11 @@ def test_buildkit_syntax_builds_and_cache_survives_an_interrupted_build(sandbox:
 
 
 def test_image_with_120_layers_runs(sandbox: Sandbox, repository: Path) -> None:
-    """Half of the layers are equal, and one is empty."""
-    steps = "".join(f"COPY page /www/{number}\nCOPY page /page\n" for number in range(59))
-    log = push(sandbox, repository, {"Dockerfile": f"ARG BASE\nFROM $BASE\n{steps}RUN true\n", "page": "deep"})
+    """Only a RUN or a large COPY ends a layer."""
+    steps = "".join(f"COPY page /www/{number}\nRUN true\n" for number in range(119))
+    log = push(sandbox, repository, {"Dockerfile": f"ARG BASE\nFROM $BASE\n{steps}", "page": "deep"})
     assert "of 120 layers" in log
-    assert [sandbox.curl("layered.flynn.test", path).out for path in ("/0", "/58")] == ["deep", "deep"]
+    assert [sandbox.curl("layered.flynn.test", path).out for path in ("/0", "/118")] == ["deep", "deep"]
 
 
 LENIENT_DOCKERFILE = """ARG BASE

@@ -161,7 +161,7 @@ def test_dockerfile_uses_private_images_without_seeing_the_password(
         finally:
             deploy.kill()
     assert '"username":"reader"' in visible
-    assert '{"auths": {}}' in visible
+    assert '"auth":' not in visible
     assert PASSWORD not in visible
     assert "volume add state:/state" in output
     assert sandbox.curl(f"{APP}.flynn.test").out == "checked\n"

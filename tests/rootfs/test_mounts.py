@@ -184,3 +184,25 @@ def test_read_only_root_comes_last_and_keeps_tmp_writable() -> None:
     for path in ("/proc", "/a" * 512 + "a"):
         with pytest.raises(NameInvalid):
             mounts.read_only_steps([path])
+
+
+def test_images_are_mounted_read_only_after_the_root() -> None:
+    steps = plan_with(images={"/run/one": [Path("/a")], "/run/two": [Path("/a"), Path("/b")]})
+    root, bind, remount, overlay = [step for step in steps if step[0] == "mount"][:4]
+    assert (root[2], bind[1:3], remount[2]) == ("/", ("/a", "/run/one"), "/run/one")
+    assert remount[4] == MS_REMOUNT | MS_BIND | MS_RDONLY | MS_NOSUID | MS_NODEV
+    assert overlay == ("mount", "overlay", "/run/two", "overlay", MS_RDONLY | MS_NODEV | MS_NOSUID, "lowerdir=/b:/a")
+    for count in (1, 2):
+        with pytest.raises(NameInvalid):
+            plan_with(images={"/run/../proc": [Path("/a")] * count})
+
+
+def test_root_and_images_with_many_layers_each_get_their_own_descriptors() -> None:
+    layers = {target: [Path(f"/layers{target}/{i:064x}") for i in range(127)] for target in ("/", "/one", "/two")}
+    images = {target: paths for target, paths in layers.items() if target != "/"}
+    steps = plan(lower=layers["/"], upper=Path("/u"), work=Path("/w"), kernel=KERNEL_PATHS, images=images)
+    paths_by_name = {f"/proc/self/fd/{step[2]}": step[1] for step in steps[: 3 * 127] if step[0] == "open"}
+    for target, paths in layers.items():
+        (options,) = [str(step[5]) for step in steps if step[:3] == ("mount", "overlay", target)]
+        names = options.partition(",")[0].removeprefix("lowerdir=").split(":")
+        assert [paths_by_name[name] for name in reversed(names)] == list(map(str, paths))

@@ -83,6 +83,7 @@ TIERS = {
 }
 TEST_VARIABLES = (
     "DURATION_S",
+    "EDITS",
     "FIREWALL_RELOADS",
     "IMPORT_MIB",
     "PARTITIONS",

@@ -10,8 +10,9 @@ import shlex
 from collections.abc import Mapping
 from pathlib import Path
 
-from buildpack.builder import conda, context, debian, output, version_files
+from buildpack.builder import context, debian, output, version_files
 from buildpack.builder.inputs import InstallInputs
+from buildpack.builder.shared import RuntimeSpec
 
 DEBIAN_VERSIONS = (21, 25)
 JDK_DIR = Path(".hostd/java")
@@ -87,8 +88,8 @@ def _install_runtime(ctx: context.BuildContext, version: int) -> None:
     if version in DEBIAN_VERSIONS:
         debian.install([f"openjdk-{version}-jre-headless"], ctx, is_for_runtime=True)
     else:
-        versions = [str(number) for number in range(version, version + 6)]  # newer versions run older bytecode
-        conda.install("openjdk", versions, ctx.app / JDK_DIR, ctx)
+        versions = tuple(map(str, range(version, version + 6)))  # newer versions run older bytecode
+        ctx.shared.add_to_app(RuntimeSpec("openjdk", versions), ctx.app, JDK_DIR)
 
 
 def _ensure_jdk(ctx: context.BuildContext, version: int) -> tuple[int, Path]:
@@ -115,10 +116,8 @@ def _gradle_command(ctx: context.BuildContext, java_version: int) -> list[str]:
     """Return the Gradle build command. Without a wrapper, install conda-forge's Gradle, as Debian's is from 2017."""
     program = ctx.app / "gradlew"
     if not program.is_file():
-        home = Path(ctx.environment["HOME"], "gradle")
         series = "9" if java_version >= _GRADLE_9_JAVA_VERSION_MIN else "8"
-        conda.install("gradle", [series], home, ctx)
-        program = home / "bin/gradle"
+        program = ctx.shared.require(RuntimeSpec("gradle", (series,))).prefix / "bin/gradle"
     default_task = "stage" if _STAGE_TASK.search(_read_files(ctx.app, *_GRADLE_FILES)) else "assemble"
     return ["bash", str(program), "--no-daemon", *shlex.split(ctx.app_environment.get("GRADLE_TASK", default_task))]
 

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from buildpack.builder import context, debian, limits, output, procfile, survey, version_files
+from buildpack.builder import context, debian, limits, output, procfile, shared, survey, version_files
 from buildpack.builder.errors import BuildError
 from buildpack.builder.inputs import InstallInputs
 from buildpack.builder.packs import pythondeps, static
@@ -140,8 +140,9 @@ def ensure_tools(ctx: context.BuildContext, node_range: str = "") -> NodeDepende
     """Install Node and the package manager unless the app has them. Return its dependencies. Raises `BuildError`."""
     root, file = workspace.root_of(ctx.app) or ctx.app, ctx.app / context.NODE_TOOLS_FILE
     if not file.exists():
-        node = runtime.ensure_node_runtime(ctx, node_range or _requested_node_range(ctx, root))
-        tool = manager.ensure_package_manager(ctx, root, package_manager(ctx.app), node.version)
+        declared_range = _requested_node_range(ctx, root)
+        node = runtime.ensure_node_runtime(ctx, node_range or declared_range, declared_range)
+        tool = manager.ensure_package_manager(ctx, root, package_manager(ctx.app), node)
         version_files.warn_if_overridden(ctx.app, tool.name, tool.version)
         record = {"node": node.version, "prefix": str(node.prefix), "manager": [tool.name, tool.package, tool.version]}
         context.write(file, json.dumps(record))
@@ -179,6 +180,7 @@ def install_modules(ctx: context.BuildContext, *, with_dev_dependencies: bool) -
     output.step(f"Changing the version, because {reason}")
     for directory in (ctx.app / runtime.NODE_DIR, ctx.app / "node_modules", packages.root / "node_modules"):
         shutil.rmtree(directory, ignore_errors=True)
+    shared.remove_from_app("node", ctx.app)
     ensure_tools(ctx, str(major)).install_early(with_dev_dependencies=with_dev_dependencies)
 
 
@@ -213,6 +215,7 @@ def compile(ctx: context.BuildContext) -> None:
     if is_static_site and site is not None and not procfile_types:  # Node.js is not needed at run time
         if not debian.read_aptfile(app):
             ctx.dependencies.omit()
+        shared.remove_from_app("node", app)
         unused = (app / runtime.NODE_DIR / "bin", app / runtime.NODE_DIR / "lib")
         for directory in (app / "node_modules", packages.root / "node_modules", *unused):
             shutil.rmtree(directory, ignore_errors=True)

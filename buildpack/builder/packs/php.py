@@ -18,10 +18,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from buildpack.builder import conda, context, debian, limits, output, procfile
+from buildpack.builder import context, debian, limits, output, procfile
 from buildpack.builder.errors import BuildError
 from buildpack.builder.inputs import InstallInputs, existing_paths, strings_in
 from buildpack.builder.packs import assets, nginx
+from buildpack.builder.shared import RuntimeSpec
 
 DEFAULT_EXTENSIONS = ("bcmath", "curl", "gd", "intl", "mbstring", "mysql", "pgsql", "sqlite3", "xml", "zip")
 SERVER_DIR = Path(".hostd/php")
@@ -289,7 +290,8 @@ def _ensure_php(ctx: context.BuildContext) -> None:
     result = ctx.capture("php", "-r", _NEWER_SERIES_SCRIPT, "--", constraint)
     if result.returncode or not result.stdout:
         return
-    conda.install("php", result.stdout.split(), ctx.app / CONDA_PHP_DIR, ctx)
+    php = ctx.shared.add_to_app(RuntimeSpec("php", tuple(result.stdout.split())), ctx.app, CONDA_PHP_DIR)
+    output.step(f"Using PHP {php.version}")
     output.warn(
         "This PHP version lacks Debian's extensions, such as MySQL, gd and redis. Use a Dockerfile if you need them."
     )

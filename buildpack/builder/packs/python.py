@@ -1,7 +1,11 @@
 """Python buildpack: select an interpreter, create a virtual environment and install the dependencies.
 
 The version comes from `.python-version`, `runtime.txt`, another version file or the project's metadata. The stack's
-Python is used if it matches. Other versions come from conda-forge.
+Python is used if it matches. Other versions are shared runtimes from conda-forge.
+
+An app keeps its kind of SQLite for life. With ICU, `lower()` and `LIKE` treat non-ASCII letters differently, so after
+a change of kind an index on `lower(name)` would miss rows. New apps get SQLite without ICU, which the stack has too.
+Only an app that was built until 1.1.0 can have ICU, and it then never gets the stack's Python.
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
@@ -19,10 +23,11 @@ from pathlib import Path
 from packaging.specifiers import InvalidSpecifier, Specifier
 from packaging.version import Version
 
-from buildpack.builder import conda, context, output, procfile, version_files
+from buildpack.builder import context, output, procfile, version_files
 from buildpack.builder.errors import BuildError, BuildRemedy
 from buildpack.builder.inputs import InstallInputs
 from buildpack.builder.packs import assets, mkdocs, pythondeps, pythonpins, pythonweb, static
+from buildpack.builder.shared import VERSIONS_MAX, RuntimeSpec
 
 STACK_PYTHON = "/usr/bin/python3"
 VENV_DIR = Path(".hostd/python")
@@ -215,22 +220,25 @@ def satisfies(version: str, constraint: str) -> bool:
 
 
 def ensure_python(ctx: context.BuildContext) -> str:
-    """Return the stack's interpreter if it matches, or else install one in the app. Raises `BuildError`."""
+    """Return the stack's interpreter if it matches, or else that of a shared runtime. Raises `BuildError`."""
+    if request := ctx.shared.last_requested("python"):
+        return _shared_python(ctx, request.versions)
     stack_version = _version_of(STACK_PYTHON)
     constraint, source = requested_version(ctx.app)
     if interpreter := _python_for_pins(ctx, constraint, stack_version):
         return interpreter
-    if not constraint or satisfies(stack_version, constraint):
+    if satisfies(stack_version, constraint or "3") and not ctx.previous.has_sqlite_icu:
         output.step(f"Using Python {stack_version}" + (f", for {constraint} in {source}" if constraint else ""))
         return STACK_PYTHON
-    if not (versions := matching_versions(constraint, stack_version)):
+    if not (versions := matching_versions(constraint or "3", stack_version)):
         raise BuildError(
             f"Python {constraint} is not available",
             f"The default version is {stack_version}, and the oldest supported one is 3.{_MINOR_VERSION_MIN}.",
             BuildRemedy("To use that one", f"flynn env set BUILD_PYTHON_VERSION=3.{_MINOR_VERSION_MIN}"),
         )
-    output.step(f"Python {constraint} specified in {source}")
-    return _conda_python(ctx, versions)
+    if constraint:
+        output.step(f"Python {constraint} specified in {source}")
+    return _shared_python(ctx, versions)
 
 
 def _python_for_pins(ctx: context.BuildContext, constraint: str, stack_version: str) -> str | None:
@@ -245,10 +253,9 @@ def _python_for_pins(ctx: context.BuildContext, constraint: str, stack_version: 
     output.step(f"Using Python {series}, the newest that {pin} was published for")
     output.detail(f"To choose the version yourself: flynn env set BUILD_PYTHON_VERSION={candidates[0]}")
     try:
-        return _conda_python(ctx, [series])
+        return _shared_python(ctx, [series])
     except BuildError as error:  # The packages may still compile.
         output.warn(error.message)
-        shutil.rmtree(ctx.app / context.CONDA_PYTHON_DIR, ignore_errors=True)
         return None
 
 
@@ -274,14 +281,18 @@ def matching_versions(constraint: str, stack_version: str) -> list[str]:
     return versions
 
 
-def _conda_python(ctx: context.BuildContext, versions: list[str]) -> str:
-    home = ctx.app / context.CONDA_PYTHON_DIR
-    shutil.rmtree(home, ignore_errors=True)
-    _version_of.cache_clear()
-    conda.install("python", versions, home, ctx)
-    for linker in home.glob("**/*compiler_compat/ld"):  # it does not find Debian's libraries
-        linker.unlink()
-    return str(home / "bin/python3")
+def _shared_python(ctx: context.BuildContext, versions: Sequence[str]) -> str:
+    request = RuntimeSpec("python", tuple(versions[:VERSIONS_MAX]), ctx.previous.has_sqlite_icu)
+    python = ctx.shared.add_to_app(request, ctx.app, context.CONDA_PYTHON_DIR, requested_version(ctx.app)[0])
+    output.step(f"Using Python {python.version}")
+    return str(python.prefix / "bin/python3")
+
+
+def has_sqlite_icu(app: Path) -> bool:
+    """Return whether an app that was built until 1.1.0 has a copy of Python whose SQLite uses ICU."""
+    records = (app / context.CONDA_PYTHON_DIR).glob("conda-meta/libsqlite-*.json")
+    dependencies = [name for record in records for name in json.loads(record.read_bytes())["depends"]]
+    return any(dependency.split()[0] == "icu" for dependency in dependencies)
 
 
 def install_requirements(ctx: context.BuildContext, interpreter: str) -> None:
@@ -307,7 +318,7 @@ def install_requirements(ctx: context.BuildContext, interpreter: str) -> None:
             hint = f"{cause} Upgrade it, or request Python {series} in {source}."
             raise BuildError(error.message, hint, BuildRemedy("To override that file", command)) from error
         output.warn(f"{cause} Trying Python {series}.\nTo skip the failed attempt: {command}")
-        install_requirements(ctx, _conda_python(ctx, [series]))
+        install_requirements(ctx, _shared_python(ctx, [series]))
 
 
 def create_virtualenv(ctx: context.BuildContext, interpreter: str) -> None:

@@ -9,10 +9,11 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from buildpack.builder import conda, context, debian, output, version_files
+from buildpack.builder import context, debian, output, version_files
 from buildpack.builder.errors import BuildError
 from buildpack.builder.inputs import InstallInputs, existing_paths
 from buildpack.builder.packs import assets
+from buildpack.builder.shared import RuntimeSpec
 
 DEBIAN_PACKAGES = ("ruby", "ruby-dev", "bundler", "libyaml-dev")
 GEMS_DIR = Path(".hostd/gems")
@@ -140,9 +141,8 @@ def ensure_ruby(ctx: context.BuildContext) -> str:
         output.step(f"Ruby {version} requested, using Debian's latest {series} release")
         debian.install(DEBIAN_PACKAGES, ctx, is_for_runtime=True)
     else:
-        conda.install("ruby", [version, series], ctx.app / RUBY_DIR, ctx)
-        for config in (ctx.app / RUBY_DIR).glob("lib/ruby/*/*/rbconfig.rb"):  # compile gems with the stack's toolchain
-            _remove_matches(r"[\w/.-]*-conda\w*-linux-gnu-", config)
+        ruby = ctx.shared.add_to_app(RuntimeSpec("ruby", (version, series)), ctx.app, RUBY_DIR)
+        output.step(f"Using Ruby {ruby.version}")
     for name, pattern in _VERSION_PINS.items():  # otherwise Bundler rejects a different patch release
         _remove_matches(pattern, ctx.app / name)
     return series

@@ -8,7 +8,8 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from buildpack.builder import conda, context, debian, output, version_files
+from buildpack.builder import context, debian, output, version_files
+from buildpack.builder.shared import RuntimeSpec
 
 
 def detect(app: Path) -> str | None:
@@ -18,11 +19,13 @@ def detect(app: Path) -> str | None:
 
 def compile(ctx: context.BuildContext) -> None:
     """Build with the requested Rust version, or else Debian's, and copy only the executables into the app."""
-    home = Path(ctx.environment["TMPDIR"], "rust")
+    search_path = ctx.environment["PATH"]
     version = requested_version(ctx.app)
     version_files.warn_if_overridden(ctx.app, "rust", version or "Debian's version")
     if version:
-        conda.install("rust", [version], home, ctx)
+        rust = ctx.shared.require(RuntimeSpec("rust", (version,)))
+        output.step(f"Using Rust {rust.version}")
+        search_path = f"{rust.prefix}/bin:{search_path}"
     else:
         debian.install(("cargo",), ctx)
     lock_options = ["--locked"] if (ctx.app / "Cargo.lock").is_file() else []
@@ -34,7 +37,7 @@ def compile(ctx: context.BuildContext) -> None:
         os.utime(path, follow_symlinks=False)
     output.step("Running: cargo build --release")
     ctx.with_app_env(
-        PATH=f"{home}/bin:{ctx.environment['PATH']}",
+        PATH=search_path,
         CARGO_HOME=str(ctx.cache / "home"),
         CARGO_TARGET_DIR=str(ctx.cache / "target"),
     ).run(["cargo", "build", "--release", *lock_options], "cargo build failed")

@@ -1,34 +1,42 @@
 """Entry point of the pull job, the only job that sees the cluster's registry passwords.
 
-It must never run a program from an app, an image or the build cache. One variable selects its task:
+It must never run a program from an app or an image, because other apps use what it stores. One variable selects its
+task:
 
     PULL_IMAGE: publish this image as the result of a build. See `buildpack.builder.image`, and RESULT_URL.
-    PULL_BASES: copy the images in this JSON list into the build cache, for a Dockerfile. With PULL_DIGESTS_ONLY,
-        only print their current digests.
+    PULL_BASE: publish this image for the builds of Dockerfiles.
+    PULL_RUNTIME: publish the runtime that this `RuntimeRequest` asks for.
+    PULL_BASES: print the current digests of the images in this JSON list.
     PULL_LOGIN: verify the login to this registry. It prints nothing but the reason for a failure, and a hint.
+
+KNOWN_IDENTITIES lists the base images or runtimes that the cluster has already. These are not downloaded again.
 """
 
 from __future__ import annotations
 
-import hashlib
 import io
 import json
 import os
-import shutil
-import subprocess
 import sys
 import tempfile
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from buildpack.builder import image, output, registries, transfer
 from buildpack.builder.errors import BuildError
-from rootfs.errors import NameInvalid, RootfsError
+from buildpack.builder.pull import base_images, runtimes
+from buildpack.builder.shared import RuntimeSpec
+from rootfs.errors import AccessDenied, FetchFailed, NameInvalid, RootfsError
 from rootfs.oci.reference import Reference, parse
 from rootfs.oci.skopeo import Skopeo
 
 IMAGE_MAX_BYTES = 8 * 1024**3
+_BASE_IMAGE_ADVICE: dict[type[Exception], str] = {
+    FetchFailed: "To use a mirror: flynn registry mirror MIRROR --for HOST",
+    AccessDenied: "For a private image: flynn registry login HOST -u USER",
+}
 _PLATFORM = f"linux/{registries.ARCHITECTURE}"
 
 
@@ -39,7 +47,7 @@ def pin(skopeo: Skopeo, text: str) -> Reference:
     except NameInvalid as error:
         raise BuildError(f"Invalid image reference: {error}", error.hint) from error
     output.step(f"Pulling {text}")
-    digest = _current_digest(skopeo, reference)
+    digest = skopeo.digest(reference)
     output.detail(f"Digest: {digest}")
     return replace(reference, digest=digest)
 
@@ -48,22 +56,22 @@ def print_digests(skopeo: Skopeo, texts: list[str]) -> None:
     """Print `REFERENCE DIGEST` for each image whose registry answers."""
     for text in texts:
         with suppress(RootfsError):
-            output.detail(f"{text} {_current_digest(skopeo, parse(text, registries.DEFAULT_REGISTRY))}")
+            output.detail(f"{text} {skopeo.digest(parse(text, registries.DEFAULT_REGISTRY))}")
 
 
-def _current_digest(skopeo: Skopeo, reference: Reference) -> str:
-    return f"sha256:{hashlib.sha256(skopeo.manifest(reference)).hexdigest()}"
+def _platform_of(directory: Path, name: str) -> str:
+    """Return the platform of the image in a directory. Raises `BuildError` unless that is a container image."""
+    try:
+        descriptor = json.loads((directory / "manifest.json").read_bytes())["config"]
+        config = json.loads(image.blob_path(directory, descriptor).read_bytes())
+        return f"{config['os']}/{config['architecture']}"
+    except (AttributeError, KeyError, TypeError, ValueError, FileNotFoundError) as error:
+        raise BuildError(f"{name} is not a container image in the OCI or Docker schema 2 format") from error
 
 
 def check_runnable(directory: Path, name: str) -> None:
     """Raise `BuildError` unless the directory has a container image for this machine."""
-    try:
-        descriptor = json.loads((directory / "manifest.json").read_bytes())["config"]
-        config = json.loads(image.blob_path(directory, descriptor).read_bytes())
-        platform = f"{config['os']}/{config['architecture']}"
-    except (AttributeError, KeyError, TypeError, ValueError, FileNotFoundError) as error:
-        raise BuildError(f"{name} is not a container image in the OCI or Docker schema 2 format") from error
-    if platform != _PLATFORM:
+    if (platform := _platform_of(directory, name)) != _PLATFORM:
         raise BuildError(
             f"{name} is an image for {platform[:40]}, but this node is {_PLATFORM}",
             f"Use another tag, or build the image with --platform {_PLATFORM}.",
@@ -77,56 +85,50 @@ def publish(skopeo: Skopeo, text: str, work_dir: Path) -> None:
     check_runnable(directory, text)
     fields = image.publish_directory(directory, work_dir)
     processes = image.default_processes(fields["image"])
-    result = {"buildpack": "Image", "processes": processes, "image_digest": reference.digest, **fields}
-    body = json.dumps(result).encode()
-    transfer.upload(os.environ["RESULT_URL"], "Failed to upload the result", io.BytesIO(body), len(body))
+    _upload_result({"buildpack": "Image", "processes": processes, "image_digest": reference.digest, **fields})
 
 
-def cache_images(skopeo: Skopeo, texts: list[str], cache_dir: Path) -> None:
-    """Leave exactly the current versions of these images in the build cache.
+def publish_base(skopeo: Skopeo, text: str, known_identities: list[str], work_dir: Path) -> None:
+    """Copy a base image to the blob store unless that has it, and upload a `BuildResult` that describes it.
 
-    Builds control the cache, and one may be running. This therefore reads no file there and only creates new ones.
-    skopeo would follow a planted link, and could overwrite one of this job's programs.
+    The registry is asked in either case. Its answer is the proof that this app may read the image.
     """
-    directory = cache_dir / registries.PULLED_IMAGES_DIR
-    if directory.is_symlink() or not directory.is_dir():
-        directory.unlink(missing_ok=True)
-        directory.mkdir()
-    references = {text: pin(skopeo, text) for text in texts}
-    targets = {directory / registries.pulled_image_name(text, ref.digest): ref for text, ref in references.items()}
-    stale_paths = [path for path in directory.iterdir() if path not in targets or path.is_symlink()]
-    subprocess.run(["rm", "-rf", *stale_paths], check=True)
-    for target, reference in targets.items():
-        if not target.exists():
-            with tempfile.TemporaryDirectory() as download_dir:
-                skopeo.copy(reference, Path(download_dir, "image"), IMAGE_MAX_BYTES)
-                (directory / "new").mkdir()
-                for path in Path(download_dir, "image").iterdir():
-                    with path.open("rb") as source, (directory / "new" / path.name).open("xb") as copy:
-                        shutil.copyfileobj(source, copy)
-            (directory / "new").rename(target)
+    reference = pin(skopeo, text)
+    layers = []
+    if reference.digest not in known_identities:
+        directory = work_dir / "image"
+        skopeo.copy(reference, directory, IMAGE_MAX_BYTES)
+        _platform_of(directory, text)  # A Dockerfile may copy files from an image that cannot run here.
+        layers = base_images.publish(directory, work_dir)
+    base_image = {"reference": text, "identity": reference.digest, "is_private": registries.has_login(text)}
+    _upload_result({"base_image": base_image, "layers": layers})
+
+
+def _upload_result(fields: dict[str, Any]) -> None:
+    body = json.dumps({"buildpack": "", "processes": {}, **fields}).encode()
+    transfer.upload(os.environ["RESULT_URL"], "Failed to upload the result", io.BytesIO(body), len(body))
 
 
 def main() -> int:
     """Perform the task and return the exit status."""
     work_dir = Path(tempfile.mkdtemp(prefix="pull-"))
-    skopeo = Skopeo(
-        environment={**os.environ, **registries.configure(work_dir)},
-        login_command="flynn registry login",
-        tls_hint="for a private CA or plain HTTP, run `flynn registry add HOST` with --ca-file or --insecure",
-    )
+    skopeo = registries.skopeo(work_dir, os.environ)
+    known_identities = os.environ.get("KNOWN_IDENTITIES", "").split()
     try:
         if host := os.environ.get("PULL_LOGIN"):
             registry = registries.read_settings()[host]
             skopeo.check_login(host, registry["username"], registry["password"])
-        elif os.environ.get("PULL_DIGESTS_ONLY"):
-            print_digests(skopeo, json.loads(os.environ["PULL_BASES"]))
-        elif bases := os.environ.get("PULL_BASES"):
-            cache_images(skopeo, json.loads(bases), Path(os.environ.get("CACHE_DIR", "/cache")))
+        elif references := os.environ.get("PULL_BASES"):
+            print_digests(skopeo, json.loads(references))
+        elif reference := os.environ.get("PULL_BASE"):
+            publish_base(skopeo, reference, known_identities, work_dir)
+        elif request := os.environ.get("PULL_RUNTIME"):
+            _upload_result(runtimes.publish(RuntimeSpec.decode(json.loads(request)), known_identities, work_dir))
         else:
             publish(skopeo, os.environ["PULL_IMAGE"], work_dir)
     except (BuildError, RootfsError) as error:
-        output.print_error(BuildError(str(error), error.hint))
+        advice = _BASE_IMAGE_ADVICE.get(type(error), "") if "PULL_BASE" in os.environ else ""
+        output.print_error(BuildError(str(error), f"{error.hint}\n{advice}".strip()))
         return 1
     return 0
 

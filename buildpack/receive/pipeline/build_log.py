@@ -17,13 +17,13 @@ SHORT_OUTPUT_LINES = 2
 FAILURE_LINES = 15
 _HELD_LINES_MAX, _ERROR_LINES_MAX = 200, 20
 _TOOL_PREFIX = "     | "  # as in `buildpack.builder.output`
-_NOISE = re.compile(r"""\s*\|(?: --> [0-9a-f]{12}| npm warn Unknown env config .*)?""")
-"""An empty line, the ID that buildah prints after each step, or a complaint of npm about a variable for node-gyp."""
+_NOISE = re.compile(r"""\s*\|(?: npm warn Unknown env config .*)?""")
+"""An empty line, or a complaint of npm about a variable for node-gyp."""
 _SUGGESTED_COMMAND = re.compile(r"^(?!> ).*: flynn (?:env (?:un)?set|limit set|resource add) ")  # not in quoted output
 
 
 class BuildLogRelay:
-    """Relays the log of one build job.
+    """Relays the log of one build, which may need several runs of its job.
 
     It holds back the output of each program until that has ended, and then omits it unless it is short or the program
     has failed. It also holds back the error at the end, so that it is printed once and last.
@@ -35,10 +35,19 @@ class BuildLogRelay:
         self._tool_lines: deque[str] = deque(maxlen=_HELD_LINES_MAX)
         self._error_lines: list[str] = []
         self._has_folded = False
+        self._first_lines: list[str] = []
+        """The beginning of this run's log."""
+        self._repeated_lines: set[str] = set()
+        """The beginnings of the earlier runs. A restarted job begins with the same steps, which are reported once."""
 
     async def __call__(self, line: str) -> None:
         if _NOISE.fullmatch(line) or line.startswith("hostd: ended with exit status"):
             return
+        if not line.startswith(_TOOL_PREFIX) and len(self._first_lines) < _HELD_LINES_MAX:
+            self._first_lines.append(line)
+        if line in self._repeated_lines:
+            return
+        self._repeated_lines.clear()
         if line.startswith(WARNING_PREFIX):
             if len(self._error_lines) >= _ERROR_LINES_MAX:
                 await self._flush()
@@ -83,6 +92,9 @@ class BuildLogRelay:
             raise
         if job.exit_status != 0:
             raise self._take_error()
+        self._repeated_lines = set(self._first_lines)
+        self._first_lines.clear()
+        self._has_folded = False
 
     def _take_error(self) -> AppBuildFailed:
         """Return the error that the job has printed, and complete each command in its hint with the push.

@@ -2,32 +2,34 @@
 
 from __future__ import annotations
 
-import json
+from collections.abc import Mapping
 
-from msgspec.structs import replace
-
-from controller.model.builds import PULL_COMMAND, PULL_VARIABLES
+from buildpack.receive.pipeline.types import BuildSettings
+from controller.model.builds import PULL_COMMAND
 from controller.model.jobs import NewJob
 from controller.model.releases import IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY
-from hostd.types.limits import MIB
+from hostd.types.limits import MIB, Resources
 
 _PULL_MEMORY_BYTES = 512 * MIB
 
 
-def image_pull_job(build_job: NewJob, reference: str) -> NewJob:
-    """Return a job that uses the tickets of `build_job` to copy an image instead of building one."""
-    env = {name: value for name, value in build_job.env.items() if name in PULL_VARIABLES}
-    return replace(_pull_job(build_job), env={**env, "PULL_IMAGE": reference}, volumes=())
-
-
-def base_pull_job(build_job: NewJob, references: tuple[str, ...]) -> NewJob:
-    """Return a job that copies images into the cache of `build_job`."""
-    return replace(_pull_job(build_job), env={"PULL_BASES": json.dumps(references)})
-
-
-def _pull_job(build_job: NewJob) -> NewJob:
-    resources = replace(build_job.resources, memory_bytes=_PULL_MEMORY_BYTES)
-    return replace(build_job, args=PULL_COMMAND, resources=resources, can_bind_mount=False)
+def pull_job(settings: BuildSettings, env: Mapping[str, str]) -> NewJob:
+    """Return a pull job. It has no volume, so nothing that a build has written can affect it."""
+    return NewJob(
+        args=PULL_COMMAND,
+        artifact_ids=(settings.build_artifact,),
+        inherits_env=False,
+        is_detached=True,
+        env=dict(env),
+        resources=Resources(
+            memory_bytes=_PULL_MEMORY_BYTES,
+            is_batch=True,
+            pids_max=settings.pids_max,
+            temp_disk_bytes=settings.temp_disk_bytes,
+        ),
+        inherits_proxy=True,
+        labels={"purpose": "build"},
+    )
 
 
 def release_meta(reference: str, digest: str) -> dict[str, str]:

@@ -26,6 +26,26 @@ def artifact_meta(result: BuildResult) -> dict[str, str]:
     return {"buildpack": result.buildpack[:100], NEEDS_KEY_META_KEY: needs_key, **choices}
 
 
+def may_have_unrecorded_sqlite(release: Release | None, slug: Artifact) -> bool:
+    """Return whether a slug may contain a Python whose kind of SQLite only its files show. That was so until 1.1.0."""
+    if release is None or len(release.artifact_ids) < 2:  # It is a complete image.
+        return False
+    try:
+        choices = msgspec.json.decode(slug.meta.get(_CHOICES_META_KEY, ""), type=BuildChoices)
+    except msgspec.DecodeError:
+        return True
+    return choices.has_other_python and choices.has_sqlite_icu is msgspec.UNSET
+
+
+def may_embed_runtime(slug: Artifact) -> bool:
+    """Return whether a slug was built until 1.1.0, when a runtime other than the stack's was copied into it."""
+    try:
+        choices = msgspec.json.decode(slug.meta.get(_CHOICES_META_KEY, ""), type=BuildChoices)
+    except msgspec.DecodeError:
+        return True
+    return choices.has_sqlite_icu is msgspec.UNSET and (choices.has_other_python or choices.node_major != 0)
+
+
 def describe(release: Release | None, slug: Artifact | None, settings: Release | None) -> str:
     """Return the fields of a `buildpack.builder.context.PreviousBuild` as JSON.
 

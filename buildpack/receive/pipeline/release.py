@@ -100,8 +100,9 @@ class Releaser:
         """Describe the result of a build for the controller."""
         result, paths = output.result, "\n".join(output.result.paths)
         commands = " ".join([*result.processes.values(), *output.slug.config.cmd])
+        lower_ids = () if result.image else (self._settings.stack_artifact, *output.runtime_ids)
         return BuiltCode(
-            artifact_ids=(output.slug.id,) if result.image else (self._settings.stack_artifact, output.slug.id),
+            artifact_ids=(*lower_ids, output.slug.id),
             process_args={type: _process_args(type, result) for type in result.processes},
             meta={
                 **source.meta,

@@ -102,9 +102,10 @@ class BuildSource:
 
 @dataclass(frozen=True)
 class BuildOutput:
-    """A build's result, its slug artifact, and the app environment that it was built with."""
+    """A build's result, its slug artifact, the app environment that it was built with, and the slug's runtimes."""
 
     result: BuildResult
     slug: Artifact
     env: Mapping[str, str]
     app_json: AppJson = field(default_factory=AppJson)
+    runtime_ids: tuple[str, ...] = ()

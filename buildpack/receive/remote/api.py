@@ -75,6 +75,7 @@ class BuildApi:
             Endpoint("POST", "/apps/{app}/builds", self._build, "Deploy an image or a branch", request=NewBuild),
             Endpoint("POST", "/apps/{app}/builds/upload", self._upload, "Deploy a tar archive", request=bytes),
             Endpoint("POST", "/apps/{app}/fetches", self._fetch, "Store the files of a branch", request=NewBuild),
+            Endpoint("POST", "/apps/{app}/runtime-plans", self._plan_runtimes, "Find newer runtimes for a release"),
             Endpoint("GET", "/uploads/{digest}", self._read_stored, "Read a stored archive"),
             Endpoint("POST", "/uploads", self._store, "Store a tar archive", Blob, request=bytes),
             Endpoint("POST", "/apps/{app}/builds/stored/{digest}", self._build_stored, "Deploy a stored archive"),
@@ -114,6 +115,10 @@ class BuildApi:
     async def _fetch(self, http: RequestContext) -> Response:
         order = _order(http)
         return await server.send_events(http, _events(order, partial(self._deploys.fetch, order, http.body)))
+
+    async def _plan_runtimes(self, http: RequestContext) -> Response:
+        order = _order(http)
+        return await server.send_events(http, _events(order, partial(self._deploys.plan_runtimes, order)))
 
     async def _read_stored(self, http: RequestContext) -> Response:
         async with self._stored(http.path["digest"]) as archive:

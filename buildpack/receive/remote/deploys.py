@@ -23,6 +23,7 @@ from buildpack.receive.pipeline.build import Builder
 from buildpack.receive.pipeline.types import BuildOutput, BuildSource, ProgressCallback, ProgressTracker
 from buildpack.receive.push import PUSH_TIMEOUT_S
 from buildpack.receive.remote.fetch import BranchFetcher
+from buildpack.receive.remote.runtimes import RuntimePlanner
 from buildpack.receive.repositories import CHUNK_BYTES
 from buildpack.receive.review_resources import wait_for_resources
 from controller.blobstore.client import BlobClient
@@ -99,6 +100,15 @@ class RemoteDeploys:
                 return await _skipped(source, report)
             blob = await store_archive(self._blobstore, source.repository_id, source.content)
         return BuildOutcome(commit=source.commit, archive_digest=blob.digest)
+
+    async def plan_runtimes(self, order: BuildOrder, report: ProgressCallback) -> BuildOutcome:
+        """Decide which runtimes of the current release can be replaced.
+
+        The build lock keeps a push from stopping these jobs as orphans, and the controller from collecting a runtime.
+        """
+        async with self._admitted(order, UploadInfo(), report) as source:
+            planner = RuntimePlanner(self._controller, self._builder, self._blobstore)
+            return BuildOutcome(runtime_plan=await planner.plan(source.app, report))
 
     async def _recorded(
         self,

@@ -11,7 +11,7 @@ from typing import TypeVar
 from controller import tables
 from controller.admin.rootcommand import RootClients, print_line
 from controller.client.asynchronous import ControllerClient
-from controller.model.endpoints.base import JsonCall
+from controller.model.endpoints.base import JsonCall, StreamCall
 from controller.model.endpoints.meta import PING
 from controller.model.endpoints.quotas import GET_QUOTA
 from controller.model.endpoints.resources import (
@@ -149,6 +149,12 @@ class RootControllerClient:
         """Send a request to any responsive controller."""
         async with self._controller() as client:
             return await client.send(call)
+
+    async def stream(self, call: StreamCall[T]) -> AsyncGenerator[T, None]:
+        """Yield the events of a stream from any responsive controller."""
+        async with self._controller() as client, contextlib.aclosing(client.stream(call)) as events:
+            async for event in events:
+                yield event
 
     @asynccontextmanager
     async def _controller(self) -> AsyncIterator[ControllerClient]:

@@ -99,7 +99,7 @@ class ClusterRebase:
                 await self._appliance_images.use(name, image.layers, image.config, built_at_version=version)
         await self._forget_unused_builds(images["base"])
         await self._wait_for_appliances(healthy_counts)
-        await self._begin_phase("[5/5] Moving apps onto the stack")
+        await self._begin_phase("[5/5] Moving apps onto the stack and newer runtimes")
         unmoved_names = await self._move_apps()
         await self._remove_old_images(old_images.values())
         await patched_layers.report(self._store, self._clients.host)
@@ -244,7 +244,8 @@ class ClusterRebase:
             if is_system(app):
                 continue
             try:
-                print_line(f"      {app.name}: {await mover.move(app.id)}")
+                for line in await mover.move(app.id):
+                    print_line(f"      {app.name}: {line}")
             except AppNotMoved as error:
                 print_line(f"      {app.name}: not moved: {'; '.join(filter(None, [error.message, error.hint]))}")
                 unmoved_names.append(app.name)
@@ -270,13 +271,14 @@ async def rebase(run_dir: Path, *, is_within_patch: bool = False) -> None:
 
 
 async def rebase_app(run_dir: Path, name: str) -> None:
-    """Move one app onto the stack of new builds. Raises `AppNotFound` or `AppNotMoved`."""
+    """Move one app onto the stack of new builds, and onto newer runtimes. Raises `AppNotFound` or `AppNotMoved`."""
     async with rootcommand.connect(run_dir, store_timeout_s=30.0) as clients:
         records = ControllerStore(clients.store)
         app = await records.app(name)
         mover = StackMover(clients, await _builder_artifact(records, "stack"), is_retry=True)
         try:
-            print_line(f"{app.name}: {await mover.move(app.id)}")
+            for line in await mover.move(app.id):
+                print_line(f"{app.name}: {line}")
         except AppNotMoved as error:
             raise AppNotMoved.wrapping(error, f"{app.name} was not moved: ") from error
 
@@ -285,10 +287,10 @@ async def rebase_app(run_dir: Path, name: str) -> None:
     "hostd rebase",
     cls=CliCommand,
     example="hostd rebase",
-    epilog="Without --app, exits with 0 even if some apps stay on their old stack. The output names them.",
+    epilog="Without --app, exits with 0 even if some apps keep their old stack or runtime. The output names them.",
 )
 @rootcommand.run_dir_option
-@click.option("--app", metavar="APP", help="Build nothing, and move only this app, even if it has failed before.")
+@click.option("--app", metavar="APP", help="Build no image, and move only this app, even if it has failed before.")
 @click.option("--within-patch", "is_within_patch", is_flag=True, hidden=True, help="Run under the patch run's lock.")
 def rebase_command(run_dir: Path, app: str | None, is_within_patch: bool) -> None:
     """Rebuild the images with current Debian packages, and move apps and databases onto them.
@@ -296,6 +298,9 @@ def rebase_command(run_dir: Path, app: str | None, is_within_patch: bool) -> Non
     Only images with newer packages are rebuilt, and only their jobs restart. Apps are deployed without a build or a
     release command. An app that fails its health check stays on its old stack. Apps from a Dockerfile or an image are
     not changed. A database server without a standby is unavailable while it restarts.
+
+    An app's Node.js or Python is replaced with the newest release of its line, such as Node.js 24 or Python 3.12. It
+    stays if the app pins its version, brings its own copy or must be built again, and the output says why.
 
     Every node must be up. After an interruption, run the command again on any node.
     """

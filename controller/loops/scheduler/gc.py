@@ -24,6 +24,7 @@ from controller.model.apps import App
 from controller.model.history import EntryKind, StoredHistory
 from controller.model.names import is_web
 from controller.model.releases import Release
+from controller.model.shared_layers import SHARED_ID_PREFIX, built_with
 from controller.state import ownership
 from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
@@ -125,9 +126,11 @@ class ReleaseCollector:
         self._changed_app_ids.update(app_id for app_id, _ in revisions.items() ^ self._counter_revisions.items())
         self._counter_revisions = revisions
         slugs: set[str] = set()
+        needed_by_builds: set[str] = set()
         async for page in self._store.raw.pages(tables.ARTIFACTS.prefix):
             artifacts = tables.ARTIFACTS.decode_all(page.items).readable
             slugs.update(id for id, artifact in artifacts.items() if artifact.kind == "slug")
+            needed_by_builds.update(id for artifact in artifacts.values() for id in built_with(artifact))
         for app_id in sorted(self._changed_app_ids | self._unfinished_apps.keys()):
             self._changed_app_ids.discard(app_id)
             ages = self._unfinished_apps.setdefault(app_id, AgeTracker())
@@ -135,11 +138,14 @@ class ReleaseCollector:
                 if await self._collect_releases(app_id, slugs, ages):
                     del self._unfinished_apps[app_id]
         old_slugs = self._slug_ages.older_than(SLUG_MIN_AGE_S, slugs)
-        if candidates := old_slugs.difference(*self._artifact_ids_by_app.values()):
+        if candidates := old_slugs.difference(needed_by_builds, *self._artifact_ids_by_app.values()):
             # A build has no release while its change waits for the app's lock, or for its other builds.
             inputs = list((await tables.CHANGE_INPUTS.list(self._store.raw)).readable.values())
             inputs += [item.value for item in (await self._store.raw.range(tables.CHANGE_BUILDS.prefix)).items]
             candidates = {id for id in candidates if not any(id.encode() in content for content in inputs)}
+            if (await self._store.raw.range(tables.PUSH_LOCKS.prefix)).items:
+                # A running build may have mounted any shared artifact, and has no slug yet that would name it.
+                candidates = {id for id in candidates if not id.startswith(SHARED_ID_PREFIX)}
             with suppress(RecordUnreadable):  # That release may use any slug. The next sweep tries again.
                 await self._store.delete_unused_slugs(candidates)
 

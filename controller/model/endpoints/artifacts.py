@@ -8,10 +8,17 @@ from controller.model.permissions import Permission
 from controller.model.releases import Artifact, NewArtifact
 from hostd.types.images import ImageDefaults
 
-LIST_ARTIFACTS = JsonEndpoint("GET", UrlPath[()]("/artifacts"), Permission.ARTIFACT_LIST, response=list[Artifact])
+LIST_ARTIFACTS = JsonEndpoint(
+    "GET",
+    UrlPath[()]("/artifacts"),
+    Permission.ARTIFACT_LIST,
+    response=list[Artifact],
+    query={"shared": "list only the runtimes, tools and base images that apps share"},
+)
 CREATE_ARTIFACT = JsonEndpoint(
     "POST", UrlPath[()]("/artifacts"), Permission.ARTIFACT_CREATE, body=NewArtifact, response=Artifact
 )
+UNPACK_LAYERS = JsonEndpoint("POST", UrlPath[str]("/apps/{app}/layers"), Permission.ARTIFACT_CREATE, body=NewArtifact)
 GET_ARTIFACT = JsonEndpoint("GET", UrlPath[str]("/artifacts/{artifact}"), Permission.ARTIFACT_READ, response=Artifact)
 GET_IMAGE_DEFAULTS = JsonEndpoint(
     "GET",

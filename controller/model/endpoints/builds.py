@@ -39,3 +39,6 @@ DEPLOY_CODE = JsonEndpoint(
     response=Change,
     query=DISCARD_QUERY,
 )
+PLAN_RUNTIMES = StreamEndpoint(
+    "POST", UrlPath[str]("/apps/{app}/runtime-plans"), Permission.RUNTIME_PLAN, event=BuildEvent
+)

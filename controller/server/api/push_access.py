@@ -19,6 +19,7 @@ from controller.model.permissions import Permission
 from controller.model.releases import (
     NewArtifact,
 )
+from controller.model.shared_layers import SHARED_ID_PREFIX
 from controller.server.api.routing import ApiRequest
 from controller.server.api.targets import is_own_change
 from controller.server.changes.engine.records import read_change
@@ -49,7 +50,8 @@ async def _is_own_change(request: ApiRequest[None]) -> bool:
 
 async def _is_slug(request: ApiRequest[NewArtifact]) -> bool:
     # An artifact is never overwritten, so a chosen ID could replace the image of a future platform update.
-    return request.body.kind == "slug" and not request.body.id
+    id = request.body.id
+    return request.body.kind == "slug" and (not id or id.startswith(SHARED_ID_PREFIX))
 
 
 async def _is_build_job(request: ApiRequest[None]) -> bool:
@@ -70,12 +72,14 @@ async def _starts_build_job(request: ApiRequest[NewJob]) -> bool:
 async def _is_build(store: ControllerStore, new: NewJob) -> bool:
     """Return whether the job runs the builder from an image, with no volume other than the app's build cache.
 
-    A slug on top of the image holds dependency layers. It grants nothing: a build runs the pusher's code anyway.
+    Slugs on top of the image hold runtimes and dependencies. They grant nothing: a build runs the pusher's code anyway.
     """
+    kinds = [artifact.kind for artifact in await store.artifacts(new.artifact_ids)]
     return (
         new.args == BUILD_COMMAND
         and not new.inherits_env  # The environment includes the credentials of the app's resources.
-        and [artifact.kind for artifact in await store.artifacts(new.artifact_ids)] in (["image"], ["image", "slug"])
+        and kinds[:1] == ["image"]
+        and "image" not in kinds[1:]
         and [replace(volume, size_bytes=0) for volume in new.volumes]
         == [VolumeMount(name=BUILD_CACHE_VOLUME, path="/cache")]
     )

@@ -56,7 +56,7 @@ async def check_request(permission: Permission, request: ApiRequest[Any]) -> Non
             await _check_release(request, body)
         case NewJob():
             is_build = body.args in (BUILD_COMMAND, PULL_COMMAND) or body.can_bind_mount or body.inherits_proxy
-            if is_build or body.resources.is_batch or body.labels or body.artifact_ids:
+            if is_build or body.resources.is_batch or body.labels or body.artifact_ids or body.image_mounts:
                 raise _reserved("start a job with its own artifacts, labels or the privileges of a build")
         case NewResource() if body.source:
             await _check_resource(permission, request, body.source.resource)

@@ -125,7 +125,7 @@ def failed_deploys(
             action = "restart" if deployment.restart else "rename" if deployment.rename else "deploy"
             message = f"The last {action} of app {app.name} failed: {reason}."
             if action == "deploy" and deployment.new_release_id.startswith(REBASE_ID_PREFIX):
-                message = f"App {app.name} failed on the patched stack, and stays on its old one: {reason}."
+                message = f"App {app.name} failed on the patched stack or runtime, and was not moved: {reason}."
                 hint = f"Build it again, or fix the cause and run `hostd rebase --app {app.name}`."
                 remedies = [Remedy(purpose="keep the old stack instead", command=f"{command} restart")]
             condition = Condition("deploy-failed", message, f"See `{command} log`. {hint}", app=app.name)

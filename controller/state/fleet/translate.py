@@ -415,7 +415,7 @@ def one_off_spec(
     if is_confined(app):  # Only the platform and cluster admins name artifacts.
         is_build = new.args in (BUILD_COMMAND, PULL_COMMAND) and new.artifact_ids
         labels[CONFINEMENT_LABEL] = CONFINED_BUILD if is_build else CONFINED_JOB
-    if new.args == BUILD_COMMAND and len(new.artifact_ids) > 1:  # It starts on the layers of its dependencies.
+    if new.args == BUILD_COMMAND and "DEPENDENCY_LAYERS" in new.env:  # It need not install anything.
         labels[SHORT_JOB_LABEL] = "true"
     if release and new.process_type:
         spec = job_spec(app=app, release=release, type=new.process_type, artifacts=artifacts, host=host, id=id)
@@ -444,6 +444,7 @@ def one_off_spec(
         has_log=new.has_log,
         links=_links(app, inherited_env) if new.inherits_env else msgspec.UNSET,
         volumes=new.volumes,
+        image_mounts=new.image_mounts,
         resources=new.resources,
         read_only_paths=(PLATFORM_CODE_DIR,) if new.args == BUILD_COMMAND else (),  # builds install packages elsewhere
         can_bind_mount=new.can_bind_mount,

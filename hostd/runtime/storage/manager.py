@@ -200,13 +200,14 @@ class StorageStep:
         """
         check_files(spec)
         with _translate_errors():
-            self._layers_by_job[spec.id] = tuple(layer.digest for layer in spec.layers)
+            self._layers_by_job[spec.id] = tuple(layer.digest for layer in spec.all_layers)
             self.volumes.acquire(spec.id, spec.volumes, is_reader=spec.snapshot_pause_max_s is not msgspec.UNSET)
             lower = await self._prepare_lower_dirs(spec.layers)
             host_layer = self._host_layers.cached_layer(lower)
             if host_layer is None:
                 host_layer = await asyncio.to_thread(self._host_layers.ensure, tuple(lower))
             lower.append(host_layer)
+            images = {mount.path: await self._prepare_lower_dirs(mount.layers) for mount in spec.image_mounts or ()}
             etc = _etc_files(hostname, nameserver, ip)
             etc["hosts"] += link_hosts(spec.links or (), spec.ports, ip)
             if spec.snapshot_pause_max_s is not msgspec.UNSET:
@@ -215,9 +216,9 @@ class StorageStep:
                 self._keep_disk(spec.id, await self.disks.take(spec.resources.temp_disk_bytes))
             # These cases may sync a disk or access arbitrary paths, so they run in a thread.
             if spec.volumes or spec.mounts or (self._jobs_dir / spec.id).exists():
-                return await asyncio.to_thread(self._prepare, spec, lower, etc, uid_base, cgroups)
+                return await asyncio.to_thread(self._prepare, spec, lower, images, etc, uid_base, cgroups)
             # Creating a few files is faster than waking a thread.
-            return self._prepare(spec, lower, etc, uid_base, cgroups)
+            return self._prepare(spec, lower, images, etc, uid_base, cgroups)
 
     async def take_snapshot(self, reader_id: str, name: str, pause_max_s: float) -> SnapshotOutcome:
         """Run `VolumeStore.snapshot_for` once no other snapshot is being taken."""
@@ -325,7 +326,13 @@ class StorageStep:
             _log.warning("failed to unpack images in advance: %s", error)
 
     def _prepare(
-        self, spec: JobSpec, lower: list[Path], etc: dict[str, str], uid_base: int, cgroups: Mapping[str, str] | None
+        self,
+        spec: JobSpec,
+        lower: list[Path],
+        images: Mapping[str, list[Path]],
+        etc: dict[str, str],
+        uid_base: int,
+        cgroups: Mapping[str, str] | None,
     ) -> StorageState:
         job_dir = self._jobs_dir / spec.id
         if job_dir.exists():
@@ -345,6 +352,7 @@ class StorageStep:
             work=job_dir / WORK_DIR,
             kernel=self._kernel_paths,
             binds=binds,
+            images=images,
             cgroups=cgroups,
             uid_base=uid_base,
             idmaps=self._idmaps(binds) if uid_base else (),

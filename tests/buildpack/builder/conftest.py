@@ -14,27 +14,51 @@ from typing import Any
 
 import pytest
 
-from buildpack.builder import conda, context, debian, output
+from buildpack.builder import context, debian, output
+from buildpack.builder.errors import BuildError
+from buildpack.builder.shared import MountedRuntime, RuntimeRequired, RuntimeSpec, SharedLayers
 from tests.support.build_tools import FakeBuildTools
 
 
 @pytest.fixture
 def tools(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeBuildTools]:
-    """Stand-ins. `debian-install` and `conda-install` replace the installers, so that no test changes this machine."""
+    """Stand-ins. `debian-install` and `pull-runtime` replace the installers, so that no test changes this machine."""
 
     def debian_install(packages: Sequence[str], ctx: context.BuildContext, *, is_for_runtime: bool = False) -> None:
         ctx.run(["debian-install", "runtime" if is_for_runtime else "build", *packages], "apt failed")
 
-    def conda_install(name: str, versions: Sequence[str], target: Path, ctx: context.BuildContext, **_: Any) -> None:
-        ctx.run(["conda-install", str(target), name, *versions], "conda failed")
-
     monkeypatch.setattr(debian, "install", debian_install)
-    monkeypatch.setattr(conda, "install", conda_install)
     tools = FakeBuildTools(tmp_path)
     tools.add("debian-install")
-    tools.add("conda-install", 'mkdir -p "$1/bin"')
+    tools.add("pull-runtime")
     yield tools
     output.failure_lines.clear()
+
+
+def pull_runtime(tools: FakeBuildTools, request: RuntimeSpec) -> MountedRuntime:
+    """Run `pull-runtime PREFIX NAME VERSION...`, which may print the version that it found. Raises `BuildError`."""
+    prefix = tools.root / "runtimes" / f"{request.name}-{request.versions[0]}"
+    shutil.rmtree(prefix, ignore_errors=True)
+    (prefix / "bin").mkdir(parents=True)
+    command = [str(tools.directory / "bin/pull-runtime"), str(prefix), request.name, *request.versions]
+    process = subprocess.run(command, env={"PATH": tools.path}, stdout=subprocess.PIPE, text=True, check=False)
+    if process.returncode:
+        raise BuildError(f"Failed to download {request.name}")
+    return MountedRuntime(request, process.stdout.strip() or request.versions[0], prefix)
+
+
+class LayersOnDemand(SharedLayers):
+    """Mounts a missing runtime at once, where a real build would end and start again."""
+
+    def __init__(self, tools: FakeBuildTools) -> None:
+        super().__init__()
+        self._tools = tools
+
+    def require(self, request: RuntimeSpec) -> MountedRuntime:
+        with suppress(RuntimeRequired):
+            return super().require(request)
+        self.runtimes = [*self.runtimes, pull_runtime(self._tools, request)]
+        return super().require(request)
 
 
 def new_build(tools: FakeBuildTools, files: Mapping[str, str], **app_environment: str) -> context.BuildContext:
@@ -47,7 +71,7 @@ def new_build(tools: FakeBuildTools, files: Mapping[str, str], **app_environment
         context.write(app / name, text)
     tools.take_commands()
     environment = {"PATH": tools.path, "HOME": str(home), "TMPDIR": str(home)}
-    return context.BuildContext(app, cache, app_environment, environment)
+    return context.BuildContext(app, cache, app_environment, environment, shared=LayersOnDemand(tools))
 
 
 def runtime_environment(app: Path) -> dict[str, str]:

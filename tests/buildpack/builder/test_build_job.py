@@ -9,18 +9,28 @@ from io import BytesIO
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 import zstandard
 
-from buildpack.builder import compile, context, registries, version_files
+from buildpack.builder import compile, context, version_files
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs.docker.buildah import open_buildah
 from buildpack.builder.packs.docker.storage import BuildahStorage, LayerCacheDamaged, LayerPublisher
-from buildpack.types import BuildResult
 from controller.model.builds import COMPOSE_ARGS_VARIABLE, IMAGE_PORT_LABEL, build_variables
+from controller.model.shared_layers import RuntimeRequest
 from hostd.types.images import ImageDefaults
 from tests.buildpack.builder.conftest import MemoryBlobServer, new_build
-from tests.buildpack.builder.support import BASE_ID, IMAGE_ID, LAYER_FILES, OLD_ID, RunJob, write_storage
+from tests.buildpack.builder.support import (
+    BASE_ID,
+    BASE_LAYER,
+    IMAGE_ID,
+    LAYER_FILES,
+    OLD_ID,
+    RunJob,
+    mounted_image,
+    write_storage,
+)
 from tests.buildpack.builder.support import disk as disk
 from tests.buildpack.builder.support import run_job as run_job
 from tests.rootfs.ociimages import sha256_digest
@@ -146,35 +156,38 @@ def test_dockerfile_build_publishes_only_new_layers(
         exposed_ports=("80/tcp", "8080/tcp"),
         labels={IMAGE_PORT_LABEL: ""},
     )
-    blobs = [blob_server.blobs[f"layers--{index}"] for index in range(2)]
-    assert [*map(decompress, blobs)] == [tar_of(file(*member)) for member in LAYER_FILES.values()]
-    described = [(layer.digest, layer.size_bytes, layer.unpacked_max_bytes) for layer in result.layers]
-    assert described == [(sha256_digest(blob), len(blob), 2**20 + 2**14) for blob in blobs]
-    install, build, prune = tools.take_commands()
-    assert (install.split()[2], prune) == ("buildah", f"buildah rmi --force {OLD_ID}")
+    assert blob_server.uploads == ["layers--1", "result"]
+    blob = blob_server.blobs["layers--1"]
+    assert decompress(blob) == tar_of(file(*LAYER_FILES["upper"]))
+    base, own = result.layers
+    assert msgspec.to_builtins(base) == BASE_LAYER
+    assert (own.digest, own.size_bytes, own.unpacked_max_bytes) == (sha256_digest(blob), len(blob), 2**20 + 2**14)
+    assert (len(result.used_images), len(result.used_runtimes), result.released_runtimes) == (1, 1, frozenset())
+    pull, build, *_, prune = tools.take_commands()
+    assert (pull.split()[1], prune) == ("pull", f"buildah rmi --force {OLD_ID}")
     (work_dir,) = tools.root.glob("build-*")
     options = set(build.replace(f"/{work_dir.name}", "").split())
-    assert options >= {"--file=/Dockerfile", "--build-arg=A", "--secret=id=B,src=/secret-0", "--target=final"}
-    assert options >= {"--isolation=chroot", "--layers", "--build-context=chmod-672b77=/context-chmod-672b77"}
+    assert options >= {"--file=/Dockerfile", "--build-arg=A", "--secret=id=B,src=/secret-0", "--pull=never"}
+    assert options >= {"--isolation=chroot", "--build-context=hostd-chmod-672b77=/context-hostd-chmod-672b77"}
     assert (work_dir / "secret-0").read_text() == "secret"
-    assert (work_dir / "context-chmod-672b77/files/Aptfile").stat().st_mode & 0o020
+    assert (work_dir / "context-hostd-chmod-672b77/files/Aptfile").stat().st_mode & 0o020
     assert not (work_dir / "context/logs").exists()
     assert not (tools.root / "cache/dockerfile/layers/unsynced").exists()
 
-    job_environment["KNOWN_LAYERS"] = result.layers[0].digest
-    (tools.root / "cache/dockerfile/layers/store/overlay-layers/lower.tar-split.gz").unlink()  # An export would fail.
-    assert run_job(files) == result
-    assert blob_server.uploads == ["layers--1", "result"]
-    assert [command.split()[1] for command in tools.take_commands()] == ["build", "rmi"]
+    job_environment["KNOWN_LAYERS"] = own.digest
+    (tools.root / "cache/dockerfile/layers/store/overlay-layers/upper.tar-split.gz").unlink()  # An export would fail.
+    assert run_job(files, A="argument", B="secret") == result
+    assert blob_server.uploads == ["result"]
+    assert [command.split()[1] for command in tools.take_commands()] == ["rmi"]
 
 
 @pytest.mark.usefixtures("disk")
 def test_failed_dockerfile_build_got_only_declared_variables(
     run_job: RunJob, tools: FakeBuildTools, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    tools.add("buildah", "echo 'Error: manifest unknown'; exit 125")
+    tools.add("buildah", "[ $1 = pull ] || { echo 'Error: the reason'; exit 125; }")
     assert run_job({"Dockerfile": "FROM x\nARG A SOURCE_VERSION TMPDIR"}, A="1", B="2", TMPDIR="/elsewhere") is None
-    assert "> Error: manifest unknown\n !     The registry has no such image" in capsys.readouterr().out
+    assert "> Error: the reason" in capsys.readouterr().out
     variables = tools.environment("buildah")
     assert [variables.get(name) for name in ("A", "B", "SOURCE_VERSION", "RESULT_URL")] == ["1", None, "abc", None]
     assert variables["TMPDIR"] == "/cache/dockerfile/layers/tmp"
@@ -185,12 +198,12 @@ def test_layer_cache_survives_only_a_killed_build(
     run_job: RunJob, tools: FakeBuildTools, disk: SimpleNamespace, event: str
 ) -> None:
     cache = tools.root / "cache/dockerfile/layers"
-    assert run_job({"Dockerfile": "FROM x"})
+    assert run_job({"Dockerfile": "FROM x\nRUN a"})
     for name in ("buildah-cache-0", "leftover"):
         (cache / "tmp" / name).touch()
     if event in ("killed", "unusable"):
         tools.add("sync", "exit 1", is_recorded=False)  # The marker remains, as it does after a kill.
-        assert run_job({"Dockerfile": "FROM x"})
+        assert run_job({"Dockerfile": "FROM x\nRUN a"})
         tools.add("buildah", '[ "$1" != rm ]' if event == "unusable" else "")
     elif event == "rebooted":
         (cache / "unsynced").write_text("another boot")
@@ -198,30 +211,32 @@ def test_layer_cache_survives_only_a_killed_build(
         disk.used += 1
     else:
         (cache / "store/overlay/upper/diff/server").write_text("garbage")
-        assert run_job({"Dockerfile": "FROM x"}) is None
-    assert run_job({"Dockerfile": "FROM x"})
+        assert run_job({"Dockerfile": "FROM x\nRUN a"}) is None
+    assert run_job({"Dockerfile": "FROM x\nRUN a"})
     assert [path.name for path in (cache / "tmp").iterdir()] == (["buildah-cache-0"] if event == "killed" else [])
 
 
 @pytest.mark.usefixtures("disk")
-def test_private_base_image_is_requested_and_then_loaded_from_the_cache(
+def test_build_asks_for_its_base_images_and_then_for_buildah(
     run_job: RunJob, tools: FakeBuildTools, job_environment: dict[str, str]
 ) -> None:
+    def required(*images: dict[str, object]) -> object:
+        job_environment["SHARED_LAYERS"] = json.dumps({"images": images})
+        result = run_job({"Dockerfile": f"FROM {private}\nCOPY --from={public} a b\n"})
+        assert result
+        assert not result.layers
+        return result.required_images or result.required_runtime
+
+    private, public = "private.test/base:1", "public.test/tool:1"
     Path(job_environment["REGISTRIES_FILE"]).write_text('[{"host": "private.test", "username": "me"}]')
-    files = {"Dockerfile": "FROM private.test/base\nCOPY --from=public.test/tool a b\n"}
-    assert run_job(files) == BuildResult(buildpack="", processes={}, required_images=("private.test/base",))
-    job_environment["HAS_PULLED_IMAGES"] = "1"
-    assert run_job(files) is None
-    assert tools.take_commands() == []
-    name = f"cache/{registries.PULLED_IMAGES_DIR}/{registries.pulled_image_name('private.test/base', 'sha256:1')}"
-    (tools.root / name).mkdir(parents=True)
-    assert run_job(files)
-    assert f"buildah pull --quiet dir:/{name}" in tools.take_commands()
-    (dockerfile,) = tools.root.glob("build-*/Dockerfile")
-    assert dockerfile.read_text() == files["Dockerfile"].replace("private.test/base", BASE_ID)
-    tools.add("buildah", '[ "$1" != pull ]')
-    assert run_job(files) is None
-    assert not (tools.root / name).exists()
+    assert required() == (private, public)
+    unchecked = [mounted_image(tools, reference, is_requested=False) for reference in (private, public)]
+    tools.add("skopeo", "printf manifest")
+    assert required(*unchecked) == (private,)
+    tools.add("skopeo", "printf newer")
+    assert required(*unchecked) == (private, public)
+    pulled = [mounted_image(tools, reference, is_requested=True) for reference in (private, public)]
+    assert required(*pulled) == RuntimeRequest(name="buildah", versions=("1.43",))
 
 
 def test_build_reports_its_process_types_and_enforces_its_size_limits(
@@ -277,20 +292,14 @@ def test_failed_compression_is_not_taken_for_a_slug_or_a_layer(run_job: RunJob, 
 
 
 @pytest.mark.usefixtures("run_job")
-def test_layers_are_published_early_and_must_belong_to_the_final_image(
-    tmp_path: Path, blob_server: MemoryBlobServer
-) -> None:
+def test_layers_of_successive_checkpoints_are_published_once(tmp_path: Path, blob_server: MemoryBlobServer) -> None:
     write_storage(tmp_path)
-    with closing(LayerPublisher(tmp_path, tmp_path)) as publisher:
-        for id in ("f" * 64, BASE_ID, IMAGE_ID):
-            publisher.observe("STEP 2/3: RUN make")
-            publisher.observe(f"--> {id[:12]}")
-        with pytest.raises(BuildError, match="layers of its earlier steps"):
-            publisher.finish("example.test/base:1")
-    assert blob_server.uploads == ["layers--0", "layers--1"]
-    storage = BuildahStorage(tmp_path)
-    assert storage.unused_images("FROM base:1") == [IMAGE_ID, OLD_ID]
-    assert storage.unused_images("FROM built-app") == [OLD_ID]
+    with closing(LayerPublisher(tmp_path, {}, tmp_path)) as publisher:
+        for id in (BASE_ID, IMAGE_ID, IMAGE_ID):
+            publisher.add(id)
+        assert len(publisher.finish()) == 2
+    blobs = [decompress(blob_server.blobs[name]) for name in blob_server.uploads]
+    assert blobs == [tar_of(file(*member)) for member in LAYER_FILES.values()]
 
 
 @pytest.mark.usefixtures("disk")
@@ -298,11 +307,10 @@ def test_debians_buildah_is_the_fallback_and_the_cache_is_synced(
     tools: FakeBuildTools, job_environment: dict[str, str]
 ) -> None:
     job_environment["PATH"] = tools.path
-    tools.add("conda-install", "exit 1")
+    tools.add("pull-runtime", "exit 1")
     tools.add("sync")
     with open_buildah(new_build(tools, {}), tools.root) as buildah:
         assert "/usr/bin/buildah" in buildah.command
-        assert Path(buildah.environment["CONTAINERS_REGISTRIES_CONF"]).is_file()
         assert Path(buildah.environment["CONTAINERS_HELPER_BINARY_DIR"], "netavark").exists()
         assert (tools.root / "home/.config/containers/policy.json").is_file()
     assert tools.take_commands()[1:] == [

@@ -156,13 +156,12 @@ def test_image_of_a_worker_gets_no_new_web(
         ("RUN false", 'copier: stat: ["/.env*"]: no such file', None),
     ],
 )
-def test_only_the_failed_step_is_repaired(
-    step: str, error: str, expected: str | None, capfd: pytest.CaptureFixture[str]
-) -> None:
-    start = f"ARG A\nFROM a\n{step}\nFROM b\n# comment\n\n"
-    log = f'[2/2] STEP 2/2: {step}\nError: building at STEP "{step}": {error}\n'
-    assert leniency.repair(f"{start}{step}\n", log) == (None if expected is None else start + expected)
-    assert ("as Docker does" in "".join(capfd.readouterr())) == (expected is not None)
+def test_only_the_failed_step_is_repaired(step: str, error: str, expected: str | None) -> None:
+    start = f"ARG A\nFROM a\n{step}\n"
+    log = f'STEP 3/3: {step}\nError: building at STEP "{step}": {error}\n'
+    repair = leniency.repair(f"{start}{step}\n", log)
+    assert (repair and repair.dockerfile) == (None if expected is None else start + expected)
+    assert repair is None or "as Docker does" in repair.warning
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from buildpack.builder.dependencies import DependencyLayers
 from buildpack.builder.errors import BuildError, DependenciesChanged
 from buildpack.builder.inputs import InstallInputs
 from buildpack.builder.packs import java, nodejs, php, python, ruby
+from buildpack.types import DEPENDENCY_LAYERS_MAX
 from tests.buildpack.builder.conftest import new_build
 from tests.support.build_tools import FakeBuildTools
 
@@ -92,7 +93,8 @@ def first_build(ctx: context.BuildContext, install_script: str = "") -> Dependen
 def next_build(ctx: context.BuildContext, first: DependencyLayers, files: dict[str, str]) -> DependencyLayers:
     work_dir = Path(ctx.environment["TMPDIR"])
     source.remove(ctx.app)
-    subprocess.run(["tar", "-xf", work_dir / "dependencies.tar.zst", "-C", ctx.app.parent], check=True)
+    for layer in sorted(work_dir.glob("dependencies-*.tar.zst")):
+        subprocess.run(["tar", "-xf", layer, "-C", ctx.app.parent], check=True)
     for name, text in files.items():
         context.write(work_dir / "source" / name, text)
     layers = DependencyLayers(ctx, first.layers, MAX_BYTES)
@@ -110,7 +112,7 @@ def files_in(layer: Path) -> set[str]:
 def test_slug_has_only_the_source_and_later_changes(tools: FakeBuildTools, is_reused: bool) -> None:
     files, slug = {"lock": "1", "code": ""}, tools.root / "slug"
     layers = first_build(ctx := new_build(tools, files))
-    assert files_in(tools.root / "home/dependencies.tar.zst") == {"m/a", "m/b", "m/c"}
+    assert files_in(tools.root / "home/dependencies-0.tar.zst") == {"m/a", "m/b", "m/c"}
     layers = next_build(ctx, layers, files) if is_reused else layers
     assert (ctx.app / "lock").read_text() == "1"
     ctx.run(["sh", "-c", "echo >>m/a; rm m/b; touch m/new"], "failed")
@@ -118,6 +120,20 @@ def test_slug_has_only_the_source_and_later_changes(tools: FakeBuildTools, is_re
     os.truncate(ctx.app / "code", MAX_BYTES - 2**19)
     with pytest.raises(BuildError, match="unpacked"):  # The limit applies to the layers together.
         layers.pack_slug(slug)
+
+
+def test_many_files_are_divided_among_layers_that_the_next_build_reuses_together(tools: FakeBuildTools) -> None:
+    ctx = new_build(tools, {"lock": "1"})
+    first = first_build(ctx, "mkdir m/many; seq -f m/many/%g 9000 | xargs touch")
+    names_by_layer = [files_in(layer) for layer in tools.root.glob("home/dependencies-*.tar.zst")]
+    all_names = sorted(name for names in names_by_layer for name in names)
+    assert all_names == sorted(["m/a", "m/b", "m/c", *(f"m/many/{number}" for number in range(1, 9001))])
+    assert len(names_by_layer) == len(first.layers) == DEPENDENCY_LAYERS_MAX
+
+    second = next_build(ctx, first, {"lock": "1"})
+    (ctx.app / "m/many/7").unlink()
+    assert second.pack_slug(tools.root / "slug")[:-1] == first.layers
+    assert files_in(tools.root / "slug") == {"lock", "m/many/.wh.7"}
 
 
 @pytest.mark.parametrize("files", [{"lock": "2"}, {"lock": "1", "m/a": "now committed"}])

@@ -1,15 +1,12 @@
 from __future__ import annotations
 
-from contextlib import closing
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
 from buildpack.builder import context, diagnosis, output
 from buildpack.builder.errors import BuildError
 from buildpack.builder.memory import BuildMemory
-from buildpack.builder.packs.docker.storage import LayerPublisher
 from controller.state.jobs import builds
 
 
@@ -116,15 +113,3 @@ def test_dockerfile_gets_no_variable_that_would_not_reach_it() -> None:
 )
 def test_most_specific_error_line_is_repeated(cause: str) -> None:
     assert diagnosis.error_line(["error: a\n", f"  {cause}\n", 'Error: building at STEP "RUN a"\n']) == f"> {cause}"
-
-
-def test_repeated_build_publishes_each_step_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    published: list[str] = []
-    monkeypatch.setattr("buildpack.builder.image.LayerUploader", Mock())
-    monkeypatch.setattr(LayerPublisher, "_publish", lambda _, name: published.append(name))
-    with closing(LayerPublisher(tmp_path, tmp_path)) as publisher:
-        for digit in "1212":
-            publisher.observe(f"STEP {digit}/3: RUN a")
-            publisher.observe(f"--> {digit * 12}")
-        publisher.finish("app")
-    assert published == ["1" * 12, "2" * 12, "app"]

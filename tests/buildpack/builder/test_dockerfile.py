@@ -9,8 +9,7 @@ import pytest
 
 from buildpack.builder import context, suggestions
 from buildpack.builder.errors import BuildError
-from buildpack.builder.packs.docker import advice, arguments, build_context, private_images, syntax, translation
-from buildpack.builder.packs.docker.storage import LastStageTracker
+from buildpack.builder.packs.docker import advice, arguments, base_images, build_context, syntax, translation
 from controller.model.builds import PUBLIC_VARIABLE
 
 
@@ -27,6 +26,11 @@ def translate(steps: str, variables: dict[str, str], context_dir: Path) -> trans
     return translation.translate(dockerfile, target, variables, context_dir)
 
 
+def text_of(translated: translation.TranslatedDockerfile) -> str:
+    """Return the steps of all stages, with a bare FROM between two stages."""
+    return "FROM\n".join("".join(step.text for step in steps) for steps in translated.steps_by_stage.values())
+
+
 def create_files(root: Path, files: dict[str, str]) -> None:
     for name, text in files.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
@@ -39,7 +43,7 @@ def test_dockerfile_gets_only_declared_listed_and_public_variables(context_dir: 
     result = translate(steps, variables, context_dir)
     assert set(result.arguments) == {"A", "C", "G", "VITE_URL"}
     assert set(result.secrets) == {"D", "e"}
-    assert "value" not in result.text
+    assert "value" not in text_of(result)
 
 
 def test_builder_and_controller_agree_on_public_variables() -> None:
@@ -53,14 +57,14 @@ def test_builder_and_controller_agree_on_public_variables() -> None:
         ("RUN install\nRUN --mount=type=bind build\n", "RUN install\n@\nRUN --mount=type=bind build\n"),
         ("RUN install\nRUN echo $SOURCE_COMMIT\n", "RUN install\n@\nRUN echo $SOURCE_COMMIT\n"),
         ("COPY lock README.md /\nRUN install\nCOPY src /\n", "COPY lock README.md /\nRUN install\nCOPY src /\n"),
-        ("COPY src /\nFROM b\nCOPY --from=0 / /\nRUN build\n", "COPY src /\nFROM b\nCOPY --from=0 / /\n@\nRUN build\n"),
+        ("COPY src /\nFROM b\nCOPY --from=0 / /\nRUN build\n", "COPY src /\nFROM\nCOPY --from=0 / /\n@\nRUN build\n"),
         ("COPY . /\nRUN install\nARG SOURCE_COMMIT\n", "COPY . /\nRUN install\n@\n"),
     ],
 )
 def test_commit_is_declared_as_late_as_possible(context_dir: Path, steps: str, expected: str) -> None:
     create_files(context_dir, {"lock": "", "README.md": "SOURCE_COMMIT", "src/build.js": "process.env.SOURCE_COMMIT"})
-    text = translate(steps, {"SOURCE_COMMIT": "abc"}, context_dir).text
-    assert text == "FROM a\n" + expected.replace("@", "ARG SOURCE_COMMIT")
+    text = text_of(translate(steps, {"SOURCE_COMMIT": "abc"}, context_dir))
+    assert text == expected.replace("@", "ARG SOURCE_COMMIT")
 
 
 @pytest.mark.parametrize(
@@ -73,7 +77,7 @@ def test_commit_is_declared_as_late_as_possible(context_dir: Path, steps: str, e
     ],
 )
 def test_supported_syntax_is_unchanged(context_dir: Path, steps: str) -> None:
-    assert translate(steps, {}, context_dir).text == f"FROM a\n{steps}"
+    assert text_of(translate(steps, {}, context_dir)) == steps
 
 
 @pytest.mark.parametrize("command", ["printenv KEY", '["printenv", "KEY"]', "<<E\nprintenv KEY\nE"])
@@ -81,12 +85,12 @@ def test_secret_variable_keeps_its_bytes_and_is_not_traced(context_dir: Path, co
     value = "it's $(sesame)\n\n"
     result = translate(f"RUN --mount=type=secret,env=KEY {command}", {"KEY": value}, context_dir)
     create_files(context_dir, result.secrets)
-    run = result.instructions[-1]
+    run = result.steps_by_stage[0][-1]
     words = run.json_arguments() or ["sh", "-xc", run.heredocs[0].body if run.heredocs else run.arguments]
     words = [word.replace("/run/secrets", str(context_dir)) for word in words]
     process = subprocess.run(words, capture_output=True, text=True, check=True)
     assert process.stdout == f"{value}\n"
-    assert "sesame" not in process.stderr + result.text
+    assert "sesame" not in process.stderr + text_of(result)
 
 
 def test_secret_can_be_both_a_file_and_a_variable(context_dir: Path) -> None:
@@ -194,39 +198,37 @@ def test_only_variables_in_the_failed_step_are_named() -> None:
 def test_image_names_use_only_the_arguments_before_the_first_stage() -> None:
     text = "ARG TARGETOS A=1 B=$A\nFROM a:${A:+$TARGETOS}${C:+no} AS x\nARG B=2\nFROM X\nFROM\nFROM b:${B:-no}"
     dockerfile = syntax.read(text, {})
-    assert private_images.image_names(dockerfile, dockerfile.stages) == {"a:linux", "b:1"}
+    assert base_images.image_names(dockerfile, dockerfile.stages) == {"a:linux", "", "b:1"}
 
 
-def test_image_is_replaced_wherever_its_name_is_not_a_stage() -> None:
-    text = "FROM\ta AS b\nCOPY --from=a x y\nFROM b\nRUN --mount=from=a,target=/x c\n"
-    expected = "FROM 1 AS b\nCOPY --from=1 x y\nFROM b\nRUN --mount=from=1,target=/x c\n"
-    assert private_images.replace_images(text, {}, {"a": "1", "b": "2"}) == expected
+def test_images_of_a_dockerfile_are_told_apart_from_its_stages() -> None:
+    text = (
+        'ARG HOST="a.test" TAG=1\nFROM --platform=linux/amd64 ${HOST}/${NAME:-base}:$TAG AS Build\nARG TAG=3\n'
+        "FROM build\nFROM scratch\nCOPY --from=0 a b\nCOPY --from=tool a b\n"
+        "RUN --mount=type=bind,from=$HOST/mounted,target=/x <<EOF\nFROM text\nEOF\nFROM\tlate AS late\n"
+    )
+    dockerfile = syntax.read(text, {"TAG": "2"})
+    assert base_images.image_names(dockerfile, dockerfile.stages) == {"a.test/base:2", "tool", "a.test/mounted", "late"}
 
 
-def test_results_of_interleaved_stages_are_not_taken_for_the_last_stage() -> None:
-    log = """\
-[2/3] STEP 2/3: COPY --from=base /a .
-[1/3] STEP 2/2: ADD root.tar /
---> 111111111111
-[3/3] STEP 1/4: FROM scratch
-[3/3] STEP 2/4: WORKDIR /srv
---> aaaaaaaaaaaa
-[3/3] STEP 3/4: COPY --from=build /greeting .
---> 222222222222
-[2/3] STEP 3/3: RUN make
---> 333333333333
---> bbbbbbbbbbbb
-[3/3] STEP 4/4: COPY server /server
---> cccccccccccc
-"""
-    assert list(filter(None, map(LastStageTracker().parse, log.splitlines()))) == ["a" * 12, "c" * 12]
-    assert list(map(LastStageTracker().parse, ["STEP 2/2: RUN make", "--> " + "d" * 12])) == ["", "d" * 12]
+@pytest.mark.parametrize(
+    ("word", "expected"),
+    [
+        ('"$V"-${V}$UNSET', "1.2.3-1.2.3"),
+        ("${V:-a} ${UNSET:-${V}} ${UNSET-a}", "1.2.3 1.2.3 a"),
+        ("${V:+a} ${UNSET:+a} ${V:?message}", "a  1.2.3"),
+        ("${V#*.} ${V##*.} ${V#x}", "2.3 3 1.2.3"),
+        ("${V%.*} ${V%%.*} ${V%x}", "1.2 1 1.2.3"),
+        ("${V/./-} ${V//./-} ${V/.?/} ${V/2*/x}", "1-2.3 1-2-3 1.3 1.x"),
+    ],
+)
+def test_variables_are_expanded_with_dockers_operators(word: str, expected: str) -> None:
+    assert syntax.expand(word, {"V": "1.2.3"}) == expected
 
 
-def test_only_the_first_result_of_a_step_after_from_is_certain() -> None:
-    result = "--> " + "a" * 12
-    lines = [result, "STEP 1/2: FROM a", result, "STEP 2/2: RUN a", result, result]
-    assert list(map(LastStageTracker().parse, lines)) == ["", "", "", "", "a" * 12, ""]
+def test_missing_required_argument_is_named() -> None:
+    with pytest.raises(BuildError, match="requires the argument TAG"):
+        syntax.expand("base:${TAG:?message}", {})
 
 
 def test_dockerfile_of_a_compose_service_can_come_from_a_variable(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from buildpack.builder import conda, debian
+from buildpack.builder import debian
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs import go, java, nginx, php, ruby, rust, static
 from tests.buildpack.builder.conftest import new_build, runtime_environment
@@ -32,12 +32,11 @@ def test_gems_are_downloaded_only_if_the_cache_lacks_them(tools: FakeBuildTools)
 
 def test_other_ruby_comes_from_conda_forge_and_its_pin_is_removed(tools: FakeBuildTools) -> None:
     tools.add("bundle")
-    tools.add("conda-install", 'd=$1/lib/ruby/a/b; mkdir -p "$d"; echo CC=x86_64-conda-linux-gnu-cc >"$d/rbconfig.rb"')
     files = {"Gemfile": "ruby '3.4.1'\ngem 'rack'", "Gemfile.lock": "GEM\nRUBY VERSION\n   ruby 3.4.1p0\n"}
     ruby.compile(ctx := new_build(tools, files))
-    assert tools.take_commands() == ["conda-install /app/.hostd/ruby ruby 3.4.1 3.4", LOCAL_INSTALL]
+    assert tools.take_commands() == ["pull-runtime /runtimes/ruby-3.4.1 ruby 3.4.1 3.4", LOCAL_INSTALL]
     assert [(ctx.app / name).read_text().strip() for name in files] == ["gem 'rack'", "GEM"]
-    assert (ctx.app / ".hostd/ruby/lib/ruby/a/b/rbconfig.rb").read_text() == "CC=cc\n"
+    assert (ctx.app / ".hostd/ruby").readlink() == tools.root / "runtimes/ruby-3.4.1"
 
 
 def test_rails_app_gets_assets_and_no_secret_key(tools: FakeBuildTools) -> None:
@@ -73,7 +72,7 @@ def test_php_gets_its_extensions_version_and_dependencies(
     tools: FakeBuildTools, newer_series: str, program: str
 ) -> None:
     tools.add("php", f'[ "$4" != ^8 ] || printf "{newer_series}"')
-    tools.add("conda-install", f'mkdir -p "$1/bin"; ln -s {tools.add("conda-php")} "$1/bin/php"')
+    tools.add("pull-runtime", f'ln -s {tools.add("conda-php")} "$1/bin/php"')
     requirements = '"php": "^8", "ext-Redis": "*", "ext-json": "*", "ext-pdo_mysql": "*", "ext-a;b": "*", "twig": "*"'
     php.compile(ctx := new_build(tools, {"composer.json": f'{{"require": {{{requirements}}}}}', "web/index.php": ""}))
     packages, composer, _, *downloads, install, finish = tools.take_commands()
@@ -82,7 +81,7 @@ def test_php_gets_its_extensions_version_and_dependencies(
     ]
     assert composer == "debian-install runtime composer"
     assert (install.split()[-2:], finish.split()[-1]) == (["--no-scripts", "--no-autoloader"], "--optimize-autoloader")
-    assert downloads == (["conda-install /app/.hostd/php/conda php 8.5"] if newer_series else [])
+    assert downloads == (["pull-runtime /runtimes/php-8.5 php 8.5"] if newer_series else [])
     assert install.startswith(f"{program} -d include_path=.:/usr/share/php /usr/bin/composer install --no-dev ")
     assert "root @APP@/web;" in (ctx.app / ".hostd/php/conf/nginx.conf").read_text()
     for script in (php.release(ctx.app)["web"].removeprefix("exec "), "vendor/bin/heroku-php-nginx"):
@@ -106,19 +105,20 @@ def test_only_a_single_go_program_becomes_web(tools: FakeBuildTools, programs: s
         ({"pom.xml": ""}, {}, ["debian-install build maven", "mvn -B -DskipTests clean package"]),
         ({"pom.xml": "", "mvnw": 'mvn "$@"'}, {"MAVEN_CUSTOM_GOALS": "verify"}, ["mvn -B -DskipTests verify"]),
         ({"build.gradle": "task stage", "gradlew": 'gradle "$@"'}, {}, ["gradle --no-daemon stage"]),
-        ({"build.gradle": ""}, {}, ["conda-install /home/gradle gradle 9", "gradle --no-daemon assemble"]),
+        ({"build.gradle": ""}, {}, ["pull-runtime /runtimes/gradle-9 gradle 9", "gradle --no-daemon assemble"]),
     ],
 )
 def test_java_is_built_with_the_apps_tool(
     tools: FakeBuildTools, files: dict[str, str], variables: dict[str, str], commands: list[str]
 ) -> None:
     tools.add("mvn")
-    script = f'mkdir -p "$1/bin" "$1/conda-meta/$2-$3.0-x.json"; ln -s {tools.add("gradle")} "$1/bin/$2"'
-    tools.add("conda-install", script)
+    script = f'mkdir -p "$1/conda-meta/$2-$3.0-x.json"; ln -s {tools.add("gradle")} "$1/bin/$2"'
+    tools.add("pull-runtime", script)
     java.compile(ctx := new_build(tools, files | {"app/build.gradle": "jvmToolchain(17)"}, **variables))
-    assert tools.take_commands() == ["conda-install /app/.hostd/java openjdk 17 18 19 20 21 22", *commands]
+    assert tools.take_commands() == ["pull-runtime /runtimes/openjdk-17 openjdk 17 18 19 20 21 22", *commands]
     build_home = tools.environment(commands[-1].split()[0])["JAVA_HOME"]
-    assert runtime_environment(ctx.app)["JAVA_HOME"] == build_home == "/app/.hostd/java"
+    runtime_home = runtime_environment(ctx.app)["JAVA_HOME"]
+    assert runtime_home.removeprefix(str(tools.root)) == build_home == "/runtimes/openjdk-17"
 
 
 @pytest.mark.parametrize(
@@ -171,7 +171,7 @@ def test_debian_packages_are_cached_for_a_week_by_their_history(tmp_path: Path) 
         ({}, ["debian-install build cargo", "cargo build --release"]),
         (
             {"rust-toolchain": "1.90", "Cargo.lock": ""},
-            ["conda-install /home/rust rust 1.90", "cargo build --release --locked"],
+            ["pull-runtime /runtimes/rust-1.90 rust 1.90", "cargo build --release --locked"],
         ),
     ],
 )
@@ -188,7 +188,7 @@ def test_only_rust_programs_are_copied_into_the_app(
     assert (variables["RUSTFLAGS"], variables["CARGO_HOME"], variables["PATH"].split(":")[0]) == (
         "-g",
         "/cache/home",
-        "/home/rust/bin",
+        "/runtimes/rust-1.90/bin" if files else "/tools/bin",
     )
 
 
@@ -200,18 +200,6 @@ def test_default_java_has_only_its_runtime_in_the_slug(tools: FakeBuildTools) ->
         "debian-install runtime openjdk-21-jre-headless",
         "debian-install build openjdk-21-jdk-headless",
     ]
-
-
-def test_conda_forge_is_asked_for_each_version_from_the_cache_directory(tmp_path: Path) -> None:
-    tools = FakeBuildTools(tmp_path)
-    tools.add("uv", "echo conda-forge has no such version; exit 1")
-    ctx = new_build(tools, {})
-    with pytest.raises(BuildError, match=r"Failed to install ruby 3\.4\.1") as caught:
-        conda.install("ruby", ["3.4.1", "3.4"], ctx.app, ctx, only=["a", "b"])
-    assert caught.value.hint.startswith("Request another version")
-    assert tools.take_commands()[0].endswith(" /app a b ruby 3.4.1 3.4")
-    assert tools.environment("uv").items() >= {"PWD": "/cache", "XDG_CACHE_HOME": "/cache/conda"}.items()
-    ctx.run(["true"], "")  # Clears the recorded output of the failure.
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ from buildpack.builder.packs import assets, nodejs
 from buildpack.builder.packs.node import manager, runtime
 from buildpack.builder.packs.node.manager import MODERN_YARN, PackageManager
 from buildpack.builder.packs.node.packages import NodeDependencies
+from buildpack.builder.shared import MountedRuntime, RuntimeSpec, SharedLayers, recorded_prefixes
 from tests.buildpack.builder.conftest import new_build, runtime_environment
 from tests.support.build_tools import FakeBuildTools
 
@@ -46,13 +47,15 @@ pack*) mkdir -p package/bin; printf %s "$2" >package/bin/yarn.js
     echo '{"version": "4.9.2"}' >package/package.json; tar -czf manager.tgz package ;;
 "install --global") home=new/lib/node_modules/$(sed 's/@[^@]*$//' package/bin/yarn.js)
     mkdir -p "$home"; cp package/package.json "$home" ;;
-"install --no-save") home=${4:?}/node_modules/${5%@*}
-    mkdir -p "$home/bin" "$home/include/node"; echo "$5" >"$home/bin/node" ;;
 ci*|install*) mkdir -p node_modules/library; [ ! -f library.json ] || cp library.json node_modules/library/package.json
     [ -n "$NPM_CONFIG_IGNORE_SCRIPTS" ] ||
         sed -nE 's/^ *"(postinstall|prepare)": "(echo .*)",?$/\\2/p' package.json | sh ;;
 run*) [ ! -f "$2.sh" ] || . "./$2.sh" ;;
 esac
+"""
+PULL_SCRIPT = """
+ln -s "${0%/*}/node" "$1/bin/node"
+grep -oE '"[0-9.]+"' "${0%/*}/../versions" | tr -d '"' | grep -E "^$3([.]|$)" | tail -n 1
 """
 DEPENDENCIES = {"dependencies": {"library": "1"}, "devDependencies": {"tsx": "1"}}
 NPM_CI = "npm ci --include=dev"
@@ -62,6 +65,7 @@ PUBLISHED = '["16.2.0", "20.1.0", "22.1.0", "22.9.0", "23.0.0", "24.2.0", "24.10
 @pytest.fixture(autouse=True)
 def _node(tools: FakeBuildTools) -> None:
     tools.add("node", NODE_SCRIPT, is_recorded=False)
+    tools.add("pull-runtime", PULL_SCRIPT, is_recorded=False)
     for name in ("npm", "yarn", "pnpm", "bun"):
         tools.add(name, MANAGER_SCRIPT)
     (tools.directory / "package.json").write_text('{"version": "10.0.0"}')
@@ -148,7 +152,7 @@ def test_built_site_is_served_by_nginx(tools: FakeBuildTools, procfile: str, kee
     config = (app / ".hostd/static/conf/nginx.conf").read_text()
     assert "root @APP@/dist;" in config
     assert "$directory/ @pushstate;" in config
-    assert (app / "node_modules").exists() == keeps_node
+    assert (app / "node_modules").exists() == bool(recorded_prefixes(app)) == keeps_node
 
 
 @pytest.mark.parametrize(
@@ -178,19 +182,20 @@ def test_each_manager_installs_from_its_lock_file(
     assert "--production" not in command.split()
 
 
-def test_requested_node_is_downloaded_once_and_copied_into_the_app(tools: FakeBuildTools) -> None:
-    def ensure(version_range: str) -> tuple[str, list[str], list[str]]:
+def test_requested_node_is_linked_into_the_app(tools: FakeBuildTools) -> None:
+    def ensure(version_range: str) -> tuple[str, tuple[str, ...], list[str]]:
         ctx = new_build(tools, {}, NPM_CONFIG_REGISTRY="mirror", TOKEN="secret")
-        node = runtime.ensure_node_runtime(ctx, version_range)
-        programs = sorted(path.name for path in ctx.app.glob(".hostd/node/bin/*"))
-        assert ("npm_config_nodedir" in runtime.environment(ctx, node, ctx.app)) == bool(programs)
-        return node.version, [command.split()[1] for command in commands_of(tools)], programs
+        node = runtime.ensure_node_runtime(ctx, version_range, version_range)
+        (node.prefix / "include/node").mkdir(parents=True)
+        assert runtime.environment(ctx, node, ctx.app)["npm_config_nodedir"] == str(node.prefix)
+        assert (ctx.app / ".hostd/node/bin/node").readlink() == node.prefix / "bin/node"
+        assert (recorded_prefixes(ctx.app), commands_of(tools)) == ({node.prefix}, [])
+        (mounted,) = ctx.shared.runtimes
+        return node.version, mounted.request.versions, sorted(os.listdir(ctx.app / ".hostd/node/bin"))
 
-    assert ensure("22.x") == ("22.1.0", [], [])
-    assert ensure("16.x") == ("16.2.0", ["install"], ["node", "npm", "npx"])
-    assert ensure("20.x") == ("20.1.0", ["install"], ["node"])
-    assert ensure("20.x") == ("20.1.0", [], ["node"])
-    assert (tools.root / "app/.hostd/node/bin/node").read_text().endswith("@20.1.0\n")
+    assert ensure("22.x") == ("22.1.0", ("22",), ["node"])
+    assert ensure("16.x") == ("16.2.0", ("16",), ["node", "npm", "npx"])
+    assert ensure("20.1.0") == ("20.1.0", ("20.1.0",), ["node"])
     assert tools.environment("npm").keys() & {"NPM_CONFIG_REGISTRY", "TOKEN"} == {"NPM_CONFIG_REGISTRY"}
     with pytest.raises(BuildError, match=r"No Node\.js version satisfies '18\.x'") as caught:
         ensure("18.x")
@@ -219,7 +224,7 @@ def test_app_gets_the_newest_patch_of_its_own_or_the_default_major_version(
 ) -> None:
     (tools.directory / "versions").write_text(PUBLISHED)
     ctx = replace(new_build(tools, {}), previous=previous)
-    assert runtime.ensure_node_runtime(ctx, version_range).version == version
+    assert runtime.ensure_node_runtime(ctx, version_range, version_range).version == version
 
 
 @pytest.mark.parametrize(
@@ -284,7 +289,7 @@ def test_workspace_member_installs_at_the_root_and_builds_after_the_members_that
         )
         files.setdefault(f"{name}/build.sh", f"echo {name} >>../order; touch built")
     root = new_build(tools, files)
-    nodejs.compile(context.BuildContext(root.app / "api", root.cache, {}, root.environment))
+    nodejs.compile(replace(root, app=root.app / "api"))
     assert all((root.app / name).exists() for name in ("node_modules", "api/built", "api/.hostd/node/bin/node"))
     assert (root.app / "order").read_text().split() == ["base", "ui", "api"]
     assert "/app/../node_modules/.bin" in runtime_environment(root.app / "api")["PATH"]
@@ -354,12 +359,23 @@ def test_node_18_needs_no_npm_wrapper_and_an_unreachable_registry_is_reported(
     tools: FakeBuildTools, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ctx = new_build(tools, {".nvmrc": "18"})
-    context.write(ctx.cache / "node/18.0.0/bin/node", "")
-    runtime.ensure_node_runtime(ctx, runtime.requested_range(ctx.app, {"engines": {"node": " "}}))
+    (tools.directory / "versions").write_text('["18.0.0", "22.1.0", "23.0.0"]')
+    version_range = runtime.requested_range(ctx.app, {"engines": {"node": " "}})
+    runtime.ensure_node_runtime(ctx, version_range, version_range)
     assert os.listdir(ctx.app / ".hostd/node/bin") == ["node"]
     tools.add("npm", """echo '["20.1.0"]'; exit 1""")
-    assert runtime.ensure_node_runtime(ctx, "").version == "22.1.0"
+    assert runtime.ensure_node_runtime(new_build(tools, {}), "", "").version == "22.1.0"
     assert "did not list the Node.js versions" in capsys.readouterr().out
     tools.add("node", "exit 1")
     with pytest.raises(BuildError, match="Failed to compare versions"):
         runtime.matching_versions([], ["20"], ctx)
+
+
+def test_mounted_node_with_its_own_npm_needs_no_request_to_the_registry(tools: FakeBuildTools) -> None:
+    prefix = tools.root / "node-24"
+    context.write(prefix / "lib/node_modules/npm/package.json", '{"version": "11.1.0"}')
+    mounted = MountedRuntime(RuntimeSpec("node", ("24",)), "24.10.0", prefix, ["22.9.0", "24.10.0", "26.1.0"])
+    ctx = replace(new_build(tools, project()), shared=SharedLayers([mounted]))
+    nodejs.ensure_tools(ctx)
+    assert (tools.take_commands(), ctx.shared.used_prefixes) == ([], {prefix})
+    assert (ctx.app / ".hostd/node/bin/npm").readlink() == prefix / "bin/npm"

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from buildpack.builder import conda, context, debian, detect
+from buildpack.builder import context, debian, detect
 from buildpack.builder.errors import BuildError
 from buildpack.builder.image import web_port
 from buildpack.builder.packs import java, nodejs, python, pythondeps, ruby, rust, static
@@ -24,6 +24,8 @@ from buildpack.builder.packs.node.manager import (
     environment,
     requested_manager,
 )
+from buildpack.builder.packs.node.runtime import NodeRuntime
+from buildpack.builder.shared import MountedRuntime, RuntimeSpec, SharedLayers
 from tests.buildpack.builder.conftest import new_build
 from tests.support import machine
 from tests.support.build_tools import FakeBuildTools
@@ -279,11 +281,12 @@ def test_yarn_path_selects_committed_yarn(tmp_path: Path) -> None:
     script.write_text("#!/bin/sh\necho committed\n")
     (tmp_path / ".yarnrc.yml").write_text('nodeLinker: pnp\nyarnPath: ".yarn/releases/yarn-4.1.0.cjs" # a comment\n')
     ctx = context.BuildContext(tmp_path, tmp_path, {}, {})
-    assert ensure_package_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN, "4.x"), "22.1.0").is_modern_yarn
+    node = NodeRuntime("22.1.0", tmp_path)
+    assert ensure_package_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN, "4.x"), node).is_modern_yarn
     assert subprocess.check_output([tmp_path / ".hostd/node/bin/yarn"], text=True) == "committed\n"
     script.unlink()
     with pytest.raises(BuildError, match=r"yarnPath points to yarn-4\.1\.0\.cjs, which does not exist"):
-        ensure_package_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN), "22.1.0")
+        ensure_package_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN), node)
 
 
 def test_modern_yarn_uses_host_proxy(tmp_path: Path) -> None:
@@ -482,17 +485,13 @@ def test_java_prefers_jar_with_dependencies(tmp_path: Path, jars: tuple[str, ...
     assert java.release(tmp_path)["web"].endswith(f"-jar {jars[0]}")
 
 
-def test_build_reports_substituted_java_version(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def install(name: str, versions: list[str], target: Path, *_: object) -> None:
-        (target / "conda-meta").mkdir(parents=True)
-        (target / "conda-meta" / f"{name}-{versions[2]}.0.15-h5ddf6bc_0.json").touch()
-
-    monkeypatch.setattr(conda, "install", install)
+def test_build_reports_substituted_java_version(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    context.write(tmp_path / "jdk/conda-meta/openjdk-17.0.15-h5ddf6bc_0.json", "")
+    request = RuntimeSpec("openjdk", ("15", "16", "17", "18", "19", "20"))
+    shared = SharedLayers([MountedRuntime(request, "17.0.15", tmp_path / "jdk")])
     for name, text in {"system.properties": "java.runtime.version=15", "pom.xml": "", "mvnw": "true"}.items():
         (tmp_path / name).write_text(text)
-    java.compile(context.BuildContext(tmp_path, tmp_path, {}, {"PATH": "/usr/bin:/bin"}))
+    java.compile(context.BuildContext(tmp_path, tmp_path, {}, {"PATH": "/usr/bin:/bin"}, shared=shared))
     assert "Building with Maven and Java 17" in capsys.readouterr().out
 
 

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import subprocess
 import sys
+import tarfile
 import tempfile
 import tomllib
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
@@ -21,12 +22,11 @@ from buildpack.builder.image import (
     default_processes,
     health_check,
     image_defaults,
+    open_layer,
     publish_directory,
     web_port,
 )
-from buildpack.builder.packs.docker.private_images import replace_images
-from buildpack.builder.pull import job
-from buildpack.builder.pull.job import cache_images
+from buildpack.builder.pull import base_images, job
 from buildpack.builder.slug import PackedLayer, unpack_limit_bytes
 from buildpack.types import BuildResult
 from controller.model.builds import IMAGE_PORT_LABEL, PULL_COMMAND
@@ -35,66 +35,67 @@ from controller.model.releases import ProcessType, Release
 from hostd.types.health import HealthCheck
 from hostd.types.images import ImageDefaults
 from hostd.types.volumes import VolumeMount
-from rootfs.oci.skopeo import Skopeo
 from tests.buildpack.builder.conftest import MemoryBlobServer
 from tests.rootfs.ociimages import OTHER_ARCHITECTURE, image, sha256_digest, write_layout
 from tests.rootfs.registries import PASSWORD, USER, create_certificate, fake_registry, push, real_registry
 from tests.support.build_tools import FakeBuildTools
 
 
-def test_images_are_cached_from_a_mirror_with_a_login_and_a_private_ca(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_base_images_are_pulled_from_a_mirror_with_a_login_and_a_private_ca(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, blob_server: MemoryBlobServer
 ) -> None:
     certificate, combined_pem = create_certificate(tmp_path)
-    settings_file, cache, outside = tmp_path / "settings", tmp_path / "cache", tmp_path / "outside"
+    settings_file = tmp_path / "settings"
     monkeypatch.setenv("REGISTRIES_FILE", str(settings_file))
-    for directory in (cache, outside):
-        directory.mkdir()
-    (cache / registries.PULLED_IMAGES_DIR).symlink_to(outside)
     reference = "127.0.0.1:1/app"
+    env = {"PULL_BASE": reference, "LAYERS_URL": blob_server.url("layer"), "RESULT_URL": blob_server.url("result")}
     with real_registry(tmp_path / "registry", certificate=combined_pem) as host:
 
-        def pull(**changes: str) -> subprocess.CompletedProcess[str]:
+        def pull(**changes: str) -> str:
             mirror = {"host": host, "username": USER, "password": PASSWORD, "ca_pem": certificate.read_text()}
             settings_file.write_text(json.dumps([{"host": "127.0.0.1:1", "mirror": f"{host}/hub"}, mirror | changes]))
-            env = {
-                **os.environ,
-                "PULL_BASES": json.dumps([reference]),
-                "CACHE_DIR": str(cache),
-                "TMPDIR": str(tmp_path),
-            }
-            return subprocess.run([sys.executable, *PULL_COMMAND[2:]], env=env, capture_output=True, text=True)
+            blob_server.uploads.clear()
+            variables = {**os.environ, **env, "TMPDIR": str(tmp_path)}
+            command = [sys.executable, *PULL_COMMAND[2:]]
+            return subprocess.run(command, env=variables, capture_output=True, text=True).stdout
 
-        versions = set()
-        for author in ("first", "second"):
-            push(host, write_layout(tmp_path / author, image(author=author)), "hub/app")
-            result = pull()
-            assert result.returncode == 0, result
-            (version,) = (cache / registries.PULLED_IMAGES_DIR).iterdir()
-            assert registries.pulled_image(cache, reference) == version
-            versions.add(version)
-        assert len(versions) == 2
-        assert "--ca-file" in pull(ca_pem="").stdout
-        assert "with a valid password" in pull(password="expired").stdout
-        monkeypatch.setenv("PULL_DIGESTS_ONLY", "true")
-        name, digest = pull().stdout.split()
-        assert (name, f"Digest: {digest}" in result.stdout) == (reference, True)
-        assert not pull(password="expired").stdout
+        push(host, write_layout(tmp_path / "first", image()), "hub/app")
+        text = pull()
+        assert blob_server.uploads == ["layer--0", "layer--1", "layer--2", "result"], text
+        result = msgspec.json.decode(blob_server.blobs["result"], type=BuildResult)
+        assert result.base_image
+        assert (result.base_image.reference, result.base_image.is_private) == (reference, True)
+        (tmp_path / "description").write_bytes(blob_server.blobs["layer--2"])
+        description = json.loads(subprocess.check_output(["tar", "-xOf", tmp_path / "description", "./image.json"]))
+        assert description["layers"] == msgspec.to_builtins(list(result.layers[:2]))
+
+        env["KNOWN_IDENTITIES"] = result.base_image.identity
+        pull()
+        assert blob_server.uploads == ["result"]
+        assert "--ca-file" in pull(ca_pem="")
+        assert "with a valid password" in pull(password="expired")
+        assert not blob_server.uploads
+        push(host, write_layout(tmp_path / "second", image(author="second")), "hub/app")
+        text = pull()
+        assert len(blob_server.uploads) == 4
+
+        env = {"PULL_BASES": json.dumps([reference])}
+        name, digest = pull().split()
+        assert (name, f"Digest: {digest}" in text) == (reference, True)
+        assert not pull(password="expired")
     assert registries.has_login(reference)
     assert not registries.has_login("example.test/app")
-    assert not list(outside.iterdir())
 
 
-def test_images_of_a_dockerfile_are_told_apart_from_its_stages() -> None:
-    template = (
-        'ARG HOST="a.test" TAG=1\nFROM --platform=linux/amd64 {} AS Build\nARG TAG=3\nFROM build\nFROM scratch\n'
-        "COPY --from=0 a b\nCOPY --from={} a b\nRUN --mount=type=bind,from={},target=/x <<EOF\nFROM text\nEOF\n"
-    )
-    dockerfile = template.format("${HOST}/${NAME:-base}:$TAG", "tool", "$HOST/mounted")
-    expected = template.format("[a.test/base:2]", "[tool]", "[a.test/mounted]")
-    ids = {name: f"[{name}]" for name in ("a.test/base:2", "tool", "a.test/mounted", "build", "0", "text")}
-    assert replace_images(dockerfile, {"TAG": "2"}, ids) == expected
-    assert replace_images(dockerfile, {}, {}) == dockerfile
+def test_files_of_owners_that_no_job_has_are_given_to_root(tmp_path: Path) -> None:
+    with tarfile.open(tmp_path / "layer", "w", format=tarfile.PAX_FORMAT) as tar:
+        for name, uid, gid in (("small", 65535, 7), ("large", 65536, 7), ("pax", 5, 2**30)):
+            member = tarfile.TarInfo(name)
+            member.uid, member.gid, member.size = uid, gid, 1
+            tar.addfile(member, io.BytesIO(name.encode()))
+    with open_layer(base_images._without_large_ids(tmp_path / "layer", tmp_path / "copy")) as tar:
+        copied = [(item.uid, item.gid, content.read()) for item in tar if (content := tar.extractfile(item))]
+    assert copied == [(65535, 7, b"s"), (0, 7, b"l"), (5, 0, b"p")]
 
 
 def test_health_check_has_the_defaults_of_docker() -> None:
@@ -113,26 +114,66 @@ def test_suggested_volumes_have_unused_names() -> None:
     assert [line.partition("volume add ")[2] for line in lines[1::2]] == ["data-2:/a/data", "'data-3:/b c/.data'"]
 
 
-def test_concurrent_build_cannot_redirect_a_pull(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    cache, program, mkdir = tmp_path / "cache", tmp_path / "program", Path.mkdir
-    cache.mkdir()
-    program.write_text("marker")
+@pytest.fixture
+def pull_environment(
+    tools: FakeBuildTools,
+    blob_server: MemoryBlobServer,
+    job_environment: dict[str, str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> dict[str, str]:
+    monkeypatch.setattr(tempfile, "tempdir", str(tools.root))
+    job_environment |= {"LAYERS_URL": blob_server.url("layer"), "RESULT_URL": blob_server.url("result")}
+    job_environment |= {"PATH": tools.path, "RUNTIMES_DIR": str(tools.root / "runtimes")}
+    return job_environment
 
-    def mkdir_and_plant_link(path: Path, *args: Any, **options: Any) -> None:
-        mkdir(path, *args, **options)
-        if path.parent == cache / registries.PULLED_IMAGES_DIR:
-            (path / "manifest.json").symlink_to(program)
 
-    monkeypatch.setattr(Path, "mkdir", mkdir_and_plant_link)
-    with real_registry(tmp_path / "registry") as host:
-        push(host, write_layout(tmp_path / "layout", image()), "app")
-        (tmp_path / "settings").write_text(json.dumps([{"host": host, "username": USER, "password": PASSWORD}]))
-        monkeypatch.setenv("REGISTRIES_FILE", str(tmp_path / "settings"))
-        environment = {**os.environ, **registries.configure(tmp_path)}
-        skopeo = Skopeo(environment=environment, login_command="", tls_hint="", is_insecure=True)
-        with pytest.raises(FileExistsError):
-            cache_images(skopeo, [f"{host}/app"], cache)
-    assert program.read_text() == "marker"
+def install_from_conda(tools: FakeBuildTools, script: str) -> None:
+    """Make uv stand in for the conda installer. `script` runs in the new runtime's directory."""
+    prefix = tools.root / "runtimes/installed"
+    result = json.dumps({"version": "3.4.1", "prefix": str(prefix), "identity": "solution"})
+    tools.add("uv", f"echo '{result}' >$HOME/conda-result.json; mkdir -p {prefix}/bin; cd {prefix}; {script}")
+
+
+def test_runtime_uses_the_stacks_compiler_and_is_uploaded_only_if_it_is_new(
+    tools: FakeBuildTools, blob_server: MemoryBlobServer, pull_environment: dict[str, str]
+) -> None:
+    config = "lib/ruby/a/b/rbconfig.rb"
+    script = (
+        f"mkdir -p lib/ruby/a/b compiler_compat; : >compiler_compat/ld; echo CC=x86_64-conda-linux-gnu-cc >{config}"
+    )
+    install_from_conda(tools, script)
+    pull_environment["PULL_RUNTIME"] = '{"name": "ruby", "versions": ["3.4.1", "3.4"], "has_sqlite_icu": false}'
+    assert (job.main(), blob_server.uploads) == (0, ["layer--0", "result"])
+    assert '"versions": ["3.4.1", "3.4"]' in tools.take_commands()[0]
+    result = msgspec.json.decode(blob_server.blobs["result"], type=BuildResult)
+    assert result.runtime
+    prefix = Path(result.runtime.prefix)
+    assert ((prefix / config).read_text(), os.listdir(prefix / "compiler_compat")) == ("CC=cc\n", [])
+    blob_server.uploads.clear()
+    pull_environment["KNOWN_IDENTITIES"] = "other solution"
+    assert (job.main(), blob_server.uploads) == (0, ["result"])
+
+
+@pytest.mark.parametrize(
+    ("script", "message"),
+    [
+        ("echo conda-forge has no such version; exit 1", "Failed to download python 3.9 from conda-forge"),
+        ("echo conda-forge has no such version; exit 1", "Request another version"),
+        ("printf '#!/bin/sh\\necho True' >bin/python3; chmod +x bin/python3", "a working SQLite without ICU"),
+    ],
+)
+def test_missing_or_wrong_runtime_is_not_uploaded(
+    tools: FakeBuildTools,
+    blob_server: MemoryBlobServer,
+    pull_environment: dict[str, str],
+    capfd: pytest.CaptureFixture[str],
+    script: str,
+    message: str,
+) -> None:
+    install_from_conda(tools, script)
+    pull_environment["PULL_RUNTIME"] = '{"name": "python", "versions": ["3.9"], "has_sqlite_icu": false}'
+    assert (job.main(), blob_server.uploads) == (1, [])
+    assert message in capfd.readouterr().out
 
 
 @pytest.mark.parametrize("architecture", [registries.ARCHITECTURE, OTHER_ARCHITECTURE])
@@ -252,29 +293,16 @@ def test_each_registry_gets_only_its_own_settings(tmp_path: Path, job_environmen
     ]
 
 
-def test_pull_job_checks_logins_and_copies_a_pinned_image_unless_it_is_cached(
-    tools: FakeBuildTools, job_environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.usefixtures("pull_environment")
+def test_pull_job_checks_logins_and_copies_a_pinned_image(
+    tools: FakeBuildTools, job_environment: dict[str, str], capfd: pytest.CaptureFixture[str]
 ) -> None:
-    def copies() -> list[str]:
-        assert job.main() == 0
-        return [command.split()[-2] for command in tools.take_commands() if " copy " in command]
-
-    monkeypatch.setattr(tempfile, "tempdir", str(tools.root))
-    tools.add(
-        "skopeo",
-        'for last; do :; done; case $2 in copy) echo 1 >"${last#dir:}/blob" ;; '
-        'login) [ "$4 $(cat)" = "--username=me right" ] ;; esac',
-    )
-    job_environment |= {"PATH": tools.path, "CACHE_DIR": str(tools.root), "PULL_BASES": '["a.test/b:1"]'}
-    pinned = [f"docker://a.test/b@{sha256_digest(b'')}"]
-    assert (copies(), copies()) == (pinned, [])
-    (directory,) = (tools.root / registries.PULLED_IMAGES_DIR).iterdir()
-    assert (directory / "blob").read_text() == "1\n"
-    assert registries.pulled_image(tools.root, "a.test/b:2") is None
-    directory.symlink_to(directory.rename(tools.root / "planted"))
-    assert copies() == pinned
-    with pytest.raises(BuildError, match="not a container image"):
-        job.check_runnable(directory, "b")
+    tools.add("skopeo", 'case $2 in login) [ "$4 $(cat)" = "--username=me right" ] ;; esac')
+    job_environment["PULL_BASE"] = "a.test/b:1"
+    assert job.main() == 1
+    assert "not a container image" in capfd.readouterr().out
+    copies = [command.split()[-2] for command in tools.take_commands() if " copy " in command]
+    assert copies == [f"docker://a.test/b@{sha256_digest(b'')}"]
     job_environment["PULL_LOGIN"] = "a.test"
     for password, status in (("right", 0), ("wrong", 1)):
         Path(job_environment["REGISTRIES_FILE"]).write_text(

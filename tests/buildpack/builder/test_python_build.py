@@ -2,22 +2,32 @@
 
 from __future__ import annotations
 
+import json
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
 import pytest
 
+from buildpack.builder import context
+from buildpack.builder.dependencies import DependencyLayers
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs import python, pythondeps, pythonweb
+from buildpack.builder.shared import RECORDS_DIR, MountedRuntime, RuntimeRequired, RuntimeSpec, SharedLayers
 from tests.buildpack.builder.conftest import new_build, runtime_environment
+from tests.buildpack.builder.support import BASE_LAYER, RunJob
+from tests.buildpack.builder.support import run_job as run_job
 from tests.support.build_tools import FakeBuildTools
 
 INSTALL = "uv pip install --compile-bytecode"
 NO_WHEEL = "Failed to build `old==1.0`"
-CONDA_SCRIPT = 'mkdir -p "$1/bin"; printf "#!/bin/sh\\necho $3.1\\n" >"$1/bin/python3"; chmod +x "$1/bin/python3"'
+PULL_SCRIPT = 'printf "#!/bin/sh\\necho $3.1\\n" >"$1/bin/python3"; chmod +x "$1/bin/python3"'
 PROJECT = {"pyproject.toml": "[project]\n[build-system]"}
 
 
 def build(tools: FakeBuildTools, files: dict[str, str], uv_script: str = "", **variables: str) -> list[str]:
     tools.add("uv", uv_script)
-    tools.add("conda-install", CONDA_SCRIPT)
+    tools.add("pull-runtime", PULL_SCRIPT)
     python.compile(new_build(tools, files, **variables))
     return tools.take_commands()
 
@@ -63,8 +73,8 @@ def test_stacks_python_is_used_if_the_app_allows_it(tools: FakeBuildTools, files
 @pytest.mark.parametrize(("version", "has_setuptools"), [("3.9", True), ("3.12", False)])
 def test_other_python_comes_from_conda_forge(tools: FakeBuildTools, version: str, has_setuptools: bool) -> None:
     assert build(tools, {".python-version": version}) == [
-        f"conda-install /app/.hostd/conda-python python {version}",
-        "uv venv --quiet --no-project --python /app/.hostd/conda-python/bin/python3 /app/.hostd/python",
+        f"pull-runtime /runtimes/python-{version} python {version}",
+        f"uv venv --quiet --no-project --python /runtimes/python-{version}/bin/python3 /app/.hostd/python",
         *["uv pip install --quiet setuptools<81"] * has_setuptools,
     ]
 
@@ -92,7 +102,7 @@ def test_older_python_is_tried_if_only_it_has_a_wheel(
             build(tools, files, script)
         assert hint in caught.value.hint
     else:
-        versions = [command.split()[3] for command in build(tools, files, script) if command.startswith("conda")]
+        versions = [command.split()[3] for command in build(tools, files, script) if command.startswith("pull")]
         assert versions == ["3.10", "3.9"]
 
 
@@ -199,7 +209,7 @@ def test_oldest_python_is_tried_for_an_app_without_a_version(tools: FakeBuildToo
     "pip compile"*) [ "$6 $(cat)" = "--python-version=3.8 old==1.0" ] ;;
     *requirements.txt) [ -d .hostd/conda-python ] || {{ echo '{NO_WHEEL}'; exit 1; }} ;;
     esac"""
-    assert "conda-install /app/.hostd/conda-python python 3.8" in build(tools, {"requirements.txt": "old"}, script)
+    assert "pull-runtime /runtimes/python-3.8 python 3.8" in build(tools, {"requirements.txt": "old"}, script)
 
 
 @pytest.mark.parametrize(
@@ -226,3 +236,60 @@ def test_gunicorn_keeps_the_settings_of_its_own_file(tools: FakeBuildTools) -> N
     pythonweb.raise_limits(ctx, "gunicorn")
     options = runtime_environment(ctx.app)["GUNICORN_CMD_ARGS"]
     assert ("--timeout" in options, "--limit-request-line" in options) == (False, True)
+
+
+@pytest.mark.parametrize("files", [{}, {".python-version": "3"}, {".python-version": "3.9"}])
+def test_app_with_icu_in_its_sqlite_never_gets_the_stacks_python(tools: FakeBuildTools, files: dict[str, str]) -> None:
+    ctx = replace(new_build(tools, files), previous=context.PreviousBuild(has_sqlite_icu=True), shared=SharedLayers())
+    with pytest.raises(RuntimeRequired) as caught:
+        python.ensure_python(ctx)
+    assert caught.value.fields["has_sqlite_icu"]
+
+
+def test_restarted_build_continues_with_the_python_that_it_asked_for(tools: FakeBuildTools) -> None:
+    runtime = MountedRuntime(RuntimeSpec("python", ("3.9",)), "3.9.1", tools.root, is_requested=True)
+    for is_requested, expected in ((True, f"{tools.root}/bin/python3"), (False, python.STACK_PYTHON)):
+        shared = SharedLayers([replace(runtime, is_requested=is_requested)])
+        assert python.ensure_python(replace(new_build(tools, {}), shared=shared)) == expected
+
+
+@pytest.mark.parametrize("base", ["", "api"])
+@pytest.mark.parametrize(
+    ("previous", "old_dependency", "has_icu"),
+    [({}, "", False), ({"has_sqlite_icu": True}, "", True), ({}, "icu >=75", True), ({}, "libzlib >=1", False)],
+)
+def test_kind_of_sqlite_comes_from_the_last_builds_choices_or_from_its_slug(
+    run_job: RunJob,
+    tools: FakeBuildTools,
+    job_environment: dict[str, str],
+    previous: dict[str, bool],
+    old_dependency: str,
+    has_icu: bool,
+    base: str,
+) -> None:
+    job_environment["PREVIOUS_BUILD"] = json.dumps(previous)
+    if old_dependency:
+        record = tools.root / "old/app" / base / context.CONDA_PYTHON_DIR / "conda-meta/libsqlite-3.50.4-0.json"
+        context.write(record, json.dumps({"depends": [old_dependency]}))
+        job_environment["PREVIOUS_SLUG_DIR"] = str(tools.root / "old")
+    tools.add("uv")
+    tools.add("pull-runtime", PULL_SCRIPT)
+    result = run_job({str(Path(base, "requirements.txt")): ""}, APP_BASE=base, PROCFILE_WEB="serve")
+    assert result
+    assert result.choices
+    assert result.choices.has_sqlite_icu == result.choices.has_other_python == has_icu
+    assert len(result.released_runtimes) == int(has_icu)
+
+
+def test_reused_dependencies_of_a_subdirectory_need_their_runtime(
+    run_job: RunJob, tools: FakeBuildTools, job_environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def mount_dependencies(_: object, source_dir: Path, *__: object) -> None:
+        shutil.copytree(source_dir, tools.root / "build", dirs_exist_ok=True)
+        context.write(tools.root / "build/api" / RECORDS_DIR / "python.json", '{"prefix": "/lost"}')
+
+    monkeypatch.setattr(DependencyLayers, "prepare", mount_dependencies)
+    job_environment["DEPENDENCY_LAYERS"] = json.dumps([BASE_LAYER])
+    result = run_job({"api/requirements.txt": ""}, APP_BASE="api", PROCFILE_WEB="serve")
+    assert result
+    assert result.has_stale_dependencies

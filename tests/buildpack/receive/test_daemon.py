@@ -65,7 +65,7 @@ async def test_push_builds_releases_and_prints_heroku_style_output(server: GitTe
     assert release.processes["web"].args == ("/bin/sh", "/app/.hostd/start", "web")
     assert release.processes["web"].ports == (Port(service="example-web"),)
     assert release.artifact_ids[0] == "stack"
-    layer = server.controller.artifacts[release.artifact_ids[1]].layers[0]
+    layer = server.controller.artifacts[release.artifact_ids[-1]].layers[0]
     blob = server.blobs_dir / "sha256" / layer.digest[7:9] / layer.digest[7:]
     assert blob.stat().st_size == layer.size_bytes
     assert server.temporary_blobs() == []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import pytest
@@ -20,20 +20,32 @@ from controller.admin.bootstrap.steps import BootstrapManifest, WaitStep
 from controller.admin.rebase.apps import AppNotMoved
 from controller.admin.rebase.command import rebase, rebase_app
 from controller.model.apps import App
+from controller.model.builds import BuildEvent, BuildOutcome
 from controller.model.deployments import NewDeployment
 from controller.model.errors import StepFailed
 from controller.model.releases import Artifact, ProcessType, Release
+from controller.model.shared_layers import Runtime, RuntimeDecision, RuntimePlan, RuntimeRequest, content_meta
 from controller.state import rollout
 from controller.state.alerts.problems import failed_deploys
+from controller.state.builds import BuildClient
 from controller.state.resources.images import ApplianceImages
-from controller.state.store import ControllerStore
+from controller.state.store import ControllerStore, new_id
 from discovery.wire.errors import Conflict, Unavailable
 from discovery.wire.http.server import Endpoint, RequestContext, send_events
 from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.client import NodeRecords
 from hostd.tables import PROBLEMS, SUSPENSIONS, UPDATE_VERSION
 from hostd.types.cluster import Node
-from hostd.types.images import HostImage, ImageDefaults, ImageSet, LayerList, LayerRef
+from hostd.types.images import (
+    HostImage,
+    ImageDefaults,
+    ImageSet,
+    LayerList,
+    LayerRef,
+    RuntimeLocation,
+    RuntimeUse,
+    StackRuntime,
+)
 from hostd.types.jobs import JobSpec
 from router.routes import Routes
 from router.settings import update_policy
@@ -57,6 +69,8 @@ class PatchingHost(InProcessControllerHost):
     foreign_layer: LayerRef | None = None
     lost_layer: LayerRef | None = None
     rebuilt_layer: LayerRef | None = None
+    plan: Callable[[App], Awaitable[RuntimePlan]] | None = None
+    use = RuntimeUse(uses_layer=True)
 
     def endpoints(self) -> list[Endpoint]:
         rows = [
@@ -64,6 +78,7 @@ class PatchingHost(InProcessControllerHost):
             ("POST", "/images/patch", self.patch, None),
             ("DELETE", "/images/{name}", self.remove_image, None),
             ("POST", "/layers/runtime", self.runtime, LayerList),
+            ("POST", "/jobs/{id}/runtime-use", self.runtime_use, RuntimeLocation),
         ]
         return [*as_endpoints(rows), *super().endpoints()]
 
@@ -94,10 +109,18 @@ class PatchingHost(InProcessControllerHost):
     async def remove_image(self, request: RequestContext) -> None:
         del self.images[request.path["name"]]
 
-    async def runtime(self, request: RequestContext) -> str:
+    async def runtime(self, request: RequestContext) -> StackRuntime:
         if self.lost_layer in request.body.layers:
             raise Unavailable("cannot fetch the layer")
-        return "bookworm" if self.foreign_layer in request.body.layers else "trixie"
+        debian_release = "bookworm" if self.foreign_layer in request.body.layers else "trixie"
+        return StackRuntime(debian_release=debian_release, node_version=(22, 24, 0))
+
+    async def runtime_use(self, request: RequestContext) -> RuntimeUse:
+        return self.use
+
+    async def plan_runtimes(self, app: App, requester: str) -> AsyncIterator[BuildEvent]:
+        """Stand in for git-receive."""
+        yield BuildEvent(outcome=BuildOutcome(runtime_plan=await self.plan(app) if self.plan else RuntimePlan()))
 
     async def _simulate(self, spec: JobSpec) -> None:
         is_failing = spec.labels["app_name"] == self.failing_app
@@ -114,6 +137,7 @@ async def node(
 ) -> AsyncIterator[PatchingHost]:
     monkeypatch.setattr(actions, "POLL_INTERVAL_S", 1.0)  # Each poll costs a TLS handshake.
     host = PatchingHost("one", discovery.directory, discovery.address, programs=["controller"])
+    monkeypatch.setattr(BuildClient, "plan_runtimes", host.plan_runtimes)
     host.images = {name: replace(image, layers=(layer("base"), layer(name))) for name, image in host.images.items()}
     host.set_image("base", (layer("base"),))
     steps = load_manifest(MANIFEST_PATH).without_dashboard().steps
@@ -217,7 +241,7 @@ async def test_only_the_stacks_of_pushes_and_of_the_last_move_are_kept(
     await rebase(short_dir)
     assert (await current(store, "good")).id == "rollback"
     node.foreign_layer = stacks[2][-1]
-    with pytest.raises(AppNotMoved, match="built for bookworm, and the stack has trixie"):
+    with pytest.raises(AppNotMoved, match=r"built for Debian bookworm .*, and the stack has Debian trixie"):
         await rebase_app(short_dir, "good")
 
 
@@ -303,3 +327,84 @@ async def test_nothing_is_built_during_an_update_or_while_a_node_is_down(
     with pytest.raises(Unavailable, match="node two"):
         await rebase(short_dir)
     assert node.outdated
+
+
+async def add_node_runtime(store: ControllerStore, version: str) -> str:
+    request = RuntimeRequest(name="node", versions=("24",))
+    runtime = Runtime(request=request, version=version, machine="x86_64", prefix="/opt/node-24", identity=version)
+    artifact = Artifact(id=f"shared-{new_id()}", kind="slug", layers=(layer(version),), meta=content_meta(runtime))
+    return (await store.create_artifact(artifact)).id
+
+
+async def push_on_node_runtime(store: ControllerStore) -> None:
+    await push(store, "good")
+    release = await current(store, "good")
+    artifact_ids = (release.artifact_ids[0], await add_node_runtime(store, "24.1.0"), "a")
+    await deploy(store, replace(release, id="built", artifact_ids=artifact_ids))
+
+
+def offer(store: ControllerStore, version: str) -> Callable[[App], Awaitable[RuntimePlan]]:
+    """Return a planner that offers this Node.js. As in git-receive, each answer is a new artifact."""
+
+    async def plan(app: App) -> RuntimePlan:
+        _, old_id, slug_id = (await current(store, app.name)).artifact_ids
+        decision = RuntimeDecision(name="node", old_id=old_id, new_id=await add_node_runtime(store, version))
+        return RuntimePlan(slug_id=slug_id, decisions=(decision,))
+
+    return plan
+
+
+async def test_stack_and_runtime_move_in_one_release_and_old_copies_are_removed(
+    node: PatchingHost, store: ControllerStore, short_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await push_on_node_runtime(store)
+    node.outdated, node.plan = ("stack",), offer(store, "24.2.0")
+    await rebase(short_dir)
+    assert "good: moved as v3\n      good: node 24.1.0 to 24.2.0: updated\n" in capsys.readouterr().out
+    assert (await current(store, "good")).reason == "patched stack and node"
+
+    uses = {
+        "24.3.0": (RuntimeUse(uses_layer=True, other_paths=("/app/x",)), "the app runs another copy: /app/x"),
+        "24.4.0": (RuntimeUse(uses_layer=False), "no running process uses it"),
+    }
+    for version, (use, reason) in uses.items():
+        node.plan, node.use = offer(store, version), use
+        await rebase(short_dir)
+        assert f"to {version}: in the release, but {reason}\n" in capsys.readouterr().out
+    assert [release.number for release in await store.releases("good")] == [5, 4, 2, 1]
+
+
+async def test_runtime_is_not_tried_again_after_a_failure_or_a_rollback(
+    node: PatchingHost, store: ControllerStore, short_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await push_on_node_runtime(store)
+    built = await current(store, "good")
+    node.plan, node.failing_app = offer(store, "24.2.0"), "good"
+    for _ in range(2):
+        await rebase(short_dir)
+    assert "not moved: v3 failed on this stack and these runtimes" in capsys.readouterr().out
+
+    node.plan, node.failing_app = offer(store, "24.3.0"), ""
+    await rebase(short_dir)
+    await deploy(store, rollout.rollback_release(await store.app("good"), built, await current(store, "good"), "back"))
+    for _ in range(2):
+        await rebase(short_dir)
+        assert "not moved: it was rolled back from v4" in capsys.readouterr().out
+
+
+async def test_stack_moves_although_the_runtimes_cannot_be_checked(
+    node: PatchingHost, store: ControllerStore, short_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def fail(app: App) -> RuntimePlan:
+        raise Unavailable("git-receive is down")
+
+    async def race_with_push(app: App) -> RuntimePlan:
+        return replace(await offer(store, "24.2.0")(app), slug_id="the slug before a push")
+
+    await push_on_node_runtime(store)
+    runtime_id = (await current(store, "good")).artifact_ids[1]
+    for plan in (fail, race_with_push):
+        node.outdated, node.plan = ("stack",), plan
+        await rebase(short_dir)
+        assert "good: its runtimes were not checked" in capsys.readouterr().out
+        assert (node.apps_on("stack"), (await current(store, "good")).artifact_ids[1]) == ({"good"}, runtime_id)

@@ -8,7 +8,14 @@ import pytest
 
 from controller.model.builds import ImageRegistry, RegistryChange
 from controller.model.cluster import StoredRegistry
-from controller.server.registries import SETTINGS_MAX_BYTES, change_registry, parse_host, read_registries, with_change
+from controller.server.registries import (
+    SETTINGS_MAX_BYTES,
+    change_registry,
+    parse_host,
+    read_registries,
+    registries_of,
+    with_change,
+)
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Invalid
 
@@ -47,3 +54,15 @@ async def test_changes_are_merged_and_default_settings_are_removed(store: Contro
         await change_registry(store, "a.test", RegistryChange(password="x" * SETTINGS_MAX_BYTES))
     passwords = {host: item.password for host, item in (await read_registries(store)).items()}
     assert passwords == {"a.test": "secret", "c.test": "secret"}
+
+
+async def test_login_of_a_team_is_hidden_from_other_teams_until_it_is_replaced(store: ControllerStore) -> None:
+    async def password_for(team_id: str) -> str:
+        return (await registries_of(store, team_id))["a.test"].password
+
+    await change_registry(store, "a.test", RegistryChange(username="ann", password="secret", team_id="red"))
+    await change_registry(store, "a.test", RegistryChange(mirror="m.test"))
+    assert [await password_for(team_id) for team_id in ("red", "blue", "")] == ["secret", "", ""]
+
+    await change_registry(store, "a.test", RegistryChange(username="bob", password="shared"))
+    assert [await password_for(team_id) for team_id in ("red", "blue", "")] == ["shared"] * 3

@@ -24,7 +24,7 @@ from hostd.host.images import ImageService
 from hostd.jobs.store import JobRecord
 from hostd.logs.logs import LogManager
 from hostd.runtime.storage.manager import StorageStep
-from hostd.types.images import HostImage, ImageDefaults, LayerRef
+from hostd.types.images import HostImage, ImageDefaults, LayerRef, StackRuntime
 from hostd.types.jobs import JobSpec
 from hostd.types.limits import MIB
 from hostd.types.volumes import VolumeMount
@@ -389,17 +389,21 @@ async def test_missing_platform_images_are_copied_from_a_peer_that_responds(
     assert harness.storage.layers.has(layer.digest)
 
 
-@pytest.mark.parametrize(("major", "minor"), [(22, 20), (22, 24), (24, 20)])
-async def test_runtime_of_a_stack_depends_only_on_the_major_version_of_node(
-    harness: GcHarness, major: int, minor: int
+@pytest.mark.parametrize(
+    ("major", "minor", "can_replace"), [(22, 20, True), (22, 100, True), (22, 9, False), (24, 20, False)]
+)
+async def test_node_of_a_stack_moves_only_forward_within_its_major_version(
+    harness: GcHarness, major: int, minor: int, can_replace: bool
 ) -> None:
-    header = f"#define NODE_MAJOR_VERSION {major}\n#define NODE_MINOR_VERSION {minor}\n".encode()
+    header = f"#define NODE_MAJOR_VERSION {major}\n#define NODE_MINOR_VERSION {minor}\n#define NODE_PATCH_VERSION 0\n"
     content = tar_of(
-        file("usr/lib/os-release", b"VERSION_CODENAME=trixie\n"), file("usr/local/include/node/node_version.h", header)
+        file("usr/lib/os-release", b"VERSION_CODENAME=trixie\n"),
+        file("usr/local/include/node/node_version.h", header.encode()),
     )
     layer = LayerRef(digest=harness.storage.images.add_blob(content), size_bytes=len(content))
-    images = ImageService(harness.config, harness.storage, cast(Any, None))
-    assert await images.runtime((layer,)) == f"Debian trixie with Node.js {major}"
+    runtime = await ImageService(harness.config, harness.storage, cast(Any, None)).runtime((layer,))
+    assert str(runtime) == f"Debian trixie with Node.js {major}.{minor}.0"
+    assert runtime.can_replace(StackRuntime(debian_release="trixie", node_version=(22, 20, 0))) == can_replace
 
 
 async def test_periodic_collection_continues_after_a_disk_error(

@@ -35,6 +35,7 @@ def test_code_layer_has_the_modules_that_jobs_import_and_no_bytecode() -> None:
 def test_code_layer_has_every_library_that_the_builder_imports() -> None:
     packages = ("netns", "rootfs", "discovery", "hostd", "controller", "router", "buildpack")
     graph = grimp.build_graph(*packages, include_external_packages=True)
+    graph.remove_import(importer="buildpack.builder.pull.conda", imported="rattler")  # uv runs this script with it.
     imported_packages = {
         module.split(".")[0] for module in graph.find_upstream_modules("buildpack.builder", as_package=True)
     }

@@ -11,14 +11,7 @@ from buildpack.builder.packs.docker import differences
 
 _MESSAGE = "Failed to build the Dockerfile"
 _STEP_START = re.compile(r"(?m)^(?:\[\d+/\d+\] )?STEP \d+/\d+: ")
-_MIRROR_HINT = "To use a mirror: flynn registry mirror MIRROR --for HOST"
 _HINTS_BY_PATTERN = {
-    r"manifest unknown|name unknown": "The registry has no such image. Check its name and tag.",
-    r"unauthorized|authentication required|access to the resource is denied": (
-        "The image does not exist, or it is private. For a private image: flynn registry login HOST -u USER"
-    ),
-    r"toomanyrequests|too many requests": f"The registry limits downloads. {_MIRROR_HINT}",
-    r"pinging container registry": f"The registry is unreachable. {_MIRROR_HINT}",
     r"Unknown instruction": "That instruction is misspelled, or the line before it lacks its final backslash.",
     r'STEP "COPY[^"]* --from=.*copier: stat: .* no such file': (
         "That stage or image has no such file. Check that its steps create the file at this path."

@@ -1,4 +1,4 @@
-"""Install and run buildah in the build job, with its layer cache on the app's cache volume.
+"""Run buildah in the build job, with its layer cache on the app's cache volume.
 
 Source: buildah(1), containers-storage.conf(5).
 """
@@ -12,14 +12,15 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from buildpack.builder import conda, context, debian, output, registries
+from buildpack.builder import context, debian, output
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs.docker.storage import LayerCacheDamaged
+from buildpack.builder.shared import RuntimeSpec
 from discovery.text import format_bytes_short
 
-VERSION = "1.43"
-_PACKAGES = ("buildah", "gpgme", "libassuan", "libgpg-error", "libseccomp")
-"""The program and its libraries. Steps in a chroot need none of its other dependencies, such as runc."""
+_VERSION = "1.43"
+_OUTDATED_DIRS = ("dockerfile/images", "dockerfile/buildah-1.43", "pulled-images")
+"""What earlier versions have left on the cache volume."""
 _BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 _CACHE_MOUNTS_PREFIX = "buildah-cache"
 
@@ -31,6 +32,11 @@ class Buildah:
     command: Sequence[str]
     environment: Mapping[str, str]
     root: Path
+
+    def run(self, *arguments: str) -> None:
+        """Run a subcommand, and print its output only if it fails. Raises `BuildError`."""
+        if output.run([*self.command, *arguments], cwd=Path("/"), environment=self.environment, silent=True):
+            raise BuildError(f"buildah {arguments[0]} failed")
 
     def try_run(self, *arguments: str) -> bool:
         """Run a subcommand without printing anything, and return whether it succeeded."""
@@ -47,13 +53,14 @@ def open_buildah(ctx: context.BuildContext, work_dir: Path) -> Iterator[Buildah]
     """
     cache, boot_id = ctx.cache / "layers", _BOOT_ID_FILE.read_text()
     marker = cache / "unsynced"
-    shutil.rmtree(ctx.cache / "images", ignore_errors=True)  # the vfs storage of earlier versions
+    buildah = _configure(_find_program(ctx, work_dir), cache, ctx, work_dir)
+    for name in _OUTDATED_DIRS:
+        shutil.rmtree(ctx.cache.parent / name, ignore_errors=True)
     disk = shutil.disk_usage(ctx.cache)
     if marker.exists() and marker.read_text() != boot_id:
         _clear(cache, "the node restarted during the last build")
     elif disk.used > disk.total // 2 and cache.exists():
         _clear(cache, f"it has grown to {format_bytes_short(disk.used)}")
-    buildah = _configure(_install(ctx, work_dir), cache, ctx, work_dir)
     if marker.exists() and not buildah.try_run("rm", "--all"):  # the containers of a killed build
         _clear(cache, "it is damaged")
     (cache / "tmp").mkdir(parents=True, exist_ok=True)
@@ -78,23 +85,14 @@ def _clear(cache: Path, reason: str) -> None:
     shutil.rmtree(cache.rename(trash), ignore_errors=True)
 
 
-def _install(ctx: context.BuildContext, work_dir: Path) -> Path:
-    """Return the path of buildah, which the app's first build downloads into the cache."""
-    prefix, download_dir = ctx.cache / f"buildah-{VERSION}", work_dir / "download"
-    if (prefix / "complete").exists():
-        return prefix / "bin/buildah"
-    shutil.rmtree(prefix, ignore_errors=True)
-    download_dir.mkdir()
+def _find_program(ctx: context.BuildContext, work_dir: Path) -> Path:
+    """Return the path of buildah, which is a shared tool. Raises `RuntimeRequired` or `BuildError`."""
     try:
-        conda.install("buildah", [VERSION], prefix, replace(ctx, cache=download_dir), only=_PACKAGES)
-    except BuildError:
-        output.warn(f"buildah {VERSION} is not available. Using Debian's older version, which lacks COPY --parents.")
+        return ctx.shared.require(RuntimeSpec("buildah", (_VERSION,))).prefix / "bin/buildah"
+    except BuildError as error:
+        output.warn(f"{error.message}\nUsing Debian's older buildah, which lacks COPY --parents.")
         debian.install(["buildah"], replace(ctx, app=work_dir))
         return Path("/usr/bin/buildah")
-    shutil.rmtree(download_dir)
-    ctx.run(["sync", "--file-system", str(prefix)], "Failed to write to the build cache")
-    (prefix / "complete").touch()
-    return prefix / "bin/buildah"
 
 
 def _configure(program: Path, cache: Path, ctx: context.BuildContext, work_dir: Path) -> Buildah:
@@ -104,14 +102,16 @@ def _configure(program: Path, cache: Path, ctx: context.BuildContext, work_dir: 
     context.write(home / ".config/containers/policy.json", '{"default": [{"type": "insecureAcceptAnything"}]}')
     environment = {
         **ctx.environment,
-        **registries.configure(home),
         "TMPDIR": str(cache / "tmp"),  # holds cache mounts, and upper directories, which cannot be on an overlay
         "BUILDAH_NOPIVOT": "1",  # the job cannot change the old root's mount flags, so buildah cannot unmount it
         "CONTAINERS_HELPER_BINARY_DIR": str(work_dir),
+        # buildah's heap is small, so Go's default would collect garbage constantly. The steps do not inherit these.
+        "GOGC": "800",
+        "GOMEMLIMIT": "64MiB",
     }
     command = [
         *("unshare", "--mount", str(program)),  # so that no mount outlives buildah
         *(f"--root={cache}/store", f"--runroot={work_dir}/run", "--storage-driver=overlay"),
-        "--storage-opt=overlay.ignore_chown_errors=true",  # some images have owners beyond the job's 65536 IDs
+        "--storage-opt=overlay.ignore_chown_errors=true",  # an archive can have owners beyond the job's 65536 IDs
     ]
     return Buildah(command, environment, cache / "store")

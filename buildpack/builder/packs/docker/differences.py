@@ -8,20 +8,18 @@ the way around it, and generates the list in the guide.
 from __future__ import annotations
 
 import enum
+import fnmatch
 import os
 import re
 import stat
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from buildpack.builder import context, output
-from buildpack.builder.packs.docker import syntax
-from buildpack.builder.packs.docker.storage import BuildahStorage
+from buildpack.builder.packs.docker import segments, syntax
 from buildpack.builder.packs.docker.syntax import Instruction
 
 _ARCHIVE_NAME = re.compile(r"\.(?:tar|tgz|tbz2?|txz)\b")
-_COPY_IN_HISTORY = re.compile(r"/bin/sh -c #\(nop\) (?:COPY|ADD) (?P<kind>\w+):\w+ in (?P<destination>.*?) *")
-_ARG_IN_HISTORY = "/bin/sh -c #(nop) ARG "
 _SHARED_MEMORY_DIR = "/dev/shm"
 _DEFAULT_DIRECTORY_MODE = 0o755
 
@@ -107,9 +105,13 @@ class Difference(enum.Enum):
         """The lines that a build prints."""
         return f"Unlike in Docker: {self.behavior}\n{self.way_around}"
 
+    def warning(self, subject: str) -> str:
+        """Return a warning about an instruction, a file or a variable."""
+        return f"{subject[:200]}\n{self.explanation}"
+
     def warn(self, subject: str) -> None:
-        """Print a warning about an instruction, a file or a variable."""
-        output.warn(f"{subject[:200]}\n{self.explanation}")
+        """Print that warning."""
+        output.warn(self.warning(subject))
 
 
 _DIFFERENCES_BY_FAILURE = {
@@ -158,50 +160,58 @@ def warn_of_attributes(source_dir: Path, paths: Iterable[str]) -> None:
             Difference.EXPORT_SUBST.warn(path)
 
 
-def warn_of_results(storage: BuildahStorage, image_ids: Iterable[str], steps: Sequence[Instruction]) -> None:
-    """Name the differences that depend on the files and variables at a step. Each step has left one of the images."""
-    for image_id in image_ids:
-        *earlier_commands, command = storage.history(image_id) or [""]
-        if command.startswith(_ARG_IN_HISTORY):
-            variables = {entry.partition("=")[0] for entry in storage.config(image_id).get("Env") or ()}
-            for name in sorted(_new_arguments(command, earlier_commands) & variables):
+def warn_of_hidden_arguments(
+    steps: Iterable[Instruction], base_variables: Iterable[str], given: Collection[str]
+) -> None:
+    """Name each ARG whose value a variable hides. `steps` are those of a stage, after those of its ancestors.
+
+    `base_variables` are the `NAME=VALUE` entries of the base image. `given` are the arguments that have a value without
+    a default of their own.
+    """
+    variable_names = {entry.partition("=")[0] for entry in base_variables}
+    declared_names: set[str] = set()
+    for step in steps:
+        for name, default in syntax.declared_arguments(step).items():
+            has_new_value = default or (name in given and name not in declared_names)
+            if has_new_value and name in variable_names:
                 Difference.ARGUMENT_HIDDEN.warn(f"ARG {name}")
-        elif copy := _COPY_IN_HISTORY.fullmatch(command):
-            # The history names only the destination, so several instructions may fit.
-            copies = [step for step in steps if step.keyword in ("COPY", "ADD")]
-            candidates = [step for step in copies if step.words()[-1:] == [copy["destination"]]]
-            layer_dirs = [storage.layer_dir(layer_id) for layer_id in storage.layer_ids(image_id)]
-            subject = f"COPY to {copy['destination']}"
-            if copy["kind"] == "file" and _has_replaced_link(layer_dirs):
-                Difference.LINK_REPLACED.warn(subject)
-            if any(map(_sets_other_mode, candidates)) and _has_created_default_directory(layer_dirs):
-                Difference.MODE_OF_NEW_DIRECTORY.warn(subject)
+            declared_names.add(name)
+        if step.keyword == "ENV" and (words := step.words()):
+            assignments = words if "=" in words[0] else words[:1]  # The old form is `ENV NAME some value`.
+            variable_names |= {word.partition("=")[0] for word in assignments}
 
 
-def _new_arguments(command: str, earlier_commands: Sequence[str]) -> set[str]:
-    """Return the names that an ARG has given a value. Its entry in the history also lists the earlier ones."""
-    previous = next((text for text in reversed(earlier_commands) if text.startswith(_ARG_IN_HISTORY)), _ARG_IN_HISTORY)
-    return set(command.split()) - set(previous.split())
+def warnings_about_layer(layer_dirs: Sequence[Path], steps: Sequence[Instruction]) -> list[str]:
+    """Return the differences that show in the top layer of an image, which the `steps` of one segment have made."""
+    copies = [step for step in steps if step.keyword in ("COPY", "ADD")]
+    changes = list(_changes(layer_dirs)) if copies and layer_dirs else []
+    replaced_links = [name for name, new, old in changes if stat.S_ISREG(new) and stat.S_ISLNK(old)]
+    has_new_directory = any(new == stat.S_IFDIR | _DEFAULT_DIRECTORY_MODE and not old for _, new, old in changes)
+    warnings = []
+    for copy in copies:
+        subject = f"COPY to {copy.words()[-1]}"
+        # Docker also replaces a link when it copies a whole directory. So only the files that the step names count.
+        patterns = [re.sub(r"\$\{.*\}|\$\w+", "*", syntax.unquote(word).rpartition("/")[2]) for word in copy.words()]
+        if any(fnmatch.filter(replaced_links, pattern) for pattern in patterns):
+            warnings.append(Difference.LINK_REPLACED.warning(subject))
+        if has_new_directory and segments.sets_unusual_mode(copy):
+            warnings.append(Difference.MODE_OF_NEW_DIRECTORY.warning(subject))
+    return warnings
 
 
-def _sets_other_mode(copy: Instruction) -> bool:
-    return any(mode.lstrip("0") != f"{_DEFAULT_DIRECTORY_MODE:o}" for mode in copy.values_of("--chmod"))
+def _changes(layer_dirs: Sequence[Path]) -> Iterator[tuple[str, int, int]]:
+    """Yield the name and the `st_mode` of each entry of the top layer, and the mode of the one that it hides, or 0.
 
-
-def _changes(layer_dirs: Sequence[Path]) -> Iterator[tuple[int, int | None]]:
-    """Yield the `st_mode` of each entry of the top layer, and that of the entry which it hides, if there is one."""
+    The content of a new directory hides nothing, and is left out.
+    """
     *lower_dirs, top_dir = layer_dirs
-    for directory, directory_names, file_names in os.walk(top_dir):
-        for name in directory_names + file_names:
-            path = Path(directory, name)
-            older_paths = (lower_dir / path.relative_to(top_dir) for lower_dir in reversed(lower_dirs))
+    pending = [Path()]
+    while pending:
+        directory = pending.pop()
+        for path in (top_dir / directory).iterdir():
+            older_paths = (lower_dir / directory / path.name for lower_dir in reversed(lower_dirs))
             hidden_path = next(filter(os.path.lexists, older_paths), None)
-            yield path.lstat().st_mode, hidden_path.lstat().st_mode if hidden_path else None
-
-
-def _has_replaced_link(layer_dirs: Sequence[Path]) -> bool:
-    return any(stat.S_ISREG(new) and old is not None and stat.S_ISLNK(old) for new, old in _changes(layer_dirs))
-
-
-def _has_created_default_directory(layer_dirs: Sequence[Path]) -> bool:
-    return (stat.S_IFDIR | _DEFAULT_DIRECTORY_MODE, None) in _changes(layer_dirs)
+            mode = path.lstat().st_mode
+            yield path.name, mode, hidden_path.lstat().st_mode if hidden_path else 0
+            if hidden_path and stat.S_ISDIR(mode):
+                pending.append(directory / path.name)

@@ -19,9 +19,8 @@ from buildpack.builder import output
 def end_leftover_processes() -> None:
     """Kill the processes of the finished steps, and name them.
 
-    The next step may be running already, and may have started daemons of its own. But buildah unmounts a step's root
-    when the step ends. `mountinfo` lists only the mounts below a process's root, so it is then empty for the processes
-    of that step. Every other process has at least its own root there.
+    buildah unmounts a step's root when the step ends. `mountinfo` lists only the mounts below a process's root, so it
+    is then empty for the processes of that step. Every other process has at least its own root there.
     """
     if "FLYNN_APP_ID" not in os.environ:  # Outside a job, such as in a test, /proc shows other programs too.
         return

@@ -7,6 +7,7 @@ Source: Docker's Dockerfile reference.
 
 from __future__ import annotations
 
+import fnmatch
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,13 +20,19 @@ _QUOTED = r"""(?:"(?:\\.|[^"\\])*"|'[^']*')"""
 WORD = re.compile(rf"(?:{_QUOTED}|\\.|\S)+")
 _HEREDOC_MARKER = re.compile(r"""\d*<<(?P<dash>-?)(?P<quote>["']?)(?P<name>[^<"']+)(?P=quote)""")
 BACKTICK_DIRECTIVE = re.compile(r"(?:#[^=\n]*=.*\n)*#\s*escape\s*=\s*`", re.IGNORECASE)
-_VARIABLE = re.compile(r"\$(\w+)|\$\{(\w+)(?::?([-+])([^}]*))?\}")
+_VARIABLE = re.compile(
+    r"\$(?P<plain>\w+)|\$\{(?P<name>\w+)(?:(?P<operator>:?[-+?]|##?|%%?|//?)(?P<word>(?:[^{}]|\{[^{}]*\})*))?\}"
+)
 _MOUNT_OPTION_ALIASES = {"dst": "target", "destination": "target", "src": "source", "ro": "readonly", "readwrite": "rw"}
 _REMOTE_SOURCE = re.compile(r"\w+://|git@")
 _PLATFORM_ARGUMENTS = {
     f"{side}{name}": value
     for side in ("BUILD", "TARGET")
-    for name, value in (("OS", "linux"), ("ARCH", registries.ARCHITECTURE))
+    for name, value in (
+        ("OS", "linux"),
+        ("ARCH", registries.ARCHITECTURE),
+        ("PLATFORM", f"linux/{registries.ARCHITECTURE}"),
+    )
 }
 
 
@@ -82,7 +89,7 @@ class Instruction:
 
     def values_of(self, flag_name: str) -> list[str]:
         """Return the values of a flag such as `--chmod`, without quotes. A flag without a value has an empty one."""
-        parts = (_unquote(flag).partition("=") for flag in self.flags)
+        parts = (unquote(flag).partition("=") for flag in self.flags)
         return [value for name, _, value in parts if name == flag_name]
 
     def flags_except(self, *flag_names: str) -> list[str]:
@@ -114,11 +121,12 @@ class Instruction:
         if self.keyword not in ("COPY", "ADD"):
             return []
         sources = [word for word in self.words()[:-1] if not _HEREDOC_MARKER.fullmatch(word)]
-        return [_unquote(source) for source in sources if not _REMOTE_SOURCE.match(source)]
+        return [unquote(source) for source in sources if not is_remote(source)]
 
     def context_paths(self) -> list[str]:
         """Return the paths and patterns that the instruction reads from the build context."""
-        mounts = [mount for mount in self.mounts() if mount["type"] == "bind" and "from" not in mount]
+        possible_binds = [mount for mount in self.mounts() if mount["type"] == "bind" or "$" in mount["type"]]
+        mounts = [mount for mount in possible_binds if "from" not in mount]
         copied_paths = [] if self.values_of("--from") else self.local_sources()
         return copied_paths + [mount.get("source", ".") for mount in mounts]
 
@@ -174,13 +182,17 @@ class Dockerfile:
         parent = self.find_stage(stage.base, before=stage.index)
         return [*self.ancestry(parent), stage] if parent else [stage]
 
+    def references(self, stage: BuildStage) -> list[str]:
+        """Return the stages and images that a stage starts from or reads, with their variables expanded."""
+        origins = (origin for step in stage.steps for origin in step.origins())
+        return [stage.base, *(expand(origin, self.global_arguments) for origin in origins)]
+
     def needed_stages(self, target: BuildStage) -> list[BuildStage]:
         """Return the stages that are built for `target`, in the order of the file."""
         needed_indexes = {target.index}
         for stage in reversed(self.stages):
             if stage.index in needed_indexes:
-                references = [stage.base, *(origin for step in stage.steps for origin in step.origins())]
-                used_stages = (self.find_stage(reference, before=stage.index) for reference in references)
+                used_stages = (self.find_stage(reference, before=stage.index) for reference in self.references(stage))
                 needed_indexes |= {used.index for used in used_stages if used}
         return [stage for stage in self.stages if stage.index in needed_indexes]
 
@@ -213,14 +225,37 @@ def declared_arguments(instruction: Instruction) -> dict[str, str]:
 
 
 def expand(word: str, variables: Mapping[str, str]) -> str:
-    """Remove a word's quotes, and replace `$NAME`, `${NAME}`, `${NAME:-WORD}` and `${NAME:+WORD}`."""
+    """Remove a word's quotes, and replace its variables. Source: Dockerfile reference, "Environment replacement"."""
 
     def value_of(match: re.Match[str]) -> str:
-        value = variables.get(match[1] or match[2], "")
-        alternative = expand(match[4] or "", variables)
-        return (value and alternative) if match[3] == "+" else value or alternative
+        name = match["plain"] or match["name"]
+        value = variables.get(name, "")
+        operator = (match["operator"] or "").removeprefix(":")
+        operand = expand(match["word"] or "", variables)
+        if operator == "?" and not value:
+            raise BuildError(f"The Dockerfile requires the argument {name}", f"Set it: flynn env set {name}=VALUE")
+        if operator == "+":
+            return value and operand
+        if operator == "-":
+            return value or operand
+        return value if operator in ("", "?") else _apply_pattern(value, operator, operand)
 
-    return _VARIABLE.sub(value_of, _unquote(word))
+    return _VARIABLE.sub(value_of, unquote(word))
+
+
+def _apply_pattern(value: str, operator: str, operand: str) -> str:
+    """Remove a prefix (`#`) or a suffix (`%`), or replace a part (`/`). A doubled operator is greedy, as in a shell."""
+    if operator.startswith("/"):
+        pattern, _, replacement = operand.partition("/")
+        expression = re.escape(pattern).replace(r"\*", ".*").replace(r"\?", ".")
+        return re.sub(expression, lambda _: replacement, value, count=0 if operator == "//" else 1)
+    lengths = range(len(value) + 1)
+    for length in reversed(lengths) if len(operator) == 2 else lengths:
+        if operator.startswith("#") and fnmatch.fnmatchcase(value[:length], operand):
+            return value[length:]
+        if operator.startswith("%") and fnmatch.fnmatchcase(value[len(value) - length :], operand):
+            return value[: len(value) - length]
+    return value
 
 
 def parse(dockerfile: str) -> Iterator[Instruction]:
@@ -256,5 +291,11 @@ def _read_heredoc(marker: re.Match[str], lines: Iterator[str]) -> Heredoc:
     return Heredoc(body, end, is_quoted=bool(marker["quote"]), strips_tabs=bool(marker["dash"]))
 
 
-def _unquote(word: str) -> str:
+def is_remote(source: str) -> bool:
+    """Return whether a source of ADD is a URL."""
+    return bool(_REMOTE_SOURCE.match(unquote(source)))
+
+
+def unquote(word: str) -> str:
+    """Remove all quotes from a word."""
     return re.sub("[\"']", "", word)

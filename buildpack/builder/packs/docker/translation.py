@@ -24,13 +24,15 @@ from pathlib import Path
 
 from buildpack.builder import context
 from buildpack.builder.errors import BuildError
-from buildpack.builder.packs.docker import syntax
+from buildpack.builder.packs.docker import segments, syntax
 from buildpack.builder.packs.docker.differences import Difference
 from buildpack.builder.packs.docker.syntax import Heredoc, Instruction
 
 _VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _REQUIRED_VARIABLE = re.compile(r"(\$\{\w+:\?)[^{}]+\}")
 _SPECIAL_IN_HEREDOC = re.compile(r"""(?P<variable>\$\{[^}]*\})|\\(?P<escaped>.)|(?P<quote>["'])""", re.DOTALL)
+COPIED_CONTEXT_PREFIX = "hostd-chmod-"
+"""Starts the name of an additional context that has all files of the build's own."""
 _HEREDOCS_CONTEXT = "heredocs"
 _WORKDIR_CONTEXT = "create-workdir"
 _SCRIPT_PATH = "/run/hostd-heredoc"
@@ -43,19 +45,14 @@ class TranslatedDockerfile:
     Attributes:
         arguments, secrets: The values that the Dockerfile asks for, by name.
         contexts: The directory of each additional build context, by name.
-        mounted_stages: The stages that a RUN mounts, in the order of the file. See `_translate_mount`.
+        steps_by_stage: The instructions after the FROM of each needed stage, by the stage's index.
     """
 
-    instructions: list[Instruction] = field(default_factory=list)
+    preamble: list[Instruction] = field(default_factory=list)
+    steps_by_stage: dict[int, list[Instruction]] = field(default_factory=dict)
     arguments: dict[str, str] = field(default_factory=dict)
     secrets: dict[str, str] = field(default_factory=dict)
     contexts: dict[str, Path] = field(default_factory=dict)
-    mounted_stages: list[syntax.BuildStage] = field(default_factory=list)
-
-    @property
-    def text(self) -> str:
-        """The Dockerfile."""
-        return "".join(instruction.text for instruction in self.instructions)
 
 
 def translate(
@@ -74,11 +71,6 @@ def variable_of_secret(secret_id: str) -> str:
     return re.sub(r"\W", "_", secret_id).upper()
 
 
-def mounted_stage_alias(stage: syntax.BuildStage) -> str:
-    """Return what a RUN mounts instead of a stage. The caller builds that stage, and puts its image's ID there."""
-    return f"mounted-stage-{stage.index}"
-
-
 class _Translator:
     def __init__(self, dockerfile: syntax.Dockerfile, variables: Mapping[str, str], context_dir: Path) -> None:
         self._dockerfile = dockerfile
@@ -87,33 +79,29 @@ class _Translator:
         self._result = TranslatedDockerfile()
 
     def translate(self, target: syntax.BuildStage) -> TranslatedDockerfile:
-        instructions = self._result.instructions
+        preamble = self._result.preamble
+        if syntax.BACKTICK_DIRECTIVE.match("".join(instruction.text for instruction in self._dockerfile.preamble)):
+            preamble.append(Instruction("", "", source="# escape=`\n"))
         for instruction in self._dockerfile.preamble:
-            instructions += self._declare(instruction) if instruction.keyword == "ARG" else [instruction]
-        needed_stages = self._dockerfile.needed_stages(target)
-        for stage in self._dockerfile.stages:
-            # buildah skips the other stages, but they keep their places, because a stage may be named by its index.
-            instructions += self._translate_stage(stage) if stage in needed_stages else [stage.start, *stage.steps]
-        self._result.mounted_stages.sort(key=lambda stage: stage.index)
+            if instruction.keyword:
+                preamble += self._declare(instruction) if instruction.keyword == "ARG" else [instruction]
+        for stage in self._dockerfile.needed_stages(target):
+            self._result.steps_by_stage[stage.index] = list(self._translate_stage(stage))
         return self._result
 
     def _translate_stage(self, stage: syntax.BuildStage) -> Iterator[Instruction]:
-        if parent := self._dockerfile.find_stage(stage.base, before=stage.index):
-            # Docker ignores the case of a stage's name, and buildah does not.
-            yield stage.start.changed(arguments=" ".join([parent.name, *stage.start.arguments.split()[1:]]))
-        else:
-            yield stage.start
-        steps = _with_volumes_last([step for step in stage.steps if step.keyword])
+        # The stages that start from this one have its ONBUILD steps already. See `base_images.resolve`.
+        steps = _with_settings_last([step for step in stage.steps if step.keyword not in ("", "ONBUILD")])
         for index, original in enumerate(steps):
             step = _without_error_messages(original)
             if step.keyword == "ARG":
-                yield from self._declare(step)
-                yield from self._argument_key(step)
+                for declaration in self._declare(step):
+                    yield declaration
+                    yield from segments.label_with_value(declaration)
             elif step.keyword == "RUN":
-                yield from _heredoc_key(step)
-                yield self._translate_run(step, stage)
+                yield self._translate_run(step)
             elif step.keyword in ("COPY", "ADD"):
-                yield self._translate_copy(step, stage)
+                yield self._translate_copy(step)
             else:
                 yield step
             if step.keyword == "WORKDIR" and not _begins_with_run(steps[index + 1 :]):
@@ -143,32 +131,9 @@ class _Translator:
             return [Instruction("ARG", word) for word in declaration.words()]
         return [declaration]
 
-    def _argument_key(self, declaration: Instruction) -> list[Instruction]:
-        """Make the cache depend on the values of an ARG.
-
-        buildah looks up RUN with the values of the arguments, but every other instruction only by its text. After
-        `ARG V` and `ENV V=$V`, the image would keep the value of an earlier build.
-        """
-        names = list(syntax.declared_arguments(declaration))
-        reference = re.compile(rf"\$\{{?(?:{'|'.join(map(re.escape, names))})\b")
-        steps = (step for stage in self._dockerfile.stages for step in stage.steps)
-        if not any(reference.search(step.text) for step in steps if step.keyword not in ("", "RUN")):
-            return []
-        # `ARG V` takes its value from a global `ARG V` before the first FROM, whose default may use other global
-        # arguments. In that case, the key covers all of them. Otherwise it omits them, so that a change of one keeps
-        # this step cached.
-        preamble = self._dockerfile.preamble
-        global_names = [name for instruction in preamble for name in syntax.declared_arguments(instruction)]
-        if set(global_names).isdisjoint(names):
-            preamble = []
-        else:
-            names += global_names
-        texts = [instruction.line for instruction in (*preamble, declaration)]
-        return [_cache_key([texts, [self._variables.get(name) for name in names]])]
-
     # RUN
 
-    def _translate_run(self, run: Instruction, stage: syntax.BuildStage) -> Instruction:
+    def _translate_run(self, run: Instruction) -> Instruction:
         mounts = []
         prelude = ""
         for mount in run.mounts():
@@ -177,7 +142,7 @@ class _Translator:
                 mounts += secret_mounts
                 prelude += command
             else:
-                mounts.append(self._translate_mount(mount, stage))
+                mounts.append(self._translate_mount(mount))
         if _is_script(run) and run.heredocs[0].body.startswith("#!"):
             # buildah mounts such a script below /dev, where a step in a chroot cannot see it.
             name = self._store_heredoc(_content(run.heredocs[0]))
@@ -186,7 +151,7 @@ class _Translator:
         mount_flags = [_mount_flag(mount) for mount in mounts]
         return _prepend(prelude, run).changed(flags=mount_flags + run.flags_except("--mount"))
 
-    def _translate_mount(self, mount: dict[str, str], stage: syntax.BuildStage) -> dict[str, str]:
+    def _translate_mount(self, mount: dict[str, str]) -> dict[str, str]:
         """Return the options of a mount in buildah's spelling."""
         options = {name: value for name, value in mount.items() if name not in ("readonly", "rw")}
         if "readonly" in mount or "rw" in mount:  # buildah accepts no value for these.
@@ -196,15 +161,8 @@ class _Translator:
             options["tmpfs-size"] = options.pop("size")
         if options.get("sharing") == "private":  # An app runs one build at a time, so nothing else has the lock.
             options["sharing"] = "locked"
-        if mounted_stage := self._dockerfile.find_stage(options.get("from", ""), before=stage.index):
-            # buildah's cache key of this step does not cover the mounted files. It only repeats the step if it has just
-            # built a step of that stage. But the stage may come from the cache with other files, for example if an
-            # earlier build of it has failed later on. So we mount the stage's image by its ID, which is in the key.
-            options["from"] = mounted_stage_alias(mounted_stage)
-            if mounted_stage not in self._result.mounted_stages:
-                self._result.mounted_stages.append(mounted_stage)
-        elif options["type"] == "bind" and "from" not in options and "source" in options:
-            # For a symbolic link, the cache key would cover only the link, and not the mounted files.
+        if options["type"] == "bind" and "from" not in options and "source" in options:
+            # With a symbolic link as its source, the step would be repeated after every change of the context.
             source = self._context_dir / options["source"].lstrip("/")
             real_source = Path(os.path.realpath(source))
             if source.is_symlink() and real_source.is_relative_to(self._context_dir):
@@ -239,13 +197,10 @@ class _Translator:
 
     # COPY and ADD
 
-    def _translate_copy(self, copy: Instruction, stage: syntax.BuildStage) -> Instruction:
+    def _translate_copy(self, copy: Instruction) -> Instruction:
         if len(copy.words()) < 2:  # buildah reports that the source or the destination is missing.
             return copy
         copy = copy.changed(flags=copy.flags_except("--link"))  # It is only a hint for BuildKit's cache.
-        for reference in copy.values_of("--from"):
-            if source_stage := self._dockerfile.find_stage(reference, before=stage.index):
-                copy = copy.changed(flags=[f"--from={source_stage.name}", *copy.flags_except("--from")])
         copy = self._translate_mode(_translate_unpack(copy))
         if len(copy.words()) == 2 and copy.heredocs and not copy.heredocs[0].body:
             # buildah would write a line feed into the empty file.
@@ -272,7 +227,7 @@ class _Translator:
             return copy.changed(flags=[f"--chmod={file_mode:o}", *other_flags])
         # Copy from a context that has these modes already. Its files are one level down, because buildah would
         # otherwise apply their `.dockerignore` again, by its own rules.
-        name = f"chmod-{mode.encode().hex()}"
+        name = f"{COPIED_CONTEXT_PREFIX}{mode.encode().hex()}"
         files_dir = self._add_context(name) / "files"
         if not files_dir.exists():
             shutil.copytree(self._context_dir, files_dir, symlinks=True)
@@ -286,29 +241,24 @@ def _digest(value: object) -> str:
     return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:32]
 
 
-def _cache_key(inputs: object) -> Instruction:
-    """Return an instruction that has no effect, except that the later steps are built again if `inputs` change."""
-    return Instruction("LABEL", f"hostd.cache-key={_digest(inputs)}")
-
-
-def _heredoc_key(run: Instruction) -> list[Instruction]:
-    """Buildah's cache key omits the white space at both ends of a heredoc, although the command reads it."""
-    bodies = [heredoc.body for heredoc in run.heredocs]
-    is_covered = _is_script(run) or all(body == f"{body.strip()}\n" for body in bodies)
-    return [] if is_covered else [_cache_key(bodies)]
-
-
 def _is_true(value: str) -> bool:
     """Read a boolean option of a mount or a flag. One without a value is true."""
     return value.lower() not in ("false", "f", "0")
 
 
-def _with_volumes_last(steps: Sequence[Instruction]) -> list[Instruction]:
-    """Move each VOLUME to the end of its stage, unless it has variables, which might change on the way.
+def _with_settings_last(steps: Sequence[Instruction]) -> list[Instruction]:
+    """Move the instructions that only concern the running container to the end of their stage.
 
-    buildah creates a missing volume for root before the next RUN, which then cannot create it for its own user.
+    They then share one segment. In a later segment than CMD, ENTRYPOINT would take the CMD for inherited and clear it.
+    buildah also creates a missing VOLUME for root before the next RUN, which then cannot create it for its own user.
+    A VOLUME with variables stays, because these might change on the way.
     """
-    return sorted(steps, key=lambda step: step.keyword == "VOLUME" and "$" not in step.arguments)
+
+    def is_setting(step: Instruction) -> bool:
+        is_plain_volume = step.keyword == "VOLUME" and "$" not in step.arguments
+        return is_plain_volume or step.keyword in ("CMD", "ENTRYPOINT", "HEALTHCHECK")
+
+    return sorted(steps, key=is_setting)
 
 
 def _begins_with_run(steps: Sequence[Instruction]) -> bool:
@@ -319,7 +269,7 @@ def _begins_with_run(steps: Sequence[Instruction]) -> bool:
 
 def _without_error_messages(step: Instruction) -> Instruction:
     """Shorten `${NAME:?MESSAGE}` to `${NAME:?}`. buildah would take the message as a default value."""
-    if step.keyword in ("RUN", "CMD", "ENTRYPOINT", "HEALTHCHECK", "ONBUILD"):  # A shell expands these.
+    if step.keyword in ("RUN", "CMD", "ENTRYPOINT", "HEALTHCHECK"):  # A shell expands these.
         return step
     return step.changed(arguments=_REQUIRED_VARIABLE.sub(r"\1}", step.arguments))
 

@@ -28,7 +28,6 @@ MODERN_YARN = "@yarnpkg/cli-dist"
 _EXACT_VERSION = re.compile(r"\d+\.\d+\.\d+\S*")
 _VERSION_RANGE = re.compile(r"[\d~^<>=*][\w .|~^<>=*-]*")
 _LOCKED_PNPM = re.compile(r"packageManagerDependencies:\n(?: {6}.*\n)*? {6}pnpm:\n.*\n +version: (\d[\w.-]*)")
-_FIRST_NODE_WITH_NPM_11 = 24
 _PACKAGE_MANAGER_FIELD = re.compile(r"(npm|yarn|pnpm|bun)@(\d[\w.-]*)(?:\+(sha(?:1|224|256|384|512))\.([0-9a-f]+))?")
 
 
@@ -110,18 +109,21 @@ def _compatible_versions(name: str, lock: str) -> tuple[str, str]:
 
 
 def ensure_package_manager(
-    ctx: context.BuildContext, root: Path, manager: PackageManager, node_version: str
+    ctx: context.BuildContext, root: Path, manager: PackageManager, node: runtime.NodeRuntime
 ) -> PackageManager:
     """Install the package manager in the app and return it with its exact version. Raises `BuildError`."""
     if manager.name == "yarn" and (script := yarn_setting(root, "yarnPath")):
         return _link_committed_yarn(root / script, ctx.app / runtime.NODE_DIR)
     if manager.name == "npm":
-        if not manager.version and runtime.major_of(node_version) >= _FIRST_NODE_WITH_NPM_11:
-            manager = replace(manager, version="11.x")  # npm 10 finds many lock files of later versions out of date.
-        stack_version = runtime.npm_version(ctx)
-        if not manager.version or runtime.matching_versions([stack_version], [manager.version], ctx)[0]:
-            output.step(f"Using npm {stack_version}")
-            return replace(manager, version=stack_version)
+        own_version = runtime.npm_version(node.prefix)
+        version = own_version or runtime.stack_npm_version(ctx)
+        if not manager.version or runtime.matching_versions([version], [manager.version], ctx)[0]:
+            for name in ("npm", "npx") if own_version else ():
+                link = ctx.app / runtime.NODE_DIR / "bin" / name
+                link.parent.mkdir(parents=True, exist_ok=True)
+                link.symlink_to(node.prefix / "bin" / name)
+            output.step(f"Using npm {version}")
+            return replace(manager, version=version)
     version = install_tool(ctx, manager)
     output.step(f"Using {manager.name} {version}")
     return replace(manager, version=version)
@@ -202,7 +204,7 @@ def _download_manager(ctx: context.BuildContext, manager: PackageManager, cache_
     (archive,) = staging_dir.glob("*.tgz")
     _verify_checksum(manager, archive)
     if manager.package == "npm":
-        _unpack_npm(ctx, archive, staging_dir / "new")
+        unpack_npm(ctx, archive, staging_dir / "new")
     else:
         npm("install", "--global", "--prefix", "new", f"./{archive.name}")
     shutil.rmtree(cache_entry, ignore_errors=True)
@@ -210,13 +212,17 @@ def _download_manager(ctx: context.BuildContext, manager: PackageManager, cache_
     (staging_dir / "new").rename(cache_entry)
 
 
-def _unpack_npm(ctx: context.BuildContext, archive: Path, prefix: Path) -> None:
-    """Install npm with tar, which is thirty times as fast as npm itself. The archive bundles its dependencies."""
-    package_dir = prefix / "lib/node_modules/npm"
-    package_dir.mkdir(parents=True)
+def unpack_package(ctx: context.BuildContext, archive: Path, directory: Path) -> None:
+    """Unpack the archive of an npm package into a directory. Raises `BuildError`."""
+    directory.mkdir(parents=True, exist_ok=True)
     command = ["tar", "--extract", "--gzip", "--no-same-owner", "--strip-components=1", f"--file={archive}"]
-    ctx.run(command, "Failed to unpack npm", cwd=package_dir)
-    (prefix / "bin").mkdir()
+    ctx.run(command, f"Failed to unpack {archive.name}", cwd=directory)
+
+
+def unpack_npm(ctx: context.BuildContext, archive: Path, prefix: Path) -> None:
+    """Install npm with tar, which is thirty times as fast as npm itself. The archive bundles its dependencies."""
+    unpack_package(ctx, archive, prefix / "lib/node_modules/npm")
+    (prefix / "bin").mkdir(exist_ok=True)
     for name in ("npm", "npx"):
         (prefix / "bin" / name).symlink_to(f"../lib/node_modules/npm/bin/{name}-cli.js")
 

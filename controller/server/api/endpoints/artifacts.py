@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
@@ -17,13 +18,16 @@ from controller.model.endpoints.artifacts import (
     GET_REGISTRY,
     LIST_ARTIFACTS,
     LIST_REGISTRIES,
+    UNPACK_LAYERS,
 )
 from controller.model.releases import Artifact, NewArtifact
+from controller.model.shared_layers import SHARED_ID_PREFIX
 from controller.server import registries
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.pulls import check_login
 from controller.state import validation
 from discovery import clock
+from discovery.kit.supervisor import run_all
 from hostd.types.images import ImageDefaults
 
 endpoints = EndpointGroup()
@@ -32,6 +36,8 @@ endpoints = EndpointGroup()
 @endpoints.add(LIST_ARTIFACTS)
 async def list_artifacts(request: ApiRequest[None]) -> list[Artifact]:
     """List images and slugs."""
+    if request.http.query_flag("shared"):  # A build fetches again what it does not find here.
+        return list((await tables.ARTIFACTS.list(request.backend.store.raw, SHARED_ID_PREFIX)).readable.values())
     # git-receive deletes the blobs that this list does not refer to, so it must never skip a record.
     return list((await tables.ARTIFACTS.list(request.backend.store.raw)).complete().values())
 
@@ -40,6 +46,21 @@ async def list_artifacts(request: ApiRequest[None]) -> list[Artifact]:
 async def create_artifact(request: ApiRequest[NewArtifact]) -> Artifact:
     """Register an image or a slug."""
     return await request.backend.store.create_artifact(validation.validate_artifact(request.body, clock.now_s()))
+
+
+@endpoints.add(UNPACK_LAYERS)
+async def unpack_layers(request: ApiRequest[NewArtifact]) -> None:
+    """Unpack the layers of an unfinished build on the nodes that will probably run the app's next release.
+
+    Those are the nodes of its running jobs, or else the node of its last job, which is the build.
+    """
+    request.audit.kind = "read"  # A build sends this for each layer, and it changes only the caches of nodes.
+    validation.check_layers(request.body.layers)
+    hosts = request.backend.hosts
+    jobs = sorted(hosts.jobs_of(request.app.id), key=lambda job: job.created_at)
+    running_jobs = [job for job in jobs if job.status == "running" and job.spec.labels.get("type")]
+    host_ids = {job.host_id for job in running_jobs or jobs[-1:]} & hosts.by_id.keys()
+    await run_all(*(hosts.by_id[id].client.unpack_layers(request.body.layers) for id in host_ids))
 
 
 @endpoints.add(GET_ARTIFACT)
@@ -75,9 +96,12 @@ async def get_registry(request: ApiRequest[None]) -> ImageRegistry:
 async def change_registry(request: ApiRequest[RegistryChange]) -> ImageRegistry:
     """Change the login, the mirror or the TLS settings of an image registry."""
     backend, registry = request.backend, await _requested_registry(request)
-    if request.body.password:
-        await check_login(backend.store, backend.hosts, backend.jobs, registries.with_change(registry, request.body))
-    return (await registries.change_registry(backend.store, registry.host, request.body)).without_password()
+    change = request.body
+    if change.team_id is not UNSET:
+        change = replace(change, team_id=(await request.find_team(change.team_id)).id)
+    if change.password:
+        await check_login(backend.store, backend.hosts, backend.jobs, registries.with_change(registry, change))
+    return (await registries.change_registry(backend.store, registry.host, change)).without_password()
 
 
 async def _requested_registry(request: ApiRequest[Any]) -> StoredRegistry:

@@ -209,7 +209,7 @@ async def _image_notices(request: ApiRequest[Any], apps: Sequence[App], images: 
         with suppress(ServiceError):
             async with backend.compose.turn(request.principal.name):
                 current = await pulls.current_digests(
-                    backend.store, backend.hosts, backend.jobs, sorted(dict(deployed))
+                    backend.store, backend.hosts, backend.jobs, apps[0].team_id or "", sorted(dict(deployed))
                 )
     return tuple(
         f"{reference} has a newer image ({current[reference][:19]}); only --pull deploys it"

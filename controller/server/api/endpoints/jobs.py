@@ -49,7 +49,7 @@ async def run_job(request: ApiRequest[NewJob]) -> AppJob:
     store, app, new = request.backend.store, request.app, request.body
     if new.release_id and RELEASE_PROCESS in (new.labels.get("purpose"), new.process_type):
         await check_rehearsed(store, app, await store.release(app.id, new.release_id))
-    files = await registry_files(request.backend.store, request.body)
+    files = await registry_files(store, app.team_id or "", new)
     is_script = new.labels.get("purpose") in (RELEASE_PROCESS, POSTDEPLOY_PURPOSE)
     is_deploy_job = is_script or new.labels.get("purpose") == "build"
     if request.body.inherits_env and not is_deploy_job and (references := references_in(request.body.env)):

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from buildpack.receive.pipeline.build import Builder
 from buildpack.receive.pipeline.release import Releaser
 from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource, ProgressCallback
 from buildpack.receive.setup.app_json import AppJson
 from buildpack.types import BuildResult
+from controller.blobstore import daemon
+from controller.blobstore.client import BlobClient
 from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App, NewApp
@@ -99,3 +103,13 @@ async def deploy_code(
     assert release is not None
     assert release.number == outcome.release_number
     return release
+
+
+@pytest.fixture
+async def builder(tmp_path: Path, push_client: ControllerClient, settings: BuildSettings) -> AsyncIterator[Builder]:
+    environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_DATA": str(tmp_path), "BLOBSTORE_RESERVE_MIB": "0"}
+    async with daemon.running(environment, "127.0.0.1") as port:
+        blobstore = BlobClient(f"http://127.0.0.1:{port}", "key")
+        blobstore.layer_url = "http://blobstore.discoverd/{}".format  # type: ignore[method-assign]  # as in a cluster
+        yield Builder(push_client, blobstore, settings)
+        assert not list(tmp_path.glob("temp/*"))

@@ -49,6 +49,7 @@ from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Unavailable
 from hostd.types.jobs import JobSpec
 from tests.buildpack.receive.pipeline.conftest import ProgressLines, new_source, next_job
+from tests.buildpack.receive.pipeline.jobs import CONTENT, DIGEST, IMAGE_FIELDS, LAYER_FIELDS, SLUG_FIELDS, finish_job
 from tests.controller.blobstore.support import upload
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
@@ -58,39 +59,12 @@ from tests.rootfs.ociimages import sha256_digest
 from tests.rootfs.tars import file, tar_of
 from tests.support.memory_store import MemoryDiscovery
 
-CONTENT, DIGEST = b"layer", sha256_digest(b"layer")
-SLUG_FIELDS: dict[str, Any] = {"digest": DIGEST, "media_type": "application/vnd.oci.image.layer.v1.tar+zstd"}
-LAYER_FIELDS = {**SLUG_FIELDS, "size_bytes": 1, "unpacked_max_bytes": 7}
-IMAGE_FIELDS: dict[str, Any] = {"layers": [LAYER_FIELDS], "image": {"cmd": ["serve"]}}
 DEPENDENCIES = (b"runtime", b"development")
 DEPENDENCY_FIELDS: dict[str, Any] = {
     **SLUG_FIELDS,
     "dependency_layers": [{**LAYER_FIELDS, "digest": sha256_digest(content)} for content in DEPENDENCIES],
     "released_layer_count": 1,
 }
-
-
-@pytest.fixture
-async def builder(tmp_path: Path, push_client: ControllerClient, settings: BuildSettings) -> AsyncIterator[Builder]:
-    environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_DATA": str(tmp_path), "BLOBSTORE_RESERVE_MIB": "0"}
-    async with daemon.running(environment, "127.0.0.1") as port:
-        blobstore = BlobClient(f"http://127.0.0.1:{port}", "key")
-        blobstore.layer_url = "http://blobstore.discoverd/{}".format  # type: ignore[method-assign]  # as in a cluster
-        yield Builder(push_client, blobstore, settings)
-        assert not list(tmp_path.glob("temp/*"))
-
-
-async def finish_job(host: FakeHost, exit_status: int = 0, **result: Any) -> JobSpec:
-    """End the next job after it has uploaded the slug or layer that `result` describes, and then `result` itself."""
-    spec = await next_job(host)
-    if "digest" in result:
-        await upload(spec.env["SLUG_URL"], CONTENT)
-    if "layers" in result and DIGEST not in spec.env["KNOWN_LAYERS"]:
-        await upload(spec.env["LAYERS_URL"].replace("?", "--0?"), CONTENT)
-    if result:
-        await upload(spec.env["RESULT_URL"], json.dumps({"buildpack": "Test", "processes": {}, **result}).encode())
-    host.end(spec.id, status="crashed" if exit_status else "done", exit_status=exit_status)
-    return spec
 
 
 async def test_app_json_is_applied_before_the_first_build(
@@ -238,12 +212,14 @@ async def test_build_of_a_review_app_names_the_variables_that_it_lacks(
     assert f"-----> {review.name} lacks these variables of its template: NEW" in report
 
 
-async def test_dockerfile_build_restarts_after_its_private_images_are_pulled(
+async def test_dockerfile_build_restarts_after_its_base_images_are_pulled(
     builder: Builder, client: FullControllerClient, host: FakeHost, app: App, report: ProgressLines
 ) -> None:
     async def run_jobs() -> list[JobSpec]:
         first = await finish_job(host, required_images=["private.test/base"])
-        return [first, await finish_job(host), await finish_job(host, **IMAGE_FIELDS)]
+        base_image = {"reference": "private.test/base", "identity": DIGEST, "is_private": True}
+        pull = await finish_job(host, layers=[LAYER_FIELDS], base_image=base_image)
+        return [first, pull, await finish_job(host, **IMAGE_FIELDS)]
 
     release = await new_release(client, app, env={"DOCKERFILE_PATH": "web.docker"})
     await client.create_deployment(app.id, NewDeployment(release_id=release.id))
@@ -251,8 +227,8 @@ async def test_dockerfile_build_restarts_after_its_private_images_are_pulled(
     source = new_source(app, '{"env": {"REQUIRED_ONLY_AT_THE_FIRST_DEPLOY": null}}')
     output, (first, pull, second) = await asyncio.gather(builder.build(source, report), run_jobs())
     assert [first.args, pull.args, second.args] == [BUILD_COMMAND, PULL_COMMAND, BUILD_COMMAND]
-    assert (pull.env["PULL_BASES"], pull.volumes) == ('["private.test/base"]', first.volumes)
-    assert ["HAS_PULLED_IMAGES" in spec.env for spec in (first, second)] == [False, True]
+    assert (pull.env["PULL_BASE"], pull.volumes) == ("private.test/base", ())
+    assert [bool(spec.image_mounts) for spec in (first, second)] == [False, True]
     assert [volume.size_bytes for volume in first.volumes] == [30 * 2**30]
     assert output.result.image
 

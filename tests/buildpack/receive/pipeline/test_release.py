@@ -32,7 +32,6 @@ from controller.model.endpoints.review_apps import LIST_REVIEW_RESOURCES
 from controller.model.endpoints.routes import LIST_ROUTES, REMOVE_ROUTE
 from controller.model.errors import AppNotServing, DeploymentFailed
 from controller.model.forks import ForkAllowance, ForkSettings
-from controller.model.jobs import NewJob
 from controller.model.release_history import process_notices
 from controller.model.releases import (
     DETECTED_PORT_META_KEY,
@@ -352,11 +351,11 @@ def test_notices_ignore_the_release_command_and_types_with_their_own_check() -> 
     assert advice.endswith("To keep it: flynn -a shop volume add data:/_")
 
 
-def test_pull_jobs_cannot_mount_and_have_their_own_memory_limit() -> None:
-    build = NewJob(args=("build",), can_bind_mount=True, env={"APP_ENV": "{}"}, resources=Resources(pids_max=7))
-    for job in (images.image_pull_job(build, "a"), images.base_pull_job(build, ("a",))):
-        assert (job.can_bind_mount, "APP_ENV" in job.env) == (False, False)
-        assert job.resources == Resources(pids_max=7, memory_bytes=512 * 2**20)
+def test_pull_job_cannot_mount_and_has_its_own_memory_limit() -> None:
+    settings = BuildSettings(build_artifact="build", stack_artifact="stack", pids_max=7)
+    job = images.pull_job(settings, {"PULL_BASE": "a"})
+    assert (job.can_bind_mount, job.volumes, job.inherits_env, job.env) == (False, (), False, {"PULL_BASE": "a"})
+    assert (job.resources.pids_max, job.resources.memory_bytes) == (7, 512 * 2**20)
 
 
 @pytest.mark.parametrize(("port", "release_count"), [(3000, 2), (9229, 1)])

@@ -17,6 +17,7 @@ from controller.model.endpoints.deletion import RESTORE_APP
 from controller.model.errors import AppHasVolumes, ArtifactNotFound
 from controller.model.jobs import NewJob
 from controller.model.releases import Artifact, NewArtifact, NewRelease, Release
+from controller.model.shared_layers import BUILT_WITH_META_KEY
 from controller.model.ssh_keys import NewSshKey
 from controller.state.fleet.ports import PortReservations
 from controller.state.history_records import HISTORY_S
@@ -271,6 +272,31 @@ async def test_sweep_keeps_active_and_new_releases_and_the_rollback_target(
         "new",
         "uploaded",
     }
+
+
+async def test_shared_artifacts_are_kept_for_the_slugs_and_builds_that_may_need_them(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    async def remaining_ids() -> set[str]:
+        await collector.sweep()
+        await asyncio.sleep(gc.SLUG_MIN_AGE_S + 1)
+        await collector.sweep()
+        return {item.id for item in await list_of(store.raw, tables.ARTIFACTS.prefix, Artifact)}
+
+    await store.create_app(replace(APP, release_id=RELEASE.id))
+    for id in ("shared-runtime", "shared-tool", "shared-unused", "shared-of-old-slug"):
+        await store.create_artifact(Artifact(id=id, kind="slug", layers=()))
+    for id, shared_id in (("slug", "shared-tool"), ("old-slug", "shared-of-old-slug")):
+        await store.create_artifact(Artifact(id=id, kind="slug", layers=(), meta={BUILT_WITH_META_KEY: shared_id}))
+    await store.create_release(replace(RELEASE, artifact_ids=("shared-runtime", "slug")))
+    lock_key = tables.PUSH_LOCKS.key(f"{OTHER_APP.id}/build")
+    await store.raw.put(lock_key, b"a build")
+    needed_ids = {"slug", "shared-runtime", "shared-tool"}
+    async with tracking(store, host) as (desired, hosts):
+        collector = gc.ReleaseCollector(store, desired, hosts)
+        assert await remaining_ids() == needed_ids | {"shared-unused", "shared-of-old-slug"}
+        await store.raw.delete(lock_key)
+        assert await remaining_ids() == needed_ids
 
 
 async def test_only_old_finished_deployments_are_removed(store: ControllerStore, host: FakeHost) -> None:

@@ -31,7 +31,7 @@ def expected_status(endpoint: ApiEndpoint, grant: RoleGrant, scope: str, *, is_o
     kind = object_kind(endpoint)
     if kind and scope != "cluster" and (not is_own or (scope == "app" and kind in ("team", "deleted_app"))):
         return 404
-    if role == "git-receive" or (is_token and "person" in flags):
+    if role in ("git-receive", "cluster-key") or (is_token and "person" in flags):
         return 403
     if role in ("public", "authenticated"):
         return REACHED

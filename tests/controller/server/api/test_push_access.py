@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -15,14 +16,16 @@ from controller.daemon import ControllerDaemon
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, NewApp
 from controller.model.builds import BUILD_COMMAND, PULL_COMMAND, BuiltCode, NewCodeDeploy, RegistryChange
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.artifacts import LIST_ARTIFACTS, UNPACK_LAYERS
+from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES
 from controller.model.endpoints.builds import DEPLOY_CODE
 from controller.model.endpoints.changes import WATCH_CHANGE
 from controller.model.jobs import POSTDEPLOY_PURPOSE, NewJob
 from controller.model.releases import RELEASE_COMMAND, STAGED_ON_META_KEY, NewArtifact, ProcessType
 from controller.server.pulls import registry_files
 from controller.server.registries import change_registry
-from discovery.wire.errors import Forbidden
-from hostd.types.images import LayerRef
+from discovery.wire.errors import Forbidden, Invalid
+from hostd.types.images import ImageMount, LayerRef
 from hostd.types.volumes import VolumeMount
 from tests.buildpack.receive.pipeline.conftest import deploy_code
 from tests.controller.client import FullControllerClient
@@ -112,7 +115,7 @@ async def test_only_an_unmodified_pull_job_gets_registry_passwords(
     )
 
     async def sees_password(job: NewJob) -> bool:
-        return any("opensesame" in file.content for file in await registry_files(controller.store, job))
+        return any("opensesame" in file.content for file in await registry_files(controller.store, "", job))
 
     assert await sees_password(pull_job)
     await change_registry(controller.store, "docker.io", RegistryChange(mirror="example.test/hub"))
@@ -124,14 +127,20 @@ async def test_only_an_unmodified_pull_job_gets_registry_passwords(
         ("example.test:5000/app", False),
         ('"', False),
     ):
-        for env in ({"PULL_IMAGE": reference}, {"PULL_BASES": f'["other.test/a", "{reference}"]'}):
+        for env in (
+            {"PULL_IMAGE": reference},
+            {"PULL_BASE": reference},
+            {"PULL_BASES": f'["other.test/a", "{reference}"]'},
+        ):
             assert await sees_password(replace(pull_job, env=env)) is is_needed, env
     await push_client.run_job(app.id, pull_job)
     changes: list[dict[str, Any]] = [
         {"args": BUILD_COMMAND},
         {"env": {"PYTHONPATH": "/cache"}},
         {"inherits_env": True},
+        {"image_mounts": (ImageMount(path="/usr/bin", layers=LAYERS),)},
         {"artifact_ids": (slug.id,)},
+        {"artifact_ids": (*pull_job.artifact_ids, slug.id)},
         {"volumes": (VolumeMount(name="build-cache", path="/usr/bin"),)},
     ]
     for change in changes:
@@ -181,3 +190,25 @@ async def test_push_key_cannot_extend_a_job_or_stage_settings(
     assert not last.outcome.error
     assert STAGED_ON_META_KEY not in (await client.current_release(deployed.id)).meta
     assert not any("marker" in spec.args for spec in host.starts)
+
+
+async def test_push_key_chooses_ids_only_for_shared_slugs(push_client: FullControllerClient) -> None:
+    await push_client.create_artifact(NewArtifact(kind="slug", layers=LAYERS))
+    shared = await push_client.create_artifact(NewArtifact(id="shared-a", kind="slug", layers=LAYERS))
+    assert await push_client.send(LIST_ARTIFACTS(query={"shared": "true"})) == [shared]
+    with pytest.raises(Forbidden):
+        await push_client.create_artifact(NewArtifact(id="shared-b", kind="image", layers=LAYERS))
+
+
+async def test_layers_are_unpacked_on_the_apps_node_without_an_audit_entry(
+    client: FullControllerClient, push_client: FullControllerClient, host: FakeHost
+) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    await push_client.run_job(app.id, new_build_job((await new_release(client, app)).artifact_ids))
+    await asyncio.sleep(1)
+    entries = await client.send(LIST_AUDIT_ENTRIES())
+    await push_client.send(UNPACK_LAYERS(app.id, body=NewArtifact(kind="slug", layers=LAYERS)))
+    foreign_layers = (replace(LAYERS[0], url="http://169.254.169.254/"),)
+    with pytest.raises(Invalid, match="layer URL"):
+        await push_client.send(UNPACK_LAYERS(app.id, body=NewArtifact(kind="slug", layers=foreign_layers)))
+    assert (host.unpacked_layers, await client.send(LIST_AUDIT_ENTRIES())) == ([LAYERS], entries)

@@ -174,6 +174,7 @@ async def test_roles_cannot_be_ambiguous_or_taken_from_a_stronger_user(
             (f"POST {APP}", {"meta": {REVIEW_COPY_META_KEY: "db"}}, Forbidden),
         ],
     )
+    image_mount = {"path": "/private", "layers": [{"digest": f"sha256:{'a' * 64}", "size_bytes": 1}]}
     grants = [replace(ROOT_GRANT, team_id=team["id"]) for team in teams]
     grants.append(replace(ROOT_GRANT, app_id=(await call(f"GET {APP}"))["id"]))
     await assert_refused(
@@ -184,6 +185,7 @@ async def test_roles_cannot_be_ambiguous_or_taken_from_a_stronger_user(
             (f"PUT {APP}/team", {"team": "a"}, Forbidden),
             (f"POST {APP}/jobs", {"args": BUILD_COMMAND}, Forbidden),
             (f"POST {APP}/jobs", {"args": ["a"], "can_bind_mount": True}, Forbidden),
+            (f"POST {APP}/jobs", {"args": ["a"], "image_mounts": [image_mount]}, Forbidden),
             (f"POST {APP}/jobs", {"args": ["a"], "labels": {"a": "b"}}, Forbidden),
         ],
     )

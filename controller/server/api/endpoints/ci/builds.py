@@ -20,7 +20,14 @@ from controller.model.builds import (
     UploadReceipt,
 )
 from controller.model.changes import Change
-from controller.model.endpoints.builds import CREATE_BUILD, DEPLOY_CODE, DEPLOY_SOURCE, STORE_UPLOAD, UPLOAD_BUILD
+from controller.model.endpoints.builds import (
+    CREATE_BUILD,
+    DEPLOY_CODE,
+    DEPLOY_SOURCE,
+    PLAN_RUNTIMES,
+    STORE_UPLOAD,
+    UPLOAD_BUILD,
+)
 from controller.model.projects import check_single_deploy
 from controller.server.api.endpoints.changes import submit
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
@@ -75,6 +82,12 @@ async def deploy_source(request: ApiRequest[SourceRequest]) -> Change:
 async def deploy_code(request: ApiRequest[NewCodeDeploy]) -> Change:
     """Start a change that deploys the result of a build."""
     return await submit(request, CODE_KIND, request.body.request_id, partial(prepare_code, request.app, request.body))
+
+
+@endpoints.add(PLAN_RUNTIMES)
+async def plan_runtimes(request: ApiRequest[None]) -> SentEvents[BuildEvent]:
+    """Find the newer runtimes on which the current release can run without a build. This deploys nothing."""
+    return await _relay(request, request.backend.builds.plan_runtimes(request.app, request.principal.name))
 
 
 @endpoints.add(STORE_UPLOAD)
