@@ -275,7 +275,10 @@ class RegistryChange(msgspec.Struct, frozen=True, kw_only=True):
     is_insecure: bool | None = None
     ca_pem: TextStr | None = None
     team_id: NameStr | msgspec.UnsetType = msgspec.UNSET
-    """The ID or the name of the only team that may use the new login. A login without this is for all apps."""
+    """The ID or the name of the only team that may use the new login. A login without this is for all apps.
+
+    A team's login can be replaced only by another one for that team, or after a logout.
+    """
 
 
 def build_variables(env: Mapping[str, T]) -> dict[str, T]:

@@ -32,6 +32,12 @@ def with_change(registry: StoredRegistry, change: RegistryChange) -> StoredRegis
     fields = {name: value for name, value in asdict(change).items() if value is not None}
     if change.username is None:  # The team belongs to the login, and changes only with it.
         del fields["team_id"]
+    elif change.username and registry.team_id and change.team_id != registry.team_id:
+        # Whoever only renews a password must not open the login to all apps by forgetting its team.
+        hint = (
+            f"to renew it, name the same team with --team; to replace it, run `flynn registry logout {registry.host}`"
+        )
+        raise Invalid(f"the login to {registry.host} belongs to one team", hint=hint)
     registry = replace(registry, **fields)
     if bool(registry.username) != bool(registry.password):
         raise Invalid(f"a login to {registry.host} needs both a user name and a password")

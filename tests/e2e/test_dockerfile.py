@@ -74,6 +74,7 @@ def test_dockerfile_app_runs_with_its_image_configuration(sandbox: Sandbox) -> N
     first_push = sandbox.run("git", "push", "flynn", "main", cwd=directory)
     assert "-----> Dockerfile app detected" in first_push.text
     assert "=====> Application deployed" in first_push.text
+    assert "create-workdir" not in first_push.text, "the log must show only the user's own steps"
     page = sandbox.curl("dockerized.flynn.test").out
     assert page == "user 1001: Hello Flynn, other, sesame unset\n"
 

@@ -35,7 +35,7 @@ from rootfs.oci.skopeo import Skopeo
 IMAGE_MAX_BYTES = 8 * 1024**3
 _BASE_IMAGE_ADVICE: dict[type[Exception], str] = {
     FetchFailed: "To use a mirror: flynn registry mirror MIRROR --for HOST",
-    AccessDenied: "For a private image: flynn registry login HOST -u USER",
+    AccessDenied: "For a private image, the login must be for all apps or for this app's team. See: flynn registry",
 }
 _PLATFORM = f"linux/{registries.ARCHITECTURE}"
 

@@ -60,7 +60,9 @@ def publish(request: RuntimeSpec, known_identities: Collection[str], work_dir: P
     if installation.identity not in known_identities:
         output.step(f"Storing {request.name} {installation.version} for all apps")
         file = work_dir / "runtime.tar.zst"
-        layer = slug.pack_directory(Path("/"), installation.prefix.lstrip("/"), file)
+        # Without its times, Node.js gives the same layer even if two builds download it at the same moment.
+        keeps_times = request.name != "node"
+        layer = slug.pack_directory(Path("/"), installation.prefix.lstrip("/"), file, keeps_times=keeps_times)
         image.LayerUploader().add(layer, file)
         layers.append(asdict(layer))
     runtime = {"request": asdict(request), "machine": platform.machine(), **asdict(installation)}
@@ -101,7 +103,7 @@ def _download_package(spec: str, failure: str, ctx: context.BuildContext) -> Pat
 def _install_from_conda_forge(
     request: RuntimeSpec, prefix_template: str, known_identities: Collection[str], ctx: context.BuildContext
 ) -> _InstalledRuntime:
-    output.step(f"Looking up {request.name} {request.versions[0]} on conda-forge")
+    output.step(f"Getting {request.name} {request.versions[0]} from conda-forge")
     result_file = ctx.cache / "conda-result.json"
     task = {
         **asdict(request),

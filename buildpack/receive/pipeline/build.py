@@ -281,7 +281,8 @@ class Builder:
         relay = BuildLogRelay(run.source, report)
         for _ in range(_RUNS_MAX):
             known_layers = {**run.current.known_layers, **mounts.base_layers, **run.dependencies}
-            async with self._collector(run.source.app, run.blobs, known_layers) as collector:
+            is_image = run.source.may_be_image
+            async with self._collector(run.source.app, run.blobs, known_layers, is_image=is_image) as collector:
                 result = await self._run_job(run, collector, relay, report)
                 if result.has_stale_dependencies:
                     run = replace(run, dependencies={})
@@ -303,6 +304,7 @@ class Builder:
                 await relay(line)
 
         job = await self.jobs.run(run.source.app, await self._job_request(run), read_line)
+        # A job fails to start if its node cannot fetch or unpack a layer. The build can do without the dependencies.
         if run.dependencies and job.state == "failed" and job.error_code != MemoryShortage.code:
             await report(f"-----> Not reusing the dependencies, because the build could not start: {job.error}")
             return BuildResult(buildpack="", processes={}, has_stale_dependencies=True)
@@ -319,7 +321,7 @@ class Builder:
         blobs = _TemporaryBlobs(await self._blobstore.pick_instance())
         try:
             env = {**variables, **await self._upload_variables(blobs, known, is_image=True)}
-            async with self._collector(app, blobs, known) as collector:
+            async with self._collector(app, blobs, known, is_image=True) as collector:
                 error_lines = []
 
                 async def read_line(line: str) -> None:
@@ -341,15 +343,16 @@ class Builder:
             await self._clean_up(blobs)
 
     def _collector(
-        self, app: App, blobs: _TemporaryBlobs, known: Mapping[str, LayerRef]
+        self, app: App, blobs: _TemporaryBlobs, known: Mapping[str, LayerRef], *, is_image: bool
     ) -> contextlib.aclosing[LayerCollector]:
+        settings = self._settings
         collector = LayerCollector(
             self._blobstore,
             blobs.instance,
             blobs.slug,
             app_id=app.parent_id if app.fork_kind is ForkKind.REVIEW else app.id,  # whose quota is charged
             known=known,
-            unpacked_max_bytes=self._settings.image_unpacked_max_bytes,
+            unpacked_max_bytes=settings.image_unpacked_max_bytes if is_image else settings.slug_unpacked_max_bytes,
             unpack=partial(self._unpack_in_background, app),
         )
         return contextlib.aclosing(collector)

@@ -128,6 +128,8 @@ class LayerCollector:
 
         Raises `AppBuildFailed`, also for a layer that is neither known nor uploaded.
         """
+        # `observe` has limited only the announced layers. This limit is for the whole image, with the known ones.
+        # An image can have the same layer twice, but a node unpacks it once.
         total_bytes = sum(self._known.get(layer.digest, layer).unpacked_max_bytes for layer in set(layers))
         if total_bytes > self._unpacked_max_bytes:
             limit_mib = self._unpacked_max_bytes // MIB

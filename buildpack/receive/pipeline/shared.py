@@ -95,14 +95,21 @@ class SharedArtifacts:
 
     async def fetch_runtime(self, request: RuntimeRequest) -> SharedArtifact[Runtime]:
         """Ask a runtime's source for its current release, and store that if it is new. Raises `AppBuildFailed`."""
-        known = await self._by_identity(item for item in self.runtimes if item.content.request.name == request.name)
+        known = await self._known_runtimes(request.name)
         variables = {"PULL_RUNTIME": msgspec.json.encode(request).decode(), "KNOWN_IDENTITIES": " ".join(known)}
         result, layers = await self._pull(variables)
         assert result.runtime is not None
+        # Another build may have stored the same release during our download. We then use its layers instead of ours.
+        await self.load()
+        known |= await self._known_runtimes(request.name)
+        stored = known.get(result.runtime.identity)
         # Even a known runtime gets a new artifact, whose age tells later builds when its source was last asked.
-        runtime = await self._create(result.runtime, layers or known[result.runtime.identity].layers)
+        runtime = await self._create(result.runtime, stored.layers if stored else layers)
         self.runtimes.insert(0, runtime)
         return runtime
+
+    async def _known_runtimes(self, name: str) -> dict[str, Artifact]:
+        return await self._by_identity(item for item in self.runtimes if item.content.request.name == name)
 
     async def fetch_image(self, reference: str) -> SharedArtifact[BaseImage]:
         """Ask an image's registry for its digest, and store the image if it is new. Raises `AppBuildFailed`.
@@ -162,6 +169,8 @@ class BuildMounts:
         """Start with the current versions of what the previous build used, or else of what other apps use."""
         requests = [runtime.content.request for runtime in self._shared.runtimes if runtime.artifact.id in previous_ids]
         if not previous_ids:
+            # Only the job can tell the language of a new app. Node.js is the one that always needs a shared runtime, so
+            # we mount the version that any app has asked for last. A wrong guess costs one more start of the job.
             name = _PINNED_TOOL if has_dockerfile else "node"
             requests = [item.content.request for item in self._shared.runtimes if item.content.request.name == name][:1]
         await self._start_with(filter(None, map(self._fresh, requests)))
@@ -212,6 +221,7 @@ class BuildMounts:
         for reference in references:
             image = self._images_by_reference[reference] = await self._shared.fetch_image(reference)
             self._requested_ids.add(image.artifact.id)
+            # The IDs include the requested runtimes, so the limit leaves room for those.
             if len(self._requested_ids) > BASE_IMAGES_MAX + RUNTIMES_MAX:
                 raise AppBuildFailed(f"the build needs more than {BASE_IMAGES_MAX} base images")
 

@@ -18,7 +18,7 @@ LIST_ARTIFACTS = JsonEndpoint(
 CREATE_ARTIFACT = JsonEndpoint(
     "POST", UrlPath[()]("/artifacts"), Permission.ARTIFACT_CREATE, body=NewArtifact, response=Artifact
 )
-UNPACK_LAYERS = JsonEndpoint("POST", UrlPath[str]("/apps/{app}/layers"), Permission.ARTIFACT_CREATE, body=NewArtifact)
+UNPACK_LAYERS = JsonEndpoint("POST", UrlPath[str]("/apps/{app}/layers"), Permission.CODE_DEPLOY, body=NewArtifact)
 GET_ARTIFACT = JsonEndpoint("GET", UrlPath[str]("/artifacts/{artifact}"), Permission.ARTIFACT_READ, response=Artifact)
 GET_IMAGE_DEFAULTS = JsonEndpoint(
     "GET",

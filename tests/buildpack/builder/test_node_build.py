@@ -355,6 +355,14 @@ def test_scripts_run_without_dependencies_and_a_matching_npm_is_not_downloaded(t
     assert tools.environment("npm")["NODE_OPTIONS"] == ""
 
 
+def test_pinned_node_is_requested_from_the_cluster_if_the_registry_is_unreachable(tools: FakeBuildTools) -> None:
+    ctx = new_build(tools, {})
+    tools.add("npm", "exit 1")
+    assert runtime.ensure_node_runtime(ctx, "24.3.1", "24.3.1").version == "24.3.1"
+    with pytest.raises(BuildError, match="registry did not answer"):
+        runtime.ensure_node_runtime(new_build(tools, {}), "25", "25")
+
+
 def test_node_18_needs_no_npm_wrapper_and_an_unreachable_registry_is_reported(
     tools: FakeBuildTools, capsys: pytest.CaptureFixture[str]
 ) -> None:

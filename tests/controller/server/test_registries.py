@@ -56,7 +56,7 @@ async def test_changes_are_merged_and_default_settings_are_removed(store: Contro
     assert passwords == {"a.test": "secret", "c.test": "secret"}
 
 
-async def test_login_of_a_team_is_hidden_from_other_teams_until_it_is_replaced(store: ControllerStore) -> None:
+async def test_login_of_a_team_is_hidden_from_other_teams_until_the_logout(store: ControllerStore) -> None:
     async def password_for(team_id: str) -> str:
         return (await registries_of(store, team_id))["a.test"].password
 
@@ -64,5 +64,10 @@ async def test_login_of_a_team_is_hidden_from_other_teams_until_it_is_replaced(s
     await change_registry(store, "a.test", RegistryChange(mirror="m.test"))
     assert [await password_for(team_id) for team_id in ("red", "blue", "")] == ["secret", "", ""]
 
-    await change_registry(store, "a.test", RegistryChange(username="bob", password="shared"))
+    shared_login = RegistryChange(username="bob", password="shared")
+    with pytest.raises(Invalid, match="belongs to one team"):
+        await change_registry(store, "a.test", shared_login)
+    await change_registry(store, "a.test", RegistryChange(username="ann", password="new", team_id="red"))
+    await change_registry(store, "a.test", RegistryChange(username="", password=""))
+    await change_registry(store, "a.test", shared_login)
     assert [await password_for(team_id) for team_id in ("red", "blue", "")] == ["shared"] * 3

@@ -95,7 +95,6 @@ async def test_cluster_key_cannot_change_system_apps(
         ("DELETE", "/apps/{app}/kept-migration"): None,
         ("POST", "/apps/{app}/data-rollbacks"): {},
         ("POST", "/apps/{app}/data-rollbacks/plan"): {},
-        ("POST", "/apps/{app}/layers"): {"kind": "slug", "layers": []},
         ("POST", "/apps/{app}/releases"): NewRelease(artifact_ids=()),
         ("POST", "/apps/{app}/promotions"): {"source": "x", "release_id": "v1"},
         ("PUT", "/apps/{app}/release"): ReleaseRef(release_id="old"),

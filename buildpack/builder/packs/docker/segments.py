@@ -59,7 +59,8 @@ class StageSegment:
 
     Attributes:
         key: Identifies the result. It is empty if the segment must be built every time.
-        family: Like `key`, but without the files that are copied. It is empty if the segment has a RUN.
+        family: Like `key`, but without the files that are copied. If the key has changed, a new result is compared
+            with the earlier ones of its family, and an equal one is used instead. It is empty if the segment has a RUN.
     """
 
     dockerfile: str
@@ -97,7 +98,7 @@ def label_with_value(declaration: Instruction) -> list[Instruction]:
     if "$" not in declaration.arguments:
         return []
     names = syntax.declared_arguments(declaration)
-    return [Instruction("LABEL", f'{_ARGUMENT_LABEL_PREFIX}{name}="${{{name}}}"') for name in names]
+    return [Instruction("LABEL", f'{_ARGUMENT_LABEL_PREFIX}{name}="${{{name}}}"', is_internal=True) for name in names]
 
 
 def repeated_declarations(earlier_steps: Iterable[Instruction], labels: Mapping[str, str]) -> list[Instruction]:
@@ -106,16 +107,16 @@ def repeated_declarations(earlier_steps: Iterable[Instruction], labels: Mapping[
     A default such as `$PATH` would be expanded again, perhaps after an ENV has changed that variable. It is therefore
     replaced with its original value from `labels`, which are those of the parent checkpoint.
     """
-    declarations = []
-    for step in earlier_steps:
-        for name, default in syntax.declared_arguments(step).items():
-            value = labels.get(_ARGUMENT_LABEL_PREFIX + name)
-            if "$" in default and value is not None and "\n" not in value:  # No Dockerfile can spell a line feed.
-                declarations.append(Instruction("ARG", f"{name}={shlex.quote(value)}"))
-                break  # The translation has given each such argument an instruction of its own.
-        else:
-            declarations += [step] if step.keyword == "ARG" else []
-    return declarations
+    return [_with_original_value(step, labels) for step in earlier_steps if step.keyword == "ARG"]
+
+
+def _with_original_value(declaration: Instruction, labels: Mapping[str, str]) -> Instruction:
+    # An ARG with variables has only one name, because `translation` has split those with several.
+    for name, default in syntax.declared_arguments(declaration).items():
+        value = labels.get(_ARGUMENT_LABEL_PREFIX + name)
+        if "$" in default and value is not None and "\n" not in value:  # No Dockerfile can spell a line feed.
+            return Instruction("ARG", f"{name}={shlex.quote(value)}")
+    return declaration
 
 
 def multiline_defaults(instructions: Iterable[Instruction], labels: Mapping[str, str]) -> dict[str, str]:

@@ -8,6 +8,7 @@ Source: buildah-build(1).
 
 from __future__ import annotations
 
+import itertools
 import re
 import secrets
 from collections.abc import Callable, Mapping, Sequence
@@ -67,10 +68,13 @@ class StageBuilder:
         image_id = self.build(ancestors[-1], on_checkpoint) if ancestors else self._base_ids[stage.base]
         earlier_steps = [step for ancestor in ancestors for step in self._translated.steps_by_stage[ancestor.index]]
         instructions = self._translated.steps_by_stage[stage.index]
-        headings = self._headings(stage, [stage.start, *instructions])
-        output.tool_line(headings.pop(0))
-        for steps in segments.split([self._describe(instruction) for instruction in instructions]):
+        from_heading, *headings = self._headings(stage, [stage.start, *instructions])
+        if not instructions:
+            output.tool_line(from_heading)
+        for index, steps in enumerate(segments.split([self._describe(instruction) for instruction in instructions])):
             segment = self._plan(stage, image_id, earlier_steps, steps)
+            if index == 0:  # The plan has built the stages that this segment reads, whose steps come first in the log.
+                output.tool_line(from_heading)
             image_id = self._find_or_build(segment, steps, headings[: len(steps)]).image_id
             on_checkpoint(image_id)
             earlier_steps += [step.instruction for step in steps]
@@ -79,11 +83,13 @@ class StageBuilder:
         return image_id
 
     def _headings(self, stage: syntax.BuildStage, instructions: Sequence[syntax.Instruction]) -> list[str]:
-        """Return the lines that announce the steps in the log. buildah's own would count within a segment."""
+        """Return the line that announces each step, or "" for an internal one. buildah would count within a segment."""
         stage_count = len(self._dockerfile.stages)
         prefix = f"[{stage.index + 1}/{stage_count}] " if stage_count > 1 else ""
+        count = sum(not item.is_internal for item in instructions)
+        numbers = itertools.count(1)
         return [
-            f"{prefix}STEP {number}/{len(instructions)}: {item.line}" for number, item in enumerate(instructions, 1)
+            "" if item.is_internal else f"{prefix}STEP {next(numbers)}/{count}: {item.line}" for item in instructions
         ]
 
     def _describe(self, instruction: syntax.Instruction) -> SegmentStep:
@@ -116,9 +122,9 @@ class StageBuilder:
     ) -> Checkpoint:
         checkpoint = self._checkpoints.find(segment)
         if checkpoint:
-            for heading in headings:
+            for heading in filter(None, headings):
                 output.tool_line(heading)
-            output.tool_line("--> Using cache")
+                output.tool_line("--> Using cache")
         else:
             image_id, warnings = self._run_buildah(segment, headings)
             storage = BuildahStorage(self._buildah.root)
@@ -214,4 +220,6 @@ class _SegmentLog:
         if index < 0:
             return None
         is_original = int(step["count"]) == self._step_count  # A repair may have removed a step.
-        return self._headings[index] if is_original and index < len(self._headings) else line
+        if not is_original or index >= len(self._headings):
+            return line
+        return self._headings[index] or None

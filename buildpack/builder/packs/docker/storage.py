@@ -130,10 +130,11 @@ class LayerPublisher:
         storage = BuildahStorage(self._root)
         for layer_id in storage.layer_ids(image_id)[self._published_count :]:
             directory = storage.layer_dir(layer_id)
-            if directory.is_symlink():  # See `base_images`.
+            if directory.is_symlink():
+                # This is the placeholder for a base image. The blob store has its layers, so the file is not read.
                 for layer in self._base_layers[directory.readlink()]:
                     self._uploader.add(layer, self._file)
-            elif any(directory.iterdir()):
+            elif any(directory.iterdir()):  # A segment that only sets variables has an empty layer, which we omit.
                 self._uploader.add(self._exported(storage, layer_id), self._file)
                 self._file.unlink(missing_ok=True)
             self._published_count += 1

@@ -50,7 +50,8 @@ class Heredoc:
 class Instruction:
     """One instruction. A comment or an empty line has an empty `keyword`.
 
-    `source` is the original text. It is empty if hostd has added or changed the instruction.
+    `source` is the original text. It is empty if hostd has added or changed the instruction. With `is_internal`,
+    it stands for nothing that the user wrote, and the log does not show it.
     """
 
     keyword: str
@@ -58,6 +59,7 @@ class Instruction:
     flags: tuple[str, ...] = ()
     heredocs: tuple[Heredoc, ...] = ()
     source: str = ""
+    is_internal: bool = False
 
     @property
     def line(self) -> str:

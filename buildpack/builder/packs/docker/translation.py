@@ -108,7 +108,7 @@ class _Translator:
                 # buildah creates the directory only in the next step that changes files, and gives it to the user or
                 # the `--chown` of that step. A copy of nothing creates it now, for the current user.
                 self._add_context(_WORKDIR_CONTEXT)
-                yield Instruction("COPY", ". /", (f"--from={_WORKDIR_CONTEXT}",))
+                yield Instruction("COPY", ". /", (f"--from={_WORKDIR_CONTEXT}",), is_internal=True)
 
     def _add_context(self, name: str) -> Path:
         directory = self._result.contexts.setdefault(name, self._context_dir.with_name(f"context-{name}"))

@@ -28,6 +28,8 @@ _RUNTIME_LINK = NODE_DIR / "runtime"
 _NPM_NODE_MAJOR_MIN = 18
 _LTS_MAJORS = {"erbium": 12, "fermium": 14, "gallium": 16, "hydrogen": 18, "iron": 20, "jod": 22, "krypton": 24}
 _RELEASE = re.compile(r"\d+\.\d+\.\d+")
+_LATE_MINOR_VERSION = "999.0"
+"""After a major version, this stands for its future releases. A range that accepts it follows that major version."""
 _SETTING_PREFIXES = ("NODE_OPTIONS", "NPM_CONFIG_", "npm_config_", "YARN_")
 
 
@@ -73,6 +75,8 @@ def ensure_node_runtime(ctx: context.BuildContext, version_range: str, declared_
 
     `declared_range` is the app's own, which may be wider. It limits the later updates of the runtime.
     """
+    # An earlier run of this build may have chosen already. But the caller narrows the range when the dependencies need
+    # another major version than that choice.
     request = ctx.shared.last_requested("node")
     if request is None or version_range != declared_range:
         request = _choose(ctx, version_range)
@@ -94,8 +98,11 @@ def _choose(ctx: context.BuildContext, version_range: str) -> RuntimeSpec | None
     if not allowed or _preferred_major(ctx, available) not in newest_by_major(allowed):
         published = published_versions(ctx)
         is_offline = not published
-        available = published or _offline_versions(ctx)
+        available = published or _offline_versions(ctx, version_range)
         allowed = _allowed_versions(ctx, available, version_range)
+    if not allowed and is_offline:
+        message = f"Cannot find a Node.js for {version_range!r}, because the npm registry did not answer"
+        raise BuildError(message, "Check that the nodes can reach that registry, and deploy again.")
     if not allowed:
         raise _version_not_found_error(version_range, available)
     kept_major = ctx.previous.node_major
@@ -103,12 +110,13 @@ def _choose(ctx: context.BuildContext, version_range: str) -> RuntimeSpec | None
         kept_major = major_of(_stack_version(ctx) if _stack_version(ctx) in allowed else allowed[-1])
     default_major = _default_major(available)
     candidates = newest_by_major(allowed)
+    # Prefer the app's current major version, then an LTS (even) one, then the nearest to the default, then the newer.
     major = min(candidates, key=lambda major: (major != kept_major, major % 2, abs(major - default_major), -major))
     version = candidates[major]
     if is_offline and version == _stack_version(ctx):
         return None
     # Apps that follow a major version all make the same request, and so share the daily check for a newer release.
-    follows_major = _allowed_versions(ctx, [f"{major}.999.0"], version_range)
+    follows_major = _allowed_versions(ctx, [f"{major}.{_LATE_MINOR_VERSION}"], version_range)
     return RuntimeSpec("node", (str(major) if follows_major else version,))
 
 
@@ -168,14 +176,18 @@ def _newest_versions(ctx: context.BuildContext) -> Sequence[str]:
     return next((runtime.newest_versions for runtime in reversed(ctx.shared.runtimes) if runtime.newest_versions), ())
 
 
-def _offline_versions(ctx: context.BuildContext) -> list[str]:
+def _offline_versions(ctx: context.BuildContext, version_range: str) -> list[str]:
     """Return the versions that may be available without the registry."""
     output.warn("The npm registry did not list the Node.js versions, so this build may not use the newest one.")
     stack_version = _stack_version(ctx)
     kept_major = ctx.previous.node_major
     # The cluster has a runtime for the major version that the app runs on. Any of its releases stands for that here.
-    kept_versions = [f"{kept_major}.999.0"] if kept_major and kept_major != major_of(stack_version) else []
-    return [*kept_versions, *_newest_versions(ctx), stack_version]
+    has_runtime = kept_major and kept_major != major_of(stack_version)
+    kept_versions = [f"{kept_major}.{_LATE_MINOR_VERSION}"] if has_runtime else []
+    # If the cluster has not stored a pinned version, its download fails with a message of its own.
+    pinned_versions = [version_range] if _RELEASE.fullmatch(version_range) else []
+    mounted_versions = [runtime.version for runtime in ctx.shared.runtimes if runtime.request.name == "node"]
+    return [*kept_versions, *pinned_versions, *mounted_versions, *_newest_versions(ctx), stack_version]
 
 
 def _stack_program(ctx: context.BuildContext, name: str) -> Path:

@@ -52,7 +52,8 @@ async def create_artifact(request: ApiRequest[NewArtifact]) -> Artifact:
 async def unpack_layers(request: ApiRequest[NewArtifact]) -> None:
     """Unpack the layers of an unfinished build on the nodes that will probably run the app's next release.
 
-    Those are the nodes of its running jobs, or else the node of its last job, which is the build.
+    Those are the nodes of its running jobs, or else the node of its last job, which is the build. Only git-receive may
+    ask for this, because a node fetches the layers from any service of the cluster that the request names.
     """
     request.audit.kind = "read"  # A build sends this for each layer, and it changes only the caches of nodes.
     validation.check_layers(request.body.layers)

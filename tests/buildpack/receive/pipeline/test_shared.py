@@ -22,7 +22,7 @@ from controller.model.builds import PULL_COMMAND
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.artifacts import LIST_ARTIFACTS
 from controller.model.releases import Artifact, NewRelease, ProcessType
-from controller.model.shared_layers import built_with
+from controller.model.shared_layers import RuntimeRequest, built_with
 from discovery.wire.errors import Unavailable
 from hostd.types.jobs import JobSpec
 from tests.buildpack.receive.pipeline.conftest import ProgressLines, new_source, next_job
@@ -81,12 +81,12 @@ class BuildDriver:
         building = asyncio.ensure_future(self.builder.build(source, self.log))
         try:
             for script in scripts:
-                await self._act(script)
+                await self.act(script)
             return await building
         finally:
             building.cancel()
 
-    async def _act(self, script: JobScript) -> None:
+    async def act(self, script: JobScript) -> None:
         spec = await next_job(self.host)
         self.specs.append(spec)
         for line in script.lines:
@@ -146,6 +146,16 @@ async def test_runtime_is_pulled_once_for_all_apps(
     assert (await builds.client.current_release(other_app.id)).artifact_ids[1:] == (runtime.id, output.slug.id)
     await builds.run(other_app, BUILD_WITH_NODE)
     assert builds.can_read(NODE_DIGEST) == [True]
+
+
+async def test_runtime_that_another_build_has_stored_in_the_meantime_is_adopted(
+    builds: BuildDriver, app: App, other_app: App
+) -> None:
+    late_build = await builds.builder.shared_artifacts(other_app, builds.log)
+    await builds.run(app, ASK_FOR_NODE, PULL_NODE, BUILD_WITH_NODE)
+    fetching = asyncio.ensure_future(late_build.fetch_runtime(RuntimeRequest(name="node", versions=("24",))))
+    await builds.act(JobScript({"runtime": RUNTIME}, [b"the same files with other times"]))
+    assert [layer.digest for layer in (await fetching).artifact.layers] == [NODE_DIGEST]
 
 
 @pytest.mark.usefixtures("node_build")
