@@ -110,12 +110,27 @@ class StageBuilder:
             name = syntax.expand(origin, self._dockerfile.global_arguments)
             source_stage = self._dockerfile.find_stage(name, before=stage.index)
             image_ids[origin] = self.build(source_stage) if source_stage else self._base_ids[name]
+        for origin in image_ids.keys() & _origins_of_writable_mounts(steps):
+            image_ids[origin] = self._flatten(image_ids[origin])
         config = {} if parent_id == SCRATCH else BuildahStorage(self._buildah.root).config(parent_id)
         labels = config.get("Labels") or {}
         declarations = segments.repeated_declarations(earlier_steps, labels)
         defaults = segments.multiline_defaults([*declarations, *(step.instruction for step in steps)], labels)
         values = defaults | self._translated.arguments
         return segments.describe(self._translated.preamble, parent_id, declarations, steps, image_ids, values)
+
+    def _flatten(self, image_id: str) -> str:
+        """Return an image that has a copy of another's files in a single layer. Raises `BuildError`.
+
+        The kernel stacks at most two overlays. A mounted base image is one, and buildah mounts a stage as a second one
+        on top of it. A writable mount of that stage would be the third. The copy does not lie on the base image.
+        """
+        if image_id == SCRATCH:
+            return image_id
+        copy = syntax.Instruction("COPY", "/ /", ("--from=original",), is_internal=True)
+        steps = [SegmentStep(copy, origins=("original",))]
+        segment = segments.describe([], SCRATCH, [], steps, {"original": image_id}, {})
+        return self._find_or_build(segment, steps, [""]).image_id
 
     def _find_or_build(
         self, segment: StageSegment, steps: Sequence[SegmentStep], headings: Sequence[str]
@@ -186,6 +201,11 @@ class StageBuilder:
         secret_ids = {mount.get("id", "").partition(".")[0] for mount in mounts if mount["type"] == "secret"}
         secret_names = secret_ids | set(map(translation.variable_of_secret, secret_ids))
         return self._app_variables.keys() - self._translated.arguments.keys() - secret_names
+
+
+def _origins_of_writable_mounts(steps: Sequence[SegmentStep]) -> set[str]:
+    mounts = [mount for step in steps for mount in step.instruction.mounts() if "from" in mount]
+    return {mount["from"] for mount in mounts if mount["type"] != "bind" or "rw" in mount}
 
 
 def _stage_of(dockerfile: str) -> list[syntax.Instruction]:
