@@ -7,6 +7,7 @@ import os
 import signal
 import socket
 import subprocess
+import tomllib
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -42,7 +43,11 @@ seventh of a core, and one that installs Java from Debian's packages can take mo
 IMAGE_CACHE_DIR = Path(os.environ.get("HOSTD_IMAGE_CACHE", "/var/cache/hostd/images"))
 CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 
-BUILD_ENV = {"PATH": "/usr/local/bin:/usr/bin:/bin", "PYTHONPATH": "/opt/hostd/code:/opt/hostd/deps"}
+BUILD_ENV = {
+    "PATH": "/usr/local/bin:/usr/bin:/bin",
+    "PYTHONPATH": "/opt/hostd/code:/opt/hostd/deps",
+    **tomllib.loads((PROJECT_ROOT / "rootfs/recipes/stack.toml").read_text())["env"],
+}
 
 # A minimal version of the root filesystem that hostd sets up for a job.
 _JOB_ROOTFS_SCRIPT = """

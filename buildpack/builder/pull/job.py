@@ -24,8 +24,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from buildpack.builder import image, output, registries, transfer
+from buildpack.builder import diagnosis, image, output, registries, transfer
 from buildpack.builder.errors import BuildError
+from buildpack.builder.memory import BuildMemory
 from buildpack.builder.pull import base_images, runtimes
 from buildpack.builder.shared import RuntimeSpec
 from rootfs.errors import AccessDenied, FetchFailed, NameInvalid, RootfsError
@@ -128,7 +129,10 @@ def main() -> int:
             publish(skopeo, os.environ["PULL_IMAGE"], work_dir)
     except (BuildError, RootfsError) as error:
         advice = _BASE_IMAGE_ADVICE.get(type(error), "") if "PULL_BASE" in os.environ else ""
-        output.print_error(BuildError(str(error), f"{error.hint}\n{advice}".strip()))
+        hint = f"{error.hint}\n{advice}".strip()
+        if diagnosis.has_oom_kill():
+            hint = BuildMemory.read(os.environ).describe_exhaustion()
+        output.print_error(BuildError(str(error), hint))
         return 1
     return 0
 

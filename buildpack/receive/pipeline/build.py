@@ -18,7 +18,7 @@ import msgspec
 
 from buildpack.errors import AppBuildFailed
 from buildpack.receive.pipeline import images, previous
-from buildpack.receive.pipeline.build_log import BuildLogRelay
+from buildpack.receive.pipeline.build_log import BuildLogRelay, check_end
 from buildpack.receive.pipeline.jobs import CLEANUP_TIMEOUT_S, JobRunner
 from buildpack.receive.pipeline.layers import DependencyRecord, LayerCollector, slug_of, stored_layers
 from buildpack.receive.pipeline.progress import WARNING_PREFIX
@@ -331,6 +331,7 @@ class Builder:
                         await report(line)
 
                 job = await self.jobs.run(app, images.pull_job(self._settings, env), read_line)
+                check_end(job)
                 if job.exit_status != 0 and error_lines:
                     raise AppBuildFailed(error_lines[0], hint="\n".join(error_lines[1:]))
                 if job.exit_status != 0:

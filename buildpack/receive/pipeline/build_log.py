@@ -86,7 +86,7 @@ class BuildLogRelay:
         for line in lines:
             await self._report(line)
         try:
-            _check_end(job)
+            check_end(job)
         except AppBuildFailed:
             await self._flush()
             raise
@@ -108,7 +108,7 @@ class BuildLogRelay:
         return AppBuildFailed("the build failed, so nothing was released", hint=hint, log=lines)
 
 
-def _check_end(job: AppJob) -> None:
+def check_end(job: AppJob) -> None:
     """Raise `AppBuildFailed` if something other than the build itself has ended its job."""
     if job.state == "failed":
         hint = SHORTAGE_HINT if job.error_code == MemoryShortage.code else "deploy again"
