@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from buildpack.builder import registries
+from buildpack.builder import diagnosis, registries
 from buildpack.builder.errors import BuildError
 from buildpack.builder.image import (
     LayerUploader,
@@ -174,6 +174,27 @@ def test_missing_or_wrong_runtime_is_not_uploaded(
     pull_environment["PULL_RUNTIME"] = '{"name": "python", "versions": ["3.9"], "has_sqlite_icu": false}'
     assert (job.main(), blob_server.uploads) == (1, [])
     assert message in capfd.readouterr().out
+
+
+@pytest.mark.parametrize("is_out_of_memory", [False, True])
+def test_node_with_another_checksum_is_not_uploaded_and_a_lack_of_memory_is_named(
+    tools: FakeBuildTools,
+    blob_server: MemoryBlobServer,
+    pull_environment: dict[str, str],
+    capfd: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    is_out_of_memory: bool,
+) -> None:
+    blob_server.blobs["node.tgz"] = b"damaged"
+    distribution = json.dumps({"tarball": blob_server.url("node.tgz"), "integrity": "sha512-other"})
+    tools.add("npm", "")
+    tools.add(
+        "node", f"""case $* in *dist) echo '{distribution}';; -e*) echo '[["22.1.0"]]';; *) echo '["22.1.0"]';; esac"""
+    )
+    pull_environment["PULL_RUNTIME"] = '{"name": "node", "versions": ["22"], "has_sqlite_icu": false}'
+    monkeypatch.setattr(diagnosis, "has_oom_kill", lambda: is_out_of_memory)
+    assert (job.main(), blob_server.uploads) == (1, [])
+    assert ("hostd swap enable" if is_out_of_memory else "does not have the checksum") in capfd.readouterr().out
 
 
 @pytest.mark.parametrize("architecture", [registries.ARCHITECTURE, OTHER_ARCHITECTURE])
