@@ -9,8 +9,6 @@ Environment:
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import json
 import os
 import platform
@@ -25,16 +23,13 @@ from buildpack.builder.errors import BuildError
 from buildpack.builder.packs.node import manager
 from buildpack.builder.packs.node import runtime as node
 from buildpack.builder.pull import conda
+from buildpack.builder.pull.npm import NpmRegistry, newest_release
 from buildpack.builder.shared import RuntimeSpec
 
 _LINES_WITH_ONE_NUMBER = ("gradle", "node", "openjdk")
 """For these, a line of compatible releases is a major version. For the others it has two numbers, such as 3.12."""
 _BUILDAH_PACKAGES = ("buildah", "gpgme", "libassuan", "libgpg-error", "libseccomp")
 """The program and its libraries. Steps in a chroot need none of its other dependencies, such as runc."""
-_CURL_COMMAND = (
-    *("curl", "--fail", "--silent", "--show-error", "--location", "--proto", "=https,http", "--retry", "2"),
-    *("--speed-limit", "1", "--speed-time", "120"),  # Give up on a download that has stalled.
-)
 _NEWEST_MAJORS_COUNT = 40
 _FIRST_NODE_WITH_NPM_11 = 24
 """From this version on, a runtime has its own npm. The stack's npm 10 finds many later lock files out of date."""
@@ -78,50 +73,19 @@ def publish(request: RuntimeSpec, known_identities: Collection[str], work_dir: P
 def _install_node(
     request: RuntimeSpec, prefix_template: str, known_identities: Collection[str], ctx: context.BuildContext
 ) -> _InstalledRuntime:
-    failure = f"Failed to download {node.package_name()} {request.versions[0]} from the npm registry"
-    published = node.published_versions(ctx)
-    if not published:
-        raise BuildError(failure, "Check that the nodes can reach that registry.")
-    matches = next(filter(None, node.matching_versions(published, request.versions, ctx)), None)
-    if matches is None:
-        raise BuildError(failure, "It has no such version.")
-    version = matches[-1]
+    registry = NpmRegistry(ctx)
+    releases = registry.releases(node.package_name())
+    version = newest_release(releases, request.versions, node.package_name())
     prefix = Path(prefix_template.format(node.major_of(version)))
     if version not in known_identities:
         output.step(f"Downloading Node.js {version} from the npm registry")
-        manager.unpack_package(ctx, _download_node(version, failure, ctx), prefix)
+        manager.unpack_package(ctx, registry.download(releases[version]), prefix)
         if node.major_of(version) >= _FIRST_NODE_WITH_NPM_11:
-            archive = _download_package("npm@11.x", "Failed to download npm 11 from the npm registry", ctx)
-            manager.unpack_npm(ctx, archive, prefix)
-    newest_versions = list(node.newest_by_major(published).values())
+            npm_releases = registry.releases("npm")
+            npm_version = newest_release(npm_releases, ["11"], "npm")
+            manager.unpack_npm(ctx, registry.download(npm_releases[npm_version]), prefix)
+    newest_versions = list(node.newest_by_major(list(releases)).values())
     return _InstalledRuntime(version, str(prefix), version, tuple(newest_versions[-_NEWEST_MAJORS_COUNT:]))
-
-
-def _download_node(version: str, failure: str, ctx: context.BuildContext) -> Path:
-    """Return the verified archive of Node.js. `npm pack` would need 350 MiB for it, which a small node cannot spare."""
-    command = [*node.stack_npm(ctx), "view", "--json", f"{node.package_name()}@{version}", "dist"]
-    answer = node.with_registry_settings(ctx).capture(*command, timeout=120)
-    try:
-        distribution = json.loads(answer.stdout)
-        url, integrity = distribution["tarball"], distribution["integrity"]
-    except (ValueError, KeyError, TypeError) as error:
-        raise BuildError(failure, "The registry did not describe that version. Deploy again.") from error
-    archive = ctx.cache / "node.tgz"
-    ctx.run([*_CURL_COMMAND, "--output", str(archive), "--url", url], failure, silent=True)
-    with archive.open("rb") as file:
-        checksum = base64.b64encode(hashlib.file_digest(file, "sha512").digest()).decode()
-    if f"sha512-{checksum}" not in integrity.split():
-        raise BuildError(failure, "The download does not have the checksum that the registry lists. Deploy again.")
-    return archive
-
-
-def _download_package(spec: str, failure: str, ctx: context.BuildContext) -> Path:
-    """Return the archive of an npm package. npm verifies it against the registry's checksum."""
-    directory = ctx.cache / f"download-{spec}"
-    directory.mkdir()
-    command = [*node.stack_npm(ctx), "pack", "--loglevel=error", spec]
-    node.with_registry_settings(ctx).run(command, failure, cwd=directory, silent=True)
-    return next(directory.iterdir())
 
 
 def _install_from_conda_forge(

@@ -26,6 +26,7 @@ from buildpack.builder.image import (
     publish_directory,
     web_port,
 )
+from buildpack.builder.packs.node.runtime import package_name
 from buildpack.builder.pull import base_images, job
 from buildpack.builder.slug import PackedLayer, unpack_limit_bytes
 from buildpack.types import BuildResult
@@ -186,11 +187,10 @@ def test_node_with_another_checksum_is_not_uploaded_and_a_lack_of_memory_is_name
     is_out_of_memory: bool,
 ) -> None:
     blob_server.blobs["node.tgz"] = b"damaged"
-    distribution = json.dumps({"tarball": blob_server.url("node.tgz"), "integrity": "sha512-other"})
+    description = {"dist": {"tarball": blob_server.url("node.tgz"), "integrity": "sha512-other"}}
+    blob_server.blobs[package_name()] = json.dumps({"versions": {"22.1.0": description}}).encode()
     tools.add("npm", "")
-    tools.add(
-        "node", f"""case $* in *dist) echo '{distribution}';; -e*) echo '[["22.1.0"]]';; *) echo '["22.1.0"]';; esac"""
-    )
+    tools.add("node", f"echo http://127.0.0.1:{blob_server.server_port}/")  # This is `npm config get registry`.
     pull_environment["PULL_RUNTIME"] = '{"name": "node", "versions": ["22"], "has_sqlite_icu": false}'
     monkeypatch.setattr(diagnosis, "has_oom_kill", lambda: is_out_of_memory)
     assert (job.main(), blob_server.uploads) == (1, [])
