@@ -574,7 +574,7 @@ class HostApi:
                 "Delete an unused image",
             ),
             Endpoint(
-                "POST", "/layers", lambda request: images.unpack(request.body.layers),
+                "POST", "/layers", lambda request: self._host.unpack_layers(request.body),
                 "Fetch and unpack the layers of a job in advance", request=LayerList,
             ),
             Endpoint(

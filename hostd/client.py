@@ -386,9 +386,12 @@ class HostClient:
         body = LayerList(layers=layers)
         return await self._http.request("POST", "/layers/runtime", body=body, into=StackRuntime, timeout_s=600.0)
 
-    async def unpack_layers(self, layers: tuple[LayerRef, ...]) -> None:
-        """Fetch and unpack layers, so that a job that needs them starts at once."""
-        await self._http.request("POST", "/layers", body=LayerList(layers=layers), timeout_s=240.0)
+    async def unpack_layers(self, layers: tuple[LayerRef, ...], *, is_optional: bool = False) -> None:
+        """Fetch and unpack layers, so that a job that needs them starts at once. `LayerList` explains the option."""
+        body = LayerList(
+            layers=layers, is_optional=is_optional or msgspec.UNSET
+        )  # A node with 1.1.0 refuses the field.
+        await self._http.request("POST", "/layers", body=body, timeout_s=240.0)
 
     async def remove_volume(self, name: str) -> None:
         """Delete a volume that no job uses, with its content."""

@@ -128,7 +128,7 @@ def pack(
     try:
         for path in whiteouts:
             (app / path).touch()
-        _write_archive(app, members, destination, [_MOVE_INTO_APP_OPTION])
+        _write_archive(app, members, destination, [_MOVE_INTO_APP_OPTION], "-T0")
     finally:
         for path in whiteouts:
             (app / path).unlink(missing_ok=True)
@@ -142,17 +142,20 @@ def pack_directory(root: Path, name: str, destination: Path, *, keeps_times: boo
     """
     tree = scan(root / name) if (root / name).is_dir() else {}
     members = [name, *(f"{name}/{path}" for path in sorted(tree))]
-    _write_archive(root, members, destination, [] if keeps_times else ["--mtime=@0"])
+    # A pull job must fit on a full node. With its threads, zstd needs 50 MiB more.
+    _write_archive(root, members, destination, [] if keeps_times else ["--mtime=@0"], "--single-thread")
     tar_bytes = sum((root / member).lstat().st_size + _ENTRY_OVERHEAD_BYTES for member in members)
     return from_file(destination, unpack_limit_bytes(tar_bytes, len(members)))
 
 
-def _write_archive(root: Path, members: Iterable[str], destination: Path, options: Iterable[str]) -> None:
+def _write_archive(
+    root: Path, members: Iterable[str], destination: Path, options: Iterable[str], thread_option: str
+) -> None:
     names = b"".join(os.fsencode(f"./{name}") + b"\0" for name in members)
     with destination.open("wb") as file:
         with (
             subprocess.Popen([*_TAR_COMMAND, *options], cwd=root, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as tar,
-            subprocess.Popen(["zstd", "-q", "-T0", "-3", "-c"], stdin=tar.stdout, stdout=file) as compressor,
+            subprocess.Popen(["zstd", "-q3c", thread_option], stdin=tar.stdout, stdout=file) as compressor,
         ):
             assert tar.stdin is not None
             assert tar.stdout is not None

@@ -25,7 +25,12 @@ from hostd.node.cluster import mesh
 from hostd.node.cluster.join import JoinServer
 from hostd.node.cluster.nodes import ClusterView
 from hostd.types.cluster import ClusterReport, HostStatus, NodeReport
+from hostd.types.images import LayerList
+from hostd.types.limits import MIB
 from hostd.types.stats import Stats
+
+OPTIONAL_UNPACK_SPARE_MIN_BYTES = 128 * MIB
+"""Enough for the unpacking processes of one build, and for the pages that they write."""
 
 
 class HostService:
@@ -48,6 +53,16 @@ class HostService:
         self._context = context
         self._jobs = jobs
         self._health = health
+
+    async def unpack_layers(self, request: LayerList) -> None:
+        """Fetch and unpack layers. Raises the layer errors of `StorageStep.apply`.
+
+        No job's limit covers the memory that this takes. On a full node, it would push out the apps' pages while the
+        build that made the layers still holds its own memory.
+        """
+        if request.is_optional and self._context.checks.memory().spare_bytes < OPTIONAL_UNPACK_SPARE_MIN_BYTES:
+            return
+        await self.images.unpack(request.layers)
 
     @property
     def cluster(self) -> ClusterView:

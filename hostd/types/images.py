@@ -131,9 +131,13 @@ class PruneResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LayerList(msgspec.Struct, frozen=True, kw_only=True):
-    """The layers of a job that is about to start."""
+    """The layers of a job that is about to start.
+
+    With `is_optional`, a node that has little memory to spare leaves them to the start of that job.
+    """
 
     layers: Annotated[tuple[LayerRef, ...], max_items(512)]
+    is_optional: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class StackRuntime(msgspec.Struct, frozen=True, kw_only=True):

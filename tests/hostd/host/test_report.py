@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -19,6 +20,7 @@ from hostd.runtime.cgroup.tree import MemoryCapacity
 from hostd.tables import CONTROLLER_LEADER, PROBLEMS
 from hostd.types.cluster import Node, NodeReport, Roster
 from hostd.types.conditions import Condition
+from hostd.types.images import LayerList
 from tests.hostd.daemon_support import open_host, open_jobs
 from tests.hostd.stand_in import StandInNode
 
@@ -97,6 +99,22 @@ async def test_host_reports_nothing_until_it_is_ready(stand_in: StandInNode) -> 
             await request()
     with pytest.raises(Unavailable, match="not in a cluster"):
         await host.enable_mesh()
+
+
+async def test_full_node_leaves_optional_layers_to_the_start_of_their_job(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stand_in.configure(has_discovery="false")
+    context = await open_host(stand_in)
+    host = HostService(context, await open_jobs(stand_in, context), TaskHealth())
+    unpack = AsyncMock()
+    monkeypatch.setattr(host.images, "unpack", unpack)
+    for available_mib, is_optional, is_unpacked in ((900, True, True), (100, True, False), (100, False, True)):
+        memory = MemoryCapacity(size_bytes=2**30, available_bytes=available_mib * 2**20)
+        monkeypatch.setattr(context.checks, "memory", Mock(return_value=memory))
+        unpack.reset_mock()
+        await host.unpack_layers(LayerList(layers=(), is_optional=is_optional))
+        assert unpack.called == is_unpacked
 
 
 async def test_report_counts_the_disk_like_df_and_recognizes_an_external_store(

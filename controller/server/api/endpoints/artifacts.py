@@ -61,7 +61,7 @@ async def unpack_layers(request: ApiRequest[NewArtifact]) -> None:
     jobs = sorted(hosts.jobs_of(request.app.id), key=lambda job: job.created_at)
     running_jobs = [job for job in jobs if job.status == "running" and job.spec.labels.get("type")]
     host_ids = {job.host_id for job in running_jobs or jobs[-1:]} & hosts.by_id.keys()
-    await run_all(*(hosts.by_id[id].client.unpack_layers(request.body.layers) for id in host_ids))
+    await run_all(*(hosts.by_id[id].client.unpack_layers(request.body.layers, is_optional=True) for id in host_ids))
 
 
 @endpoints.add(GET_ARTIFACT)
