@@ -1,6 +1,6 @@
 """Download single packages from the npm registry, with little memory.
 
-`npm pack` holds a package in memory, and needs 350 MiB for Node.js. A full node gives a pull job only 128 MiB. So we
+`npm pack` holds a package in memory, and needs 350 MiB for Node.js. A small server often cannot spare that. So we
 ask npm only where its registry is, and stream the downloads to disk with curl.
 
 Source: the npm registry's "Package Metadata" (abbreviated format); W3C Subresource Integrity.

@@ -20,6 +20,7 @@ from typing import Any
 
 from buildpack.builder import context, image, output, slug
 from buildpack.builder.errors import BuildError
+from buildpack.builder.memory import BuildMemory
 from buildpack.builder.packs.node import manager
 from buildpack.builder.packs.node import runtime as node
 from buildpack.builder.pull import conda
@@ -30,6 +31,7 @@ _LINES_WITH_ONE_NUMBER = ("gradle", "node", "openjdk")
 """For these, a line of compatible releases is a major version. For the others it has two numbers, such as 3.12."""
 _BUILDAH_PACKAGES = ("buildah", "gpgme", "libassuan", "libgpg-error", "libseccomp")
 """The program and its libraries. Steps in a chroot need none of its other dependencies, such as runc."""
+_NODE_MEMORY_MIN_BYTES = 192 * 1024**2
 _NEWEST_MAJORS_COUNT = 40
 _FIRST_NODE_WITH_NPM_11 = 24
 """From this version on, a runtime has its own npm. The stack's npm 10 finds many later lock files out of date."""
@@ -73,6 +75,7 @@ def publish(request: RuntimeSpec, known_identities: Collection[str], work_dir: P
 def _install_node(
     request: RuntimeSpec, prefix_template: str, known_identities: Collection[str], ctx: context.BuildContext
 ) -> _InstalledRuntime:
+    _check_memory(f"Node.js {request.versions[0]}")
     registry = NpmRegistry(ctx)
     releases = registry.releases(node.package_name())
     version = newest_release(releases, request.versions, node.package_name())
@@ -86,6 +89,22 @@ def _install_node(
             manager.unpack_npm(ctx, registry.download(npm_releases[npm_version]), prefix)
     newest_versions = list(node.newest_by_major(list(releases)).values())
     return _InstalledRuntime(version, str(prefix), version, tuple(newest_versions[-_NEWEST_MAJORS_COUNT:]))
+
+
+def _check_memory(subject: str) -> None:
+    """Raise `BuildError` if the node is too full to store a new Node.js.
+
+    This job itself would fit. But about 500 MB pass through the page cache until the runtime is unpacked. On a full
+    node, they push out the pages of the running apps, and the install that follows would fail anyway. A build
+    that gets this error continues with the stored release of its version, if there is one.
+    """
+    memory = BuildMemory.read(os.environ)
+    if 0 < memory.memory_bytes + memory.swap_bytes < _NODE_MEMORY_MIN_BYTES:
+        memory_mib = memory.memory_bytes // 1024**2
+        raise BuildError(
+            f"Cannot download {subject}, because the node could spare only {memory_mib} MiB of memory",
+            "Give builds swap as root on that node: hostd swap enable",
+        )
 
 
 def _install_from_conda_forge(

@@ -196,6 +196,12 @@ def test_node_with_another_checksum_is_not_uploaded_and_a_lack_of_memory_is_name
     assert (job.main(), blob_server.uploads) == (1, [])
     assert ("hostd swap enable" if is_out_of_memory else "does not have the checksum") in capfd.readouterr().out
 
+    pull_environment["MEMORY_LIMIT_BYTES"] = str(128 * 1024**2)
+    assert (job.main(), blob_server.uploads) == (1, [])
+    assert "could spare only 128 MiB" in capfd.readouterr().out
+    pull_environment |= {"SWAP_LIMIT_BYTES": str(1024**3), "KNOWN_IDENTITIES": "22.1.0"}
+    assert (job.main(), blob_server.uploads) == (0, ["result"])
+
 
 @pytest.mark.parametrize("architecture", [registries.ARCHITECTURE, OTHER_ARCHITECTURE])
 def test_pulled_image_is_published_only_for_this_platform(
