@@ -45,6 +45,7 @@ PUSH_KEY_ORDINARY_APP_ENDPOINTS = PUSH_KEY_SYSTEM_APP_ENDPOINTS | {
     "GET /apps/{app}/jobs",
     "GET /apps/{app}/release",
     "POST /apps/{app}/code",
+    "POST /apps/{app}/layers",
     "GET /apps/{app}/review-apps",
     "PUT /apps/{app}/review-apps",
     "GET /apps/{app}/review-resources",
