@@ -39,7 +39,7 @@ class BuildChoices(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the app's Python has an SQLite with ICU. Its indexes depend on that."""
 
 
-class BuildResult(msgspec.Struct, frozen=True, kw_only=True):
+class BuildResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The result of a build job: the buildpack used, the command of each process type, and the slug.
 
     `lfs_digests` identify the source's Git LFS objects. For an app in a subdirectory, `paths` are git pathspecs for
