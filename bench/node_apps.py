@@ -141,7 +141,8 @@ def print_sizes(title: str, sizes_mib: dict[str, float]) -> None:
 
 def measure(_: int) -> list[Row]:
     """Print the usage per directory and per app, and return the rows `node_apps_disk` and `node_apps_pss`."""
-    disk_mib, memory_mib = {}, {}
+    disk_mib = {}
+    memory_mib = {}
     with ExitStack() as stack:
         baseline_dir = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hostd-release-")))
         labs = {

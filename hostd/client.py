@@ -388,9 +388,8 @@ class HostClient:
 
     async def unpack_layers(self, layers: tuple[LayerRef, ...], *, is_optional: bool = False) -> None:
         """Fetch and unpack layers, so that a job that needs them starts at once. `LayerList` explains the option."""
-        body = LayerList(
-            layers=layers, is_optional=is_optional or msgspec.UNSET
-        )  # A node with 1.1.0 refuses the field.
+        # A node with release 1.1.0 refuses `is_optional`, so the request has that field only if it is true.
+        body = LayerList(layers=layers, is_optional=is_optional or msgspec.UNSET)
         await self._http.request("POST", "/layers", body=body, timeout_s=240.0)
 
     async def remove_volume(self, name: str) -> None:

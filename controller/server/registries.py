@@ -33,7 +33,7 @@ def with_change(registry: StoredRegistry, change: RegistryChange) -> StoredRegis
     if change.username is None:  # The team belongs to the login, and changes only with it.
         del fields["team_id"]
     elif change.username and registry.team_id and change.team_id != registry.team_id:
-        # Whoever only renews a password must not open the login to all apps by forgetting its team.
+        # An admin who renews the password and omits the team would otherwise open the login to all apps.
         hint = (
             f"to renew it, name the same team with --team; to replace it, run `flynn registry logout {registry.host}`"
         )

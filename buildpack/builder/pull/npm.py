@@ -50,7 +50,7 @@ class NpmRegistry:
         archives = {}
         try:
             descriptions = json.loads(file.read_bytes())["versions"]
-            for version in sorted(filter(_RELEASE.fullmatch, descriptions), key=_numbers):
+            for version in sorted(filter(_RELEASE.fullmatch, descriptions), key=node.version_numbers):
                 distribution = descriptions[version]["dist"]
                 integrity = distribution.get("integrity", "")
                 archives[version] = NpmArchive(f"{package} {version}", distribution["tarball"], integrity)
@@ -84,7 +84,3 @@ def newest_release(releases: Mapping[str, NpmArchive], prefixes: Sequence[str], 
 
 def _failure(label: str) -> str:
     return f"Failed to download {label} from the npm registry"
-
-
-def _numbers(version: str) -> list[int]:
-    return [int(part) for part in version.split(".")]

@@ -263,7 +263,7 @@ class Builder:
         return layers
 
     async def _compile_in_time(self, run: _BuildRun, report: ProgressCallback) -> BuildOutput:
-        """Limit all jobs of a build together. An app could otherwise hold a build slot by asking for ever more."""
+        """Limit all jobs of a build together. An app could otherwise hold a build slot by requesting more layers."""
         timeout_s = _JOB_TIMEOUTS_PER_BUILD * self._settings.timeout_s
         try:
             async with asyncio.timeout(timeout_s) as deadline:

@@ -99,7 +99,7 @@ class SharedArtifacts:
         variables = {"PULL_RUNTIME": msgspec.json.encode(request).decode(), "KNOWN_IDENTITIES": " ".join(known)}
         result, layers = await self._pull(variables)
         assert result.runtime is not None
-        # Another build may have stored the same release during our download. We then use its layers instead of ours.
+        # Another build may have stored the same release during this download. Its layers then replace the new ones.
         await self.load()
         known |= await self._known_runtimes(request.name)
         stored = known.get(result.runtime.identity)
@@ -193,7 +193,7 @@ class BuildMounts:
         return runtime if is_fresh and not self._is_rebuild else None
 
     async def add_runtime(self, request: RuntimeRequest) -> None:
-        """Mount a runtime for the next run. If that fails, the run is told why, because it may have another choice."""
+        """Mount a runtime for the next run. If that fails, the run gets the error, and may choose another version."""
         stored = await self._shared.only_stored(filter(None, [self._shared.newest(request)]))
         if stored and self._fresh(request):
             (runtime,) = stored

@@ -126,7 +126,7 @@ def _preferred_major(ctx: context.BuildContext, available: Sequence[str]) -> int
 
 def _allowed_versions(ctx: context.BuildContext, versions: Sequence[str], version_range: str) -> list[str]:
     if not version_range:
-        return sorted(versions, key=_numbers)
+        return sorted(versions, key=version_numbers)
     (allowed,) = matching_versions(versions, [version_range], ctx)
     if allowed is None:
         raise BuildError(f"{version_range!r} is not a version range", "Examples: 22.x, >=20")
@@ -267,15 +267,16 @@ def published_versions(ctx: context.BuildContext) -> list[str]:
     except ValueError:
         versions = []
     releases = filter(_RELEASE.fullmatch, map(str, versions)) if isinstance(versions, list) else ()
-    return sorted(releases, key=_numbers)
+    return sorted(releases, key=version_numbers)
 
 
-def _numbers(version: str) -> list[int]:
+def version_numbers(version: str) -> list[int]:
+    """Return the numbers of an exact version, which sort in the order of the releases."""
     return [int(part) for part in version.split(".")]
 
 
 def _version_not_found_error(version_range: str, available: Sequence[str]) -> BuildError:
-    newest = max(available, key=_numbers)
+    newest = max(available, key=version_numbers)
     major = min(set(map(major_of, available)), key=lambda major: abs(major - _default_major(available)))
     remedy = BuildRemedy("To use the default", f"flynn env set BUILD_NODE_VERSION={major}")
     return BuildError(
