@@ -11,7 +11,6 @@ import contextlib
 from collections.abc import Collection, Sequence
 from functools import partial
 
-import msgspec
 from msgspec.structs import replace
 
 from controller import tables
@@ -20,6 +19,7 @@ from controller.model.apps import App
 from controller.model.endpoints.releases import ROLL_BACK_DATA
 from controller.model.history import EntryKind
 from controller.model.releases import Release
+from controller.model.remedies import remedy_with_call
 from controller.model.resources import Inventory, Resource
 from controller.model.restore_points import (
     DatabasePoint,
@@ -38,7 +38,7 @@ from controller.state.resources.reports import current_history
 from controller.state.store import ControllerStore, require_app
 from discovery.client import Store
 from discovery.kit.table import Transaction, transact
-from discovery.wire.errors import Remedy, RemedyRequest, ServiceError
+from discovery.wire.errors import Remedy, ServiceError
 from hostd.types.volumes import BUILD_CACHE_VOLUME
 
 _ERROR_CHARS_MAX = 200
@@ -147,11 +147,8 @@ async def _put_kept_migration(store: Store, app_id: str, kept: KeptMigration, tr
 
 def _rollback_remedy(app: App, point: RestorePoint) -> Remedy:
     call = ROLL_BACK_DATA(app.id, body=NewDataRollback(before=point.id, app_ids=tuple(point.bases)))
-    return Remedy(
-        purpose="undo the migration, and lose all later writes",
-        command=f"flynn -a {app.name} release rollback --with-data",
-        request=RemedyRequest(method=call.method, path=call.path, body=msgspec.to_builtins(call.body)),
-    )
+    command = f"flynn -a {app.name} release rollback --with-data"
+    return remedy_with_call("undo the migration, and lose all later writes", command, call)
 
 
 async def _record_migration(app_id: str, kind: EntryKind, release_id: str, transaction: Transaction) -> None:

@@ -25,10 +25,11 @@ from controller.model.apps import App
 from controller.model.auth import Team
 from controller.model.endpoints.base import quote_segment
 from controller.model.permissions import Permission
+from controller.model.remedies import endpoint_of
 from controller.web.drafts import AppDrafts
 from controller.web.security import local_url, read_cookie, set_cookie
 from controller.web.viewer import Viewer
-from discovery.wire.errors import Invalid
+from discovery.wire.errors import Invalid, Remedy
 from discovery.wire.http.server import RequestContext, send_events
 
 FORM_MAX_BYTES = 64 * 1024
@@ -76,10 +77,20 @@ class PageRequest:
     def is_htmx(self) -> bool:
         return "hx-request" in self.http.raw.headers
 
+    @property
+    def request_id(self) -> str:
+        """The value of `ui.request_id()` in the form. The controller starts only one change for each such value."""
+        return self.text("request_id")
+
     def can(self, permission: str, app: App | None = None) -> bool:
         """Return whether the user has a permission on `app`, or else on the page's app, team or cluster."""
         target = app or self.target_app or self.target_team
         return self.viewer is not None and self.viewer.can(Permission(permission), target)
+
+    def can_run_remedy(self, remedy: Remedy, app: App | None = None) -> bool:
+        """Return whether a remedy has a request that the user may send for `app`, or else for the page's app."""
+        endpoint = endpoint_of(remedy.request) if remedy.request else None
+        return endpoint is not None and self.can(endpoint.permission, app)
 
     def can_open(self, pattern: str) -> bool:
         """Return whether the user may open the page with this path pattern."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import secrets
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import jinja2
@@ -59,6 +61,6 @@ def create_templates(assets: StaticAssets) -> jinja2.Environment:
         iso=lambda timestamp: datetime.fromtimestamp(timestamp, UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
         utc=lambda timestamp: datetime.fromtimestamp(timestamp, UTC).strftime("%Y-%m-%d %H:%M:%S"),
     )
-    templates.globals.update(static=assets.url, url=fill_path)
+    templates.globals.update(static=assets.url, url=fill_path, new_request_id=partial(secrets.token_hex, 16))
     templates.globals["ui"] = templates.get_template("ui.html").module
     return templates

@@ -46,9 +46,10 @@ class UrlPath(Generic[*SegmentsT]):
 
     def __init__(self, template: LiteralString) -> None:
         self.template = template
+        self.placeholders: list[str] = _PLACEHOLDER.findall(template)
 
     def by_placeholder(self, *segments: *SegmentsT) -> dict[str, str]:
-        return dict(zip(_PLACEHOLDER.findall(self.template), map(str, segments), strict=True))
+        return dict(zip(self.placeholders, map(str, segments), strict=True))
 
     def fill(self, *segments: *SegmentsT) -> str:
         """Replace each placeholder with one quoted segment. Raises `Invalid`."""

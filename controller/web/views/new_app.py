@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import re
 import secrets
-from collections.abc import AsyncIterator
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from dataclasses import replace
 
 import msgspec
@@ -26,13 +24,14 @@ from controller.model.compose import (
 )
 from controller.model.endpoints.apps import CREATE_APP, GET_APP, LIST_APPS
 from controller.model.endpoints.builds import DEPLOY_SOURCE
-from controller.model.endpoints.changes import GET_CHANGE, LIST_CHANGES, WATCH_CHANGE
+from controller.model.endpoints.changes import GET_CHANGE, LIST_CHANGES
 from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, DEPLOY_PROJECT, PLAN_PROJECT, RESOLVE_PROJECT
 from controller.model.endpoints.routes import LIST_URLS
 from controller.model.endpoints.users import LIST_TEAMS
 from controller.model.envfile import parse_env_file
 from controller.model.names import parse_app_name
 from controller.model.permissions import Permission, has_role
+from controller.web.changes import output_of, stream_change
 from controller.web.drafts import AppDraft
 from controller.web.pages import PageGroup, PageRequest
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
@@ -41,16 +40,6 @@ pages = PageGroup()
 
 SOURCES = {"git": "Git repository", "image": "Image", "compose": "Compose file"}
 SOURCE_FORM_MAX_BYTES = 192 * 1024
-OUTPUT_LENGTH_MAX = 200_000
-_TERMINAL_CONTROL = re.compile(r"\x1b\[[0-9;:?]*[A-Za-z]|[\x00-\x08\x0b-\x1f\x7f]")
-
-
-class OutputEvent(msgspec.Struct, frozen=True):
-    """Output for the browser. `position` is the number of the change's event."""
-
-    text: str
-    position: int
-    has_ended: bool
 
 
 def _owner(request: PageRequest) -> str:
@@ -213,7 +202,6 @@ async def show_progress(request: PageRequest) -> Response:
         draft=draft,
         output=await output_of(request, change),
         urls=await _urls(request, change, draft) if change.state == "succeeded" else {},
-        length_max=OUTPUT_LENGTH_MAX,
     )
 
 
@@ -252,22 +240,3 @@ async def apply_plan(request: PageRequest) -> Response:
 @pages.add("GET", "/new/{creation}/output", Permission.APP_CREATE, kind="stream")
 async def stream_output(request: PageRequest) -> Response:
     return await stream_change(request, await _find_change(request))
-
-
-async def output_of(request: PageRequest, change: Change) -> str:
-    """Return the output of a change that has ended. That of a running change is streamed instead."""
-    return "".join([event.text async for event in _output(request, change.id, 0)]) if change.outcome else ""
-
-
-async def stream_change(request: PageRequest, change: Change) -> Response:
-    """Send the output of a change to `static/new_app.js`."""
-    text = request.http.query.get("position", "")[:9]
-    return await request.stream(_output(request, change.id, int(text) if text.isdecimal() else 0))
-
-
-async def _output(request: PageRequest, id: str, position: int) -> AsyncIterator[OutputEvent]:
-    async with aclosing(request.api.stream(WATCH_CHANGE(id, query={"after": str(position)}))) as events:
-        async for event in events:
-            lines = [*(line.text for line in event.lines), *(event.outcome.report() if event.outcome else ())]
-            text = _TERMINAL_CONTROL.sub("", "".join(f"{line}\n" for line in lines))
-            yield OutputEvent(text, event.number, has_ended=event.outcome is not None)

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from contextlib import suppress
 from dataclasses import dataclass
 
-import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -20,12 +19,13 @@ from controller.model.endpoints.jobs import LIST_RETAINED_FILES
 from controller.model.errors import ChangeFailed, DataAtRisk
 from controller.model.jobs import NewJob
 from controller.model.releases import NewRelease, Release
+from controller.model.remedies import remedy_with_call
 from controller.server import job_files
 from controller.server.changes.engine.run import ChangeRun
 from controller.state.fleet.kept_paths import COPY_PURPOSE
 from discovery.kit.stored_task import Attempt
 from discovery.text import format_bytes
-from discovery.wire.errors import Remedy, RemedyRequest, ServiceError, Unavailable
+from discovery.wire.errors import Remedy, ServiceError, Unavailable
 from hostd.client import HostClient
 from hostd.errors import JobNotFound, JobNotRunning
 from hostd.types.files import FileGroup, FileScan, FileSelection, FileSummary
@@ -180,7 +180,7 @@ def _ways_out(
     elif paths:
         edit = VolumeEdit(name=KEPT_VOLUME, path=KEPT_VOLUME_PATH, kept_paths=tuple(paths))
         command = f"{flynn} volume keep {shlex.join(paths)}"
-        remedies.append(Remedy(purpose=KEEP_PURPOSE, command=command, request=_request(app, ConfigPatch(volume=edit))))
+        remedies.append(remedy_with_call(KEEP_PURPOSE, command, PATCH_CONFIG(app.name, body=ConfigPatch(volume=edit))))
         lines.append(remedies[-1].sentence())
     return "\n".join(lines), remedies
 
@@ -189,13 +189,8 @@ def _discard_remedy(app: App, base: Release, release: Release) -> Remedy:
     """The refused command is not known here, and may contain secrets. Its release exists, so that can be deployed."""
     patch = ConfigPatch(rollback=Rollback(release_id=release.id, base_id=base.id))
     command = f"flynn -a {app.name} release rollback v{release.number} --discard-files"
-    request = _request(app, patch, {DISCARD_FILES_PARAMETER: "true"})
-    return Remedy(purpose=DISCARD_PURPOSE, command=command, request=request)
-
-
-def _request(app: App, patch: ConfigPatch, query: Mapping[str, str] = {}) -> RemedyRequest:
-    call = PATCH_CONFIG(app.name, body=patch, query=query)
-    return RemedyRequest(method=call.method, path=call.target, body=msgspec.to_builtins(patch))
+    call = PATCH_CONFIG(app.name, body=patch, query={DISCARD_FILES_PARAMETER: "true"})
+    return remedy_with_call(DISCARD_PURPOSE, command, call)
 
 
 # Moving files to a volume
@@ -295,7 +290,7 @@ def keep_retained_remedy(app: App, job_id: str, paths: Sequence[str]) -> Remedy:
     """Return the command that gives the retained files of an ended job back to its app."""
     edit = VolumeEdit(name=KEPT_VOLUME, path=KEPT_VOLUME_PATH, kept_paths=tuple(paths), source_job_id=job_id)
     command = shlex.join(["flynn", "-a", app.name, "volume", "keep", "--from", job_id, *paths])
-    return Remedy(purpose="give it that job's files", command=command, request=_request(app, ConfigPatch(volume=edit)))
+    return remedy_with_call("give it that job's files", command, PATCH_CONFIG(app.name, body=ConfigPatch(volume=edit)))
 
 
 async def move(run: ChangeRun, app: App, base: Release, release: Release, holders: Mapping[str, FileHolder]) -> None:

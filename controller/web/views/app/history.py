@@ -21,8 +21,8 @@ from controller.model.history import AppTimeline, EntryKind, TimelineEvent, Time
 from controller.model.names import parse_app_name
 from controller.model.permissions import Permission
 from controller.model.resources import RETENTION_S, format_time
+from controller.web.changes import output_of, stream_change
 from controller.web.pages import PageGroup, PageRequest, fill_path
-from controller.web.views.new_app import OUTPUT_LENGTH_MAX, output_of, stream_change
 from discovery import clock
 from discovery.wire.errors import Forbidden, Invalid, NotFound
 
@@ -172,7 +172,6 @@ async def show_fork_progress(request: PageRequest) -> Response:
         name=name,
         copies=[app for app in statuses if app.fork and app.fork.id in fork_ids],
         output=await output_of(request, change),
-        length_max=OUTPUT_LENGTH_MAX,
     )
 
 

@@ -1,7 +1,8 @@
-// Append a deploy's output as it arrives, and load the result when it ends.
+// Append the output of `ui.output` as it arrives, and load the result when it ends.
 "use strict";
 
 {
+  const LENGTH_MAX = 200000;
   const output = document.getElementById("output");
   output?.scrollTo(0, output.scrollHeight);
   if (output?.dataset.stream) {
@@ -12,7 +13,7 @@
         const isAtEnd = output.scrollHeight - output.scrollTop - output.clientHeight < 40;
         dataset.position = event.position;
         if (event.text) output.append(event.text);
-        if (output.textContent.length > 2 * dataset.lengthMax) output.textContent = output.textContent.slice(-dataset.lengthMax);
+        if (output.textContent.length > 2 * LENGTH_MAX) output.textContent = output.textContent.slice(-LENGTH_MAX);
         if (isAtEnd) output.scrollTo(0, output.scrollHeight);
         if (event.has_ended) {
           stop();

@@ -1,0 +1,47 @@
+"""Run the remedy of a problem or an error, for which `templates/remedies.html` shows a button.
+
+Each endpoint that a remedy may call has its own form handler, with the endpoint's permission. The handler for
+`PATCH /apps/shop/config` is `POST /remedies/patch/apps/shop/config`.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import msgspec
+from starlette.responses import Response
+
+from controller.model.changes import Change
+from controller.model.endpoints.base import JsonCall
+from controller.model.remedies import REMEDY_ENDPOINTS, AnyJsonEndpoint
+from controller.web.changes import follow_change
+from controller.web.pages import PageGroup, PageRequest, WebPage
+from discovery.wire.errors import Invalid
+
+
+async def run_remedy(endpoint: AnyJsonEndpoint, request: PageRequest) -> Response:
+    """Send the remedy's request, whose JSON document is the form's field `body`. Then show its change, if it is one."""
+    segments = tuple(request.http.path[name] for name in endpoint.path.placeholders)
+    query = {name: value for name, value in request.http.query.items() if name in endpoint.query}
+    result = await request.api.send(JsonCall(endpoint, segments, query, _decode_body(endpoint, request)))
+    if isinstance(result, Change) and request.target_app:
+        return follow_change(request, result)
+    return request.redirect(request.text("next"), "The request was accepted.")
+
+
+def _decode_body(endpoint: AnyJsonEndpoint, request: PageRequest) -> object:
+    if endpoint.body_type is None:
+        return None
+    try:
+        body = msgspec.json.decode(request.text("body"), type=endpoint.body_type)
+    except msgspec.DecodeError:
+        raise Invalid("this remedy is not valid", hint="reload the page") from None
+    if hasattr(body, "request_id"):
+        return msgspec.structs.replace(body, request_id=request.request_id)
+    return body
+
+
+pages = PageGroup(
+    WebPage("POST", f"/remedies/{item.method.lower()}{item.path.template}", item.permission, partial(run_remedy, item))
+    for item in REMEDY_ENDPOINTS
+)
