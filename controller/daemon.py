@@ -236,6 +236,7 @@ class ControllerDaemon:
             self.backend.audit.start(supervisor)
             cleanup.push_async_callback(self.backend.audit.flush)
             self.backend.changes.start(supervisor)
+            self.backend.deployment_cache.start(supervisor)
             FallbackAlerts(self.backend.alert_channels, self.backend.failing_tasks).start(supervisor)
             context = self._settings.tls.server_context if self._settings.tls else None
             async with listen_tcp(self.application, self._settings.bind_address, self._settings.port, context) as port:

@@ -24,6 +24,8 @@ COMPOSE_PROJECT_META_KEY = "compose.project"
 """Metadata key of an app that `flynn compose` manages. Its value is the name of the project."""
 COMPOSE_SERVICE_META_KEY = "compose.service"
 """Metadata key of such an app: the name of its main service."""
+COMPOSE_TASK_META_PREFIX = "compose.ran."
+"""Followed by a process type, this is the app's metadata key for the release in which that task last succeeded."""
 APPLIANCE_META_KEY = "appliance"
 """Metadata key of a system app that runs a database service. Its value is the name of the provider."""
 DISPOSABLE_META_KEY = "appliance.disposable"
@@ -158,10 +160,14 @@ class AppStatus(App, frozen=True, kw_only=True):
     url: str = ""
     host_names: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     has_failed_first_deploy: bool | msgspec.UnsetType = msgspec.UNSET
+    is_finished: bool | msgspec.UnsetType = msgspec.UNSET
+    """Set for a `stopped` app whose compose services all run once, such as a migration, and have succeeded."""
 
     @property
     def shown_state(self) -> str:
-        """The state for people. `state` cannot be `failed`, because clients of 1.0.0 refuse an unknown value."""
+        """The state for people. `state` lacks `failed` and `finished`, because clients of 1.0.0 refuse new values."""
+        if self.is_finished:
+            return "finished"
         return "failed" if self.has_failed_first_deploy else self.state
 
 

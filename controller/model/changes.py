@@ -5,11 +5,54 @@ from __future__ import annotations
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from controller.model.builds import BuildOutcome
 from discovery.wire.errors import ErrorBody, Remedy
 
 ChangeState = Literal["running", "succeeded", "failed", "cancelled"]
+
+_STEPS_MAX = 20
+"""How many done and how many pending steps a `DeployReport` lists. The store keeps one for each recent attempt."""
+_STEP_CHARS_MAX = 120
+_RELEASES_MAX = 64
+
+
+class DeployReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How far the deploy of a change has come. It is only for display, and has no secrets.
+
+    Attributes:
+        done, active, pending: The steps, as its plan describes them. If the change has failed, `active` is the step
+            that failed. It is empty if the failure was in a step that plans omit.
+        release_ids: The releases that the deploy has created, in any of its apps.
+        rehearsal: The name of the record with the report of its rehearsal.
+        has_restore_point: Whether it has tried to record the state of its databases before a migration.
+        has_data_at_risk: Whether it was refused because the old jobs have data outside their volumes.
+    """
+
+    done: tuple[str, ...] = ()
+    active: str = ""
+    pending: tuple[str, ...] = ()
+    release_ids: tuple[str, ...] = ()
+    rehearsal: str = ""
+    has_restore_point: bool = False
+    has_data_at_risk: bool = False
+
+    def expecting(self, steps: list[str]) -> DeployReport:
+        """Return the report with other pending steps. A resumed change repeats steps, which are then not done."""
+        pending = tuple(step[:_STEP_CHARS_MAX] for step in steps[:_STEPS_MAX])
+        return replace(self, done=tuple(step for step in self.done if step not in pending), active="", pending=pending)
+
+    def starting(self, step: str) -> DeployReport:
+        active = step[:_STEP_CHARS_MAX]
+        return replace(self, active=active, pending=tuple(other for other in self.pending if other != active))
+
+    def finishing(self) -> DeployReport:
+        """Return the report after the active step has succeeded."""
+        return replace(self, done=(*self.done, self.active)[-_STEPS_MAX:], active="")
+
+    def with_release(self, release_id: str) -> DeployReport:
+        return replace(self, release_ids=tuple(dict.fromkeys((*self.release_ids, release_id)))[:_RELEASES_MAX])
 
 
 class ChangeOutcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,6 +113,8 @@ class ChangeEvent(msgspec.Struct, frozen=True, kw_only=True):
     number: int
     lines: tuple[ChangeLine, ...] = ()
     outcome: ChangeOutcome | None = None
+    deploy: DeployReport | msgspec.UnsetType = msgspec.UNSET
+    """Set with the outcome, if the change has begun a deploy."""
 
 
 class Submitter(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,6 +153,7 @@ class ChangeJournal(msgspec.Struct, frozen=True, kw_only=True):
     pending: dict[str, tuple[str, ...]] = {}
     values: dict[str, str] = {}
     build: BuildOutcome | msgspec.UnsetType = msgspec.UNSET
+    deploy: DeployReport | msgspec.UnsetType = msgspec.UNSET
 
 
 class UndoResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -12,8 +12,9 @@ import msgspec
 
 from controller.model import legacy_text
 from controller.model.builds import CommitInfo, GitBranch
-from controller.model.changes import Submitter
+from controller.model.changes import DeployReport, Submitter
 from controller.model.projects import Approval
+from discovery.wire.errors import Remedy
 from discovery.wire.limits import NameStr
 
 DeliveryAction = Literal["none", "deploy", "review", "close"]
@@ -90,6 +91,8 @@ class AttemptDetails(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         change_id: The change that deploys the code, once it has been submitted.
         is_cancelled: Whether a user has asked to stop the attempt.
         approval: What the plan needs an approval for. The attempt waits for it until it has an `approver`.
+        request_id: Identifies the request that has added the attempt, so that repeating it adds no second one.
+        report, remedies: Copied from the change when the attempt ends, because a change is removed after a day.
     """
 
     trigger: AttemptTrigger = "webhook"
@@ -105,6 +108,9 @@ class AttemptDetails(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     approval: Approval | None = None
     approver: Submitter | None = None
     finished_at: float = 0
+    request_id: str = ""
+    report: DeployReport = DeployReport()
+    remedies: tuple[Remedy, ...] = ()
 
 
 class ForgeProgress(msgspec.Struct, frozen=True, kw_only=True):
@@ -165,6 +171,11 @@ class Delivery(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the code is fetched from the repository of the stored source."""
         attempt = self.attempt
         return attempt.runs_in == "leader" and not (attempt.image_reference or attempt.archive_digest)
+
+    @property
+    def has_code(self) -> bool:
+        """Whether the cluster can get the code again. It does not keep the files that git-receive or a command sent."""
+        return self.attempt.runs_in == "leader" or bool(self.attempt.image_reference)
 
     @property
     def headline(self) -> str:

@@ -7,6 +7,7 @@ the attempts to deploy it. It exists before the first service does, and stays wh
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Literal, TypeVar
 
 from msgspec import Struct
@@ -18,6 +19,7 @@ from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.limits import LineStr, NameList, NameStr, TextStr, max_entries, max_items
 
 T = TypeVar("T")
+AppT = TypeVar("AppT", bound=App)
 
 APPROVAL_DETAIL = "approval"
 """The entry of an `ApprovalRequired` error's detail that has the `Approval`."""
@@ -37,6 +39,21 @@ def is_source_app(app: App) -> bool:
 def deployed_project(app: App) -> str:
     """Return the project that is deployed in place of this app, if there is one. A fork's apps are deployed singly."""
     return "" if app.fork else app.meta.get(COMPOSE_PROJECT_META_KEY, "")
+
+
+def members_among(apps: Iterable[AppT], app: App) -> list[AppT]:
+    """Select the apps of the project that `app` belongs to.
+
+    The first one holds the project's source and its attempts. That is the source app, or else the oldest app.
+    """
+    members = [
+        other
+        for other in apps
+        if other.meta.get(COMPOSE_PROJECT_META_KEY) == app.meta[COMPOSE_PROJECT_META_KEY]
+        and other.team_id == app.team_id
+        and bool(other.fork) == bool(app.fork)
+    ]
+    return sorted(members, key=lambda member: (not is_source_app(member), member.created_at, member.id))
 
 
 def check_single_deploy(app: App) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
@@ -10,7 +10,8 @@ from controller.model.builds import CommitInfo, CommitStr, DeployProgress, GitBr
 from controller.model.ci import AttemptState, AttemptTrigger, WebhookInfo, WebhookOptions
 from controller.model.errors import ApprovalRequired, ChangeCancelled, ChangeFailed
 from controller.model.projects import Approval, CheckoutOptions
-from discovery.wire.errors import ServiceError
+from controller.model.rehearsals import RehearsalReport
+from discovery.wire.errors import Remedy, ServiceError
 from discovery.wire.limits import LineStr, NameStr, max_items
 
 SOURCES_API_VERSION = 4
@@ -62,8 +63,12 @@ class SourceInfo(Struct, frozen=True, kw_only=True):
 
 
 class NewAttempt(Struct, frozen=True, kw_only=True):
-    """A request to deploy the stored source, or to deploy a project from an upload of its repository."""
+    """A request to deploy the stored source, or to deploy a project from an upload of its repository.
 
+    Repeating its `request_id` returns the attempt of the first request.
+    """
+
+    request_id: NameStr = ""
     upload_id: NameStr = ""
     is_rehearsed: bool = False
     discards_files: bool = False
@@ -115,10 +120,18 @@ class ApprovalRequest(Struct, frozen=True, kw_only=True):
     declines_proposal: bool = False
 
 
+class AttemptStep(Struct, frozen=True):
+    """A step of an attempt. One that is `done` may have been undone, if a later one has failed."""
+
+    description: str
+    state: Literal["done", "running", "failed", "cancelled", "pending"]
+
+
 class DeployAttempt(Struct, frozen=True, kw_only=True):
     """One attempt to deploy an app or a project. `app` holds its record, and numbers its attempts from 1.
 
     `detail` is the result in one line, or what the attempt waits for. `approval` is set while it needs one.
+    `DeployReport` describes `release_ids`, `has_restore_point` and `has_data_at_risk`. Only lists have `rehearsal`.
     """
 
     app: str
@@ -136,6 +149,13 @@ class DeployAttempt(Struct, frozen=True, kw_only=True):
     finished_at: float
     is_cancelled: bool
     approval: Approval | None
+    can_retry: bool = False
+    steps: tuple[AttemptStep, ...] = ()
+    release_ids: tuple[str, ...] = ()
+    has_restore_point: bool = False
+    has_data_at_risk: bool = False
+    remedies: tuple[Remedy, ...] = ()
+    rehearsal: RehearsalReport | None = None
 
     @property
     def is_pending(self) -> bool:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import msgspec
 
 from controller import tables
-from controller.model.apps import APPLIANCE_META_KEY, App, AppState, AppStatus
+from controller.model.apps import APPLIANCE_META_KEY, COMPOSE_TASK_META_PREFIX, App, AppState, AppStatus
 from controller.model.errors import ReleaseNotFound
 from controller.model.jobs import DEPLOY_PURPOSES
 from controller.model.names import is_web
@@ -92,12 +92,21 @@ async def _apps_with_database_outage(store: ControllerStore) -> set[str]:
     return {app_id for resource in resources for app_id in resource.attachments}
 
 
-async def app_statuses(store: ControllerStore, hosts: HostTracker, urls: Mapping[str, str]) -> list[AppStatus]:
-    """Return the status of every readable app, sorted by name. `urls` is keyed by app ID.
+async def _has_only_finished_tasks(store: ControllerStore, app: App) -> bool:
+    task_types = {
+        key.removeprefix(COMPOSE_TASK_META_PREFIX) for key in app.meta if key.startswith(COMPOSE_TASK_META_PREFIX)
+    }
+    return bool(task_types) and task_types.issuperset((await store.release(app.id, app.release_id)).processes)
+
+
+async def app_statuses(
+    store: ControllerStore, hosts: HostTracker, apps: Sequence[App], urls: Mapping[str, str]
+) -> list[AppStatus]:
+    """Return the status of each of these apps. `urls` is keyed by app ID.
 
     An app is degraded if its desired state is unknown, if one of its databases is down, or if its jobs keep crashing.
     """
-    apps, formations = await store.apps(), await tables.FORMATIONS.list(store.raw)
+    formations = await tables.FORMATIONS.list(store.raw, f"{apps[0].id}/" if len(apps) == 1 else "")
     locks, policies = await tables.DEPLOYMENT_LOCKS.list(store.raw), await POLICIES.list(store.raw)
     sleep_states, outage_ids = await SLEEP_STATES.list(store.raw), await _apps_with_database_outage(store)
     failing_names = await _apps_with_crash_loop(store)
@@ -131,6 +140,8 @@ async def app_statuses(store: ControllerStore, hosts: HostTracker, urls: Mapping
         status = AppStatus(**msgspec.structs.asdict(app), state=await state_of(app), url=urls.get(app.id, ""))
         if status.state == "new" and await _has_failed_deploy(store, hosts, app):
             return msgspec.structs.replace(status, has_failed_first_deploy=True)
+        if status.state == "stopped" and await _has_only_finished_tasks(store, app):
+            return msgspec.structs.replace(status, is_finished=True)
         return status
 
     return [await status_of(app) for app in apps]

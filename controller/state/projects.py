@@ -10,8 +10,7 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
-from controller.model.compose import apps_of_project
-from controller.model.projects import ProjectSettings, is_source_app
+from controller.model.projects import ProjectSettings, members_among
 from controller.state.store import ControllerStore, require_app
 from discovery.client import Store
 from discovery.kit.table import Transaction, transact
@@ -22,19 +21,10 @@ SETTINGS_MAX_BYTES = 256 * 1024
 
 
 async def project_members(store: ControllerStore, app: App) -> list[App]:
-    """Return all apps of an app's project, or only the app itself if it has none.
-
-    The first one holds the project's source and its attempts. That is the source app, or else the oldest app.
-    """
-    name = app.meta.get(COMPOSE_PROJECT_META_KEY)
-    if not name:
+    """Return all apps of an app's project in the order of `members_among`, or only the app itself if it has none."""
+    if not app.meta.get(COMPOSE_PROJECT_META_KEY):
         return [app]
-    members = [
-        other
-        for other in apps_of_project(await store.apps(), name)
-        if other.team_id == app.team_id and bool(other.fork) == bool(app.fork)
-    ]
-    return sorted(members or [app], key=lambda member: (not is_source_app(member), member.created_at, member.id))
+    return members_among(await store.apps(), app) or [app]
 
 
 async def read_settings(store: Store, members: Sequence[App]) -> ProjectSettings:

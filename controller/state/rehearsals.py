@@ -5,8 +5,10 @@ from __future__ import annotations
 from controller import tables
 from controller.model.apps import App
 from controller.model.errors import RehearsalRequired, ReleaseNotFound
-from controller.model.rehearsals import RehearsalReport
+from controller.model.projects import deployed_project, is_source_app
+from controller.model.rehearsals import RehearsalReport, RehearsalRule
 from controller.model.releases import NewRelease, Release
+from controller.state.projects import project_members
 from controller.state.store import ControllerStore, event_put, outcome_put
 from discovery.kit.table import Transaction, transact
 
@@ -32,6 +34,14 @@ async def needs_rehearsal(store: ControllerStore, app: App, release: NewRelease)
     passed_ids = {item.release_id for item in reports if not item.error and item.longest_lock_s <= rule.max_lock_s}
     rehearsed = [item for item in history if item.id in passed_ids]
     return not any(code_ids(release) <= code_ids(item) for item in (*deployed, *rehearsed))
+
+
+async def project_rule(store: ControllerStore, app: App) -> RehearsalRule | None:
+    """Return the rule of the source app of an app's project. It covers all services, including later ones."""
+    if not deployed_project(app):
+        return None
+    holder = (await project_members(store, app))[0]
+    return await tables.REHEARSAL_RULES.get(store.raw, holder.id) if is_source_app(holder) else None
 
 
 async def check_rehearsed(store: ControllerStore, app: App, release: Release) -> None:

@@ -14,7 +14,8 @@ LIST_APP_STATUSES = JsonEndpoint(
     UrlPath[()]("/app-statuses"),
     Permission.APP_LIST,
     response=list[AppStatus],
-    query=URLS_QUERY | {"host_names": "include all host names"},
+    query=URLS_QUERY
+    | {"host_names": "include all host names", "app": "list only this app, or the apps of its project"},
 )
 CREATE_APP = JsonEndpoint("POST", UrlPath[()]("/apps"), Permission.APP_CREATE, body=NewApp, response=App)
 GET_APP = JsonEndpoint("GET", UrlPath[str]("/apps/{app}"), Permission.APP_READ, response=App)

@@ -7,7 +7,11 @@ from controller.model.endpoints.base import JsonEndpoint, StreamEndpoint, UrlPat
 from controller.model.permissions import Permission
 
 LIST_DEPLOYMENTS = JsonEndpoint(
-    "GET", UrlPath[str]("/apps/{app}/deployments"), Permission.DEPLOYMENT_READ, response=list[Deployment]
+    "GET",
+    UrlPath[str]("/apps/{app}/deployments"),
+    Permission.DEPLOYMENT_READ,
+    response=list[Deployment],
+    query={"cached": "answer faster, but possibly without the changes of the last moment"},
 )
 CREATE_DEPLOYMENT = JsonEndpoint(
     "POST",

@@ -50,7 +50,10 @@ RETRY_ATTEMPT = JsonEndpoint(
     UrlPath[str, int]("/apps/{app}/attempts/{number}/retry"),
     Permission.BUILD_CREATE,
     response=DeployAttempt,
-    query={"discards_files": "true to deploy although the old jobs have data outside their volumes"},
+    query={
+        "discards_files": "true to deploy although the old jobs have data outside their volumes",
+        "request_id": "repeating it returns the attempt of the first request",
+    },
 )
 CANCEL_ATTEMPT = JsonEndpoint(
     "POST", UrlPath[str, int]("/apps/{app}/attempts/{number}/cancel"), Permission.BUILD_CREATE, response=DeployAttempt

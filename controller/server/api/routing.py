@@ -45,6 +45,7 @@ from controller.server.auth.signin.service import SigninService
 from controller.server.certificates import CertificateService
 from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.kinds.compose.sandbox import ComposeSandbox
+from controller.server.deployment_cache import DeploymentCache
 from controller.server.metrics.service import MetricsService
 from controller.server.status import AppStatusCache
 from controller.server.tunnels import TunnelService
@@ -121,7 +122,8 @@ class ApiBackend:
         self.changes = ChangeFeed(store.raw, hosts)
         self.compose = ComposeSandbox(store, hosts, jobs)
         self.deployments = DeploymentStore(store)
-        self.metrics = MetricsService(store, hosts)
+        self.deployment_cache = DeploymentCache(store)
+        self.metrics = MetricsService(store, hosts, self.deployment_cache)
         self.directory = UserDirectory(store)
         self.provisioner = AppProvisioner(store, routes, domain)
         self.alert_channels = AlertChannels(store, self.provisioner)

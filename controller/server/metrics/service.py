@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from controller.model.apps import App
 from controller.model.errors import ReleaseNotFound
 from controller.model.metrics import PERCENTILES, RANGES_S, CurrentUsage, DeployMark, MetricSeries, PercentileSeries
-from controller.state.deployments import DeploymentStore
+from controller.server.deployment_cache import DeploymentCache
 from controller.state.fleet.hosts import HostTracker
 from controller.state.store import ControllerStore
 from discovery import clock
@@ -74,8 +74,9 @@ class UsageSnapshot:
 class MetricsService:
     """Reads usage from all nodes in parallel. A node that is down, slow or outdated is reported as missing."""
 
-    def __init__(self, store: ControllerStore, hosts: HostTracker) -> None:
+    def __init__(self, store: ControllerStore, hosts: HostTracker, deployments: DeploymentCache) -> None:
         self._store = store
+        self._deployments = deployments
         self._hosts = hosts
         self._lock = asyncio.Lock()
         self._snapshot: UsageSnapshot | None = None
@@ -156,7 +157,7 @@ class MetricsService:
         return responses, tuple(sorted(set(node_ids) - responses.keys()))
 
     async def _deploy_marks(self, app_id: str, start_at: float) -> tuple[DeployMark, ...]:
-        deployments = await DeploymentStore(self._store).list_deployments(app_id)
+        deployments = await self._deployments.list_deployments(app_id)
         marks = []
         for deployment in sorted(deployments, key=lambda deployment: deployment.created_at):
             if deployment.created_at >= start_at:

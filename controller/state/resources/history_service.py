@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 
 from controller import tables
 from controller.model.apps import App
+from controller.model.deployments import Deployment
 from controller.model.history import AppTimeline, EntryKind, HistoryEntry, RestorePlan, StoredHistory, TimelineEvent
 from controller.model.resources import Inventory, Resource, StoredBackup
 from controller.model.volume_backups import VolumeBackupState
@@ -51,9 +52,12 @@ class HistoryService:
 
     async def read(self, app: App, resource: Resource | None = None) -> AppBackups:
         """Return the input for an app's plans. It includes `resource`, even if the app has never used that."""
+        return await self._read(app, await self._store.deployments(app.id), resource)
+
+    async def _read(self, app: App, deployments: Sequence[Deployment], resource: Resource | None) -> AppBackups:
         store, inventory = self._store, await self._inventory.read()
         releases, stored = await store.history(app.id), await tables.HISTORIES.get(store.raw, app.id)
-        deployments, now_at = await store.deployments(app.id), clock.now_s()
+        now_at = clock.now_s()
         history = history_inference.completed(stored or StoredHistory(), app, releases, deployments, inventory, now_at)
         by_id = {records.database_id(item): item for item in inventory.resources.values() if records.is_visible(item)}
         own_id, databases = records.database_id(resource) if resource else "", {}
@@ -101,9 +105,10 @@ class HistoryService:
         locations = {name: await locate(self._store.raw, self._hosts, inventory, name) for name in repositories}
         return {name: location.loss for name, location in locations.items() if location.loss}
 
-    async def timeline(self, app: App) -> AppTimeline:
-        """Return an app's recent changes and backups."""
-        backups, inventory = await self.read(app), await self._inventory.read()
+    async def timeline(self, app: App, deployments: Sequence[Deployment]) -> AppTimeline:
+        """Return an app's recent changes and backups. They are only displayed, so `deployments` may be from a cache."""
+        backups = await self._read(app, deployments, None)
+        inventory = await self._inventory.read()
         events = [TimelineEvent(item.at, item.kind, _describe(item, backups)) for item in backups.history.entries]
         for key, taken in backups.volumes.items():
             events += _backup_events(f"volume {key.partition('.')[2]}", taken, 0)

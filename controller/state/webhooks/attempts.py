@@ -21,8 +21,10 @@ from controller.model.builds import BuildOutcome, DeployProgress
 from controller.model.ci import Delivery, DeliveryQueue
 from controller.model.errors import ChangeCancelled
 from controller.model.masking import shorten_output
+from controller.model.projects import deployed_project
 from controller.model.sources import REPORT_INTERVAL_S, AttemptEvent, DeployAttempt
 from controller.state.store import require_app
+from controller.state.webhooks.progress import steps_of, with_change_results
 from controller.state.webhooks.queue import enqueue, with_delivery
 from discovery import clock
 from discovery.client import Store, compare_exists
@@ -101,6 +103,12 @@ def describe_attempt(app: App, delivery: Delivery) -> DeployAttempt:
         finished_at=details.finished_at,
         is_cancelled=details.is_cancelled,
         approval=details.approval if delivery.needs_approval else None,
+        can_retry=delivery.has_code and not delivery.is_pending,
+        steps=steps_of(delivery, is_project=bool(deployed_project(app))),
+        release_ids=details.report.release_ids,
+        has_restore_point=details.report.has_restore_point,
+        has_data_at_risk=details.report.has_data_at_risk,
+        remedies=details.remedies,
     )
 
 
@@ -169,7 +177,7 @@ class DeployAttempts:
 
         async def apply(transaction: Transaction) -> DeliveryQueue:
             before = await transaction.get(tables.WEBHOOK_QUEUES, app_id) or DeliveryQueue()
-            after = with_end_times(change(before), before)
+            after = await self._with_results(with_end_times(change(before), before), before)
             if after != before:
                 await require_app(transaction, app_id)
                 await transaction.put(tables.WEBHOOK_QUEUES, app_id, after)
@@ -180,11 +188,34 @@ class DeployAttempts:
         async with self._write_locks.setdefault(app_id, asyncio.Lock()):  # A burst would otherwise exhaust the retries.
             return await transact(self._store, apply)
 
+    async def _with_results(self, queue: DeliveryQueue, old_queue: DeliveryQueue) -> DeliveryQueue:
+        """Add the results of its change to each attempt that has ended since `old_queue`."""
+        pending_numbers = {item.number for item in old_queue.deliveries if item.is_pending}
+        deliveries = []
+        for item in queue.deliveries:
+            has_just_ended = item.number in pending_numbers and not item.is_pending
+            deliveries.append(await with_change_results(self._store, item) if has_just_ended else item)
+        return replace(queue, deliveries=tuple(deliveries))
+
+    async def with_current_step(self, delivery: Delivery) -> Delivery:
+        """Return an attempt with the progress that its change has made, which is not stored while it runs."""
+        return await with_change_results(self._store, delivery) if delivery.is_pending else delivery
+
     async def add(self, app_id: str, delivery: Delivery) -> Delivery:
         """Store a new attempt, and return it with its number. Raises `Unavailable` if too many are pending."""
         delivery = replace(delivery, received_at=clock.now_s())
-        queue = await self.change_queue(app_id, lambda queue: enqueue(queue, delivery, None))
-        return queue.deliveries[-1]
+        request_id = delivery.attempt.request_id
+
+        def find_repeated(queue: DeliveryQueue) -> Delivery | None:
+            return next(
+                (item for item in queue.deliveries if request_id and item.attempt.request_id == request_id), None
+            )
+
+        def add_once(queue: DeliveryQueue) -> DeliveryQueue:
+            return queue if find_repeated(queue) else enqueue(queue, delivery, None)
+
+        queue = await self.change_queue(app_id, add_once)
+        return find_repeated(queue) or queue.deliveries[-1]
 
     async def update(self, app_id: str, number: object, change: Callable[[Delivery], Delivery]) -> Delivery:
         """Change the latest version of an attempt, and return the result. Raises `NotFound`."""
@@ -228,7 +259,7 @@ class DeployAttempts:
         delivery = await self.get(app.id, number)  # The log is complete before the attempt ends, so it is read second.
         log = await self.log(app.id, delivery.number)
         return AttemptEvent(
-            attempt=describe_attempt(app, delivery),
+            attempt=describe_attempt(app, await self.with_current_step(delivery)),
             position=max(position, log.first_position),
             lines=log.lines_from(position),
         )

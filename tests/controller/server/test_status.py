@@ -7,10 +7,11 @@ from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
-from controller.model.apps import APPLIANCE_META_KEY
+from controller.model.apps import APPLIANCE_META_KEY, AppStatus
 from controller.model.formations import Formation
 from controller.model.resources import Appliance, Inventory
 from controller.server.status import AppStatusCache, app_statuses, process_state
+from controller.state.fleet.hosts import HostTracker
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from hostd.problems import publish_problems
@@ -21,6 +22,10 @@ from tests.controller.fake_host import FakeHost
 from tests.controller.state.fleet.support import report_jobs, tracking, web_job
 from tests.controller.state.resources.inventories import add_appliance, add_resource
 from tests.controller.state.support import APP, RELEASE
+
+
+async def all_statuses(store: ControllerStore, hosts: HostTracker, urls: dict[str, str]) -> list[AppStatus]:
+    return await app_statuses(store, hosts, await store.apps(), urls)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +49,7 @@ async def test_state_follows_the_life_of_an_app(store: ControllerStore, host: Fa
         await store.raw.put(tables.RELEASES.key(f"{APP.id}/{release.id}"), encode(release))
     await report_jobs(host, web_job("a"))
     async with tracking(store, host) as (_, hosts):
-        get = partial(AppStatusCache(store, hosts).get, None, partial(app_statuses, store, hosts, {APP.id: "url"}))
+        get = partial(AppStatusCache(store, hosts).get, None, partial(all_statuses, store, hosts, {APP.id: "url"}))
         for key, value, state in (
             (tables.APPS.key(APP.id), APP, "new"),
             (tables.APPS.key(APP.id), replace(APP, meta={APPLIANCE_META_KEY: "backups"}), "stopped"),
@@ -98,4 +103,4 @@ async def test_app_whose_database_is_down_is_not_up(
     await publish_problems(store.raw, f"resources/{server.name}", [problem])
     await report_jobs(host, web_job("a", is_up=True))
     async with tracking(store, host) as (_, hosts):
-        assert [item.state for item in await app_statuses(store, hosts, {})] == [state]
+        assert [item.state for item in await all_statuses(store, hosts, {})] == [state]

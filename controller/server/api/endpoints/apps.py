@@ -33,6 +33,7 @@ from controller.model.endpoints.apps import (
     UPDATE_APP,
 )
 from controller.model.permissions import ROOT_GRANT, Permission, check_permission, has_role
+from controller.model.routes import RouteUrl
 from controller.server.api.endpoints.edge.routes import urls_of
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.changes.kinds import overrides
@@ -41,6 +42,7 @@ from controller.server.pending import pending_settings
 from controller.server.status import app_statuses
 from controller.state import validation
 from controller.state.network_access import check_networks, check_new_links
+from controller.state.projects import project_members
 from controller.state.rename import begin_rename
 from discovery.wire.errors import Conflict, Forbidden, Invalid
 
@@ -57,8 +59,12 @@ async def list_apps(request: ApiRequest[None]) -> list[App]:
 async def list_app_statuses(request: ApiRequest[None]) -> list[AppStatus]:
     """List apps with their state and URL, sorted by name."""
     await request.backend.jobs.wait_for_hosts()
-    options = request.http.query.get("address", ""), request.http.query_flag("host_names")
-    statuses = await request.backend.statuses.get(options, lambda: _all_statuses(request))
+    if request.target_app:
+        members = await project_members(request.backend.store, request.target_app)
+        statuses = await _statuses_of(request, sorted(members, key=lambda app: app.name))
+    else:
+        options = request.http.query.get("address", ""), request.http.query_flag("host_names")
+        statuses = await request.backend.statuses.get(options, lambda: _all_statuses(request))
     if request.can(Permission.APP_READ, None):
         return statuses
     return [status for status in statuses if request.can(Permission.APP_READ, status)]
@@ -66,16 +72,30 @@ async def list_app_statuses(request: ApiRequest[None]) -> list[AppStatus]:
 
 async def _all_statuses(request: ApiRequest[None]) -> list[AppStatus]:
     """Return the statuses of all apps. The result is shared, so it must not depend on the caller."""
-    routes = await request.backend.routes.list(kind="http")
-    owners = {route.id: route.owner for route in routes}
-    route_urls = await urls_of(request, routes)
-    urls = {owners[url.route_id]: url.url for url in reversed(route_urls) if not url.is_wildcard}
-    statuses = await app_statuses(request.backend.store, request.backend.hosts, urls)
+    return await _statuses_of(request, await request.backend.store.apps())
+
+
+async def _statuses_of(request: ApiRequest[None], apps: list[App]) -> list[AppStatus]:
+    app_names = {app.id: app.name for app in apps}
+    routes = {route.id: route for route in await request.backend.routes.list(kind="http") if route.owner in app_names}
+    route_urls = await urls_of(request, list(routes.values()))
+
+    def rank(url: RouteUrl) -> tuple[bool, ...]:
+        """Prefer a user's domain to the generated one, which starts with the app's name and has aliases."""
+        route = routes[url.route_id]
+        is_generated = len(url.host_names) > 1 and route.domain.partition(".")[0] == app_names[route.owner]
+        return bool(route.redirect_host), route.path != "/", is_generated
+
+    urls: dict[str, str] = {}
+    for url in sorted(route_urls, key=rank):
+        if not url.is_wildcard:
+            urls.setdefault(routes[url.route_id].owner, url.url)
+    statuses = await app_statuses(request.backend.store, request.backend.hosts, apps, urls)
     if not request.http.query_flag("host_names"):
         return statuses
     host_names: dict[str, set[str]] = {}
     for url in route_urls:
-        host_names.setdefault(owners[url.route_id], set()).update(url.host_names)
+        host_names.setdefault(routes[url.route_id].owner, set()).update(url.host_names)
     return [replace(status, host_names=tuple(sorted(host_names.get(status.id, ())))) for status in statuses]
 
 

@@ -43,6 +43,8 @@ endpoints = EndpointGroup()
 @endpoints.add(LIST_DEPLOYMENTS)
 async def list_deployments(request: ApiRequest[None]) -> list[Deployment]:
     """List an app's deployments, newest first."""
+    if request.http.query_flag("cached"):
+        return await request.backend.deployment_cache.list_deployments(request.app.id)
     return await request.backend.deployments.list_deployments(request.app.id)
 
 

@@ -240,7 +240,8 @@ async def get_backups(request: ApiRequest[None]) -> BackupReport:
 async def get_history(request: ApiRequest[None]) -> AppTimeline:
     """Get an app's deploys, database switches and backups, and the times to which it can be restored."""
     await request.backend.jobs.wait_for_hosts()
-    return await request.backend.resources.history.timeline(request.app)
+    deployments = await request.backend.deployment_cache.list_deployments(request.app.id)
+    return await request.backend.resources.history.timeline(request.app, deployments)
 
 
 @endpoints.add(PLAN_RESOURCE_RESTORE)

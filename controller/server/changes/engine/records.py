@@ -242,7 +242,7 @@ async def finish_change(store: Store, id: str) -> None:
         undos = (await tables.CHANGE_UNDOS.list(store, f"{id}/")).readable.values() if task.state != "succeeded" else []
         outcome = _outcome(task, journal, list(undos))
         sizes = await event_sizes(store, id)
-        event = ChangeEvent(number=max(sizes, default=0) + 1, outcome=outcome)
+        event = ChangeEvent(number=max(sizes, default=0) + 1, outcome=outcome, deploy=journal.deploy)
         state = "failed" if task.state == "timed_out" else task.state
         change = replace(record.change, state=state, outcome=_brief(outcome), finished_at=clock.now_s())
         size_bytes = sum(sizes.values()) + len(tables.CHANGE_EVENTS.encode(event))

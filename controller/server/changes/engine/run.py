@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.model.builds import UNRELEASED_DETAIL, BuildOutcome
-from controller.model.changes import AppHold, Change, ChangeJournal, ChangeLine
+from controller.model.changes import AppHold, Change, ChangeJournal, ChangeLine, DeployReport
 from controller.model.errors import DeploymentRolledBack
 from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.output import ChangeOutput
@@ -98,6 +98,15 @@ class ChangeRun:
     async def set_build_outcome(self, outcome: BuildOutcome) -> None:
         self._journal = replace(self._journal, build=outcome)
         await self.save_journal()
+
+    @property
+    def report(self) -> DeployReport:
+        """The progress of the change's deploy. A new value is stored with the next write of the journal."""
+        return self._journal.deploy or DeployReport()
+
+    @report.setter
+    def report(self, report: DeployReport) -> None:
+        self._journal = replace(self._journal, deploy=report)
 
     def derived_id(self, label: str) -> str:
         """Return an ID that is the same in every attempt."""

@@ -70,12 +70,16 @@ class DeployStep(ABC):
 
 def plan_lines(steps: Sequence[DeployStep]) -> list[str]:
     """Return the steps as a plan shows them."""
-    described = (step for step in steps if step.describe())
-    return [f"{step.app_name}: {step.describe()}" if step.app_name else step.describe() for step in described]
+    return [_plan_line(step) for step in steps if step.describe()]
+
+
+def _plan_line(step: DeployStep) -> str:
+    return f"{step.app_name}: {step.describe()}" if step.app_name else step.describe()
 
 
 def expect_steps(run: ChangeRun, steps: Sequence[DeployStep]) -> None:
     """Tell the change's report which steps remain. A change that consists of one step reports only that."""
+    run.report = run.report.expecting(plan_lines(steps))
     if run.is_in_step:
         return
     descriptions: dict[str, list[str]] = {name: [] for name in run.expected_apps}
@@ -97,10 +101,16 @@ async def run_steps(run: ChangeRun, steps: Sequence[DeployStep], *, stores_undos
         await step.run(run)
 
     for step in steps:
-        if step.app_name and step.describe() and not run.is_in_step:
+        if not step.describe():
+            await run_step(step)
+            continue
+        run.report = run.report.starting(_plan_line(step))
+        if step.app_name and not run.is_in_step:
             await run.perform_step(step.app_name, step.describe(), partial(run_step, step))
         else:
+            await run.save_journal()
             await run_step(step)
+        run.report = run.report.finishing()
 
 
 async def _store_undo(run: ChangeRun, undo: Undo, stored: list[StoredUndo]) -> None:

@@ -123,6 +123,7 @@ async def check(
     if is_only_release:
         remedies.insert(0, _discard_remedy(app, base, release))
     message = f"{subject}. This deploy would lose that data, so the current release keeps running"
+    run.report = replace(run.report, has_data_at_risk=True)
     raise DataAtRisk(message, hint=hint, remedies=remedies)
 
 

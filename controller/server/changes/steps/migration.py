@@ -12,7 +12,9 @@ from __future__ import annotations
 from abc import abstractmethod
 from dataclasses import dataclass
 
-from controller.model.apps import App, AppChange, AppSetup
+from msgspec.structs import replace
+
+from controller.model.apps import COMPOSE_TASK_META_PREFIX, App, AppChange, AppSetup
 from controller.model.changes import UndoResult
 from controller.model.endpoints.apps import GET_APP, SET_UP_APP, UPDATE_APP
 from controller.model.endpoints.jobs import LIST_JOBS, RUN_JOB
@@ -29,8 +31,6 @@ from hostd.types.jobs import TERMINAL_JOB_STATUSES
 
 _STARTED = "started"
 _ENDED = "ended"
-_TASK_META_PREFIX = "compose.ran."
-"""Followed by a process type, this is the app's metadata key for the release in which that task last succeeded."""
 _TASK_VARIABLE = "FLYNN_COMPOSE_TASK"
 """Marks the job of a task with its process type and its change."""
 
@@ -53,6 +53,7 @@ class RecordRestorePoint(DeployStep):
         releases = [app.release for app in self.plan.apps if app.target or app.base]
         for line in await restore_points.record_restore_point(run.api.store, releases):
             run.print(line)
+            run.report = replace(run.report, has_restore_point=True)
         await run.remember(key, "yes")
 
     def _is_too_late(self, run: ChangeRun) -> bool:
@@ -188,7 +189,8 @@ class RunTask(MigrationStep):
             await run.remember(key, "")
             message = f"{self.task.service} {operations.job_failure(job)}"
             raise ChangeFailed(message, hint="see its output above", log=lines.excerpt())
-        meta = (await run.api.send(GET_APP(app_id))).meta | {_TASK_META_PREFIX + self.task.process_type: job.release_id}
+        meta_key = COMPOSE_TASK_META_PREFIX + self.task.process_type
+        meta = (await run.api.send(GET_APP(app_id))).meta | {meta_key: job.release_id}
         await run.api.send(UPDATE_APP(app_id, body=AppChange(meta=meta)))
 
     async def _find_or_start(self, run: ChangeRun, *, is_retry: bool) -> str:
@@ -215,7 +217,7 @@ def _task_key(task: ServiceTask, app: AppDeploy) -> str:
 
 def has_task_run(app: App, process_type: str, release_id: str) -> bool:
     """Return whether the last success of a task was with this release."""
-    return app.meta.get(_TASK_META_PREFIX + process_type) == release_id
+    return app.meta.get(COMPOSE_TASK_META_PREFIX + process_type) == release_id
 
 
 @dataclass(frozen=True)

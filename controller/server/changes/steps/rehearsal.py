@@ -9,7 +9,7 @@ from controller import tables
 from controller.server.changes.engine.run import ChangeRun
 from controller.server.changes.engine.steps import DeployStep
 from controller.server.changes.steps.plan import AppDeploy, DeployPlan
-from controller.state.rehearsals import needs_rehearsal
+from controller.state.rehearsals import needs_rehearsal, project_rule
 from controller.state.store import ControllerStore
 
 
@@ -47,6 +47,9 @@ async def wants_rehearsal(store: ControllerStore, apps: Sequence[AppDeploy], *, 
     if not any(app.has_new_code for app in apps):
         return False
     if is_requested:
+        return True
+    deployed_app = next((app.app for app in apps if app.is_deployed), None)
+    if deployed_app and await project_rule(store, deployed_app):
         return True
     if len(apps) == 1 and apps[0].target and not apps[0].builds:  # Its code may have passed a rehearsal before.
         return await needs_rehearsal(store, apps[0].app, apps[0].target)

@@ -94,4 +94,5 @@ async def store_target(
     api = run.api.with_artifacts(app.built_artifact_ids)
     created = await operations.create_release(api, app_id, base_id, new, app.cause)
     app.target = await api.store.release(app_id, created.id)  # The response hides the secrets.
+    run.report = run.report.with_release(created.id)
     await app.save(run, release_id=created.id, **changes)

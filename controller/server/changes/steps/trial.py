@@ -47,7 +47,7 @@ from controller.server.probe import probe_release
 from controller.state.fleet import memory
 from controller.state.fleet.hosts import HostTracker
 from controller.state.ownership import copied_service
-from controller.state.rehearsals import store_report
+from controller.state.rehearsals import project_rule, store_report
 from discovery import clock
 from discovery.wire.errors import Forbidden, Remedy
 from hostd.types.limits import MIB
@@ -101,7 +101,8 @@ async def _rehearse_alone(run: ChangeRun, plan: DeployPlan, first: App, steps_of
         if not await run.api.can(Permission.REHEARSAL_CREATE, app.app):
             raise Forbidden(f"{run.change.actor} may not rehearse a deploy of {app.app.name}")
     rules = [await tables.REHEARSAL_RULES.get(store.raw, app.app.id) for app in plan.apps]
-    max_lock_s = min((rule.max_lock_s for rule in rules if rule), default=RehearsalRule().max_lock_s)
+    default_rule = await project_rule(store, first) or RehearsalRule()
+    max_lock_s = min((rule.max_lock_s for rule in rules if rule), default=default_rule.max_lock_s)
     new = NewFork(name=f"rehearsal-{run.derived_id(key)[:12]}")
     first_releases = {app.app.id: app.release for app in changed_apps if not app.is_deployed}
     await _wait_for_memory(run, forks.hosts)
@@ -115,6 +116,7 @@ async def _rehearse_alone(run: ChangeRun, plan: DeployPlan, first: App, steps_of
         for app in changed_apps:
             own_report = replace(report, release_id=app.release.id, release_number=app.release.number)
             await store_report(store, app.app.id, own_report)
+            run.report = replace(run.report, rehearsal=f"{app.app.id}/{app.release.id}")
     finally:
         await forks.delete(fork_id)
     _conclude(run, first, report)

@@ -24,6 +24,7 @@ from controller.model.deployments import RenamePlan, RestartPlan
 from controller.model.endpoints.metrics import GET_APP_METRICS, GET_NODE_METRICS, GET_USAGE, SCRAPE_METRICS
 from controller.model.metrics import RANGES_S, ClusterUsage, CurrentUsage, MetricSeries, PercentileSeries
 from controller.model.metrics_summary import summarize
+from controller.server.deployment_cache import DeploymentCache
 from controller.server.metrics.prometheus import ClusterCollector
 from controller.server.metrics.service import CACHE_TTL_S, MetricsService, UsageSnapshot, merge
 from controller.state.fleet.diff import JobGroup, ObservedJob
@@ -257,7 +258,7 @@ async def test_usage_is_cached_briefly_and_history_marks_the_deploys_in_its_rang
     }.items():
         await store.raw.put(tables.DEPLOYMENTS.key(str(age_s)), encode(replace(deployment, created_at=now_s - age_s)))
     async with tracking(store, host) as (_, hosts):
-        metrics = MetricsService(store, hosts)
+        metrics = MetricsService(store, hosts, DeploymentCache(store))
         await metrics.snapshot()
         host.usage = {APP.id: UsageSums(duration_ms=1000), NODE_SERIES: replace(BUSY, error_count=20)}
         assert not (await metrics.snapshot()).app_usage

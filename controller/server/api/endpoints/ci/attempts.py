@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from typing import Any
 
 from msgspec import UNSET
@@ -41,10 +43,12 @@ from controller.server.auth.authenticator import user_principal
 from controller.server.uploads import find_upload
 from controller.state.webhooks.attempts import describe_attempt, with_failure, with_outcome, with_progress
 from controller.state.webhooks.service import latest_code
+from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 from hostd import cluster_version
 
 _REQUESTER_CHARS_MAX = 200
+_REQUEST_ID_CHARS_MAX = 64
 
 endpoints = EndpointGroup()
 
@@ -62,7 +66,17 @@ async def list_attempts(request: ApiRequest[None]) -> list[DeployAttempt]:
     app = await permitted_holder(request, Permission.ATTEMPT_READ)
     queue = await request.backend.attempts.queue(app.id)
     deploys = [item for item in queue.deliveries if item.action in ("deploy", "review") and item.state != "ignored"]
-    return [describe_attempt(app, item) for item in reversed(deploys)]
+    return await asyncio.gather(*(_list_entry(request, app, item) for item in reversed(deploys)))
+
+
+async def _list_entry(request: ApiRequest[None], app: App, delivery: Delivery) -> DeployAttempt:
+    delivery = await request.backend.attempts.with_current_step(delivery)
+    attempt = describe_attempt(app, delivery)
+    name = delivery.attempt.report.rehearsal
+    with suppress(RecordUnreadable):
+        if name and (report := await tables.REHEARSALS.get(request.backend.store.raw, name)):
+            return replace(attempt, rehearsal=replace(report, output=()))  # The output can quote rows.
+    return attempt
 
 
 @endpoints.add(GET_ATTEMPT)
@@ -101,6 +115,7 @@ async def start_attempt(request: ApiRequest[NewAttempt]) -> DeployAttempt:
         requester=request.principal.name,
         is_rehearsed=new.is_rehearsed,
         discards_files=new.discards_files,
+        request_id=new.request_id,
     )
     return await _add(request, app, delivery)
 
@@ -124,6 +139,7 @@ async def retry_attempt(request: ApiRequest[None]) -> DeployAttempt:
             archive_digest=old.attempt.archive_digest,
             is_rehearsed=old.attempt.is_rehearsed,
             discards_files=request.http.query_flag("discards_files"),
+            request_id=request.http.query.get("request_id", "")[:_REQUEST_ID_CHARS_MAX],
         ),
     )
     if delivery.uses_repository:
@@ -142,7 +158,7 @@ def _check_retry(app: App, old: Delivery) -> None:
         raise Conflict(f"deploy {old.number} has not ended", hint=f"see `flynn -a {app.name} deploys log {old.number}`")
     if old.state == "ignored" or old.action not in ("deploy", "review"):
         raise Conflict(f"delivery {old.number} was not a deploy", hint=f"see `flynn -a {app.name} deploys`")
-    if attempt.runs_in != "leader" and not attempt.image_reference:
+    if not old.has_code:
         push = f"git push flynn {old.commit[:12]}:refs/heads/{old.branch}"
         hint = f"push it again: {push}" if attempt.trigger == "push" else "repeat the command that started it"
         raise Conflict(f"the cluster has not kept the files of deploy {old.number}", hint=hint)
