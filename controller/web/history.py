@@ -1,16 +1,19 @@
-"""An app's releases and deployments, without secret values."""
+"""An app's releases and deployments, without secret values, and without what the platform stores there for itself."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from controller.model import legacy_text
+from controller.model.builds import COMPOSE_ARGS_VARIABLE, build_variables
 from controller.model.deployments import Deployment
 from controller.model.endpoints.deployments import LIST_DEPLOYMENTS
 from controller.model.endpoints.releases import LIST_RELEASES
 from controller.model.jobs import AppJob
 from controller.model.release_history import changed_variables
-from controller.model.releases import RELEASE_PROCESS, Release
+from controller.model.releases import PLACEHOLDER_PROCESS, RELEASE_PROCESS, STAGED_ON_META_KEY, Release
 from controller.web.pages import PageRequest
 
 REDACTED = {"redact": "1"}
@@ -28,9 +31,34 @@ def migrating_release_id(jobs: list[AppJob]) -> str:
     return next((job.release_id for job in commands), "")
 
 
+def without_internals(release: Release) -> Release:
+    """Return a release without the variables that describe a compose service's build, and without the placeholder.
+
+    The compose file decides these variables. Outside a project, a user sets `DOCKERFILE_PATH`, so it is shown there.
+    """
+    hidden_names = build_variables(release.env).keys() if COMPOSE_ARGS_VARIABLE in release.env else set[str]()
+    hidden_changes = {f"{verb} {name}" for verb in ("set", "change") for name in hidden_names}
+    hidden_changes.add(f"remove process {PLACEHOLDER_PROCESS}")
+    named_changes = release.named_changes or ()
+    if not hidden_changes.isdisjoint(named_changes):
+        named_changes = tuple(change for change in named_changes if change not in hidden_changes)
+        release = replace(release, named_changes=named_changes, reason=", ".join(named_changes) or "build settings")
+    if not hidden_names and PLACEHOLDER_PROCESS not in release.processes:
+        return release
+    env = {name: value for name, value in release.env.items() if name not in hidden_names}
+    processes = {type: process for type, process in release.processes.items() if type != PLACEHOLDER_PROCESS}
+    return replace(release, env=env, processes=processes)
+
+
+def _is_internal(release: Release) -> bool:
+    """Return whether a release only passes settings to a build, or only holds code until its app is configured."""
+    is_staged = STAGED_ON_META_KEY in release.meta and not release.artifact_ids
+    return is_staged or PLACEHOLDER_PROCESS in release.processes
+
+
 @dataclass(frozen=True)
 class AppHistory:
-    """`releases` are keyed by ID, newest first."""
+    """`releases` are keyed by ID, newest first. Internal ones are left out, and the others are `without_internals`."""
 
     releases: dict[str, Release]
     current: Release | None
@@ -38,10 +66,11 @@ class AppHistory:
 
     @classmethod
     async def load(cls, request: PageRequest) -> AppHistory:
-        deployments = await request.api.send(LIST_DEPLOYMENTS(request.app.id))
+        deployments = await request.api.send(LIST_DEPLOYMENTS(request.app.id, query={"cached": "1"}))
         listed = await request.api.send(LIST_RELEASES(request.app.id, query=REDACTED))
-        releases = {release.id: release for release in listed}
-        return cls(releases, releases.get(request.app.release_id), deployments)
+        releases = {release.id: without_internals(release) for release in listed if not _is_internal(release)}
+        current = next((without_internals(item) for item in listed if item.id == request.app.release_id), None)
+        return cls(releases, current, deployments)
 
     @property
     def rollout(self) -> Deployment | None:

@@ -25,6 +25,7 @@ from controller.model.apps import App
 from controller.model.auth import Team
 from controller.model.endpoints.base import quote_segment
 from controller.model.permissions import Permission
+from controller.model.projects import is_source_app
 from controller.model.remedies import endpoint_of
 from controller.web.drafts import AppDrafts
 from controller.web.security import local_url, read_cookie, set_cookie
@@ -35,12 +36,14 @@ from discovery.wire.http.server import RequestContext, send_events
 FORM_MAX_BYTES = 64 * 1024
 APP_TABS = {
     "Runtime": ("processes", "cron", "terminal"),
-    "Deploys": ("releases", "review-apps"),
+    "Deploys": ("deploys", "review-apps"),
     "Monitoring": ("logs", "metrics"),
     "Data": ("databases", "volumes", "history"),
     "Configuration": ("variables", "routes", "members", "settings"),
 }
 """The groups of an app's pages, with the last segment of each page's path."""
+_TABS_OF_JOBS = frozenset({"processes", "cron", "terminal", "logs", "metrics", "databases", "volumes", "routes"})
+"""The pages that mean nothing for the source app of a project, which runs no jobs."""
 _NOTICE_COOKIE = "notice"
 
 
@@ -99,8 +102,9 @@ class PageRequest:
 
     def app_tabs(self) -> dict[str, list[str]]:
         """Return the part of `APP_TABS` that the user may open."""
+        hidden = _TABS_OF_JOBS if is_source_app(self.app) else ()
         groups = {
-            label: [name for name in names if self.can_open(f"/apps/{{app}}/{name}")]
+            label: [name for name in names if name not in hidden and self.can_open(f"/apps/{{app}}/{name}")]
             for label, names in APP_TABS.items()
         }
         return {label: names for label, names in groups.items() if names}

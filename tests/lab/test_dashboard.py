@@ -82,7 +82,7 @@ async def navigate(page: Page, name: str) -> None:
     groups = [group for group, names in APP_TABS.items() if name.lower() in names]
     for label in (*groups, name):
         async with page.expect_navigation():
-            await page.get_by_role("navigation").get_by_role("link", name=label, exact=True).click()
+            await page.get_by_role("navigation").get_by_role("link", name=label, exact=True).first.click()
 
 
 async def become_administrator(page: Page, link: str) -> None:
@@ -156,8 +156,9 @@ async def roll_back(page: Page, node: Machine) -> None:
     async def expect_release(number: int) -> None:
         await expect(page.locator(f"#release-{number}")).to_contain_text("Current", timeout=SLOW_STEP_TIMEOUT_MS)
 
-    await navigate(page, "Releases")
-    good_number = int((await page.locator("#history td strong").first.inner_text()).removeprefix("v"))
+    await navigate(page, "Deploys")
+    current_row = page.locator("#history tr", has_text="Current")
+    good_number = int((await current_row.locator("td").first.inner_text()).rpartition("v")[2])
     await navigate(page, "Variables")
     await press(page, "Add variable")
     await page.get_by_label("New name").fill("BANNER")
@@ -167,6 +168,7 @@ async def roll_back(page: Page, node: Machine) -> None:
     assert fetch(node) == "Closed"
     await press(page, f"Roll back to v{good_number}")
     await page.click("#confirm-yes")
+    await page.get_by_role("link", name="Continue").click(timeout=SLOW_STEP_TIMEOUT_MS)
     await expect_release(good_number + 2)
     assert fetch(node) == "Hello"
 

@@ -206,7 +206,7 @@ async def test_added_database_restarts_the_app_once(
         assert "unused variable" in (await web.post(DATABASES, {"provider": provider})).text
     await asyncio.sleep(2)
     assert len(await client.releases("example")) == 2
-    assert "Restart with the resource example-postgres" in (await web.get("/apps/example/releases")).text
+    assert "Restart with the resource example-postgres" in (await web.get("/apps/example/deploys")).text
     assert "example-postgres" in (await web.get("/apps/example/settings/delete")).text
     form = {"file": "DATABASE_URL=a", "base_id": (await client.app("example")).release_id}
     assert "set by a resource" in (await web.post("/apps/example/variables", form)).text

@@ -110,14 +110,14 @@ async def test_only_revealing_reads_secrets(
     await client.create_app(NewApp(name="example"))
     alice = replace(web, token=await sign_in(controller, "alice", RoleGrant(role="viewer", can_read_secrets=True)))
     bob = replace(web, token=await sign_in(controller, "bob", RoleGrant(role="deployer")))
-    for tab, text in (("", "Nothing is deployed"), ("/releases", "No releases"), ("/variables", "No variables")):
+    for tab, text in (("", "Nothing is deployed"), ("/deploys", "No deploys"), ("/variables", "No variables")):
         assert text in (await web.get(APP + tab)).text
     await apply(web, client, name="KEY", value="hunter2")
     await apply(bob, client, name="EMPTY", value="")
     for form in ({}, {"name": "A=hunter2", "value": ""}, {"file": "A=1\nhunter2"}, {"file": "PORT=hunter2"}):
         reply = await apply(web, client, **form)
         assert (reply.status, "hunter2" in reply.text) == (400, False)
-    for tab in ("", "/releases", "/variables", "/settings"):
+    for tab in ("", "/deploys", "/variables", "/settings"):
         reply = await web.get(APP + tab)
         assert (reply.status, "hunter2" in reply.text) == (200, False)
 
@@ -139,7 +139,7 @@ async def test_rollout_is_shown_and_stale_forms_do_not_undo_it(
 
     host.start_delay_s = 60
     await web.post(f"{APP}/restart", {"target": "web"})
-    for tab in ("", "/releases"):
+    for tab in ("", "/deploys"):
         assert "0 of 1 new jobs up" in (await web.get(APP + tab)).text
     reply = await apply(web, client, name="B", value="1")
     assert "Waiting for the deployment in progress" in unquote(reply.headers["Set-Cookie"])
@@ -151,7 +151,7 @@ async def test_failures_link_to_their_log_lines(web: PageClient, client: FullCon
     await client.create_deployment(app.id, NewDeployment(release_id=(await new_release(client, app, "crash", "7")).id))
     await deployed_env(client)
     failed_at = int((await client.deployments(app.id))[0].finished_at)
-    assert f"/logs?at={failed_at}" in (await web.get(f"{APP}/releases")).text
+    assert f"/logs?at={failed_at}" in (await web.get(f"{APP}/deploys")).text
     assert f"&amp;job={host.starts[1].id}" in (await web.get(f"{APP}/processes")).text
 
 
@@ -164,7 +164,7 @@ async def test_rehearsal_is_shown_with_its_release(
         release_id=release.id, release_number=1, max_lock_s=2, tables=(table,), error="too slow", output=("a row",)
     )
     await store_report(controller.store, release.app_id, report)
-    text = (await web.get(f"{APP}/releases")).text
+    text = (await web.get(f"{APP}/deploys")).text
     assert "Table &lt;orders&gt; (1.0 MiB) was locked against writes for 3.00 s" in text
     assert ("Rehearsal: too slow" in text, "a row" in text) == (True, False)
 
@@ -204,7 +204,7 @@ async def test_variables_are_edited_removed_and_rolled_back(web: PageClient, cli
     stale = await apply(web, client, base_id=first.id, file="D=5")
     assert (stale.status, "v2" in stale.text, "v1" in stale.text) == (409, True, False)
     assert "set twice" in (await apply(web, client, name="D", value="1", file="D=2")).text
-    text = (await web.get(f"{APP}/releases")).text
+    text = (await web.get(f"{APP}/deploys")).text
     assert re.findall(r"Roll back from v2 to (v\d).*?Variables: ([^.]*)", text) == [
         ("v1", "set B, hidden values may differ")
     ]

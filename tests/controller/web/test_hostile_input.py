@@ -45,7 +45,7 @@ async def test_every_page_escapes_stored_and_reflected_text(
             if reply.headers.get_content_type() == "text/html":
                 assert not any(text in reply.text for text in ("<q>", "'marker=")), page.path
                 showing |= {page.path.rpartition("/")[2]} if "&lt;q&gt;" in reply.text else set()
-    assert showing >= {"releases", "cron", "review-apps", "tokens", "audit", "logs"}
+    assert showing >= {"deploys", "cron", "review-apps", "tokens", "audit", "logs"}
 
 
 async def test_visitor_cannot_hold_many_unfinished_forms(web: PageClient, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -66,9 +66,9 @@ async def test_release_is_deploying_during_its_release_command_and_its_rollout(
     release = await new_release(client, app, processes=processes)
     job = await client.run_job(app.id, release_command_job(release))
     await wait_for_words(web, APP, "The release command of v2 is running")
-    await wait_for_words(web, f"{APP}/releases", "v2 Deploying")
+    await wait_for_words(web, f"{APP}/deploys", "v2 Deploying")
     host.end(job.id, status="done", exit_status=0)
-    await wait_for_words(web, f"{APP}/releases", "v2 Not deployed")
+    await wait_for_words(web, f"{APP}/deploys", "v2 Not deployed")
     await client.create_deployment(app.id, NewDeployment(release_id=release.id))
     await wait_for_words(web, f"{APP}/metrics", "new code Deploying")
 
@@ -94,7 +94,7 @@ async def test_rollout_that_runs_out_of_memory_says_so(
     await async_wait_until("the new job runs", lambda: len(host.running_jobs()) == 2)
     (job,) = (job for job in host.running_jobs() if not job.is_up)
     exceed_memory(host, job.spec.id)
-    await wait_for_words(web, f"{APP}/releases", "v2 Failed", f"{job.spec.id} ran out of memory")
+    await wait_for_words(web, f"{APP}/deploys", "v2 Failed", f"{job.spec.id} ran out of memory")
 
 
 async def test_settings_without_code_were_not_deployed(web: PageClient, client: FullControllerClient) -> None:

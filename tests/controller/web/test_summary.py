@@ -16,6 +16,7 @@ from controller.model.builds import BUILD_COMMAND
 from controller.model.jobs import NewJob
 from controller.model.releases import LAUNCHER_COMMAND, PROCFILE_META_KEY, ProcessType, Release
 from controller.model.resources import NewResource
+from controller.model.routes import NewRoute
 from controller.state.store import ControllerStore
 from controller.web.pages import APP_TABS
 from tests.controller.client import FullControllerClient
@@ -67,6 +68,20 @@ async def test_volume_on_a_lost_node_is_unavailable_and_explained_once(
     assert ("Unavailable" in text, text.count("which is down")) == (True, 1)
 
 
+async def test_custom_domain_is_shown_and_a_lost_node_only_on_request(
+    web: PageClient, client: FullControllerClient, host: FakeHost
+) -> None:
+    await running_app(client, host, 1)
+    await client.add_route("example", NewRoute(domain="www.shop.test", redirect_host="shop.test"))
+    await client.add_route("example", NewRoute(domain="shop.test"))
+    for path in (APP, "/"):
+        text = (await web.get(path)).text
+        assert 'href="http://shop.test"' in text
+        assert "http://example." not in text
+    assert "If a node is lost" not in await summary_text(web)
+    assert "If a node is lost" in (await web.get(f"{APP}?node-loss=1")).text
+
+
 async def test_app_is_deploying_during_its_first_build(web: PageClient, client: FullControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     artifact_ids = (await new_release(client, app)).artifact_ids
@@ -98,8 +113,8 @@ async def test_every_tab_is_reached_through_its_group(page: Page, client: FullCo
         await assert_accessible(page)
     tabs = page.get_by_role("navigation", name="App")
     for group, names in APP_TABS.items():
-        await tabs.get_by_role("link", name=group, exact=True).click()
+        await tabs.get_by_role("link", name=group, exact=True).first.click()
         for name in names:
-            await tabs.get_by_role("link", name=name.replace("-", " ")).click()
+            await tabs.get_by_role("link", name=name.replace("-", " ")).last.click()
             await expect(tabs.locator("[aria-current=page]")).to_have_attribute("href", f"{APP}/{name}")
     await assert_accessible(page)

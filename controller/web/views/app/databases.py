@@ -30,7 +30,7 @@ async def show_databases(request: PageRequest) -> Response:
     resources = await api.send(LIST_APP_RESOURCES(app.id))
     attached = [item for item in resources if app.name in item.attachments]
     reports = {item.name: await api.send(GET_BACKUPS(item.name)) for item in attached}
-    deployments = await api.send(LIST_DEPLOYMENTS(app.id))
+    deployments = await api.send(LIST_DEPLOYMENTS(app.id, query={"cached": "1"}))
     jobs = await api.send(LIST_JOBS(app.id))
     # These times come from different nodes, so they only select a message.
     job_times = [job.created_at for job in jobs if job.type and job.state == "up"]

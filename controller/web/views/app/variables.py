@@ -14,11 +14,16 @@ from controller.model.config_patch import ConfigPatch, EnvEdit
 from controller.model.endpoints.changes import PATCH_CONFIG, WATCH_CHANGE
 from controller.model.endpoints.releases import GET_RELEASE
 from controller.model.endpoints.resources import GET_RESOURCE_ENV
+from controller.model.endpoints.sources import EDIT_PROJECT, GET_PROJECT, START_ATTEMPT
 from controller.model.envfile import check_value, parse_env_file
 from controller.model.permissions import Permission
+from controller.model.projects import ProjectEdit, deployed_project, is_source_app
 from controller.model.releases import APP_ENV_MAX_BYTES, NewRelease
-from controller.web.history import REDACTED, AppHistory
+from controller.model.sources import NewAttempt
+from controller.web.attempts import follow_attempt, load_source
+from controller.web.history import REDACTED, AppHistory, without_internals
 from controller.web.pages import PageGroup, PageRequest, fill_path
+from controller.web.projects import can_on_all, load_members
 from discovery.wire.errors import Invalid, NotFound, ServiceError
 
 _EDIT_PREFIX = "value:"
@@ -30,6 +35,8 @@ pages = PageGroup()
 
 @pages.add("GET", "/apps/{app}/variables", Permission.RELEASE_READ)
 async def show_variables(request: PageRequest) -> Response:
+    if is_source_app(request.app) or (deployed_project(request.app) and "project" in request.http.query):
+        return await _show_project_variables(request)
     release, type = await _release(request, request.app.release_id, REDACTED), request.http.query.get("type", "")
     return request.render(
         "app/variables.html",
@@ -38,6 +45,31 @@ async def show_variables(request: PageRequest) -> Response:
         names=sorted(_env(release, type)),
         resource_names=[] if type else sorted(await _resource_env(request, REDACTED)),
     )
+
+
+async def _show_project_variables(request: PageRequest) -> Response:
+    """These act as the project's `.env` file. The API never returns their values."""
+    project = await request.api.send(GET_PROJECT(request.app.id))
+    return request.render(
+        "app/project_variables.html",
+        names=project.variables,
+        is_editable=can_on_all(request, "deployment_create", await load_members(request)),
+        source=await load_source(request),
+    )
+
+
+@pages.add("POST", "/apps/{app}/project-variables", Permission.DEPLOYMENT_CREATE, form_max_bytes=4 * APP_ENV_MAX_BYTES)
+async def apply_project_variables(request: PageRequest) -> Response:
+    """The variables are stored even if no deploy follows. They then take effect with the next one."""
+    edit = ProjectEdit(values=_assignments(request), unset=tuple(request.form.getlist("remove")))
+    if not edit.values and not edit.unset:
+        raise Invalid("there is nothing to change", hint="edit, add or remove a variable first")
+    await request.api.send(EDIT_PROJECT(request.app.id, body=edit))
+    if not request.text("deploys"):
+        page = fill_path("/apps/{}/variables?project=1", request.app.name)
+        return request.redirect(page, "Saved. The variables take effect with the next deploy.")
+    new = NewAttempt(request_id=request.request_id)
+    return follow_attempt(request, await request.api.send(START_ATTEMPT(request.app.id, body=new)))
 
 
 @pages.add("POST", "/apps/{app}/variables/reveal", Permission.SECRET_READ)
@@ -62,7 +94,7 @@ async def apply_variables(request: PageRequest) -> Response:
         return request.render("app/variables_conflict.html", status_code=409, missed=missed)
     patch = ConfigPatch(env=EnvEdit(process_type=type, values=assignments, unset=unset))
     change = await request.api.send(PATCH_CONFIG(request.app.id, body=patch))
-    page = fill_path("/apps/{}/releases" if current.artifact_ids else "/apps/{}/variables", request.app.name)
+    page = fill_path("/apps/{}/deploys" if current.artifact_ids else "/apps/{}/variables", request.app.name)
     return request.redirect(page, await _first_progress(request, change.id))
 
 
@@ -104,7 +136,7 @@ def _env(release: NewRelease, type: str) -> dict[str, str]:
 async def _release(request: PageRequest, release_id: str, query: dict[str, str]) -> NewRelease:
     if not release_id:
         return _NO_RELEASE
-    return await request.api.send(GET_RELEASE(request.app.id, release_id, query=query))
+    return without_internals(await request.api.send(GET_RELEASE(request.app.id, release_id, query=query)))
 
 
 async def _resource_env(request: PageRequest, query: dict[str, str]) -> dict[str, str]:
