@@ -69,7 +69,7 @@ async def load_overview(address: str, token: str, count: int) -> list[tuple[floa
         devtools = await page.context.new_cdp_session(page)
         for _ in range(count + 1):
             await devtools.send("Network.clearBrowserCache")
-            await page.goto("/")
+            await page.goto("/?all=1")
             await asyncio.sleep(2)  # Later paints and downloads also count.
             assert await page.locator("#apps tbody tr").count() == APP_COUNT
             samples.append((await page.evaluate(PAINT_SCRIPT), await page.evaluate(TRANSFER_SCRIPT) / 1000))
@@ -102,7 +102,7 @@ def keep_pages_open(address: str, tokens: list[str], are_open: Event, has_failed
         connection = connect(address)
         while is_stale.wait():
             is_stale.clear()
-            get(connection, "/", headers | {"X-Live": "1", "Accept-Encoding": "gzip"}).read()
+            get(connection, "/?all=1", headers | {"X-Live": "1", "Accept-Encoding": "gzip"}).read()
 
     with ThreadPoolExecutor(2 * len(tokens)) as threads:
         for token in tokens:

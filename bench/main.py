@@ -94,6 +94,7 @@ BENCHMARKS = {
     "compose_rehearsal": Benchmark(3, ("compose_rehearsal",)),
     "compose_push": Benchmark(5, ("compose_push", "compose_push_answer")),
     "dashboard": Benchmark(3, ("overview_paint", "overview_transfer", "open_pages_p99")),
+    "dashboard_pages": Benchmark(7, ("pages_100_apps", "pages_100_apps_changing")),
     "hostile_deployer": Benchmark(12, ("hostile_deployer_p99",)),
     "largest_inputs": Benchmark(3, ("largest_inputs_p99", "largest_inputs_memory")),
     "cold_start": Benchmark(5, ("pg_cold_start",)),

@@ -164,6 +164,8 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "overview_paint": RowSpec("time to paint the overview of 200 apps, with an empty browser cache"),
         "overview_transfer": RowSpec("data transferred for that page"),
         "open_pages_p99": RowSpec("99th percentile latency of the API while 100 users have that page open"),
+        "pages_100_apps": RowSpec("time of the page that slows down most with 100 apps of 100 attempts each"),
+        "pages_100_apps_changing": RowSpec("the same, with a write to the store before each request"),
     },
     "Sleep": {
         "sleep_memory": RowSpec("memory of 1,000 sleeping Flask apps, including the platform's growth"),
