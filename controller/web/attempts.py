@@ -51,7 +51,8 @@ class AttemptList:
         """A project returns to earlier code by deploying that commit again, so that all services get it together."""
         deployed = [item for item in self.attempts if item.state == "deployed" and not item.is_review]
         is_earlier = any(item.number == attempt.number for item in deployed[1:])
-        return self.is_project and is_earlier and attempt.can_retry and self.can("build_create")
+        has_other_code = is_earlier and (attempt.commit != deployed[0].commit or not attempt.commit)
+        return self.is_project and has_other_code and attempt.can_retry and self.can("build_create")
 
     def direct_remedies(self, attempt: DeployAttempt) -> list[Remedy]:
         """Return the remedies, apart from the rollback with data. That has its own page, which shows its plan first."""
