@@ -54,6 +54,7 @@ from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd import cluster_version
 from hostd.types.images import LayerRef
 from hostd.types.jobs import JobEvent
+from hostd.types.platform import API_VERSION
 from rootfs.build import npm
 from router.routes import Routes
 from router.settings import update_settings
@@ -187,7 +188,8 @@ async def idle_host(store: Store, address: str, socket: Path) -> AsyncIterator[N
         return []
 
     endpoints = [Endpoint("GET", "/events", events, "", kind="sse"), Endpoint("POST", "/fence", fence, "")]
-    async with listen_unix(application("host", "0", endpoints), socket), Services(address) as services:
+    host = application("host", "0", endpoints, api_version=API_VERSION)
+    async with listen_unix(host, socket), Services(address) as services:
         instance = Instance(id="one", service="hostd", host="127.0.0.1", port=1113, meta={"url": f"unix://{socket}"})
         await services.register(instance, lease=await store.lease_grant(3600))
         yield
@@ -275,5 +277,5 @@ async def _measure(rounds: int, assets_dir: Path) -> list[Row]:
 def measure(rounds: int) -> list[Row]:
     """Return the rows `pages_100_apps` and `pages_100_apps_changing`."""
     with tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-") as name:
-        npm.install(npm.ASSETS_PROJECT_DIR, Path(name, "assets"))
-        return asyncio.run(_measure(rounds, Path(name, "assets", "node_modules")))
+        npm.install(npm.ASSETS_PROJECT_DIR, Path(name))
+        return asyncio.run(_measure(rounds, Path(name, "node_modules")))
