@@ -6,6 +6,7 @@ import os
 import re
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from playwright.async_api import Page, expect
@@ -25,7 +26,10 @@ from tests.support.users import sign_in
 
 SHOP = "/apps/shop"
 AFTER_MIGRATION = {"depends_on": {"migrate": {"condition": "service_completed_successfully"}}}
-SERVICES = {"migrate": WORKER, "web": WEB | AFTER_MIGRATION | {"environment": {"GREETING": "${GREETING:-hello}"}}}
+SERVICES: dict[str, dict[str, Any]] = {
+    "migrate": WORKER,
+    "web": WEB | AFTER_MIGRATION | {"environment": {"GREETING": "${GREETING:-hello}"}},
+}
 
 
 async def words(web: PageClient, path: str) -> str:
