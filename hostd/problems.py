@@ -18,6 +18,8 @@ from hostd.types.conditions import Condition
 REPORT_TASK = "task failure report"
 FALLBACK_REPORT_TASK = "fallback task failure report"
 REPORT_TTL_S = 30
+JOB_SOURCE_PREFIX = "tasks/"
+"""Starts the name of every source that a job with limited access to the store may write."""
 _KEYS_SHOWN_MAX = 3
 
 
@@ -85,7 +87,7 @@ def report_task_failures(supervisor: Supervisor, store: Store, app: str, job_id:
     def fallback_conditions() -> list[Condition]:
         return conditions() if any(failure.task == REPORT_TASK for failure in supervisor.health.problems()) else []
 
-    source = f"tasks/{app}/{job_id}"
+    source = f"{JOB_SOURCE_PREFIX}{app}/{job_id}"
     report = report_conditions(supervisor, REPORT_TASK, store, source, conditions)
     fallback = report_conditions(supervisor, FALLBACK_REPORT_TASK, store, f"{source}/fallback", fallback_conditions)
     supervisor.health.subscribe(report.wake)

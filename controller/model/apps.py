@@ -10,6 +10,7 @@ from controller.model.errors import AppProtected
 from controller.model.forks import ForkAllowance, ForkKind, ForkOrigin, ForkSettings
 from controller.model.names import is_web
 from controller.model.releases import PROCESS_TYPES_MAX, ProcessType
+from discovery.wire.errors import Remedy
 from discovery.wire.limits import LineStr, Metadata, NameList, NameStr, max_entries, max_items
 from hostd.types.limits import Variables
 from hostd.types.network import LINKS_MAX
@@ -139,12 +140,13 @@ AppState = Literal["new", "deploying", "up", "degraded", "down", "stopped", "asl
 class PendingSetting(msgspec.Struct, frozen=True, kw_only=True):
     """A setting that is stored but not yet in effect, and the command that applies it.
 
-    `kind` is `variables`, `links` or `volumes`.
+    `kind` is `variables`, `links` or `volumes`. `remedy` has the same command, together with its request.
     """
 
     kind: str
     message: str
     command: str
+    remedy: Remedy | msgspec.UnsetType = msgspec.UNSET
 
 
 class AppStatus(App, frozen=True, kw_only=True):

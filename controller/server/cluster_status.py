@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
@@ -92,7 +93,7 @@ async def current_problems(store: ControllerStore, own_conditions: Iterable[Cond
 async def problems_of_apps(store: ControllerStore, found: list[Problem], apps: Iterable[App]) -> list[Problem]:
     """Select the problems of some apps, including those of the database servers that they share with others.
 
-    The text of a shared server's problem names other apps, so none of it is passed on.
+    The text and the remedies of a shared server's problem name other apps, so none of them is passed on.
     """
     names = {app.id: app.name for app in apps}
     selected = [problem for problem in found if problem.app_id in names]
@@ -117,6 +118,7 @@ def _for_tenant(problem: Problem, resource: str, app_id: str, app: str) -> Probl
         hint="It is on a shared server. `flynn problems` shows a cluster admin the reason and the next step.",
         app=app,
         app_id=app_id,
+        remedies=UNSET,
     )
 
 

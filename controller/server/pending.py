@@ -11,9 +11,11 @@ from collections.abc import Iterable
 
 from controller import tables
 from controller.model.apps import App, PendingSetting, is_system
+from controller.model.endpoints.shared_variables import EDIT_CLUSTER_ENV, EDIT_TEAM_ENV
 from controller.model.quotas import format_amount
 from controller.model.releases import SHARED_PREFIX, Release
-from controller.model.volumes import resize_command
+from controller.model.remedies import remedy_with_call, restart_remedy, volume_resize_remedy
+from controller.model.shared_variables import SharedEnvEdit
 from controller.state import shared_variables
 from controller.state.admission.usage import mount_sizes
 from controller.state.fleet import translate
@@ -23,7 +25,7 @@ from controller.state.provisioning import AppProvisioner
 from controller.state.rollout import is_active
 from controller.state.store import ControllerStore
 from discovery.text import join_first
-from discovery.wire.errors import Invalid
+from discovery.wire.errors import Invalid, Remedy
 from hostd.types.jobs import JobSpec
 from hostd.types.volumes import is_volume_smaller
 
@@ -66,13 +68,13 @@ async def _outdated_jobs(
             new = current_spec(type, job.host_id)
             variable_names.update(name for name, _ in old.env.items() ^ new.env.items())
             has_old_links |= old.links != new.links
-    command, pending = f"flynn -a {app.name} restart", []
+    restart = restart_remedy("restart the app", app)
+    pending = []
     if variable_names:
         message = f"Running jobs do not have the current {_listed(variable_names)}."
-        pending.append(PendingSetting(kind="variables", message=message, command=command))
+        pending.append(_setting("variables", message, restart))
     if has_old_links:
-        message = "Running jobs do not have the current links."
-        pending.append(PendingSetting(kind="links", message=message, command=command))
+        pending.append(_setting("links", "Running jobs do not have the current links.", restart))
     return pending
 
 
@@ -89,8 +91,9 @@ async def _outdated_references(
         return []
     team = await tables.TEAMS.get(store.raw, app.team_id) if app.team_id else None
     command = f"flynn team env refresh {f'--team {team.name}' if team else '--no-team'}"
-    message = f"The release does not have the current {_listed(outdated)}."
-    return [PendingSetting(kind="variables", message=message, command=command)]
+    call = EDIT_TEAM_ENV(team.name, body=SharedEnvEdit()) if team else EDIT_CLUSTER_ENV(body=SharedEnvEdit())
+    remedy = remedy_with_call("deploy all apps with outdated shared values", command, call)
+    return [_setting("variables", f"The release does not have the current {_listed(outdated)}.", remedy)]
 
 
 async def _small_volumes(sizes: VolumeSizes, app: App, release: Release) -> list[PendingSetting]:
@@ -101,14 +104,18 @@ async def _small_volumes(sizes: VolumeSizes, app: App, release: Release) -> list
         if is_volume_smaller(copy.volume.size_bytes, wanted_bytes[copy.name])
     }
     return [
-        PendingSetting(
-            kind="volumes",
-            message=f"Volume {name} has {format_amount('disk_bytes', size_bytes)} "
+        _setting(
+            "volumes",
+            f"Volume {name} has {format_amount('disk_bytes', size_bytes)} "
             f"instead of {format_amount('disk_bytes', wanted_bytes[name])}.",
-            command=resize_command(app.name, name, wanted_bytes[name]),
+            volume_resize_remedy(app, name, wanted_bytes[name]),
         )
         for name, size_bytes in sorted(real_bytes.items())
     ]
+
+
+def _setting(kind: str, message: str, remedy: Remedy) -> PendingSetting:
+    return PendingSetting(kind=kind, message=message, command=remedy.command, remedy=remedy)
 
 
 def _listed(names: Iterable[str]) -> str:

@@ -6,7 +6,9 @@ from collections.abc import Callable, Iterable
 
 from msgspec import UNSET
 
+from controller.model.endpoints.volumes import REQUEST_VOLUME_BACKUP, REQUEST_VOLUME_VERIFICATION
 from controller.model.releases import ProcessType
+from controller.model.remedies import remedy_with_call
 from controller.model.resources import VolumeBackupPolicy, format_time
 from controller.model.volume_backups import (
     CompletedRestore,
@@ -17,6 +19,7 @@ from controller.model.volume_backups import (
 )
 from controller.model.volumes import NodeState
 from discovery.text import in_largest_unit
+from discovery.wire.errors import Remedy
 from hostd.types.conditions import Condition
 from hostd.types.volumes import BUILD_CACHE_VOLUME, parse_volume_name
 
@@ -90,21 +93,25 @@ def build_report(
 
 def find_conditions(app_name: str, state: VolumeBackupState, *, is_stuck: bool) -> list[Condition]:
     """Return the problems of an app's volume backups. A failover is reported for as long as its old copy is kept."""
-    problems: list[tuple[str, str, str, str]] = []
+    problems: list[Condition] = []
     command = f"flynn -a {app_name} volume"
+
+    def report(kind: str, volume: str, message: str, hint: str, *remedies: Remedy) -> None:
+        problems.append(Condition(kind, message, hint, app=app_name, subject=volume).offering(*remedies))
+
     if is_stuck:
         message = f"The volume backups of app {app_name} cannot start: {state.waiting_reason}."
         hint = f"They start once that is fixed. If a volume needs none, run `{command} backups disable NAME`."
-        problems.append(("volume-backup-waiting", "", message, hint))
+        report("volume-backup-waiting", "", message, hint)
     for name, status in sorted(state.volumes.items()):
         subject, restore = f"{name} of app {app_name}", status.last_restore
         if status.backup_error:
             newest = format_time(status.backups[-1].finished_at) if status.backups else ""
             history = f"The newest backup is from {newest}." if newest else "It has no backup."
             message = f"The backup of volume {subject} failed: {status.backup_error}. {history}"
-            problems.append(
-                ("volume-backup-failed", name, message, f"To retry now, run `{command} backups create {name}`.")
-            )
+            call = REQUEST_VOLUME_BACKUP(app_name, name)
+            remedy = remedy_with_call("back it up now", f"{command} backups create {name}", call)
+            report("volume-backup-failed", name, message, "", remedy)
         if status.backups and all(backup.snapshot_error for backup in status.backups[-2:]):  # One may be bad luck.
             reason = status.backups[-1].snapshot_error
             message = f"Volume {subject} is backed up while in use, so a database on it may be inconsistent: {reason}."
@@ -112,21 +119,21 @@ def find_conditions(app_name: str, state: VolumeBackupState, *, is_stuck: bool) 
                 f"Free disk space if it is short, or allow more time with `{command} backups enable {name} --max-pause "
                 f"DURATION`. If its files never change, run `{command} backups enable {name} --max-pause 0s`."
             )
-            problems.append(("volume-backup-not-instant", name, message, hint))
+            report("volume-backup-not-instant", name, message, hint)
         if status.verification_error:
             message = f"The test restore of volume {subject} failed: {status.verification_error}."
-            problems.append(
-                ("volume-backup-unverified", name, message, f"To retry now, run `{command} backups verify {name}`.")
-            )
+            call = REQUEST_VOLUME_VERIFICATION(app_name, name)
+            remedy = remedy_with_call("repeat the test restore", f"{command} backups verify {name}", call)
+            report("volume-backup-unverified", name, message, "", remedy)
         if status.failover_error:
             message = f"Volume {subject} cannot fail over: {status.failover_error}."
             hint = f"Start its node, or choose a backup with `{command} restore {name} --backup ID`."
-            problems.append(("volume-failover-failed", name, message, hint))
+            report("volume-failover-failed", name, message, hint)
         replaced_ids = {parsed.id for copy in status.replaced_copies if (parsed := parse_volume_name(copy))}
         if restore and restore.is_failover and restore.old_volume_id in replaced_ids:
             message = f"Volume {describe_restore(subject, restore)}"
-            problems.append(("volume-failed-over", name, message, " ".join(describe_replaced_copies(status))))
-    return [Condition(kind, message, hint, app=app_name, subject=name) for kind, name, message, hint in problems]
+            report("volume-failed-over", name, message, " ".join(describe_replaced_copies(status)))
+    return problems
 
 
 def has_elapsed(since_at: float, duration_s: float, now_s: float) -> bool:

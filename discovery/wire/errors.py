@@ -23,6 +23,10 @@ class RemedyRequest(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     body: dict[str, Any] | None = None
 
+    def __hash__(self) -> int:
+        """Omit the body, which is not hashable. The conditions that have remedies are kept in sets."""
+        return hash((self.method, self.path))
+
 
 class Remedy(msgspec.Struct, frozen=True, kw_only=True):
     """One way to end a failure, which each client presents in its own way.
@@ -31,11 +35,15 @@ class Remedy(msgspec.Struct, frozen=True, kw_only=True):
         purpose: What the remedy achieves, in a form that can follow "To", such as "keep these files".
         command: A complete shell command.
         request: The API request that has the same effect, if there is one. A page can offer it as a button.
+        loses_data: Whether a client must ask for more than a plain confirmation.
+        needs_cluster_role: Whether a role on the app is not enough, because the request affects other teams.
     """
 
     purpose: str
     command: str = ""
     request: RemedyRequest | None = None
+    loses_data: bool | msgspec.UnsetType = msgspec.UNSET
+    needs_cluster_role: bool | msgspec.UnsetType = msgspec.UNSET
 
     def sentence(self) -> str:
         """Return the line that offers the command in a hint."""

@@ -228,19 +228,19 @@ def make_postgres_read_only(cluster: WatchedCluster, undo: ExitStack) -> None:
     ("provider", "cause", "reason", "remedy"),
     [
         ("postgres", suspend_standbys, "no standby confirms", ""),
-        ("redis", fill_valkey, "memory is full", "resize 512M"),
+        ("redis", fill_valkey, "memory is full", "resize"),
         ("mysql", use_all_mariadb_connections, "connections are in use", "restart"),
         ("postgres", make_postgres_read_only, "read-only", "psql"),
         ("redis", suspend_valkey, "did not finish", "restart"),
         ("postgres", use_all_postgres_connections, "connections are in use", ""),
         ("mysql", make_mariadb_read_only, "read-only", "restart"),
-        ("postgres", fill_postgres_volumes, "volume is full", "resize 16G"),
+        ("postgres", fill_postgres_volumes, "volume is full", "resize"),
     ],
 )
 def test_database_without_writes_is_one_prompt_alert_whose_hint_ends_it(
     cluster: WatchedCluster, provider: str, cause: Callable[[WatchedCluster, ExitStack], None], reason: str, remedy: str
 ) -> None:
-    """`remedy` is a word of the hint's command and its size. Without one, the test undoes the fault."""
+    """`remedy` is a word of the hint's command. Without one, the test undoes the fault."""
     cluster.wait_until_resolved(f"hello-{provider}")
     count = len(cluster.messages)
     with ExitStack() as undo:
@@ -248,8 +248,7 @@ def test_database_without_writes_is_one_prompt_alert_whose_hint_ends_it(
         message = cluster.expect_outage(provider, time.monotonic())
         assert "accepts" in cluster.app.flynn("resource", "info", provider)
         if remedy:
-            word, _, size = remedy.partition(" ")
-            cluster.app.node.run(*hint_command(message["problem"]["hint"], word, **({"SIZE": size} if size else {})))
+            cluster.app.node.run(*hint_command(message["problem"]["hint"], remedy))
             cluster.wait_until_healthy()
     cluster.wait_until_healthy()
     assert (reason in message["text"], message["problem"]["app"]) == (True, "hello")

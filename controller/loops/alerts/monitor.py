@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller import tables
@@ -27,7 +28,7 @@ from discovery.kit.index import RecordIndex
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table, Transaction, transact
-from hostd.problems import job_task_conditions
+from hostd.problems import JOB_SOURCE_PREFIX, job_task_conditions
 from hostd.tables import PROBLEMS, SILENCES, SUSPENSIONS, VOLUMES
 from hostd.types.conditions import Condition, node_cause, restart_cause, server_cause
 from hostd.types.jobs import Suspension
@@ -167,8 +168,16 @@ class ProblemMonitor:
         return not of(PROBLEMS).unreadable and self._nodes.has_report
 
     def _conditions_of(self, app_name: str) -> list[Condition]:
-        sources = (self._nodes.findings, *self._conditions.get(app_name).values())
-        return [item for items in sources for item in items if item.app == app_name]
+        """Return the conditions of an app, or of the cluster. Only those of the controllers keep their remedies.
+
+        A remedy becomes a button that acts with the rights of the user who presses it, and its label need not describe
+        its request. git-receive and the blob store can publish conditions, and must not gain those rights that way.
+        """
+        conditions = [replace(item, remedies=UNSET) for item in self._nodes.findings]
+        for source, items in self._conditions.get(app_name).items():
+            is_from_job = source.startswith(JOB_SOURCE_PREFIX)
+            conditions += [replace(item, remedies=UNSET) if is_from_job else item for item in items]
+        return [item for item in conditions if item.app == app_name]
 
     def _cluster_problems(self, health: TaskHealth) -> Iterable[Problem]:
         """Return the problems that concern no known app."""

@@ -13,8 +13,16 @@ from collections.abc import Callable, Mapping
 from msgspec import UNSET
 
 from controller.model.apps import APPLIANCE_META_KEY, App, is_system
+from controller.model.config_patch import ConfigPatch, LimitsEdit
+from controller.model.endpoints.changes import PATCH_CONFIG
+from controller.model.endpoints.formations import SCALE_APP
+from controller.model.endpoints.nodes import UNDRAIN_NODE
+from controller.model.formations import Scale
 from controller.model.jobs import FAILURE_CAUSES
 from controller.model.names import is_web
+from controller.model.release_history import rollback_target
+from controller.model.releases import Release
+from controller.model.remedies import remedy_with_call, restart_remedy, rollback_remedy
 from controller.state.desired import DesiredState
 from controller.state.fleet.diff import JobGroup, ObservedJob
 from controller.state.fleet.hosts import HostTracker, group_of
@@ -28,6 +36,7 @@ from discovery.wire.errors import NotFound, Remedy
 from hostd.problems import publish_problems
 from hostd.types.conditions import Condition
 from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job
+from hostd.types.limits import MIB
 
 PROBLEMS_SOURCE = "controller"
 """An app's conditions are stored as `controller/APP_ID`, under the leader's lease."""
@@ -61,6 +70,8 @@ class AppProblems:
         self._degraded_since_s: dict[str, dict[JobGroup, float]] = {}
         self._published: dict[str, list[Condition] | None] = {}
         """The conditions of the apps that have any. It is `None` while the outcome of a write is unknown."""
+        self._rollback_targets: dict[str, tuple[str, Release | None]] = {}
+        """By app ID, the ID of the current release and the result of `_rollback_target`."""
 
     def start(self, supervisor: Supervisor) -> None:
         self._queue = supervisor.queue("app problems", self._publish)
@@ -81,6 +92,8 @@ class AppProblems:
             problems = await self._process_problems(app)
             if all(problem.kind != "app-waiting" for problem in problems):
                 problems += self._missing_volumes(app)
+        if not problems:
+            self._rollback_targets.pop(app_id, None)
         if problems != self._published.get(app_id, []):
             self._published[app_id] = None
             await publish_problems(self._store.raw, f"{PROBLEMS_SOURCE}/{app_id}", problems, lease=fencing_token())
@@ -127,11 +140,9 @@ class AppProblems:
                 continue
             message = f"Process {group.type} of app {app.name} {reason}."
             hint = f"See `flynn -a {app.name} ps --all` and `flynn -a {app.name} log -t {group.type}`."
-            remedies = self._process_remedies(app, group.type, kind, up_count)
+            remedies = await self._process_remedies(app, group, kind, up_count)
             if kind == "app-failing" and failures[-1].end_reason == "oom" and not is_system(app):
-                doubled_mib = 2 * failures[-1].spec.resources.memory_bytes // 2**20
-                command = f"flynn -a {app.name} limit set {group.type} memory={doubled_mib}M"
-                remedies.append(Remedy(purpose="double its limit", command=command))
+                remedies.append(_memory_remedy(app, group.type, failures[-1].spec.resources.memory_bytes))
             condition = Condition(kind, message, hint, app=app.name, subject=group.type, is_outage=is_outage or UNSET)
             problems.append(condition.offering(*remedies))
         self._degraded_since_s.pop(app.id, None)
@@ -148,23 +159,32 @@ class AppProblems:
             return degraded_s > UNHEALTHY_GRACE_S
         return not is_deploying and degraded_s > START_GRACE_S and degraded_s > await self._start_timeout_s(group)
 
-    def _process_remedies(self, app: App, type: str, kind: str, up_count: int) -> list[Remedy]:
-        command = f"flynn -a {app.name}"
+    async def _process_remedies(self, app: App, group: JobGroup, kind: str, up_count: int) -> list[Remedy]:
         volumes = self._desired.volumes_of(app.id).values()
         if is_system(app) or any(problem_of(volume, self._hosts.node_state(volume.host_id)) for volume in volumes):
             return []  # The message has the remedy for a volume.
         remedies = []
         if kind == "app-waiting":
             if drained := self._hosts.draining_nodes():
-                remedies.append(Remedy(purpose=f"use node {drained[0]} again", command=f"hostd undrain {drained[0]}"))
-            remedies.append(Remedy(purpose="do without the waiting jobs", command=f"{command} scale {type}={up_count}"))
-            return remedies
+                node = drained[0]
+                remedies.append(remedy_with_call(f"use node {node} again", f"hostd undrain {node}", UNDRAIN_NODE(node)))
+            return [*remedies, _scale_remedy(app, group.type, up_count)]
         if kind != "app-failing":
-            remedies.append(Remedy(purpose="replace the jobs now", command=f"{command} restart {type}"))
-        remedies.append(
-            Remedy(purpose="undo the last release, if it is the cause", command=f"{command} release rollback")
-        )
+            remedies.append(restart_remedy(f"restart {group.type}", app, group.type))
+        # The jobs of another release belong to a deploy, which returns to the current release by itself if they fail.
+        if group.release_id == app.release_id and (target := await self._rollback_target(app)):
+            remedies.append(rollback_remedy(app, target, app.release_id))
         return remedies
+
+    async def _rollback_target(self, app: App) -> Release | None:
+        """Return the release to which a rollback would return. It is remembered while the app has a problem."""
+        base_id, target = self._rollback_targets.get(app.id, ("", None))
+        if base_id != app.release_id:
+            releases = await self._store.history(app.id, skips_unreadable=True)
+            current = next((release for release in releases if release.id == app.release_id), None)
+            target = rollback_target(releases, current) if current else None
+            self._rollback_targets[app.id] = (app.release_id, target)
+        return target
 
     def _missing_volumes(self, app: App) -> list[Condition]:
         """Report missing volumes that no job waits for, such as one that was deleted while a job was using it."""
@@ -196,6 +216,19 @@ class AppProblems:
             if has_failed and now_s - self._hosts.times(job).changed_s < FAILURE_WINDOW_S:
                 failures[group_of(job)].append(job)
         return failures
+
+
+def _scale_remedy(app: App, type: str, count: int) -> Remedy:
+    purpose = f"scale {type} to {count}, without the waiting jobs"
+    call = SCALE_APP(app.id, body=Scale(processes={type: count}))
+    return remedy_with_call(purpose, f"flynn -a {app.name} scale {type}={count}", call)
+
+
+def _memory_remedy(app: App, type: str, limit_bytes: int) -> Remedy:
+    doubled_mib = 2 * limit_bytes // MIB
+    command = f"flynn -a {app.name} limit set {type} memory={doubled_mib}M"
+    patch = ConfigPatch(limits=LimitsEdit(process_type=type, memory_bytes=doubled_mib * MIB))
+    return remedy_with_call(f"double its memory limit to {doubled_mib}M", command, PATCH_CONFIG(app.id, body=patch))
 
 
 def _describe_shortfall(jobs: list[ObservedJob], serving_count: int, desired_count: int) -> str:

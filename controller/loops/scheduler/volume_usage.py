@@ -7,13 +7,13 @@ from collections import defaultdict
 from contextlib import suppress
 
 from controller.model.apps import App, is_system
-from controller.model.volumes import resize_command
+from controller.model.remedies import volume_resize_remedy
 from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker, TrackedHost
 from controller.state.leader import fencing_token
 from discovery.client import Store
 from discovery.kit.supervisor import Supervisor
-from discovery.wire.errors import Remedy, ServiceError
+from discovery.wire.errors import ServiceError
 from hostd.limits import CLEAR_PERCENT, LIMIT_CHECK_INTERVAL_S, WARNING_PERCENT
 from hostd.problems import publish_problems
 from hostd.types.conditions import Condition
@@ -75,6 +75,5 @@ def _condition(app: App, name: str, host_id: str, size_bytes: int, usage: Volume
     if usage.inodes_used_percent > usage.used_percent:
         amount = f"{usage.inodes_used_percent}% of its inodes, which limit the number of files"
     message = f"Volume {name} of app {app.name} on node {host_id} has used {amount}."
-    remedy = Remedy(purpose="enlarge it", command=resize_command(app.name, name, 2 * size_bytes))
-    hint = f"Delete files, or enlarge it with `{remedy.command}`."
-    return Condition("app-volume", message, hint, app=app.name, subject=name, remedies=(remedy,))
+    condition = Condition("app-volume", message, "Delete files, or enlarge the volume.", app=app.name, subject=name)
+    return condition.offering(volume_resize_remedy(app, name, 2 * size_bytes))

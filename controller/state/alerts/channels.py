@@ -23,6 +23,8 @@ from controller.model.alerts import (
     SendRequest,
     SendResult,
 )
+from controller.model.endpoints.alerts import SEND_TEST_ALERT
+from controller.model.remedies import remedy_with_call
 from controller.state.dashboard import dashboard_origins
 from controller.state.provisioning import AppProvisioner
 from controller.state.store import ControllerStore, event_put, new_id
@@ -92,8 +94,9 @@ def _not_found(name: str) -> NotFound:
 
 def failure_condition(name: str, error: str) -> Condition:
     """Return the condition that makes a failing channel visible to `hostd doctor` and to the other channels."""
-    hint = f"Check the receiver, then run `flynn alert test {name}`."
-    return Condition("alert-channel", f"Delivery to alert channel {name} failed: {error}.", hint, subject=name)
+    message = f"Delivery to alert channel {name} failed: {error}."
+    remedy = remedy_with_call("send a test message", f"flynn alert test {name}", SEND_TEST_ALERT(name))
+    return Condition("alert-channel", message, "Check the receiver.", subject=name).offering(remedy)
 
 
 class AlertChannels:

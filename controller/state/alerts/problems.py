@@ -14,10 +14,14 @@ from controller.model.changes import Change
 from controller.model.ci import Delivery
 from controller.model.cron import Schedule
 from controller.model.deployments import Deployment
+from controller.model.endpoints.cron import RUN_SCHEDULE
+from controller.model.endpoints.releases import KEEP_MIGRATED_DATA, ROLL_BACK_DATA
+from controller.model.endpoints.sources import RETRY_ATTEMPT
 from controller.model.errors import ChangeAbandoned, UndoFailed
 from controller.model.problem_kinds import PROBLEM_KINDS
 from controller.model.release_history import REBASE_ID_PREFIX
-from controller.model.restore_points import KeptMigration
+from controller.model.remedies import remedy_with_call, restart_remedy
+from controller.model.restore_points import KeptMigration, NewDataRollback
 from discovery.wire.errors import Remedy
 from hostd.types.conditions import Condition, node_cause, server_cause
 from hostd.types.jobs import Job
@@ -115,11 +119,12 @@ def failed_deploys(
         hint = "Fix the cause and run the update again." if is_system(app) else "Fix the cause and deploy again."
         remedies = []
         if deployment and deployment.old_processes and not is_system(app):
-            remedies = [Remedy(purpose="keep the current release instead", command=f"{command} restart")]
+            remedies = [restart_remedy("keep the current release instead", app)]
         if delivery and delivery.state == "failed" and not (deployment and deployment.created_at > _due_at(delivery)):
             message = f"The last deploy of app {app.name} from its webhook failed."
             hint = f"See `{command} deploys log {delivery.number}`. {hint}"
-            yield from_condition(Condition("deploy-failed", message, hint, app=app.name).offering(*remedies), app.id)
+            condition = Condition("deploy-failed", message, hint, app=app.name)
+            yield from_condition(condition.offering(*remedies, _retry_remedy(app, delivery.number)), app.id)
         elif deployment and deployment.status == "failed" and app.release_id == deployment.old_release_id:
             reason = failure_reason(deployment)
             action = "restart" if deployment.restart else "rename" if deployment.rename else "deploy"
@@ -127,11 +132,16 @@ def failed_deploys(
             if action == "deploy" and deployment.new_release_id.startswith(REBASE_ID_PREFIX):
                 message = f"App {app.name} failed on the patched stack or runtime, and was not moved: {reason}."
                 hint = f"Build it again, or fix the cause and run `hostd rebase --app {app.name}`."
-                remedies = [Remedy(purpose="keep the old stack instead", command=f"{command} restart")]
+                remedies = [restart_remedy("keep the old stack instead", app)]
             condition = Condition("deploy-failed", message, f"See `{command} log`. {hint}", app=app.name)
             condition = condition.offering(*remedies)
             job = _last_job(failed_jobs, app=app.id, release=deployment.new_release_id)
             yield from_condition(condition, app.id, job_id=job.spec.id if job else "", log_at=deployment.finished_at)
+
+
+def _retry_remedy(app: App, number: int) -> Remedy:
+    command = f"flynn -a {app.name} deploys retry {number}"
+    return remedy_with_call(f"retry deploy {number}", command, RETRY_ATTEMPT(app.id, number))
 
 
 def failure_reason(deployment: Deployment) -> str:
@@ -159,12 +169,17 @@ def kept_migration_condition(app: App, kept: KeptMigration) -> Condition:
     """Return the condition of an app whose failed deploy was undone without its migration."""
     command = f"flynn -a {app.name}"
     message = f"A failed deploy has left app {app.name} with its previous code, on data that a migration has changed."
+    hint = "Deploy code that fits the data."
+    remedies = []
     if kept.point_rank:
-        undo = f"To undo the migration, and lose all later writes, run `{command} release rollback --with-data`."
+        purpose = "undo the migration, and lose all later writes"
+        call = ROLL_BACK_DATA(app.id, body=NewDataRollback())
+        remedies.append(remedy_with_call(purpose, f"{command} release rollback --with-data", call, loses_data=True))
     else:
-        undo = f"It has no restore point. To restore a backup, find the time with `{command} history`."
-    hint = f"Deploy code that fits the data. {undo} If the app works as it is, run `{command} release keep-data`."
-    return Condition("migration-kept", message, hint, app=app.name)
+        hint += f" It has no restore point. To restore a backup, find the time with `{command} history`."
+    purpose = "keep the data, if the app works as it is"
+    remedies.append(remedy_with_call(purpose, f"{command} release keep-data", KEEP_MIGRATED_DATA(app.id)))
+    return Condition("migration-kept", message, hint, app=app.name).offering(*remedies)
 
 
 def unfinished_change_conditions(
@@ -187,7 +202,7 @@ def unfinished_change_conditions(
             )
             message = f"Change {change.id} of app {app.name} {state}."
             hint = f"See `flynn change follow {change.id}`, and deploy again."
-            remedy = Remedy(purpose="keep the app as it is", command=f"flynn -a {app.name} restart")
+            remedy = restart_remedy("keep the app as it is", app)
             return [Condition("change-unfinished", message, hint, app=app.name).offering(remedy)]
     return []
 
@@ -209,7 +224,8 @@ def failed_runs(apps: Mapping[str, App], schedules: Iterable[Schedule]) -> Itera
         if run and run.state != "done" and (app := apps.get(schedule.app_id)):
             outcome = "failed" if run.state == "failed" else "was missed"
             message = f"The last run of schedule {schedule.name} of app {app.name} {outcome}: {run.reason}."
-            remedy = Remedy(purpose="repeat the run", command=f"flynn -a {app.name} cron run {schedule.name}")
-            hint = f"Fix the cause, then run `{remedy.command}` or wait for the next run."
-            condition = Condition("cron-failed", message, hint, app=app.name, subject=schedule.name, remedies=(remedy,))
+            command = f"flynn -a {app.name} cron run {schedule.name}"
+            remedy = remedy_with_call("repeat the run now", command, RUN_SCHEDULE(app.id, schedule.name))
+            hint = "Fix the cause. The next run that succeeds ends this problem."
+            condition = Condition("cron-failed", message, hint, app=app.name, subject=schedule.name).offering(remedy)
             yield from_condition(condition, app.id, job_id=run.job_id, log_at=run.ended_at or run.started_at)

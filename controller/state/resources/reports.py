@@ -8,11 +8,17 @@ from itertools import takewhile
 
 import msgspec
 
+from controller.model.deployments import NewRestart
+from controller.model.endpoints.deployments import RESTART_JOBS
+from controller.model.endpoints.resources import REQUEST_BACKUP, RESIZE_RESOURCE, RESTART_SERVER, UPDATE_PROVIDER_IMAGE
+from controller.model.quotas import format_amount
+from controller.model.remedies import remedy_with_call
 from controller.model.resources import (
     BACKUP_PROVIDER,
     HOURLY_BACKUP_KIND,
     VALKEY_LOSS_MAX_S,
     Appliance,
+    ApplianceResize,
     ApplianceSeed,
     ApplianceStatus,
     BackupHistory,
@@ -30,6 +36,7 @@ from controller.model.resources import (
 from controller.state.resources.inventory import is_applied
 from controller.state.resources.observed import ObservedMember, member_name
 from discovery.text import join_first
+from discovery.wire.errors import Remedy
 from hostd.types.conditions import Condition, node_cause, restart_cause, server_cause
 
 VOLUME_WARNING_PERCENT = 80
@@ -63,10 +70,22 @@ class NamedResource:
     def __str__(self) -> str:
         return f"{self.name} of app{'s' * (len(self.apps) > 1)} {_listed(self.apps)}" if self.apps else self.name
 
-    def command(self, args: str) -> str:
-        """Return a quoted `flynn` command that works in any directory. `{}` in `args` is the resource's name."""
+    def command_line(self, args: str) -> str:
+        """Return a `flynn` command that works in any directory. `{}` in `args` is the resource's name."""
         option = f"-a {self.apps[0]} " if self.apps else ""
-        return f"`flynn {option}{args.format(self.name)}`"
+        return f"flynn {option}{args.format(self.name)}"
+
+    def command(self, args: str) -> str:
+        """Return the `command_line`, quoted for a hint."""
+        return f"`{self.command_line(args)}`"
+
+
+@dataclass(frozen=True)
+class _Advice:
+    """The next step for a problem: the start of its hint, and the remedy that completes the hint."""
+
+    text: str
+    remedy: Remedy | None = None
 
 
 def _listed(items: Sequence[object]) -> str:
@@ -201,6 +220,10 @@ def disposable_state(
     return state
 
 
+def _has_full_volume(members: Sequence[ObservedMember]) -> bool:
+    return any(member.volume_used_percent >= _VOLUME_FULL_PERCENT for member in members)
+
+
 def _recovery_advice(members: Sequence[ObservedMember], resource: NamedResource, provider: str) -> str:
     """Return the next step for an appliance without a primary, or "" if it is not known to need the operator."""
     remaining = [member for member in members if member.has_data]
@@ -210,7 +233,7 @@ def _recovery_advice(members: Sequence[ObservedMember], resource: NamedResource,
         remove = resource.command("resource remove {}")
         ending = "Switch to the result, and then run" if provider == "postgres" else "To give it up instead, run"
         return f"Restore it from its backups with {restore}. {ending} {remove}."
-    if any(member.volume_used_percent >= _VOLUME_FULL_PERCENT for member in reachable):
+    if _has_full_volume(reachable):
         return f"The volume is full. Enlarge it with {resource.command('resource resize {} --disk SIZE')}."
     last_members = reachable or remaining
     if len(last_members) != 1 or len(members) == 1:
@@ -319,54 +342,95 @@ def _describe_failure(failure: WriteFailure) -> str:
     return _WRITE_FAILURE_REASONS.get(failure.cause, failure.detail or failure.cause)
 
 
-def _restart_advice(resource: NamedResource) -> str:
-    return f"See {resource.command('resource log {}')}. To restart it, run {resource.command('resource restart {}')}."
+def _restart_remedy(appliance: Appliance, resource: NamedResource) -> Remedy:
+    purpose = "restart the shared server" if appliance.is_shared else "restart its server"
+    command = resource.command_line("resource restart {}")
+    return remedy_with_call(purpose, command, RESTART_SERVER(resource.name), needs_cluster_role=appliance.is_shared)
 
 
-def _member_advice(members: Sequence[ObservedMember], resource: NamedResource) -> str:
+def _disk_remedy(appliance: Appliance, resource: NamedResource) -> Remedy:
+    size_bytes = 2 * appliance.volume_bytes
+    size = format_amount("disk_bytes", size_bytes)
+    command = resource.command_line(f"resource resize {{}} --disk {size}")
+    call = RESIZE_RESOURCE(resource.name, body=ApplianceResize(volume_bytes=size_bytes))
+    return remedy_with_call(f"enlarge its volume to {size}", command, call, needs_cluster_role=appliance.is_shared)
+
+
+def _memory_remedy(appliance: Appliance, resource: NamedResource) -> Remedy:
+    size_bytes = 2 * appliance.memory_bytes
+    size = format_amount("memory_bytes", size_bytes)
+    command = resource.command_line(f"resource resize {{}} --memory {size}")
+    call = RESIZE_RESOURCE(resource.name, body=ApplianceResize(memory_bytes=size_bytes))
+    return remedy_with_call(f"double its memory to {size}", command, call, needs_cluster_role=appliance.is_shared)
+
+
+def _backup_remedy(appliance: Appliance, resource: NamedResource) -> Remedy:
+    command = resource.command_line(engine_command(appliance.provider) + " backups create -r {}")
+    return remedy_with_call("back it up now", command, REQUEST_BACKUP(resource.name))
+
+
+def _restart_advice(appliance: Appliance, resource: NamedResource) -> _Advice:
+    return _Advice(f"See {resource.command('resource log {}')}.", _restart_remedy(appliance, resource))
+
+
+def _member_advice(appliance: Appliance, members: Sequence[ObservedMember], resource: NamedResource) -> _Advice:
     """Return the next step for a server with an unhealthy member."""
     if node := next((member.host_id for member in members if member.node_state == "down"), ""):
-        return f"Start node {node}. If it is permanently lost, run `hostd remove --force {node}`."
-    if any(member.volume_used_percent >= _VOLUME_FULL_PERCENT for member in members):
-        return f"A volume is full. Enlarge it with {resource.command('resource resize {} --disk SIZE')}."
-    return _restart_advice(resource)
+        return _Advice(f"Start node {node}. If it is permanently lost, run `hostd remove --force {node}`.")
+    if _has_full_volume(members):
+        return _Advice("A volume is full.", _disk_remedy(appliance, resource))
+    return _restart_advice(appliance, resource)
 
 
-def _failure_advice(failure: WriteFailure, members: Sequence[ObservedMember], resource: NamedResource) -> str:
+def _failure_advice(
+    appliance: Appliance, failure: WriteFailure, members: Sequence[ObservedMember], resource: NamedResource
+) -> _Advice:
     match failure.cause:
         case "volume-full":
-            return f"Enlarge it with {resource.command('resource resize {} --disk SIZE')}."
+            return _Advice("", _disk_remedy(appliance, resource))
         case "memory-full":
-            return f"Delete keys, or enlarge it with {resource.command('resource resize {} --memory SIZE')}."
+            return _Advice("Delete keys, or give it more memory.", _memory_remedy(appliance, resource))
         case "connections":
-            command = resource.command("restart" if failure.database else "resource restart {}")
-            return f"Use smaller connection pools. To close the connections now, run {command}."
+            remedy = _restart_remedy(appliance, resource)
+            if failure.database and resource.apps:
+                call = RESTART_JOBS(resource.apps[0], body=NewRestart())
+                remedy = remedy_with_call(f"restart {resource.apps[0]}", resource.command_line("restart"), call)
+            return _Advice("Use smaller connection pools. A restart closes the connections.", remedy)
         case "closed":
-            return f"To lift the limit, run {resource.command('resource rotate {}')}. It also replaces the password."
+            command = resource.command("resource rotate {}")
+            return _Advice(f"To lift the limit, run {command}. It also replaces the password.")
         case "read-only" if failure.database:
             database = f"DATABASE {resource.database}"
             scopes = (database, "ROLE SESSION_USER", f"ROLE SESSION_USER IN {database}")
             resets = "".join(f"ALTER {scope} RESET default_transaction_read_only; " for scope in scopes)
             sql = f"BEGIN READ WRITE; SET ROLE NONE; {resets}COMMIT"
-            return "To allow writes in new sessions, run " + resource.command(f"pg psql -r {{}} -- -c '{sql}'") + "."
-    return _member_advice(members, resource)
+            command = resource.command(f"pg psql -r {{}} -- -c '{sql}'")
+            return _Advice(f"To allow writes in new sessions, run {command}.")
+    return _member_advice(appliance, members, resource)
 
 
 def _condition(
-    kind: str, text: str, hint: str, *, resources: Sequence[NamedResource], subject: str, causes: Sequence[str] = ()
+    kind: str,
+    text: str,
+    advice: _Advice,
+    *,
+    resources: Sequence[NamedResource],
+    subject: str,
+    causes: Sequence[str] = (),
 ) -> Condition:
     """Describe a problem of some resources. It belongs to an app, whose members can read it, only if they all do."""
     title = "Database" if len(resources) == 1 else "The server of the databases"
     title = f"{title} {_listed(resources)}" if resources else "The backup store"
     apps = {app for resource in resources for app in resource.apps or ("",)}
     message, app = f"{title} {text.removesuffix('.')}.", min(apps) if len(apps) == 1 else ""
-    return Condition(kind, message, hint, app=app, subject=subject, causes=tuple(causes) or msgspec.UNSET)
+    condition = Condition(kind, message, advice.text, app=app, subject=subject, causes=tuple(causes) or msgspec.UNSET)
+    return condition.offering(advice.remedy) if advice.remedy else condition
 
 
 def _availability_problem(
     appliance: Appliance, members: Sequence[ObservedMember], resource: NamedResource
-) -> tuple[str, str, str, list[str]] | None:
-    """Return the kind, text, hint and possible causes of a server's worst availability problem."""
+) -> tuple[str, str, _Advice, list[str]] | None:
+    """Return the kind, text, advice and possible causes of a server's worst availability problem."""
     has_primary, failure = any(member.role == "primary" for member in members), _write_failure(members)
     unhealthy = [member for member in members if not member.is_healthy]
     states = ", ".join(_describe_member(member, has_primary=has_primary) for member in unhealthy)
@@ -377,30 +441,37 @@ def _availability_problem(
     if appliance.is_disposable and any(member.is_lost for member in members):
         recovery = f"{_NO_BACKUP_ADVICE} To delete only this database, run {resource.command('resource remove {}')}."
     if members and not any(member.has_data for member in members):
-        return "database-lost", f"has no data: {states}", recovery, []
+        return "database-lost", f"has no data: {states}", _Advice(recovery), []
     is_starting = all(member.node_state == "up" and not member.start_error for member in members)
     if resource.recovery_state and (has_primary or is_starting):  # The problem of its loss continues.
         hint = f"To wait for it, or to repeat it after a failure, run {_recover_command(resource, appliance.provider)}."
-        return "database-lost", f"has no data yet: its recovery {resource.recovery_state}", hint, []
+        return "database-lost", f"has no data yet: its recovery {resource.recovery_state}", _Advice(hint), []
     if not has_primary:
-        hint = recovery or _member_advice(members, resource)
-        return "database-down", f"accepts no writes: {states or 'it has no member'}", hint, causes
+        advice = _Advice(recovery) if recovery else _member_advice(appliance, members, resource)
+        if _has_full_volume([member for member in members if member.has_data and member.node_state == "up"]):
+            advice = _Advice("The volume is full.", _disk_remedy(appliance, resource))
+        return "database-down", f"accepts no writes: {states or 'it has no member'}", advice, causes
     if failure:
         text = f"accepts no writes: {_describe_failure(failure)}" + (f" ({states})" if states else "")
         is_explained = failure.cause in ("error", "no-standby", "timeout")
-        return "database-down", text, _failure_advice(failure, members, resource), causes if is_explained else []
+        advice = _failure_advice(appliance, failure, members, resource)
+        return "database-down", text, advice, causes if is_explained else []
     if unhealthy:
-        hint = f"{appliance.waiting_reason} {_member_advice(members, resource)}".strip()
-        return "database-degraded", f"is degraded: {states}", hint, causes
+        advice = _member_advice(appliance, members, resource)
+        advice = _Advice(f"{appliance.waiting_reason} {advice.text}".strip(), advice.remedy)
+        return "database-degraded", f"is degraded: {states}", advice, causes
     return None
 
 
-def _tenant_outages(members: Sequence[ObservedMember], resources: Sequence[NamedResource]) -> Iterator[Condition]:
+def _tenant_outages(
+    appliance: Appliance, members: Sequence[ObservedMember], resources: Sequence[NamedResource]
+) -> Iterator[Condition]:
     """Yield a problem for each database in use that refuses writes on a server that accepts them."""
     for resource in () if _write_failure(members) else resources:
         if resource.apps and (failure := _write_failure(members, resource.database)):
-            text, hint = f"accepts no writes: {_describe_failure(failure)}", _failure_advice(failure, members, resource)
-            yield _condition("database-down", text, hint, resources=[resource], subject=resource.name)
+            text = f"accepts no writes: {_describe_failure(failure)}"
+            advice = _failure_advice(appliance, failure, members, resource)
+            yield _condition("database-down", text, advice, resources=[resource], subject=resource.name)
 
 
 def dump_error(appliance: Appliance, database: str) -> str:
@@ -432,15 +503,18 @@ def _unrestorable_tenants(appliance: Appliance, resources: Sequence[NamedResourc
                     f"{resource.command('pg restore -r {} --at TIME')} with a time before the first damaged backup, "
                     f"switch to the result, and run {resource.command('resource remove {}')}."
                 )
-            yield _condition("database-unrestorable", text, hint, resources=[resource], subject=resource.name)
+            yield _condition("database-unrestorable", text, _Advice(hint), resources=[resource], subject=resource.name)
 
 
 def image_problems(appliance: Appliance, image: ImageStatus, resources: Sequence[NamedResource]) -> Iterator[Condition]:
     """Yield a problem if the last rebuild of an appliance's image has failed."""
     if image.artifact_id and image.error:
         text = "keeps its old image, which may lack fixes, because the build of a new one has failed"
-        hint = f"To try again and see the error, run `flynn resource update {appliance.provider}`."
-        yield _condition("database-image", text, hint, resources=resources, subject=appliance.id)
+        command = f"flynn resource update {appliance.provider}"
+        purpose = "build it again, and restart its servers"
+        remedy = remedy_with_call(purpose, command, UPDATE_PROVIDER_IMAGE(appliance.provider))
+        advice = _Advice("Only the command shows the error.", remedy)
+        yield _condition("database-image", text, advice, resources=resources, subject=appliance.id)
 
 
 def appliance_problems(
@@ -448,37 +522,41 @@ def appliance_problems(
 ) -> Iterator[Condition]:
     """Yield the current problems of an appliance, including those that a restart or failover causes for a moment."""
     resource = next(iter(resources), NamedResource("NAME"))
-    log_hint = _restart_advice(resource) if resources else f"See `flynn -a {appliance.name} log -n 100`."
-    backups = engine_command(appliance.provider) + " backups"
+    log_advice = _Advice(f"See `flynn -a {appliance.name} log -n 100`.")
+    if resources:
+        log_advice = _restart_advice(appliance, resource)
 
-    def problem(kind: str, text: str, hint: str, causes: Sequence[str] = ()) -> Condition:
+    def problem(kind: str, text: str, advice: _Advice, causes: Sequence[str] = ()) -> Condition:
         causes = (server_cause(appliance.id), *causes)
-        return _condition(kind, text, hint, resources=resources, subject=appliance.id, causes=causes)
+        if advice.remedy and not resources:  # Its command has a placeholder for the name, so it cannot be a button.
+            advice = _Advice(f"{advice.text} {advice.remedy.inline_sentence()}".strip())
+        return _condition(kind, text, advice, resources=resources, subject=appliance.id, causes=causes)
 
     if appliance.seed and status.members:
         if status.seed and status.seed.error and not appliance.seed.database:  # A copy reports its own failure.
-            yield problem("database-down", f"cannot be restored: {status.seed.error}", log_hint)
+            yield problem("database-down", f"cannot be restored: {status.seed.error}", log_advice)
         return
     if appliance.provider != BACKUP_PROVIDER and (availability := _availability_problem(appliance, members, resource)):
         yield problem(*availability)
-    yield from _tenant_outages(members, resources)
+    yield from _tenant_outages(appliance, members, resources)
     yield from _unrestorable_tenants(appliance, resources)
     if (used_percent := max((m.volume_used_percent for m in members), default=0)) >= VOLUME_WARNING_PERCENT:
-        hint = f"Delete data, or enlarge it with {resource.command('resource resize {} --disk SIZE')}."
+        advice = _Advice("Delete data, or enlarge the volume.", _disk_remedy(appliance, resource))
         if appliance.provider == BACKUP_PROVIDER:
             hint = "It cannot be enlarged. Move the backups to S3 with `hostd blobstore s3`."
             hint += " Until then, it refuses new backups for repositories that exceed an equal share."
-        yield problem("database-volume", f"has used {used_percent}% of its volume", hint)
+            advice = _Advice(hint)
+        yield problem("database-volume", f"has used {used_percent}% of its volume", advice)
     if error := next((report.error for report in status.databases.values() if report.error), ""):
-        yield problem("database-change-failed", f"cannot create, change or delete a database: {error}", log_hint)
+        yield problem("database-change-failed", f"cannot create, change or delete a database: {error}", log_advice)
     if tasks := sorted({task for report in status.members.values() for task in report.failing_tasks or ()}):
-        yield problem("task", f"has tasks that keep failing: {', '.join(tasks)[:200]}", log_hint)
+        yield problem("task", f"has tasks that keep failing: {', '.join(tasks)[:200]}", log_advice)
     if error := current_history(appliance, status).error:
-        hint = f"Fix the cause. To retry now, run {resource.command(backups + ' create -r {}')}."
-        yield problem("backup-failed", f"is not being backed up: {error}", hint)
+        advice = _Advice("Fix the cause.", _backup_remedy(appliance, resource))
+        yield problem("backup-failed", f"is not being backed up: {error}", advice)
     if appliance.verification.error:
-        hint = f"Take a new full backup with {resource.command(backups + ' create -r {}')}. It is then tested."
-        yield problem("backup-unverified", f"failed its test restore: {appliance.verification.error}", hint)
+        advice = _Advice("Take a new full backup, which is then tested.", _backup_remedy(appliance, resource))
+        yield problem("backup-unverified", f"failed its test restore: {appliance.verification.error}", advice)
     if error := appliance.verification.start_error:
         hint = "It is retried automatically. Until it runs, the newest backup is not verified."
-        yield problem("backup-test-blocked", f"cannot start its test restore: {error}", hint)
+        yield problem("backup-test-blocked", f"cannot start its test restore: {error}", _Advice(hint))

@@ -5,6 +5,8 @@ from __future__ import annotations
 from controller.model.apps import COMPOSE_PROJECT_META_KEY
 from controller.model.deployments import Deployment
 from controller.model.endpoints.routes import PROBE_APP
+from controller.model.release_history import rollback_target
+from controller.model.remedies import rollback_remedy
 from controller.server.changes.deploy import deploy
 from controller.server.changes.engine.run import ChangeRun
 from controller.server.changes.steps import operations
@@ -28,6 +30,13 @@ async def deploy_release(
     await report_settings(run, app)
 
 
+async def _rollback_remedy(run: ChangeRun, app: AppDeploy, release_id: str) -> Remedy | None:
+    """Return the remedy that undoes a release, if an earlier one has served."""
+    releases = await run.api.store.history(app.app.id, skips_unreadable=True)
+    target = rollback_target(releases, await run.api.store.release(app.app.id, release_id))
+    return rollback_remedy(app.app, target, release_id) if target else None
+
+
 async def report_settings(run: ChangeRun, app: AppDeploy) -> None:
     """Print the result of a deploy without a build. Raises `ChangeFailed` if the app had to serve, and does not."""
     name = app.app.name
@@ -36,9 +45,10 @@ async def report_settings(run: ChangeRun, app: AppDeploy) -> None:
     if app.probe and app.probe.problem:
         failure = await operations.not_serving(run.api, name, app.probe.problem, app.probe.status)
         if deployment:
-            rollback = Remedy(purpose="undo it", command=f"flynn -a {name} release rollback")
-            failure.hint += f"\nv{number} stays current; to undo it: {rollback.command}"
-            failure.remedies += (rollback,)
+            failure.hint += f"\nv{number} stays current."
+            if rollback := await _rollback_remedy(run, app, deployment.new_release_id):
+                failure.hint += f"\n{rollback.sentence()}"
+                failure.remedies += (rollback,)
         raise failure
     if deployment:
         warning = await _serving_warning(run, app) if deployment.processes else ""

@@ -190,7 +190,7 @@ def _discard_remedy(app: App, base: Release, release: Release) -> Remedy:
     patch = ConfigPatch(rollback=Rollback(release_id=release.id, base_id=base.id))
     command = f"flynn -a {app.name} release rollback v{release.number} --discard-files"
     call = PATCH_CONFIG(app.name, body=patch, query={DISCARD_FILES_PARAMETER: "true"})
-    return remedy_with_call(DISCARD_PURPOSE, command, call)
+    return remedy_with_call(DISCARD_PURPOSE, command, call, loses_data=True)
 
 
 # Moving files to a volume

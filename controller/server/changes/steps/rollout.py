@@ -19,6 +19,7 @@ from controller.model.endpoints.releases import SET_CURRENT_RELEASE
 from controller.model.errors import ChangeFailed, DeploymentRolledBack
 from controller.model.names import is_web
 from controller.model.releases import DETECTED_PORT_META_KEY, NewRelease, Release, ReleaseRef, initial_counts
+from controller.model.remedies import rollback_remedy
 from controller.server.changes.engine import locks
 from controller.server.changes.engine.run import ChangeRun
 from controller.server.changes.engine.steps import DeployStep, Undo
@@ -279,8 +280,7 @@ async def _return_to_base(
         reason = error.reason
     if reason:
         state = f"v{new.number} stays current, because the return to v{base.number} failed: {reason}"
-        remedy = Remedy(purpose="try the return again", command=f"flynn -a {app.app.name} release rollback")
-        return _result(app, state, remedy, has_failed=True)
+        return _result(app, state, rollback_remedy(app.app, base, new.id), has_failed=True)
     # Mark the release as failed, so that no later rollback returns to it.
     failure = ChangeFailed(app.progress.failure or "its deploy was undone")
     await DeploymentStore(run.api.store).reject(deployment, failure)

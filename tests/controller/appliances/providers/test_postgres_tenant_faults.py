@@ -13,6 +13,7 @@ from tests.controller.appliances.providers.backup_store_support import server as
 from tests.controller.appliances.providers.postgres_servers import PROVIDER, ImageServer, sql
 from tests.controller.appliances.providers.postgres_servers import origin as origin
 from tests.controller.appliances.providers.postgres_servers import postgres_image as postgres_image
+from tests.controller.state.resources.inventories import add_appliance
 from tests.support.hints import hint_command
 from tests.support.waiting import async_wait_until
 
@@ -30,7 +31,8 @@ async def test_probe_finds_a_tenants_own_settings_and_each_hint_ends_them(
             await sql(url, "DELETE FROM t")
         (failure,) = await PROVIDER.probe_write(origin.member)
         assert failure == WriteFailure(cause, database.name)
-        return reports._failure_advice(failure, [], reports.NamedResource("shop-db", (), database.name))
+        resource = reports.NamedResource("shop-db", (), database.name)
+        return reports._failure_advice(add_appliance(Inventory()), failure, [], resource).text
 
     origin.member.config = replace(origin.member.config, has_owner_logins=has_owner_logins)
     await origin.add()

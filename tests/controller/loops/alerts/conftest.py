@@ -72,6 +72,7 @@ class Operator:
         assert program == "flynn"
         if problem.remedies:
             assert [program, *args] in [shlex.split(remedy.command) for remedy in problem.remedies]
+            assert all(remedy.inline_sentence() in problem.hint for remedy in problem.remedies)
         await self.flynn(*args, *options)
         await self.wait_for(kind, is_present=False)
 
