@@ -22,6 +22,7 @@ from pathlib import Path
 
 from discovery.errors import DecryptionFailed, KeyUnavailable
 from discovery.fsync import sync_path
+from discovery.text import guide_reference
 
 KEY_FILE = "encryption/keys"
 """Relative to the node's state directory. It has its own directory, so that it can be on another file system."""
@@ -31,7 +32,7 @@ _ID_END = len(_MARKER) + _ID_BYTES
 _NONCE_END = _ID_END + _NONCE_BYTES
 OVERHEAD_BYTES = _NONCE_END + _TAG_BYTES
 _FILE_MAX_BYTES = 1024 * 1024
-_HINT = 'put this node\'s key file back; if it is lost, see "Lost encryption key" in docs/troubleshooting.md'
+_HINT = f"put this node's key file back; if it is lost, see {guide_reference('troubleshooting', 'Lost encryption key')}"
 
 
 def key_id_of(value: bytes) -> str:

@@ -1,10 +1,33 @@
-"""Format lists, sizes and durations for people. The builder imports this, so it uses only the standard library."""
+"""Format lists, sizes, durations and references to guides for people.
+
+The builder imports this, so it uses only the standard library.
+"""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 DURATION_UNITS_S = {"d": 86400, "h": 3600, "m": 60, "s": 1}
+GUIDE_REFERENCE = re.compile(
+    r'(?P<title>(?:"(?P<section>[^"\n]{1,80})" in )?the guide (?P<name>[a-z][a-z/-]{0,60})) '
+    r"\(in the dashboard, or `hostd guide (?P=name)` on a node\)"
+)
+"""Finds the results of `guide_reference`, so that the dashboard can show a link instead."""
+
+
+def guide_reference(name: str, section: str = "") -> str:
+    """Return the words with which a message refers to a guide, or to one of its sections. They can follow "See".
+
+    `name` is that of the Markdown file without its suffix, and `section` is the exact text of a heading.
+    """
+    title = f'"{section}" in the guide {name}' if section else f"the guide {name}"
+    return f"{title} (in the dashboard, or `hostd guide {name}` on a node)"
+
+
+def heading_anchor(heading: str) -> str:
+    """Return the anchor of a heading in a guide. It is the one that GitHub generates, so links work in both places."""
+    return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
 
 
 def join_first(items: Sequence[object], shown_max: int) -> str:

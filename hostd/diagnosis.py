@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import msgspec
 
 from discovery.errors import RecordUnreadable
+from discovery.text import guide_reference
 from discovery.types import MEMBERS_MAX, StoreMember
 from hostd.conditions import clock_condition
 from hostd.limits import Limit, LimitReading, LimitWarnings
@@ -121,8 +122,8 @@ def _store_unavailable(cluster: ClusterReport) -> Condition:
         hint = (
             f"The cluster may be healthy without this node. Run `hostd doctor` on {', '.join(unreachable_ids)}, "
             "and check this node's network, address and clock. Start any node that is down. Only if you have "
-            'confirmed that most nodes are permanently lost, follow "Recover from quorum loss" in '
-            "docs/backup-and-recovery.md."
+            "confirmed that most nodes are permanently lost, "
+            f"follow {guide_reference('backup-and-recovery', 'Recover from quorum loss')}."
         )
     elif len(cluster.nodes) == 1:
         hint = (

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from enum import Enum
 from typing import NamedTuple
 
+from discovery.text import guide_reference
 from hostd.types.conditions import Condition
 
 LIMIT_CHECK_INTERVAL_S = 60.0
@@ -22,7 +23,10 @@ _WARNINGS_MAX = 50
 class Limit(Enum):
     """What each limit counts, and the next step for an operator who is close to it."""
 
-    APP_PORTS = "ports for apps", "Run `hostd router extend-ports` (see docs/limits.md), or let idle apps sleep."
+    APP_PORTS = (
+        "ports for apps",
+        f"Run `hostd router extend-ports`, or let idle apps sleep. See {guide_reference('limits', 'Ports for apps')}.",
+    )
     DATABASE_SERVERS = "database servers", "Purge unused resources, or move databases to the shared server."
     TCP_ROUTE_PORTS = "automatic ports for TCP routes", "Remove unused routes, or move some to ports above 3500."
     UDP_ROUTES = "UDP routes", "Remove unused routes, or publish fixed ports instead."

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Install and manage a node. docs/systems.md lists the supported systems.
+# Install and manage a node.
 #
 #   provision.sh preflight          name everything that this machine lacks, and change nothing
 #   provision.sh packages [SET]     install missing Debian packages (the sets test, vm and vagrant add test dependencies)
@@ -49,6 +49,8 @@ python_packages=(hostd netns discovery controller router buildpack rootfs)
 sources=("${python_packages[@]}" packaging/{provision,install}.sh packaging/hostd.service packaging/{build,legacy}.lock requirements.lock pyproject.toml)
 commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-recover hostd-rebase hostd-rotate hostd-blobstore hostd-kit hostd-feed hostd-domain hostd-router hostd-acme hostd-signin flynn)
 release_only_sources=(examples LICENSE)
+# These are installed too. They are not part of the version's ID, so that an edited guide causes no update.
+documents=(README.md docs)
 prebuilt_dir=$source_dir/prebuilt
 
 is_release() { [ -d "$prebuilt_dir" ]; }
@@ -178,7 +180,7 @@ missing_memory() {
 refuse_if_missing() {
     [ -z "$1" ] || die "this machine lacks what hostd needs:
 $(sed 's/^/  - /' <<<"$1")
-A server or virtual machine with Debian 12 or 13 should have all of it. See docs/systems.md."
+A server or virtual machine with Debian 12 or 13 should have all of it."
 }
 
 require_capabilities() {
@@ -369,7 +371,7 @@ install_version() {
     site_packages "$libraries_dir" >"$site_packages_dir/libraries.pth"
     ln -s "$libraries_dir" "$version_dir/libraries"
     mkdir "$version_dir/source"
-    (cd "$source_dir" && tar -ch --exclude=__pycache__ "${sources[@]}" README.md) | tar -x --no-same-owner -C "$version_dir/source"
+    (cd "$source_dir" && tar -ch --exclude=__pycache__ "${sources[@]}" "${documents[@]}") | tar -x --no-same-owner -C "$version_dir/source"
     ln -s packaging "$version_dir/source/vagrant" # where release 1.0.0 looks for this script
     copy_packages "$site_packages_dir"
     # Most modules of the libraries run only in jobs. Compile those of the daemons here, so that it costs them no memory.
@@ -794,7 +796,7 @@ case "${1:-}" in
 preflight) require_root; preflight; echo "Nothing that hostd needs is missing." ;;
 packages) refuse_if_missing "$(missing_software)"; install_packages "${2:-}" ;;
 version-id) identify_version; echo "$version_id" ;;
-release-sources) echo "${sources[@]}" "${release_only_sources[@]}" README.md ;;
+release-sources) echo "${sources[@]}" "${release_only_sources[@]}" "${documents[@]}" ;;
 venv) ensure_venv "${2:?directory}" "${3:-}" ;;
 install) install_for_update ;;
 up | join | activate | repair | platform | down | purge) "$1" ;;

@@ -16,7 +16,7 @@ from buildpack.builder import context, output, transfer, version_files
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs import pythondeps
 from buildpack.builder.packs.node import workspace
-from discovery.text import join_first
+from discovery.text import guide_reference, join_first
 
 _GZIP_MAGIC = b"\x1f\x8b"
 _LFS_POINTER = re.compile(
@@ -88,7 +88,7 @@ def fetch_submodules(submodules: str, ctx: context.BuildContext) -> None:
     ctx.with_env(**settings, **context.GIT_NO_PROMPT, SUBMODULES=submodules).run(
         ["sh", "-c", _FETCH_SUBMODULES_SCRIPT],
         "Failed to fetch a submodule",
-        "Private submodules need credentials. See docs/builds.md.",
+        f"Private submodules need credentials. See {guide_reference('builds', 'Git features and limits')}.",
     )
 
 

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from controller.model.builds import PUBLIC_VARIABLE
 from controller.model.releases import RELEASE_PROCESS, Release
 from controller.model.survey import covering_mounts, survey_of
+from discovery.text import guide_reference
 from hostd.types.images import ImageDefaults
 
 _VOLUME_WARNINGS_MAX = 20
@@ -32,7 +33,7 @@ def variable_notices(app_name: str, variables: Mapping[str, str], *, is_compose_
     notices = (
         (for_builds if is_compose_service else for_builds + public, "Applied from the next build on: {}"),
         (public if is_compose_service else [], "Note: a build gets {} only from build.args in the compose file."),
-        (foreign, "Warning: hostd ignores {}. docs/builds.md lists its build settings."),
+        (foreign, f"Warning: hostd ignores {{}}. For its build settings, see {guide_reference('builds')}."),
         (
             local_urls,
             f"Warning: localhost in {{}} is the job itself. See: flynn -a {app_name} resource add -h",

@@ -19,6 +19,7 @@ from controller.model.volumes import AppVolume
 from controller.state.fleet.diff import ObservedJob
 from controller.state.fleet.observed import HostLoad, workload_of
 from controller.state.fleet.placement import PlacementConstraints, rejection_reason
+from discovery.text import guide_reference
 
 FAILOVER_S = 30.0
 """An election in the store, the expiry of a heartbeat and a promotion, or a request that waits for a dead node."""
@@ -81,9 +82,8 @@ def _node_loss(placement: AppPlacement, node: str) -> NodeLoss:
     step = ""
     if not has_quorum:
         effects = [replace(effect, downtime_s=None, advice="") for effect in effects]
-        step = "If it is lost for good, see " + (
-            '"Recover from quorum loss" in docs/backup-and-recovery.md.' if others else "docs/recovery-kit.md."
-        )
+        quorum_guide = guide_reference("backup-and-recovery", "Recover from quorum loss")
+        step = f"If it is lost for good, see {quorum_guide if others else guide_reference('recovery-kit')}."
     elif placement.is_fork:  # It has no backups, and `hostd recover` skips it.
         effects = [replace(effect, advice="") if effect.kind == "volume" else effect for effect in effects]
     elif any(effect.needs_recovery for effect in effects):

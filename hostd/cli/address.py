@@ -11,6 +11,7 @@ import click
 from discovery.client import Store
 from discovery.kit.cli import CliGroup
 from discovery.kit.table import Transaction, transact
+from discovery.text import guide_reference
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd import cluster_version
 from hostd.cli import background
@@ -93,7 +94,11 @@ async def save_settings(store: Store, settings: FloatingAddress | None) -> None:
     await transact(store, write)
 
 
-@address_group.command("set", example="hostd address set 192.168.1.100")
+@address_group.command(
+    "set",
+    example="hostd address set 192.168.1.100",
+    epilog=f"For examples, see {guide_reference('entrance', 'Use a floating address')}.",
+)
 @click.argument("address")
 @click.option("--hook", "has_hook", is_flag=True, help="Run /etc/hostd/address-hook on each new holder.")
 @click.pass_obj
@@ -101,7 +106,7 @@ def set_address(target: DaemonTarget, address: str, has_hook: bool) -> None:
     """Keep ADDRESS on a healthy node.
 
     ADDRESS is an unused IPv4 address in a network that the nodes share. With --hook, it is a provider's floating IP or
-    the name of a DNS record, which the hook points at the node that runs it. docs/entrance.md has examples.
+    the name of a DNS record, which the hook points at the node that runs it.
     """
     background.require_root()
     config, settings = with_host_ip(target.local_config()), FloatingAddress(address, has_hook)

@@ -22,6 +22,7 @@ COMMANDS = {
     "status": "hostd.cli.node:show_status",
     "version": "hostd.cli.node:show_version",
     "doctor": "hostd.cli.doctor:doctor",
+    "guide": "hostd.cli.guide:show_guide",
     "ps": "hostd.cli.job:list_jobs",
     "run": "hostd.cli.run:run_job",
     "exec": "hostd.cli.exec:exec_in_job",

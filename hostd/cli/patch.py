@@ -15,6 +15,7 @@ from discovery import clock
 from discovery.client import Store
 from discovery.kit.cli import CliGroup
 from discovery.kit.table import transact
+from discovery.text import guide_reference
 from discovery.wire.errors import Conflict, DeadlineExceeded, Internal, Invalid, Unavailable
 from hostd.cli import background
 from hostd.cli.options import json_option
@@ -119,7 +120,8 @@ def start(target: DaemonTarget, /, detach: bool, **options: Any) -> None:
         print(DATABASE_RESTART_NOTICE, file=sys.stderr)
         print(f"Patching {', '.join(run.nodes)}. The run continues without this command.\n{_FOLLOW_HINT}.", flush=True)
         if len(run.nodes) < 3 and run.options.reboot != "never":
-            print("With fewer than three nodes, a reboot causes downtime. See docs/patching.md.", file=sys.stderr)
+            guide = guide_reference("patching", "What users notice")
+            print(f"With fewer than three nodes, a reboot causes downtime. See {guide}.", file=sys.stderr)
         for node in run.nodes:
             if not await updates.host_lease(store, node):
                 print(f"Node {node} is down. The run waits up to {run.options.timeout_s} s for it.", file=sys.stderr)

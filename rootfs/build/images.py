@@ -24,7 +24,7 @@ from time import monotonic
 
 import msgspec
 
-from rootfs.build import client, conda, layer_tar, npm, python_layers, recipes
+from rootfs.build import client, conda, guides, layer_tar, npm, python_layers, recipes
 from rootfs.build.debian import DebianInstaller
 from rootfs.build.recipes import Recipe
 from rootfs.errors import ImageBuildFailed, OutOfSpace
@@ -409,6 +409,8 @@ class _ImageBuild:
             return self._prebuilt_layer(f"{recipe.name}/{kind}")
         if kind == "assets":
             return self._assets_layer()
+        if kind == "guides":
+            return self._guides_layer()
         if kind == "client":
             return self._client_layer()
         if kind == "wheelhouse":
@@ -457,6 +459,11 @@ class _ImageBuild:
             return layer_tar.pack_files(npm.asset_files(self._cache.scratch), target)
 
         return self._layer("assets", f"assets-{npm.project_key(npm.ASSETS_PROJECT_DIR)}", build, can_be_outdated=False)
+
+    def _guides_layer(self) -> StoredLayer:
+        files = guides.guide_files(self._code_root)
+        key = f"guides-{recipes.cache_key('guides', python_layers.hash_files(files))}"
+        return self._layer("guides", key, lambda target: layer_tar.pack_files(files, target), can_be_outdated=False)
 
     def _client_layer(self) -> StoredLayer:
         key = f"client-{recipes.cache_key('client', python_layers.hash_files(client.source_files(self._code_root)))}"

@@ -8,7 +8,7 @@ A recipe is a TOML file with the following keys. Unknown keys are errors.
 - `is_in_release`: false for an on-demand image whose layers a release file omits.
 - `packages`: Debian packages.
 - `post_install`: a shell script that runs in the image after its packages are installed. It needs `extends`.
-- `layers`: any of `tools`, `deps`, `code`, `assets`, `client` and `wheelhouse`, stacked in the listed order.
+- `layers`: any of `tools`, `deps`, `code`, `assets`, `guides`, `client` and `wheelhouse`, stacked in that list's order.
 - `wheels` and `npm_packages`: the content of the `tools` layer.
 - `conda_packages`: further programs for that layer. It is built without them if they cannot be downloaded.
 - `env`: environment variables.
@@ -31,7 +31,7 @@ RECIPES_DIR = Path(__file__).parents[1] / "recipes"
 _FORMAT_VERSION = "2"  # Increment when the way layers are built changes, to invalidate cached layers.
 _DIST_PACKAGES = "usr/lib/python3/dist-packages/"
 
-ExtraLayer = Literal["tools", "deps", "code", "assets", "client", "wheelhouse"]
+ExtraLayer = Literal["tools", "deps", "code", "assets", "guides", "client", "wheelhouse"]
 
 
 class Wheel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

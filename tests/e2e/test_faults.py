@@ -498,7 +498,7 @@ def test_up_with_new_version_replaces_system_jobs_without_affecting_apps(
     tree = sandbox.directory / "tree"
     packages = ("hostd", "netns", "discovery", "controller", "router", "buildpack", "rootfs", "packaging")
     tree.mkdir()
-    for name in (*packages, "pyproject.toml", "requirements.lock", "README.md", "Makefile"):
+    for name in (*packages, "pyproject.toml", "requirements.lock", "README.md", "docs", "Makefile"):
         sh("cp", "-r", str(ROOT / name), str(tree))
     for path in (tree / "controller" / "daemon.py", tree / "router" / "daemon.py"):
         path.write_text(path.read_text() + "\n# a new version\n")

@@ -21,6 +21,7 @@ FILES = {
         ("packaging/install.sh", "packaging/hostd.service", "packaging/build.lock", "packaging/legacy.lock"), ""
     ),
     **dict.fromkeys(("requirements.lock", "pyproject.toml", "README.md", "LICENSE", "prebuilt/libexec/init"), ""),
+    "docs/README.md": "",
     **{f"prebuilt/wheels/3.{minor}.txt": "library.whl\n" for minor in range(11, 20)},
     "hostd/cli/main.py": "import sys, library\ndef main(): print(*sys.argv[1:], sys.stdin.read())",
 }

@@ -31,7 +31,16 @@ from vagrant.lab.releases import cache_images, export_release
 from vagrant.lab.sandbox import ROOT, sh
 
 CHECKOUT = "checkout"
-SOURCE_PATHS = (*PACKAGES, "packaging", "vagrant", "Makefile", "README.md", "pyproject.toml", "requirements.lock")
+SOURCE_PATHS = (
+    *PACKAGES,
+    "packaging",
+    "vagrant",
+    "Makefile",
+    "README.md",
+    "docs",
+    "pyproject.toml",
+    "requirements.lock",
+)
 OVERLAP_PROBABILITY = 0.5
 OVERLAP_DELAY_S = 3
 THREE_SERVERS, ONE_SERVER = RentedServers(), RentedServers(count=1, memory_bytes=4 * 2**30)

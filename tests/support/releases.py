@@ -28,7 +28,16 @@ from vagrant.lab.sandbox import ROOT, sh
 RELEASES_DIR = CACHE_DIR.parent / "test-releases"
 KEY_FILE = RELEASES_DIR / "key"
 KEPT_RELEASE_COUNT = 4
-INPUT_PATHS = (*PACKAGES, "packaging", "examples", "requirements.lock", "pyproject.toml", "README.md", "LICENSE")
+INPUT_PATHS = (
+    *PACKAGES,
+    "packaging",
+    "examples",
+    "requirements.lock",
+    "pyproject.toml",
+    "README.md",
+    "docs",
+    "LICENSE",
+)
 
 
 @contextmanager

@@ -67,6 +67,7 @@ from discovery.client import compare_missing
 from discovery.kit.cli import CliCommand
 from discovery.kit.supervisor import run_all, supervise
 from discovery.kit.table import INCLUDE
+from discovery.text import guide_reference
 from discovery.types import Delete, Put
 from discovery.wire.errors import Conflict, ServiceError, Unavailable
 from hostd import cluster_version
@@ -408,7 +409,7 @@ async def restore_from_kit(
     if failures:
         raise Unavailable(
             "\n  ".join(["the cluster was restored and its other apps are starting, but:", *failures]),
-            hint='see "If a part is not restored" in docs/recovery-kit.md',
+            hint=f"see {guide_reference('recovery-kit', 'If a part is not restored')}",
         )
     print_line(f"Restored {len(app_ids)} apps. They are starting; check with `flynn apps`.")
     if not is_drill:

@@ -35,6 +35,7 @@ from controller.model.resource_commands import (
 )
 from controller.model.resources import ApplianceResize, NewAttachment, NewResource
 from discovery.kit.cli import CliGroup, CommandFailed, WholeNumber
+from discovery.text import guide_reference
 from discovery.wire.errors import Conflict, Invalid
 from hostd.types.cluster import DATABASE_RESTART_NOTICE
 
@@ -216,14 +217,18 @@ def rotate(session: Session, reference: str | None) -> None:
     run_command(session, RotateResource(resource=find_resource(session, reference).name))
 
 
-@group.command("backup-keys", example="flynn resource backup-keys")
+@group.command(
+    "backup-keys",
+    example="flynn resource backup-keys",
+    epilog=f"See {guide_reference('databases', 'Recover from S3 without the cluster')}.",
+)
 @json_option
 @with_cluster
 def backup_keys(session: Session, is_json: bool) -> None:
     """Print the locations and passphrases of all database and volume backups in S3.
 
     Keep the output secret, and outside the cluster. Without it, these backups are unreadable once the whole cluster is
-    lost. Each new server or volume gets a new passphrase. docs/databases.md describes the recovery.
+    lost. Each new server or volume gets a new passphrase.
     """
     keys = session.send(LIST_BACKUP_KEYS())
     if is_json:

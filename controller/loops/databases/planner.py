@@ -29,6 +29,7 @@ from discovery.clock import AgeTracker
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
+from discovery.text import guide_reference
 from hostd import cluster_version
 from hostd.problems import publish_problems
 from hostd.tables import CLUSTER_VERSION, VOLUMES
@@ -44,7 +45,8 @@ EXPIRY_INTERVAL_S = 600.0
 UNSETTLED_INTERVAL_S = 10.0
 """The time between passes while a grace period runs."""
 LOST_RECORD_HINT = (
-    'To restore the record or delete the data, see "Repair an unreadable record" in docs/troubleshooting.md.'
+    "To restore the record or delete the data, "
+    f"see {guide_reference('troubleshooting', 'Repair an unreadable record')}."
 )
 _BATCH_RECORD_COUNT = 16
 """A transaction has at most 128 writes, and the change of one record can cause a few more."""

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from rootfs.build import images, layer_tar
+from rootfs.build.guides import guides_dir
 from rootfs.build.images import CACHE_DIR, build_images
 from rootfs.build.python_layers import JOB_CODE_PATHS
 from rootfs.errors import ImageBuildFailed, ImageMissing, OutOfSpace
@@ -26,6 +27,7 @@ def source_dir(tmp_path: Path) -> Path:
     for package in {name.partition("/")[0] for name in JOB_CODE_PATHS}:
         source = Path(images.__file__).resolve().parents[2] / package
         shutil.copytree(source, tmp_path / "code" / package, ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(guides_dir(), tmp_path / "code/docs")
     return tmp_path / "code"
 
 
