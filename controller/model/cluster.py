@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
 from controller.model.builds import ImageRegistry
 from discovery.wire.limits import LineStr, NameStr, TextStr
+
+KitReadiness = Literal["missing", "unverified", "verified", "waived"]
+"""`waived` means that root has accepted the risk of having no verified recovery kit."""
 
 
 class ClusterCa(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,6 +62,26 @@ class ClusterInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The IP address at which clients reach each node."""
     git_host_keys: tuple[str, ...] = ()
     """git-receive's public keys, each as `TYPE BASE64`."""
+
+
+class ProductionReadiness(msgspec.Struct, frozen=True, kw_only=True):
+    """Which of the things that a cluster in production needs are set up.
+
+    Attributes:
+        has_domain: Whether the apps or the dashboard are under a domain that root has chosen.
+        has_https: Whether the dashboard's name has an unexpired certificate, from ACME or from an administrator.
+    """
+
+    has_domain: bool
+    is_acme_enabled: bool
+    has_https: bool
+    recovery_kit: KitReadiness
+    has_alert_channel: bool
+
+    @property
+    def is_complete(self) -> bool:
+        is_kit_settled = self.recovery_kit in ("verified", "waived")
+        return self.has_domain and self.has_https and is_kit_settled and self.has_alert_channel
 
 
 class DashboardInfo(msgspec.Struct, frozen=True, kw_only=True):

@@ -41,6 +41,11 @@ def sslip_domain(address: str) -> str:
     return f"{address.replace('.', '-')}.sslip.io"
 
 
+def is_own_domain(domain: str) -> bool:
+    """Return whether a domain is set, and is neither a placeholder nor one that works without DNS records."""
+    return domain not in ("", "localhost", *PLACEHOLDER_DOMAINS) and not domain.endswith((".sslip.io", ".localhost"))
+
+
 def _nodes_with_aliases(nodes: Iterable[Node]) -> list[Node]:
     """Return the oldest members in their given order, so that a node that joins takes no name away."""
     members = [node for node in nodes if not node.is_superseded]
@@ -92,14 +97,15 @@ async def route_urls(store: Store, routes: Sequence[Route], settings: EdgeSettin
         if name != route.domain and settings.domain in PLACEHOLDER_DOMAINS and address != _LOOPBACK_ADDRESS:
             local_url = f"http://{name.partition('.')[0]}.localhost{path}"
         has_own_certificate = bool(route.certificate and name == route.domain)
-        is_https = has_own_certificate or await _has_public_certificate(store, name, all_records)
+        is_https = has_own_certificate or await has_public_certificate(store, name, all_records)
         url = f"{'https' if is_https else 'http'}://{name}{path}"
         rank = (bool(route.redirect_host), bool(path), not is_https)
         ranked_urls.append((rank, RouteUrl(route_id=route.id, url=url, local_url=local_url, host_names=names)))
     return [url for _, url in sorted(ranked_urls, key=lambda pair: pair[0])]
 
 
-async def _has_public_certificate(store: Store, name: str, all_records: Mapping[str, CertificateRecord] | None) -> bool:
+async def has_public_certificate(store: Store, name: str, all_records: Mapping[str, CertificateRecord] | None) -> bool:
+    """Return whether a name has an unexpired certificate that is not the cluster CA's. `None` reads the records."""
     by_name = await Certificates(store).select(covering_names(name)) if all_records is None else all_records
     records = map(by_name.get, covering_names(name))
     return any(record and record.is_public and record.expires_at > clock.now_s() for record in records)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from controller import tables
-from controller.model.cluster import ClusterInfo, DashboardInfo
-from controller.model.endpoints.cluster import GET_CLUSTER, GET_DASHBOARD
+from controller.model.cluster import ClusterInfo, DashboardInfo, ProductionReadiness
+from controller.model.endpoints.cluster import GET_CLUSTER, GET_DASHBOARD, GET_READINESS
 from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.readiness import production_readiness
 from controller.state.dashboard import dashboard_origins
 from controller.state.domains import external_address
 from discovery.wire.version import VERSION
@@ -33,6 +34,12 @@ async def get_cluster(request: ApiRequest[None]) -> ClusterInfo:
         addresses=tuple(external_address(node) for node in nodes),
         git_host_keys=tuple(host_key["public_key"].splitlines()) if host_key else (),
     )
+
+
+@endpoints.add(GET_READINESS)
+async def get_readiness(request: ApiRequest[None]) -> ProductionReadiness:
+    """Check whether the cluster has a domain, HTTPS, a recovery kit and an alert channel."""
+    return await production_readiness(request.backend.store.raw)
 
 
 @endpoints.add(GET_DASHBOARD)
