@@ -11,6 +11,7 @@ UNUSED_BY_ALL = {
     "authlib",
     "dns.resolver",
     "httpcore2",
+    "markdown_it",
     "obstore",
     "prometheus_client",
     "webauthn",

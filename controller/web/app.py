@@ -30,6 +30,7 @@ from controller.model.permissions import Permission
 from controller.web import security, views
 from controller.web.assets import StaticAssets
 from controller.web.drafts import AppDrafts
+from controller.web.guides import GuideLibrary
 from controller.web.pacing import UpdatePacer
 from controller.web.pages import PageRequest, WebPage
 from controller.web.rendering import create_templates
@@ -66,10 +67,11 @@ def all_pages() -> list[WebPage]:
 class WebFrontend:
     """The dashboard's request pipeline. `key` only entitles it to state the browser's address to the controller."""
 
-    def __init__(self, controller: ControllerClient, key: str, assets_dir: Path) -> None:
+    def __init__(self, controller: ControllerClient, key: str, assets_dir: Path, guides_dir: Path) -> None:
         self._controller = controller
         self._key = key
         self._assets = StaticAssets(assets_dir)
+        self._guides = GuideLibrary(guides_dir)
         self._templates = create_templates(self._assets)
         self._origins = security.KnownOrigins(controller)
         self._pacer = UpdatePacer()
@@ -94,6 +96,7 @@ class WebFrontend:
             templates=self._templates,
             page_permissions=self._permissions,
             drafts=self.drafts,
+            guides=self._guides,
         )
         try:
             request.origin = await self._origins.origin_of(http.raw)

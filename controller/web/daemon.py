@@ -6,6 +6,7 @@ Environment variables, all required:
     DASHBOARD_KEY: Comma-separated keys. The first lets the dashboard state a browser's address to the controller.
     TLS_DIR: Directory with the service certificate and the cluster's CA.
     ASSETS_DIR: Directory with the pinned npm packages.
+    GUIDES_DIR: Directory with the guides.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ async def listen(environment: Mapping[str, str], bind_address: str) -> AsyncIter
     )
     key, assets_dir = environment["DASHBOARD_KEY"].split(",")[0], Path(environment["ASSETS_DIR"])
     async with controller:
-        application = WebFrontend(controller, key, assets_dir).application()
+        application = WebFrontend(controller, key, assets_dir, Path(environment["GUIDES_DIR"])).application()
         async with listen_tcp(application, bind_address, int(environment["PORT"]), tls.server_context) as port:
             yield port
 
@@ -66,7 +67,7 @@ async def serve() -> None:
 def main() -> None:
     """Start the daemon from the environment."""
     configure()
-    for name in ("PORT", "CONTROLLER_URL", "DASHBOARD_KEY", "TLS_DIR", "ASSETS_DIR"):
+    for name in ("PORT", "CONTROLLER_URL", "DASHBOARD_KEY", "TLS_DIR", "ASSETS_DIR", "GUIDES_DIR"):
         if not os.environ.get(name):
             raise SystemExit(f"dashboard: {name} is not set (start the dashboard with `hostd bootstrap`)")
     asyncio.run(serve())

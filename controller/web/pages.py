@@ -11,7 +11,7 @@ handler's API calls again, and only that check is a security boundary.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 from urllib.parse import quote, unquote
@@ -25,8 +25,9 @@ from controller.model.apps import App
 from controller.model.auth import Team
 from controller.model.endpoints.base import quote_segment
 from controller.model.permissions import Permission
-from controller.model.remedies import endpoint_of
+from controller.model.remedies import access_target_of, concerns_resource, endpoint_of
 from controller.web.drafts import AppDrafts
+from controller.web.guides import GuideLibrary
 from controller.web.security import local_url, read_cookie, set_cookie
 from controller.web.viewer import Viewer
 from discovery.wire.errors import Invalid, Remedy
@@ -52,6 +53,7 @@ class PageRequest:
     api: ControllerClient
     templates: jinja2.Environment
     drafts: AppDrafts
+    guides: GuideLibrary
     page_permissions: Mapping[str, Permission]
     """The permission of each page that can be opened, by path pattern."""
     origin: str = ""
@@ -90,12 +92,29 @@ class PageRequest:
     def can_run_remedy(self, remedy: Remedy, app: App | None = None) -> bool:
         """Return whether a remedy has a request that the user may send for `app`, or else for the page's app."""
         endpoint = endpoint_of(remedy.request) if remedy.request else None
-        return endpoint is not None and self.can(endpoint.permission, app)
+        if endpoint is None or self.viewer is None:
+            return False
+        target = None if remedy.needs_cluster_role else access_target_of(endpoint, app or self.target_app)
+        return self.viewer.can(endpoint.permission, target)
 
-    def can_open(self, pattern: str) -> bool:
-        """Return whether the user may open the page with this path pattern."""
-        permission, app = self.page_permissions.get(pattern), self.target_app if "{app}" in pattern else None
-        return permission is not None and self.viewer is not None and self.viewer.can(permission, app)
+    def runnable_remedies(self, remedies: Iterable[Remedy], app: App | None = None) -> list[Remedy]:
+        """Return the remedies for which `can_run_remedy` holds."""
+        return [remedy for remedy in remedies if self.can_run_remedy(remedy, app)]
+
+    def remedy_action(self, remedy: Remedy, app: App | None = None) -> str:
+        """Return the path of the form handler in `views/remedies.py` for a remedy that `can_run_remedy`."""
+        assert remedy.request is not None
+        endpoint = endpoint_of(remedy.request)
+        assert endpoint is not None
+        path = f"/remedies/{endpoint.method.lower()}{remedy.request.path}"
+        app = app or self.target_app
+        return fill_path("/apps/{}", app.id) + path if app and concerns_resource(endpoint) else path
+
+    def can_open(self, pattern: str, app: App | None = None) -> bool:
+        """Return whether the user may open the page with this path pattern, of `app` or else of the page's app."""
+        permission = self.page_permissions.get(pattern)
+        target = (app or self.target_app) if "{app}" in pattern else None
+        return permission is not None and self.viewer is not None and self.viewer.can(permission, target)
 
     def app_tabs(self) -> dict[str, list[str]]:
         """Return the part of `APP_TABS` that the user may open."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -10,10 +11,14 @@ from pathlib import Path
 import jinja2
 from markupsafe import Markup
 
+from controller.model.remedies import without_remedies
 from controller.web.assets import StaticAssets
 from controller.web.pages import fill_path
+from controller.web.problems import app_of_problem, problem_links
 from discovery import clock
-from discovery.text import format_bytes, in_largest_unit
+from discovery.text import GUIDE_REFERENCE, format_bytes, heading_anchor, in_largest_unit
+
+CopyButton = Callable[[str, str], Markup]
 
 
 def format_number(value: float) -> str:
@@ -35,11 +40,29 @@ def format_relative(timestamp: float) -> str:
     return f"{format_duration(age_s)} ago" if age_s > 0 else f"in {format_duration(-age_s)}"
 
 
-def format_prose(text: str) -> Markup:
-    """Escape a message or hint, and mark its `commands` as code."""
-    return Markup().join(
-        Markup("<code>{}</code>").format(part) if index % 2 else part for index, part in enumerate(text.split("`"))
-    )
+def format_prose(text: str, copy: CopyButton | None = None) -> Markup:
+    """Escape a message or hint, mark its `commands` as code, and link the guides that it names.
+
+    With `copy`, which is the macro `ui.copy`, each of root's commands is followed by a button that copies it.
+    """
+    html = Markup()
+    position = 0
+    for reference in GUIDE_REFERENCE.finditer(text):
+        html += _mark_commands(text[position : reference.start()], copy)
+        anchor = f"#{heading_anchor(reference['section'])}" if reference["section"] else ""
+        html += Markup('<a href="/guides/{}{}">{}</a>').format(reference["name"], anchor, reference["title"])
+        position = reference.end()
+    return html + _mark_commands(text[position:], copy)
+
+
+def _mark_commands(text: str, copy: CopyButton | None) -> Markup:
+    html = Markup()
+    for index, part in enumerate(text.split("`")):
+        is_command = index % 2 == 1
+        html += Markup("<code>{}</code>").format(part) if is_command else part
+        if is_command and copy and part.startswith("hostd "):
+            html += copy(part, f"Copy {part}")
+    return html
 
 
 def create_templates(assets: StaticAssets) -> jinja2.Environment:
@@ -62,5 +85,8 @@ def create_templates(assets: StaticAssets) -> jinja2.Environment:
         utc=lambda timestamp: datetime.fromtimestamp(timestamp, UTC).strftime("%Y-%m-%d %H:%M:%S"),
     )
     templates.globals.update(static=assets.url, url=fill_path, new_request_id=partial(secrets.token_hex, 16))
+    templates.globals.update(
+        app_of_problem=app_of_problem, problem_links=problem_links, without_remedies=without_remedies
+    )
     templates.globals["ui"] = templates.get_template("ui.html").module
     return templates

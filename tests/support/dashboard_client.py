@@ -15,6 +15,7 @@ from urllib.parse import urlencode
 
 from controller.web.daemon import listen
 from discovery.wire.tls.certificates import create_self_signed
+from rootfs.build.guides import guides_dir
 from tests.support.npm import assets_dir
 
 
@@ -30,6 +31,7 @@ async def running_dashboard(controller_url: str, key: str, directory: Path, ca_p
         "DASHBOARD_KEY": key,
         "TLS_DIR": str(directory),
         "ASSETS_DIR": str(assets_dir()),
+        "GUIDES_DIR": str(guides_dir()),
     }
     async with listen(environment, "127.0.0.1") as port:
         yield f"127.0.0.1:{port}"

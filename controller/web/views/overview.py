@@ -10,8 +10,10 @@ from typing import TypeVar
 from starlette.responses import Response
 
 from controller.model.apps import AppStatus, is_system
+from controller.model.cluster import ProductionReadiness
 from controller.model.endpoints.alerts import LIST_PROBLEMS
 from controller.model.endpoints.apps import LIST_APP_STATUSES
+from controller.model.endpoints.cluster import GET_READINESS
 from controller.model.endpoints.events import STREAM_APP_CHANGES, STREAM_CHANGES
 from controller.model.endpoints.metrics import GET_USAGE
 from controller.model.metrics import ClusterUsage
@@ -31,6 +33,7 @@ async def show_overview(request: PageRequest) -> Response:
     async with asyncio.TaskGroup() as group:
         problems = group.create_task(if_available(request.api.send(LIST_PROBLEMS())))
         sample = group.create_task(if_available(request.api.send(GET_USAGE())))
+        readiness = group.create_task(_readiness(request))
         statuses = await request.api.send(LIST_APP_STATUSES())
     problem_apps = {problem.app for problem in problems.result() or ()}
     statuses.sort(key=lambda app: (app.state not in _UNHEALTHY_STATES, app.name not in problem_apps))
@@ -40,6 +43,8 @@ async def show_overview(request: PageRequest) -> Response:
     return request.render(
         "overview.html",
         problems=problems.result(),
+        readiness=readiness.result(),
+        statuses=statuses,
         problem_apps=problem_apps,
         apps=apps,
         system_apps=[app for app in statuses if is_system(app)],
@@ -59,6 +64,12 @@ def _with_forks_below_origins(apps: list[AppStatus]) -> list[AppStatus]:
         return positions.get(app.parent_id, positions[app.id]), app.parent_id in positions
 
     return sorted(apps, key=order)
+
+
+async def _readiness(request: PageRequest) -> ProductionReadiness | None:
+    if not request.can(GET_READINESS.permission):
+        return None
+    return await if_available(request.api.send(GET_READINESS()))
 
 
 async def if_available(call: Awaitable[T]) -> T | None:

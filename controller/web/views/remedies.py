@@ -2,6 +2,9 @@
 
 Each endpoint that a remedy may call has its own form handler, with the endpoint's permission. The handler for
 `PATCH /apps/shop/config` is `POST /remedies/patch/apps/shop/config`.
+
+The path of a resource names no app, so that handler would admit only a role on the cluster. It therefore also exists
+below `/apps/APP`, where a role on that app is enough to reach the controller's own check.
 """
 
 from __future__ import annotations
@@ -13,9 +16,10 @@ from starlette.responses import Response
 
 from controller.model.changes import Change
 from controller.model.endpoints.base import JsonCall
-from controller.model.remedies import REMEDY_ENDPOINTS, AnyJsonEndpoint
+from controller.model.remedies import REMEDY_ENDPOINTS, AnyJsonEndpoint, concerns_resource
+from controller.model.sources import DeployAttempt
 from controller.web.changes import follow_change
-from controller.web.pages import PageGroup, PageRequest, WebPage
+from controller.web.pages import PageGroup, PageRequest, WebPage, fill_path
 from discovery.wire.errors import Invalid
 
 
@@ -26,6 +30,8 @@ async def run_remedy(endpoint: AnyJsonEndpoint, request: PageRequest) -> Respons
     result = await request.api.send(JsonCall(endpoint, segments, query, _decode_body(endpoint, request)))
     if isinstance(result, Change) and request.target_app:
         return follow_change(request, result)
+    if isinstance(result, DeployAttempt):
+        return request.redirect(fill_path("/apps/{}/attempts/{}", request.app.name, result.number))
     return request.redirect(request.text("next"), "The request was accepted.")
 
 
@@ -41,7 +47,10 @@ def _decode_body(endpoint: AnyJsonEndpoint, request: PageRequest) -> object:
     return body
 
 
-pages = PageGroup(
-    WebPage("POST", f"/remedies/{item.method.lower()}{item.path.template}", item.permission, partial(run_remedy, item))
-    for item in REMEDY_ENDPOINTS
-)
+def _page(endpoint: AnyJsonEndpoint, prefix: str = "") -> WebPage:
+    path = f"{prefix}/remedies/{endpoint.method.lower()}{endpoint.path.template}"
+    return WebPage("POST", path, endpoint.permission, partial(run_remedy, endpoint))
+
+
+pages = PageGroup(_page(endpoint) for endpoint in REMEDY_ENDPOINTS)
+pages += [_page(endpoint, "/apps/{app}") for endpoint in REMEDY_ENDPOINTS if concerns_resource(endpoint)]

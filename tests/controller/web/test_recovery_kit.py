@@ -21,9 +21,9 @@ async def test_overview_asks_for_a_kit_once_an_app_has_data(
     await tables.BOOTSTRAP_OUTPUTS.put(raw_store, "blobstore-key", {"value": "key"})
     app = await client.create_app(NewApp(name="shop"))
     await asyncio.sleep(20)
-    assert "hostd kit setup" not in (await web.get("/")).text
+    assert "but no recovery kit" not in (await web.get("/")).text
     process = ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/data"),))
     await client.set_release(app.id, (await new_release(client, app, processes={"web": process})).id)
     await client.scale(app.id, Scale(processes={"web": 1}))
     await asyncio.sleep(20)
-    assert "hostd kit setup" in (await web.get("/")).text
+    assert "but no recovery kit" in (await web.get("/")).text
