@@ -9,12 +9,13 @@ from datetime import UTC, datetime
 import click
 
 from controller.cli import output
-from controller.cli.options import job_args, json_option, with_app
+from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
 from controller.model.cron import SCHEDULE_RUN_TIMEOUT_S, NewSchedule, Schedule, ScheduleRun
 from controller.model.endpoints.cron import ADD_SCHEDULE, LIST_SCHEDULES, REMOVE_SCHEDULE, RUN_SCHEDULE
 from controller.model.endpoints.jobs import ATTACH_JOB
 from controller.model.errors import ScheduleNotFound
+from controller.model.jobs import job_args
 from discovery import clock
 from discovery.kit.cli import CliGroup
 

@@ -10,11 +10,11 @@ import msgspec
 
 from controller.cli import completion, output
 from controller.cli.env import parse_assignments
-from controller.cli.options import job_args, refuse_misplaced_app, user_option, with_app
+from controller.cli.options import refuse_misplaced_app, user_option, with_app
 from controller.cli.session import Session
 from controller.model.endpoints.jobs import EXEC_IN_JOB, LIST_JOBS
 from controller.model.errors import AppJobNotFound
-from controller.model.jobs import DEFAULT_SHELL, AppJob
+from controller.model.jobs import DEFAULT_SHELL, AppJob, job_args
 from discovery.kit.cli import CliCommand
 from hostd.types.jobs import ExecSpec
 

@@ -11,10 +11,11 @@ from msgspec import UNSET
 from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.change import patch_config
-from controller.cli.options import discard_option, job_args, json_option, with_app
+from controller.cli.options import discard_option, json_option, with_app
 from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.model.config_patch import ConfigPatch, HealthCheckEdit
 from controller.model.endpoints.artifacts import GET_IMAGE_DEFAULTS
+from controller.model.jobs import job_args
 from discovery.kit.cli import CliGroup, WholeNumber
 from discovery.wire.errors import Invalid
 from hostd.types.health import HealthCheck

@@ -16,14 +16,14 @@ from controller.cli import completion, cron, output
 from controller.cli.app import get_release, release_label
 from controller.cli.edge import sleep
 from controller.cli.env import parse_assignments
-from controller.cli.options import job_args, json_option, refuse_misplaced_app, user_option, with_app
+from controller.cli.options import json_option, refuse_misplaced_app, user_option, with_app
 from controller.cli.pending import print_pending
 from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.model.endpoints.cluster import GET_CLUSTER
 from controller.model.endpoints.formations import GET_WAITING_REASONS
 from controller.model.endpoints.jobs import ATTACH_JOB, LIST_JOBS, RUN_JOB, STOP_JOB
 from controller.model.endpoints.releases import LIST_RELEASES
-from controller.model.jobs import AppJob, NewJob
+from controller.model.jobs import AppJob, NewJob, job_args
 from controller.model.names import is_web
 from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Invalid, ServiceError, Unavailable

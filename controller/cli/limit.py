@@ -18,6 +18,7 @@ from controller.model.builds import BUILD_MEMORY_META_KEY
 from controller.model.config_patch import ConfigPatch, LimitsEdit
 from controller.model.endpoints.apps import GET_APP, UPDATE_APP
 from controller.model.endpoints.quotas import GET_JOB_MAXIMUM, SET_JOB_MAXIMUM
+from controller.model.limits import LIMIT_NAMES, SIZE_FIELDS, format_size, parse_limit, parse_size_bytes
 from controller.model.quotas import AMOUNT_LABELS, JobMaximum, format_amount
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid
@@ -25,44 +26,7 @@ from hostd.types.limits import open_files_limit
 
 LimitsT = TypeVar("LimitsT", bound=JobMaximum)
 
-_SIZE_PATTERN = re.compile(r"([1-9][0-9]{0,8})([KMGT]?)(?:i?B)?", re.IGNORECASE)
-_SIZE_FIELDS = {"memory": "memory_bytes", "disk": "temp_disk_bytes", "shm": "shm_bytes"}
-_COUNT_FIELDS = {"processes": "pids_max", "files": "open_files_max"}
-_LIMIT_NAMES = (*_SIZE_FIELDS, "cpu", *_COUNT_FIELDS, "stop-timeout")
-
 group = CliGroup("limit", help="Manage the resource limits of process types.", default_command="list")
-
-
-def parse_size_bytes(text: str) -> int:
-    """Convert a size such as `512M` or `10G` to bytes. Units are powers of 1024. Raises `Invalid`."""
-    match = _SIZE_PATTERN.fullmatch(text)
-    if match is None:
-        raise Invalid(f"invalid size {text!r}", hint="use a whole number and a unit, such as 512M or 10G")
-    return int(match[1]) << 10 * " KMGT".index(match[2].upper() or " ")
-
-
-def format_size(size_bytes: int) -> str:
-    """Format a size in the largest unit that divides it, as `parse_size_bytes` accepts it."""
-    power = next((power for power in (4, 3, 2, 1) if size_bytes and size_bytes % 1024**power == 0), 0)
-    return f"{size_bytes // 1024**power}{' KMGT'[power].strip()}"
-
-
-def parse_limit(text: str) -> dict[str, int]:
-    """Convert `LIMIT=VALUE` to a field of `LimitsEdit` and its value. Raises `Invalid`."""
-    name, _, value = text.partition("=")
-    if name not in _LIMIT_NAMES:
-        raise Invalid(f"unknown limit {name!r}", hint=f"available limits: {', '.join(_LIMIT_NAMES)}")
-    if name in _SIZE_FIELDS and re.fullmatch(r"[1-9][0-9]{0,3}", value):
-        raise Invalid(f"{name}={value} is too small, because it is in bytes", hint=f"did you mean {name}={value}M?")
-    if name in _SIZE_FIELDS:
-        return {_SIZE_FIELDS[name]: parse_size_bytes(value)}
-    if name in _COUNT_FIELDS and re.fullmatch(r"[0-9]{1,18}", value):
-        return {_COUNT_FIELDS[name]: int(value)}
-    if name == "cpu" and re.fullmatch(r"[0-9]{1,3}(\.[0-9]{1,3})?", value):
-        return {"cpu_quota_millicores": round(float(value) * 1000)}
-    if name == "stop-timeout" and re.fullmatch(r"[0-9]{1,4}", value):
-        return {"stop_grace_s": int(value)}
-    raise Invalid(f"invalid value {value!r} for limit {name}", hint="`flynn limit set --help` shows examples")
 
 
 @group.command("list", example="flynn limit")
@@ -79,10 +43,10 @@ def list_limits(session: Session, is_json: bool) -> None:
     for name, process in sorted(processes.items()):
         resources = process.resources
         cpu = f"{resources.cpu_quota_millicores / 1000:g}" if resources.cpu_quota_millicores else "all"
-        sizes = [format_size(getattr(resources, field)) for field in _SIZE_FIELDS.values()]
+        sizes = [format_size(getattr(resources, field)) for field in SIZE_FIELDS.values()]
         counts = [str(resources.pids_max), str(open_files_limit(resources))]
         rows.append((name, *sizes, cpu, *counts, f"{process.stop_grace_s:g} s"))
-    output.print_table(("TYPE", *map(str.upper, _LIMIT_NAMES)), rows)
+    output.print_table(("TYPE", *map(str.upper, LIMIT_NAMES)), rows)
     if memory := session.send(GET_APP(session.app)).meta.get(BUILD_MEMORY_META_KEY):
         print(f"Build memory: {format_size(int(memory))}")
 
@@ -151,11 +115,11 @@ def with_amounts(limits: LimitsT, assignments: tuple[str, ...]) -> LimitsT:
             raise Invalid(f"unknown limit {label!r}", hint=f"available limits: {', '.join(fields)}")
         if value == "none":
             changes[fields[label]] = None
-        elif label in _SIZE_FIELDS and not value.isdecimal():
+        elif label in SIZE_FIELDS and not value.isdecimal():
             changes[fields[label]] = parse_size_bytes(value)
         elif label == "cpu" and re.fullmatch(r"[0-9]{1,6}(\.[0-9]{1,3})?", value):
             changes[fields[label]] = round(float(value) * 1000)
-        elif re.fullmatch("0" if label in _SIZE_FIELDS else r"[0-9]{1,12}", value):
+        elif re.fullmatch("0" if label in SIZE_FIELDS else r"[0-9]{1,12}", value):
             changes[fields[label]] = int(value)
         else:
             raise Invalid(f"invalid value {value!r} for {label}", hint="use, for example, memory=8G, cpu=1.5 or none")

@@ -143,11 +143,6 @@ def with_app(callback: CommandCallback) -> CommandCallback:
     return app_option("-a", "--app")(with_cluster(callback))
 
 
-def job_args(command: tuple[str, ...]) -> tuple[str, ...]:
-    """Return a job's argument vector. A single argument that contains a space is run by the shell."""
-    return ("/bin/sh", "-c", *command) if len(command) == 1 and " " in command[0] else command
-
-
 def refuse_misplaced_app(session: Session, command: tuple[str, ...]) -> None:
     """Raise `Invalid` for `flynn run COMMAND -a APP`, which is valid on Heroku but would run in the default app."""
     from controller.model.endpoints.apps import LIST_APPS  # Every command imports this module.

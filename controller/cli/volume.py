@@ -10,7 +10,6 @@ from msgspec import UNSET
 from controller.cli import output, volume_backups
 from controller.cli.app import current_release
 from controller.cli.change import patch_config
-from controller.cli.limit import format_size, parse_size_bytes
 from controller.cli.options import discard_option, json_option, with_app, yes_option
 from controller.cli.pending import print_pending
 from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
@@ -19,6 +18,7 @@ from controller.model.config_patch import KEPT_VOLUME, KEPT_VOLUME_PATH, ConfigP
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.jobs import LIST_RETAINED_FILES
 from controller.model.endpoints.volumes import LIST_VOLUMES, MOVE_VOLUME, RESET_VOLUME
+from controller.model.limits import format_size, parse_size_bytes
 from controller.model.projects import deployed_project
 from controller.model.releases import Release
 from controller.model.volumes import AppVolume, MoveVolume, VolumeResize

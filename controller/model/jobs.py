@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Annotated, Literal
 
 import msgspec
@@ -102,6 +103,16 @@ class NewJob(msgspec.Struct, frozen=True, kw_only=True):
     user: LineStr | msgspec.UnsetType = msgspec.UNSET
     """`USER[:GROUP]`, as names or IDs. The default is the image's user."""
     labels: Metadata = {}
+
+
+def job_args(command: tuple[str, ...]) -> tuple[str, ...]:
+    """Return a job's argument vector. A single argument that contains a space is run by the shell."""
+    return (*SHELL_COMMAND, *command) if len(command) == 1 and " " in command[0] else command
+
+
+def command_text(args: tuple[str, ...]) -> str:
+    """Return a job's arguments as a user would type them. This reverses `job_args`."""
+    return args[-1] if args[:-1] == SHELL_COMMAND else shlex.join(args)
 
 
 def release_command_job(release: Release) -> NewJob:

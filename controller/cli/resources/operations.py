@@ -12,12 +12,12 @@ from msgspec import UNSET
 
 from controller.cli import output
 from controller.cli.change import new_request_id, run_change
-from controller.cli.limit import format_size, parse_size_bytes
 from controller.cli.resources.selection import parse_url_variable
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
 from controller.model.endpoints.base import JsonCall
 from controller.model.endpoints.resources import GET_BACKUPS, GET_RESOURCE, RUN_RESOURCE_COMMAND
 from controller.model.extensions import OPTIONAL_EXTENSIONS
+from controller.model.limits import format_size, parse_size_bytes
 from controller.model.progress import format_destination, resource_not_ready
 from controller.model.resource_commands import ResourceCommand, ResourceRequest
 from controller.model.resources import ResourceInfo

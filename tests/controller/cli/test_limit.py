@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.cli.limit import format_size, parse_size_bytes
+from controller.model.limits import format_size, parse_size_bytes
 from controller.model.releases import ProcessType, Release
 from hostd.types.health import HealthCheck
 from hostd.types.limits import MIB, Resources

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import shlex
-
 from starlette.responses import Response
 
 from controller.model.cron import NewSchedule
 from controller.model.endpoints.cron import ADD_SCHEDULE, LIST_SCHEDULES, REMOVE_SCHEDULE, RUN_SCHEDULE
+from controller.model.jobs import command_text, job_args
 from controller.model.permissions import Permission
 from controller.web.pages import PageGroup, PageRequest, fill_path
 from discovery.wire.errors import Invalid
-
-_SHELL = ("/bin/sh", "-c")
 
 pages = PageGroup()
 
@@ -20,7 +17,7 @@ pages = PageGroup()
 @pages.add("GET", "/apps/{app}/cron", Permission.SCHEDULE_READ)
 async def show_schedules(request: PageRequest) -> Response:
     schedules = await request.api.send(LIST_SCHEDULES(request.app.id))
-    commands = {item.name: item.args[-1] if item.args[:-1] == _SHELL else shlex.join(item.args) for item in schedules}
+    commands = {item.name: command_text(item.args) for item in schedules}
     runs = sorted(((item.name, run) for item in schedules for run in item.runs), key=lambda pair: -pair[1].due_at)
     return request.render("app/cron.html", schedules=schedules, commands=commands, runs=runs)
 
@@ -32,7 +29,7 @@ async def add_schedule(request: PageRequest) -> Response:
     new = NewSchedule(
         name=request.text("name"),
         cron_expression=request.text("schedule").strip("'\""),  # The API's hint suggests shell quotes.
-        args=(*_SHELL, command) if " " in command else (command,),
+        args=job_args((command,)),
         time_zone=request.text("time_zone") or "UTC",
     )
     await request.api.send(ADD_SCHEDULE(request.app.id, body=new))
