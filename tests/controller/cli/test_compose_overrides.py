@@ -96,6 +96,47 @@ async def test_count_limits_and_timeout_are_kept_until_they_are_reset(flynn: Asy
     assert (await shown(flynn, "limit"))["api"]["resources"]["memory_bytes"] == 2**30
 
 
+async def test_health_check_is_kept_until_it_is_reset(flynn: AsyncFlynnRunner) -> None:
+    await deploy(flynn, expose=["81"])
+    await flynn("healthcheck", "set", "api", "--path", "/up")
+    assert (await deploy(flynn, expose=["81"])).startswith("No changes")
+
+    keys = {"expose": ["82"], "healthcheck": {"test": ["CMD", "true"]}}
+    assert "processes.api.healthcheck" in await deploy(flynn, code=0, **keys)
+    assert (await shown(flynn, "healthcheck"))["api"]["path"] == "/up"
+
+    await flynn("compose", "reset")
+    await deploy(flynn, code=0, **keys)
+    assert (await shown(flynn, "healthcheck"))["api"]["command"] == ["true"]
+
+
+async def test_added_volume_and_its_size_are_kept_until_it_is_removed(
+    flynn: AsyncFlynnRunner, client: FullControllerClient
+) -> None:
+    async def mounts() -> list[tuple[str, str, int]]:
+        volumes = (await shown(flynn, "limit"))["api"]["volumes"]
+        return [(item["name"].partition(".")[2], item["path"], item["size_bytes"]) for item in volumes]
+
+    await deploy(flynn)
+    await flynn("volume", "add", "uploads:/data")
+    await flynn("volume", "resize", "uploads", "20G")
+    assert (await deploy(flynn)).startswith("No changes")
+    assert "volumes.uploads" in await deploy(flynn, image="app:2", volumes=[DATA_VOLUME])
+    assert await mounts() == [("uploads", "/data", 20 * 2**30)]
+
+    await flynn("volume", "remove", "uploads")
+    assert OVERRIDES_META_KEY not in (await client.send(GET_APP("shop-api"))).meta
+
+
+async def test_added_volume_may_not_have_the_name_of_one_in_another_app(flynn: AsyncFlynnRunner) -> None:
+    await deploy(flynn)
+    document = json.loads(Path("compose.yaml").read_text())
+    document["services"]["store"] = {"image": "app:2", "entrypoint": ["serve"], "volumes": [DATA_VOLUME]}
+    Path("compose.yaml").write_text(json.dumps(document))
+    await flynn("compose", "up", "-y")
+    assert "shop-store of the same project" in (await flynn("volume", "add", "data:/data", code=64)).err
+
+
 async def test_service_that_was_stopped_by_hand_stays_stopped(flynn: AsyncFlynnRunner, host: ComposeHost) -> None:
     await deploy(flynn)
     await flynn("scale", "api=0")
@@ -164,8 +205,7 @@ async def test_settings_that_cannot_be_kept_are_refused_with_the_key_of_the_file
     keys = {
         "env unset COLOR": "`environment`",
         "port add api 9000": "`ports` or `expose`",
-        "healthcheck set api --path /up": "`healthcheck`",
-        "volume add more:/more": "`volumes`",
+        "volume keep /app/uploads/": "`volumes`",
         "volume remove data": "`volumes`",
         "link add other:80 other-web": "`networks` or `expose`",
         "scale api=2": "`deploy.replicas`",

@@ -16,6 +16,7 @@ from controller.compose.routes import ROUTES_META_KEY, is_named, route_key
 from controller.compose.types import DeployedApp, ProjectTranslation
 from controller.model.app_config import NO_RELEASE, AppConfig, ConfigChange, ProcessConfig
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, AppChange
+from controller.model.compose import apps_of_project
 from controller.model.compose_overrides import (
     ComposeOverrides,
     meta_with_overrides,
@@ -29,6 +30,8 @@ from controller.state.store import ControllerStore
 from controller.state.validation import check_app_size
 from discovery.wire.errors import Invalid
 from discovery.wire.limits import check_maxima
+from hostd.types.network import Port
+from hostd.types.volumes import VolumeMount
 from router.types import Route
 
 DEPLOY_TIMEOUT_NAME = "deploy_timeout_s"
@@ -47,6 +50,14 @@ def _limit_name(type: str, field: str) -> str:
     return f"processes.{type}.limits.{field}"
 
 
+def _check_name(type: str) -> str:
+    return f"processes.{type}.healthcheck"
+
+
+def _volume_name(volume: str) -> str:
+    return f"volumes.{volume}"
+
+
 def _route_name(app_name: str, route: NewRoute) -> str:
     """A TCP or UDP route is named after its target, because the cluster may have chosen its port."""
     if route.kind == "http":
@@ -62,6 +73,10 @@ def _patched_names(patch: ConfigPatch) -> set[str]:
     if patch.limits:
         fields = [field for field, value in asdict(patch.limits).items() if value is not None]
         names |= {_limit_name(patch.limits.process_type, field) for field in fields if field != "process_type"}
+    if patch.health_check:
+        names.add(_check_name(patch.health_check.process_type))
+    if patch.volume and not patch.volume.removes:
+        names.add(_volume_name(patch.volume.name))
     return names
 
 
@@ -78,6 +93,8 @@ async def check_patch(store: ControllerStore, app: App, patch: ConfigPatch) -> N
     overrides = read_overrides(app)
     if key := _deciding_key(await _current_release(store, app), overrides, patch):
         raise await _refusal(store, app, key)
+    if patch.volume and not patch.volume.removes:
+        await _check_volume_name(store, app, patch.volume.name)
     _app_with(app, replace(overrides, names=overrides.names | _patched_names(patch)))  # Raises if they do not fit.
 
 
@@ -85,9 +102,9 @@ def _deciding_key(release: Release, overrides: ComposeOverrides, patch: ConfigPa
     """Return the key of the compose file that would undo a patch, or an empty string if the patch can be kept."""
     if patch.port:
         return "`ports` or `expose`"
-    if patch.health_check:
-        return "`healthcheck`"
-    if patch.volume:
+    if patch.volume and patch.volume.kept_paths:
+        return "`volumes`"
+    if patch.volume and patch.volume.removes and _volume_name(patch.volume.name) not in overrides.names:
         return "`volumes`"
     if patch.link:
         return "`networks` or `expose`"
@@ -103,6 +120,19 @@ def _deciding_key(release: Release, overrides: ComposeOverrides, patch: ConfigPa
         if any(_variable_name(type, variable) not in overrides.names for variable in removed - patch.env.values.keys()):
             return "`environment`"
     return ""
+
+
+async def _check_volume_name(store: ControllerStore, app: App, name: str) -> None:
+    """Raise `Invalid` if another app of the project has a volume with this name.
+
+    In a compose file, services that name the same volume share it. The next deploy would try to merge the two apps.
+    """
+    for other in apps_of_project(await store.apps(), deployed_project(app)):
+        if other.id == app.id or other.team_id != app.team_id:
+            continue
+        is_mounted = name in _mounted_volumes(await _current_release(store, other))
+        if is_mounted or f"{other.id}.{name}" in await store.volumes(other.id):
+            raise Invalid(f"{other.name} of the same project has a volume named {name}", hint="choose another name")
 
 
 async def check_applied_changes(store: ControllerStore, app: App, changes: Iterable[ConfigChange]) -> None:
@@ -125,19 +155,20 @@ async def _refusal(store: ControllerStore, app: App, subject: str) -> Invalid:
 
 
 async def record_patch(store: ControllerStore, app: App, patch: ConfigPatch) -> None:
-    """Record the settings of a patch that is now in effect, and end the overrides of variables that no longer exist."""
+    """Record the settings of a patch that is now in effect, and end those of variables and mounts that are gone."""
     if not deployed_project(app):
         return
     release = await _current_release(store, await store.app(app.id))
     existing = {_variable_name("", variable) for variable in release.env}
     for type, process in release.processes.items():
         existing |= {_variable_name(type, variable) for variable in process.env}
-    prefixes = tuple(_variable_name(type, "") for type in ["", *release.processes])
+    existing |= set(map(_volume_name, _mounted_volumes(release)))
+    prefixes = (_volume_name(""), *(_variable_name(type, "") for type in ["", *release.processes]))
 
     def update(old: ComposeOverrides) -> ComposeOverrides:
         names = old.names | _patched_names(patch)
-        absent_variables = {name for name in names if name.startswith(prefixes)} - existing
-        return replace(old, names=names - absent_variables)
+        absent_names = {name for name in names if name.startswith(prefixes)} - existing
+        return replace(old, names=names - absent_names)
 
     await _update(store, app, update)
 
@@ -182,6 +213,11 @@ def _app_with(app: App, overrides: ComposeOverrides) -> App:
 
 async def _current_release(store: ControllerStore, app: App) -> Release:
     return await store.release(app.id, app.release_id) if app.release_id else NO_RELEASE
+
+
+def _mounted_volumes(release: Release) -> set[str]:
+    mounts = (mount for process in release.processes.values() for mount in process.volumes)
+    return {mount.name.removeprefix(f"{release.app_id}.") for mount in mounts}
 
 
 # Planning
@@ -236,8 +272,26 @@ def _kept_process(type: str, new: ProcessConfig, old: ProcessConfig, overrides: 
         new,
         count=count,
         limits=replace(new.limits, **limits),
+        ports=_kept_ports(type, new, old, overrides),
+        volumes=_kept_volumes(new, old, overrides),
         stop_grace_s=old.stop_grace_s if keeps_stop_grace else new.stop_grace_s,
         # No key of a compose file sets these two, so they are kept without a record.
         tags=old.tags,
         autoscale=old.autoscale,
     )
+
+
+def _kept_ports(type: str, new: ProcessConfig, old: ProcessConfig, overrides: ComposeOverrides) -> tuple[Port, ...]:
+    """Return the file's ports. The first one has the health check, and keeps it if that was set by hand."""
+    if _check_name(type) not in overrides.names or not (new.ports and old.ports):
+        return new.ports
+    first, *others = new.ports
+    if first.protocol != old.ports[0].protocol:  # A check of a TCP port could never pass on a UDP port.
+        return new.ports
+    return (replace(first, check=old.ports[0].check), *others)
+
+
+def _kept_volumes(new: ProcessConfig, old: ProcessConfig, overrides: ComposeOverrides) -> tuple[VolumeMount, ...]:
+    """Return the file's mounts and the manual ones. At the same path the manual one stays, because it has the data."""
+    kept = [mount for mount in old.volumes if _volume_name(mount.name) in overrides.names]
+    return tuple({mount.path: mount for mount in (*new.volumes, *kept)}.values())
