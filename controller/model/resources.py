@@ -31,6 +31,8 @@ JOB_UID = 65534
 """The user and group that database servers and their clients run as."""
 READER_PREFIX = "reader_"
 """With a database's name, it starts the user name of a read-only login."""
+CONSOLE_READER_SUFFIX = "_console"
+"""Follows the database's name if only consoles use that login."""
 READER_CONNECTIONS_MAX = 10
 TASK_REQUEST_PATH = "/run/secrets/task.json"
 DATABASE_TEST_TIMEOUT_S = 300.0
@@ -63,7 +65,7 @@ class Database(msgspec.Struct, frozen=True, kw_only=True):
     `name` and the user names are generated, and consist of `a-z 0-9 _`. Apps are given the first login. A second one
     exists only during a password rotation. A `disabled` database keeps its data and refuses all logins. Data is dropped
     only for the state `deleted`, never because a database is unlisted, so an outdated store cannot destroy data.
-    `reader` is PostgreSQL's read-only login.
+    `reader` is the read-only login. Only PostgreSQL's can be given to other clients than a console.
     """
 
     name: str
@@ -76,6 +78,12 @@ class Database(msgspec.Struct, frozen=True, kw_only=True):
     def all_logins(self) -> tuple[Login, ...]:
         """The apps' logins and the read-only one."""
         return (*self.logins, self.reader) if self.reader else self.logins
+
+    @property
+    def published_reader(self) -> Login | msgspec.UnsetType:
+        """The read-only login if an admin has asked for it, as opposed to one that a console has created for itself."""
+        is_for_consoles = self.reader and CONSOLE_READER_SUFFIX in self.reader.username
+        return msgspec.UNSET if is_for_consoles else self.reader
 
 
 def database_digest(database: Database) -> str:
@@ -711,6 +719,7 @@ class NewResourceJob(msgspec.Struct, frozen=True, kw_only=True):
     `load` holds the app's lock like a migration, unless `is_app_locked` says that the caller already holds it.
     Only a cluster admin with access to secrets may say that.
     `source_database` selects one database of a dump that has several.
+    A `console` that `is_read_only` logs in with the database's read-only login, which is created if it is missing.
     """
 
     operation: Literal["console", "diagnose", "dump", "load", "observe"]
@@ -723,6 +732,7 @@ class NewResourceJob(msgspec.Struct, frozen=True, kw_only=True):
     rows: int = 24
     columns: int = 80
     is_app_locked: bool | msgspec.UnsetType = msgspec.UNSET
+    is_read_only: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def takes_app_lock(self) -> bool:

@@ -370,10 +370,11 @@ class MariadbProvider(SnapshotProvider):
     async def ensure_database(self, member: LocalMember, database: Database) -> None:
         admin = MariadbCli.for_socket(member.run_dir)
         logins = database.logins if database.state == "active" else ()
+        readers = [database.reader] if logins and database.reader else []
         if logins:
-            await admin.query(_grant_sql(database.name, logins))
+            await admin.query(_grant_sql(database.name, logins, readers))
         accounts = set((await admin.query("SELECT user FROM mysql.global_priv WHERE host = '%'")).split())
-        accounts.discard(_STATUS_USER)
+        accounts -= {_STATUS_USER, *(reader.username for reader in readers)}
         for username in accounts - {login.username for login in logins}:
             account = f"'{_checked_identifier(username)}'@'%'"
             await admin.query(f"{_UNLOGGED} ALTER USER {account} ACCOUNT LOCK; KILL USER '{username}'")
@@ -557,10 +558,12 @@ async def _configure_status_login(member: LocalMember) -> None:
     await MariadbCli.for_socket(member.run_dir).query(_login_sql(login, "USAGE ON *.*"))
 
 
-def _grant_sql(database: str, logins: Sequence[Login]) -> str:
+def _grant_sql(database: str, logins: Sequence[Login], readers: Sequence[Login] = ()) -> str:
     """Return the statements that create a database, and logins with privileges on nothing else."""
     pattern = _checked_identifier(database).replace("_", r"\_")  # GRANT treats an underscore as a wildcard
     grants = [_login_sql(login, f"ALL ON `{pattern}`.*") for login in logins]
+    # A reader lacks EXECUTE, because a routine can write with the privileges of its definer.
+    grants += [_login_sql(reader, f"SELECT, SHOW VIEW ON `{pattern}`.*") for reader in readers]
     return ";".join([f"CREATE DATABASE IF NOT EXISTS `{database}`", *grants])
 
 

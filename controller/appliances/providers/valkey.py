@@ -41,7 +41,7 @@ from controller.appliances.providers.snapshots import (
 from controller.appliances.providers.valkey_cli import ValkeyCli
 from controller.appliances.providers.valkey_replication import REPLICA_USER, ValkeyReplication, replica_settings
 from controller.model.errors import EngineFailed
-from controller.model.resources import ApplianceConfig, Database, SessionUsage, WriteFailure
+from controller.model.resources import ApplianceConfig, Database, Login, SessionUsage, WriteFailure
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Conflict, Invalid
 from hostd.limits import CLEAR_PERCENT
@@ -50,6 +50,8 @@ from hostd.types.network import INTERNAL_ROUTER_HOST
 
 _APP_RULES = "~* &* +@all -@admin -migrate +client|list +config|get +slowlog|get +sync +replconf"
 """`valkey-cli --rdb` needs SYNC and REPLCONF. They only read the app's own data. MIGRATE opens connections."""
+_READER_RULES = "%R~* resetchannels -@all +@read +select +ping +info +command"
+"""For a read-only console. `valkey-cli` sends COMMAND to get its hints."""
 _CACHE_SETTINGS = {"appendonly": "no", "maxmemory-policy": "allkeys-lru", "repl-diskless-load": "on-empty-db"}
 _MARKER_KEY, _MARKER_DATABASE = "flynn:backup-marker", 15
 _WRITE_MARKER = f"""#!lua flags=allow-oom
@@ -102,7 +104,9 @@ class ValkeyProvider(SnapshotProvider):
         self._term = ""
 
     def url(self, database: Database, port: int) -> str:
-        return f"redis://:{database.logins[0].password}@{INTERNAL_ROUTER_HOST}:{port}"
+        login = database.logins[0]
+        username = login.username if login == database.reader else ""
+        return f"redis://{username}:{login.password}@{INTERNAL_ROUTER_HOST}:{port}"
 
     def has_urgent_failover(self, config: ApplianceConfig) -> bool:
         return len(config.members) > 1
@@ -136,7 +140,8 @@ class ValkeyProvider(SnapshotProvider):
     async def _load_logins(self, member: LocalMember, term: str) -> None:
         """Admit the app, and the replicas of a new term. The passwords may have changed since the last one."""
         self._term, self._session_passwords = term, _active_passwords(member.config.databases)
-        _write_acl(member.run_dir, self._session_passwords, member.admin_password, term)
+        readers = _active_readers(member.config.databases)
+        _write_acl(member.run_dir, self._session_passwords, member.admin_password, term, readers)
         await ValkeyCli.for_admin(member).call("ACL", "LOAD")
 
     def idle_server(self, member: LocalMember) -> IdleServer:
@@ -147,8 +152,8 @@ class ValkeyProvider(SnapshotProvider):
     async def ensure_database(self, member: LocalMember, database: Database) -> None:
         admin, passwords = ValkeyCli.for_admin(member), _active_passwords([database])
         self._session_passwords |= passwords
-        _write_acl(member.run_dir, passwords, member.admin_password, self._term)
-        await admin.call("ACL", "LOAD")
+        _write_acl(member.run_dir, passwords, member.admin_password, self._term, _active_readers([database]))
+        await admin.call("ACL", "LOAD")  # This also ends the sessions of a reader that is no longer in the file.
         if self._session_passwords != passwords:
             await admin.call("CLIENT", "KILL", "USER", "default")
             self._session_passwords = passwords
@@ -270,6 +275,10 @@ def _active_passwords(databases: Sequence[Database]) -> set[str]:
     return {login.password for database in databases if database.state == "active" for login in database.logins}
 
 
+def _active_readers(databases: Sequence[Database]) -> list[Login]:
+    return [database.reader for database in databases if database.state == "active" and database.reader]
+
+
 def _app_settings(memory_bytes: int) -> dict[str, object]:
     return {
         # A rewrite or backup forks the server. Copy-on-write can then double its memory.
@@ -281,17 +290,21 @@ def _app_settings(memory_bytes: int) -> dict[str, object]:
     }
 
 
-def _write_acl(run_dir: Path, passwords: Collection[str], admin_password: str, term: str = "") -> Path:
+def _write_acl(
+    run_dir: Path, passwords: Collection[str], admin_password: str, term: str = "", readers: Sequence[Login] = ()
+) -> Path:
     """Write the ACL file and return its path. A user without passwords cannot log in."""
 
     def hashed(password: str) -> str:
         return "#" + hashlib.sha256(password.encode()).hexdigest()
 
     path = run_dir / "users.acl"
+    reader_lines = "".join(f"user {login.username} on {hashed(login.password)} {_READER_RULES}\n" for login in readers)
     path.write_text(
         f"user admin on {hashed(admin_password)} ~* &* +@all\n"
         f"user default on {' '.join([*map(hashed, passwords), _APP_RULES])}\n"
         f"user {REPLICA_USER} {f'on {hashed(term)}' if term else 'off'} +ping +psync +replconf\n"
+        f"{reader_lines}"
     )
     return path
 

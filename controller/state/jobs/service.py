@@ -19,7 +19,7 @@ from controller import tables
 from controller.model.apps import App, check_changeable
 from controller.model.builds import BUILD_COMMAND
 from controller.model.errors import AppJobNotFound, NoHosts, NoRelease, UnknownProcessType, VolumeUnavailable
-from controller.model.jobs import AppJob, NewJob
+from controller.model.jobs import DATABASE_OPERATION_LABEL, AppJob, NewJob
 from controller.model.releases import Release, expand_references
 from controller.state import grants, ownership, validation
 from controller.state.admission import specs
@@ -43,7 +43,7 @@ from discovery.kit.stored_task import Attempt, StoredTask
 from discovery.wire.attach import frames
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.http.relay import relay
-from discovery.wire.http.server import transport_of
+from discovery.wire.http.server import MessageSocket, transport_of
 from hostd.errors import HostFull
 from hostd.types.jobs import TERMINAL_JOB_STATUSES, Job, JobSpec, SecretFile
 from hostd.types.limits import MIB
@@ -341,19 +341,31 @@ class AppJobs:
 
         If the client of an interactive job disconnects, the job gets SIGHUP and is stopped. This does not happen when
         the connection closes because the controller is restarting. Raises `Unavailable` if the host is lost.
+
+        A database console with a terminal is also stopped at a restart, and when the controller cancels this call
+        because the client has lost its permission. Otherwise its open transaction would hold its locks forever.
         """
         host = self._hosts.by_id.get(job.host_id)
         if host is None:
             raise NotFound(f"node {job.host_id} is no longer available")
+        is_console = job.spec.has_tty and job.spec.labels.get(DATABASE_OPERATION_LABEL) == "console"
         async with host.client.attach(job.spec.id, replay_log=replay_logs) as upstream:
-            close_code = await relay(client, upstream, transport_of(client).is_closing)
-            if close_code in (None, _CLOSE_SERVICE_RESTART) or not job.spec.has_stdin:
-                return
-            with suppress(OSError):  # The signal may be stuck behind input that the job does not read.
-                async with asyncio.timeout(_HANGUP_TIMEOUT_S):
-                    await upstream.send_bytes(frames.encode(frames.SignalFrame(signal.SIGHUP)))
-            with suppress(ServiceError):  # The job may have just ended.
-                await self.stop(app, job.spec.id)
+            try:
+                close_code = await relay(client, upstream, transport_of(client).is_closing)
+            except asyncio.CancelledError:
+                if is_console:
+                    await self._hang_up(app, job, upstream)
+                raise
+            may_continue = close_code == _CLOSE_SERVICE_RESTART and not is_console
+            if close_code is not None and job.spec.has_stdin and not may_continue:
+                await self._hang_up(app, job, upstream)
+
+    async def _hang_up(self, app: App, job: Job, upstream: MessageSocket) -> None:
+        with suppress(OSError):  # The signal may be stuck behind input that the job does not read.
+            async with asyncio.timeout(_HANGUP_TIMEOUT_S):
+                await upstream.send_bytes(frames.encode(frames.SignalFrame(signal.SIGHUP)))
+        with suppress(ServiceError):  # The job may have just ended.
+            await self.stop(app, job.spec.id)
 
 
 def _without_build_cache(constraints: PlacementConstraints) -> PlacementConstraints:

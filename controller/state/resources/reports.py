@@ -285,7 +285,7 @@ def resource_info(
         is_dedicated=not appliance.is_shared,
         is_cache=resource.is_cache,
         extensions=appliance.extensions,
-        has_reader=bool(resource.database.reader) or msgspec.UNSET,
+        has_reader=bool(resource.database.published_reader) or msgspec.UNSET,
         attachments={app_names[id]: variable for id, variable in resource.attachments.items() if id in app_names},
         members=tuple(
             MemberInfo(

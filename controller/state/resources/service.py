@@ -22,6 +22,7 @@ from controller.model.extensions import EXTENSIONS_IMAGE, check_extensions, requ
 from controller.model.history import RestorePart, RestorePlan
 from controller.model.jobs import ROOT_TRANSFER_PURPOSE, AppJob, NewJob
 from controller.model.resources import (
+    CONSOLE_READER_SUFFIX,
     READER_PREFIX,
     Appliance,
     ApplianceResize,
@@ -32,6 +33,7 @@ from controller.model.resources import (
     BackupReport,
     ImageStatus,
     Inventory,
+    Login,
     NewAttachment,
     NewResource,
     NewResourceJob,
@@ -592,11 +594,18 @@ class ResourceService:
         return info
 
     async def revoke_old_login(self, name: str) -> ResourceInfo:
-        """Revoke the login that apps are no longer given. Raises `ResourceNotReady` if the server does not confirm."""
-        await self._change(
-            name,
-            lambda item: replace(item, database=replace(item.database, logins=item.database.logins[:1]), next_login=""),
-        )
+        """Revoke the login that apps are no longer given. Raises `ResourceNotReady` if the server does not confirm.
+
+        This also revokes the login of read-only consoles, because their users can have read its password in the job.
+        """
+
+        def revoke(resource: Resource) -> Resource:
+            old = resource.database
+            return replace(
+                resource, database=replace(old, logins=old.logins[:1], reader=old.published_reader), next_login=""
+            )
+
+        await self._change(name, revoke)
         info = await self._wait_until_applied(name, LOGIN_CHANGE_TIMEOUT_S)
         await self._require_ready(name)
         return info
@@ -609,9 +618,28 @@ class ResourceService:
         resource = find_resource(inventory, name)
         if app.id not in resource.attachments:
             raise _not_attached(app, name)
-        if not (reader := resource.database.reader):
+        if not (reader := resource.database.published_reader):
             raise ReaderNotFound(f"{name} has no read-only login", hint="create it with `flynn pg reader`")
-        return resource_url(inventory, replace(resource, database=replace(resource.database, logins=(reader,))))
+        return _url_with_login(inventory, resource, reader)
+
+    async def _read_only_console_url(self, name: str) -> str:
+        """Return the URL of a ready resource's read-only login. If it has none, create one that only consoles use."""
+        await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_2, "a read-only console")
+
+        def add_reader(resource: Resource) -> Resource:
+            database = resource.database
+            reader = database.reader or records.new_login(READER_PREFIX + database.name + CONSOLE_READER_SUFFIX)
+            return replace(resource, database=replace(database, reader=reader))
+
+        if not find_resource(await self.inventory.read(), name).database.reader:
+            await self._change(name, add_reader)
+            await self._wait_until_applied(name, LOGIN_CHANGE_TIMEOUT_S)
+            await self._require_ready(name)
+        inventory = await self.inventory.read()
+        resource = find_resource(inventory, name)
+        if not resource.database.reader:
+            raise ReaderNotFound(f"the read-only login of {name} was just revoked", hint="open the console again")
+        return _url_with_login(inventory, resource, resource.database.reader)
 
     async def reset_reader(self, name: str, *, is_enabled: bool) -> ResourceInfo:
         """Revoke the read-only login, and create another one if `is_enabled`.
@@ -622,7 +650,7 @@ class ResourceService:
 
         def reset(resource: Resource) -> Resource:
             if resource.provider != "postgres":
-                raise Invalid(f"{name} is not PostgreSQL, so it cannot have a read-only login")
+                raise Invalid(f"{name} is not PostgreSQL, so only its console can be read-only")
             reader = records.new_login(READER_PREFIX + resource.database.name) if is_enabled else UNSET
             return replace(resource, database=replace(resource.database, reader=reader))
 
@@ -699,11 +727,13 @@ class ResourceService:
         resource = find_resource(inventory, name)
         if app.id not in resource.attachments:
             raise _not_attached(app, name)
+        if new.is_read_only and new.operation != "console":
+            raise Invalid("only a console can be read-only", hint="omit is_read_only")
         await self._require_ready(name)
         request = TaskRequest(
             provider=resource.provider,
             operation=new.operation,
-            url=resource_url(inventory, resource),
+            url=await self._read_only_console_url(name) if new.is_read_only else resource_url(inventory, resource),
             args=new.args,
             source_url=new.source_url,
             source_database=new.source_database,
@@ -736,6 +766,10 @@ class ResourceService:
     async def _images_in_use(self, provider_name: str) -> list[str]:
         provider, appliances = find_provider(provider_name), (await self.inventory.read()).appliances.values()
         return sorted({appliance_image(item) for item in appliances if item.provider == provider.name})
+
+
+def _url_with_login(inventory: Inventory, resource: Resource, login: Login) -> str:
+    return resource_url(inventory, replace(resource, database=replace(resource.database, logins=(login,))))
 
 
 def add_resource(

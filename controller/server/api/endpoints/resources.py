@@ -125,6 +125,8 @@ async def run_resource_job(request: ApiRequest[NewResourceJob]) -> AppJob:
     """Start a database client as a one-off job."""
     if request.body.is_app_locked is True and not is_root_transfer(request):
         raise Forbidden("only `hostd restore` can load a dump under a lock of its own", hint="omit is_app_locked")
+    if request.body.operation == "console":
+        request.audit.details["access"] = "read-only" if request.body.is_read_only else "read-write"
     return await request.backend.resources.start_job(
         request.app, request.http.path["resource"], request.body, is_root_transfer=is_root_transfer(request)
     )

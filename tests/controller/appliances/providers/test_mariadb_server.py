@@ -18,6 +18,7 @@ from controller.appliances.providers.mariadb import MariadbCli
 from controller.model.errors import EngineFailed
 from controller.state.resources import records
 from discovery.wire.errors import Invalid
+from hostd.types.network import INTERNAL_ROUTER_HOST
 from tests.controller.appliances.providers.backup_store_support import server as server
 from tests.controller.appliances.providers.mariadb_support import PROVIDER, sql
 from tests.controller.appliances.providers.mariadb_support import mariadb_image as mariadb_image
@@ -275,3 +276,20 @@ async def test_idle_client_is_probed_within_a_minute(origin: SnapshotServer) -> 
 async def test_sessions_are_counted(origin: SnapshotServer) -> None:
     (usage,) = await origin.provider.session_usage(origin.member)
     assert 0 < usage.used < 25 <= usage.maximum <= 64
+
+
+async def test_reader_cannot_write_and_is_revoked(origin: SnapshotServer) -> None:
+    await sql(origin.url, "CREATE TABLE notes (id INT); INSERT INTO notes VALUES (1)")
+    await sql(origin.url, "CREATE PROCEDURE purge_notes() DELETE FROM notes")
+    database = origin.database
+    reader = records.new_login(f"reader_{database.name}_console")
+    await origin.configure(databases=(replace(database, reader=reader),))
+    url = PROVIDER.url(replace(database, logins=(reader,)), origin.member.ports[0])
+    url = url.replace(INTERNAL_ROUTER_HOST, "127.0.0.1")
+    assert await sql(url, "SELECT * FROM notes") == "1"
+    for statement in ("DELETE FROM notes", "DROP TABLE notes", "CREATE TABLE more (id INT)", "CALL purge_notes()"):
+        with pytest.raises(EngineFailed, match="denied"):
+            await sql(url, statement)
+    await origin.configure(databases=(database,))
+    with pytest.raises(EngineFailed, match="locked"):
+        await sql(url, "SELECT 1")

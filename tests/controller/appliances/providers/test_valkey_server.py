@@ -6,13 +6,15 @@ import gzip
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from controller.appliances.providers.restic import ResticRepository
 from controller.appliances.providers.valkey_cli import ValkeyCli
 from controller.model.errors import EngineFailed
-from controller.model.resources import RepositoryAccess
+from controller.model.resources import Login, RepositoryAccess
 from discovery import clock
 from discovery.wire.errors import Invalid
+from hostd.types.network import INTERNAL_ROUTER_HOST
 from tests.controller.appliances.providers.backup_store_support import server as server
 from tests.controller.appliances.providers.snapshot_servers import SnapshotServer, with_new_passphrase
 from tests.controller.appliances.providers.snapshot_servers import repository as repository
@@ -78,3 +80,19 @@ async def test_dump_of_a_newer_redis_is_refused_with_a_remedy(origin: SnapshotSe
 async def test_sessions_are_counted(origin: SnapshotServer) -> None:
     (usage,) = await origin.provider.session_usage(origin.member)
     assert 0 < usage.used < usage.maximum <= 10_000
+
+
+async def test_reader_cannot_write_and_is_revoked(origin: SnapshotServer) -> None:
+    await run(origin.url, "SET note kept")
+    database = origin.database
+    reader = Login("reader_one", "secret")
+    await origin.configure(databases=(replace(database, reader=reader),))
+    url = origin.provider.url(replace(origin.database, logins=(reader,)), origin.member.ports[0])
+    url = url.replace(INTERNAL_ROUTER_HOST, "127.0.0.1")
+    assert await run(url, "GET note", "KEYS n*", "-n 1 DBSIZE") == ["kept", "note", "0"]
+    for command in ("SET note x", "GETDEL note", "FLUSHALL", "EVAL return 0", "PUBLISH a b", "CLIENT PAUSE 1"):
+        with pytest.raises(EngineFailed, match="NOPERM"):
+            await run(url, command)
+    await origin.configure(databases=(database,))
+    with pytest.raises(EngineFailed, match=r"WRONGPASS|NOAUTH"):
+        await run(url, "GET note")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import msgspec
 import pytest
 from msgspec import UNSET
 
@@ -18,13 +19,15 @@ from controller.model.endpoints.resources import (
     GET_RESOURCE,
     REMOVE_READER,
     REPLACE_READER,
+    REVOKE_OLD_LOGIN,
+    RUN_RESOURCE_JOB,
     UPDATE_PROVIDER_IMAGE,
 )
 from controller.model.errors import ReaderNotFound
 from controller.model.extensions import EXTENSIONS_IMAGE, NewExtensions
 from controller.model.releases import HIDDEN_VALUE
 from controller.model.resource_commands import AddExtensions
-from controller.model.resources import CopySource, NewResource
+from controller.model.resources import CopySource, NewResource, NewResourceJob, TaskRequest
 from controller.server.diagnosis.remedies import FailureEvidence, diagnose
 from controller.state.resources.images import ApplianceImages
 from discovery.wire.errors import Conflict, Forbidden, Invalid
@@ -138,3 +141,31 @@ async def test_reader_url_needs_the_right_to_read_secrets_and_is_audited(shop: S
     await shop.client.send(REPLACE_READER(SHARED))
     assert (await shop.client.send(GET_READER("shop", SHARED))).url != url
     assert not (await shop.client.send(REMOVE_READER(SHARED))).has_reader
+
+
+async def console_url(shop: Shop, *, is_read_only: bool) -> str:
+    new = NewResourceJob(operation="console", is_read_only=is_read_only)
+    job = await shop.client.send(RUN_RESOURCE_JOB("shop", SHARED, body=new))
+    (secret,) = shop.host.jobs[job.id].spec.secrets
+    return msgspec.json.decode(secret.content, type=TaskRequest).url
+
+
+async def test_login_of_read_only_consoles_is_private_and_ends_with_a_rotation(shop: Shop) -> None:
+    assert (await console_url(shop, is_read_only=False)).startswith("postgres://db_")
+    url = await console_url(shop, is_read_only=True)
+    assert url.startswith("postgres://reader_db_")
+    assert await console_url(shop, is_read_only=True) == url
+    with pytest.raises(ReaderNotFound):
+        await shop.client.send(GET_READER("shop", SHARED))
+    with pytest.raises(Invalid):
+        await shop.client.send(
+            RUN_RESOURCE_JOB("shop", SHARED, body=NewResourceJob(operation="load", is_read_only=True))
+        )
+
+    await shop.client.send(REVOKE_OLD_LOGIN(SHARED))
+    assert await console_url(shop, is_read_only=True) != url
+
+    await shop.client.send(REPLACE_READER(SHARED))
+    published = await shop.client.send(GET_READER("shop", SHARED))
+    await shop.client.send(REVOKE_OLD_LOGIN(SHARED))
+    assert await console_url(shop, is_read_only=True) == published.url
