@@ -16,6 +16,8 @@ from hostd.types.volumes import VolumeMount
 DEFAULT_SHELL = ("/bin/sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
 DATABASE_OPERATION_LABEL = "database_operation"
 """The label of a console, dump or copy. Such a job has none of its app's settings."""
+REQUEST_ID_LABEL = "request_id"
+"""The label that holds `NewJob.request_id`."""
 ROOT_TRANSFER_PURPOSE = "root-transfer"
 """The `purpose` label of a database dump or load that root has started. No quota or suspension applies to it."""
 POSTDEPLOY_PURPOSE = "postdeploy"
@@ -64,8 +66,14 @@ class AppJob(msgspec.Struct, frozen=True, kw_only=True):
     """One of `FAILURE_CAUSES`."""
     deploy_purpose: str | msgspec.UnsetType = msgspec.UNSET
     """One of `DEPLOY_PURPOSES`."""
+    request_id: str | msgspec.UnsetType = msgspec.UNSET
+    """That of its `NewJob`."""
     notices: tuple[str, ...] = ()
     """Empty since release 1.2. It stays for the clients of 1.x."""
+
+    @property
+    def has_ended(self) -> bool:
+        return self.state in ("down", "crashed", "failed")
 
     @property
     def shown_state(self) -> str:
@@ -103,6 +111,8 @@ class NewJob(msgspec.Struct, frozen=True, kw_only=True):
     user: LineStr | msgspec.UnsetType = msgspec.UNSET
     """`USER[:GROUP]`, as names or IDs. The default is the image's user."""
     labels: Metadata = {}
+    request_id: NameStr | msgspec.UnsetType = msgspec.UNSET
+    """A later request with the same value returns the job of the first one, unless that failed to start."""
 
 
 def job_args(command: tuple[str, ...]) -> tuple[str, ...]:

@@ -26,7 +26,7 @@ from controller.model.builds import (
     IMAGE_PORT_LABEL,
     PULL_COMMAND,
 )
-from controller.model.jobs import DEPLOY_PURPOSES, FAILURE_CAUSES, AppJob, JobState, NewJob
+from controller.model.jobs import DEPLOY_PURPOSES, FAILURE_CAUSES, REQUEST_ID_LABEL, AppJob, JobState, NewJob
 from controller.model.names import USUAL_HTTP_PORTS, is_port, is_web, service_name
 from controller.model.releases import (
     DETECTED_PORT_META_KEY,
@@ -412,6 +412,8 @@ def one_off_spec(
     inherited_env.pop(COMPOSE_DOCKERFILE_VARIABLE, None)
     terminal_env = {"TERM": "xterm-256color"} if new.has_tty else {}
     labels = {key: value for key, value in new.labels.items() if key not in _RESERVED_LABELS}
+    if new.request_id:
+        labels[REQUEST_ID_LABEL] = new.request_id
     if is_confined(app):  # Only the platform and cluster admins name artifacts.
         is_build = new.args in (BUILD_COMMAND, PULL_COMMAND) and new.artifact_ids
         labels[CONFINEMENT_LABEL] = CONFINED_BUILD if is_build else CONFINED_JOB
@@ -533,6 +535,7 @@ def app_job_of(job: Job) -> AppJob:
         health_problem=health_problem_of(job) or msgspec.UNSET,
         failure_cause=FAILURE_CAUSES.get(job.end_reason, msgspec.UNSET),
         deploy_purpose=labels["purpose"] if labels.get("purpose") in DEPLOY_PURPOSES else msgspec.UNSET,
+        request_id=labels.get(REQUEST_ID_LABEL, msgspec.UNSET),
         error=job.error.message if job.error else "",
         error_code=job.error.code if job.error else msgspec.UNSET,
     )

@@ -47,6 +47,10 @@ async def list_jobs(request: ApiRequest[None]) -> list[AppJob]:
 async def run_job(request: ApiRequest[NewJob]) -> AppJob:
     """Start a one-off job."""
     store, app, new = request.backend.store, request.app, request.body
+    if new.request_id:
+        for job in await request.backend.jobs.list_jobs(app, include_ended=True):
+            if job.request_id == new.request_id and job.state != "failed":
+                return job
     if new.release_id and RELEASE_PROCESS in (new.labels.get("purpose"), new.process_type):
         await check_rehearsed(store, app, await store.release(app.id, new.release_id))
     files = await registry_files(store, app.team_id or "", new)
