@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from controller.model.names import is_web, service_name
 from controller.model.releases import Release
 from controller.model.routes import NewRoute
@@ -12,13 +14,26 @@ from router.types import Route, RouteKind
 
 def routable_services(app_name: str, release: Release, kind: RouteKind) -> list[str]:
     """Return the sorted names of the services that a release provides for routes of this kind."""
-    ports: list[Port] = []
-    for type, process in release.processes.items():
-        ports += process.ports
-        if is_web(type) and not process.ports:
-            ports.append(Port(service=service_name(app_name, type)))
     protocol = "udp" if kind == "udp" else "tcp"
-    return sorted({port.service for port in ports if port.service and port.protocol == protocol})
+    return sorted({port.service for _, port in _service_ports(app_name, release) if port.protocol == protocol})
+
+
+def service_labels(app_name: str, release: Release) -> dict[str, str]:
+    """Describe each service of a release by its process type and its port, as in `web, port 80`."""
+    labels = {}
+    for type, port in _service_ports(app_name, release):
+        number = port.target or port.number
+        noun = "UDP port" if port.protocol == "udp" else "port"
+        labels[port.service] = f"{type}, {noun} {number}" if number else type
+    return labels
+
+
+def _service_ports(app_name: str, release: Release) -> Iterator[tuple[str, Port]]:
+    """Yield each port that has a service, with its process type."""
+    for type, process in release.processes.items():
+        yield from ((type, port) for port in process.ports if port.service)
+        if is_web(type) and not process.ports:
+            yield type, Port(service=service_name(app_name, type))
 
 
 def choose_service(app_name: str, release: Release | None, route: NewRoute | Route) -> str:

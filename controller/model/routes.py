@@ -95,6 +95,44 @@ class RouteUrl(msgspec.Struct, frozen=True, kw_only=True):
         return "://*." in self.url
 
 
+class DnsRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """A record that the owner of a domain has to create."""
+
+    type: Literal["A", "CNAME"]
+    name: str
+    value: str
+
+
+class DnsCheck(msgspec.Struct, frozen=True, kw_only=True):
+    """Where a host name leads, according to the cluster's resolver.
+
+    It is `correct` if all its IPv4 addresses are the cluster's. Behind NAT or a CDN, a name that leads `elsewhere` may
+    also work. The cluster does not know its IPv6 addresses, so it cannot check those.
+    """
+
+    state: Literal["correct", "missing", "elsewhere", "failed"]
+    addresses: tuple[str, ...] = ()
+    has_ipv6: bool = False
+    error: str = ""
+
+
+class DomainSetup(msgspec.Struct, frozen=True, kw_only=True):
+    """What a route's host name needs in order to be served with a public certificate.
+
+    Attributes:
+        records: Is empty for a name that needs none, such as one under sslip.io.
+        has_private_address: Whether a record has an address that the internet cannot reach.
+        acme_obstacle: Why ACME cannot issue a certificate for the name, even if it is enabled.
+        check: Is set only on request, and only if there are `records`.
+    """
+
+    records: tuple[DnsRecord, ...]
+    has_private_address: bool
+    has_acme: bool
+    acme_obstacle: str = ""
+    check: DnsCheck | None = None
+
+
 class AppProbe(msgspec.Struct, frozen=True, kw_only=True):
     """Whether an app's current release serves.
 

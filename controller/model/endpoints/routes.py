@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.model.endpoints.base import JsonEndpoint, UrlPath
 from controller.model.permissions import Permission
-from controller.model.routes import AppProbe, NewRoute, RouteChange, RouteMove, RouteUrl
+from controller.model.routes import AppProbe, DomainSetup, NewRoute, RouteChange, RouteMove, RouteUrl
 from router.types import Route, RouteStatus
 
 URLS_QUERY = {"address": "the IP address at which the client reaches the cluster"}
@@ -20,6 +20,13 @@ PROBE_APP = JsonEndpoint(
     Permission.DEPLOYMENT_WATCH,
     response=AppProbe,
     query={"route": "the ID of the route to request, instead of the first"},
+)
+GET_DOMAIN_SETUP = JsonEndpoint(
+    "GET",
+    UrlPath[str, str]("/apps/{app}/routes/{route}/dns"),
+    Permission.ROUTE_READ,
+    response=DomainSetup,
+    query={"check": "also look the name up, which can take some seconds"},
 )
 ADD_ROUTE = JsonEndpoint(
     "POST", UrlPath[str]("/apps/{app}/routes"), Permission.ROUTE_WRITE, body=NewRoute, response=Route

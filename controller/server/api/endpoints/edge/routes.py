@@ -11,6 +11,7 @@ from msgspec.structs import asdict, replace
 from controller.model.apps import App
 from controller.model.endpoints.routes import (
     ADD_ROUTE,
+    GET_DOMAIN_SETUP,
     LIST_ALL_ROUTES,
     LIST_ROUTES,
     LIST_URLS,
@@ -23,11 +24,11 @@ from controller.model.permissions import Permission, check_permission
 from controller.model.projects import deployed_project
 from controller.model.releases import Release
 from controller.model.route_targets import choose_service
-from controller.model.routes import AppProbe, NewCertificate, NewRoute, RouteChange, RouteMove, RouteUrl
+from controller.model.routes import AppProbe, DomainSetup, NewCertificate, NewRoute, RouteChange, RouteMove, RouteUrl
 from controller.server import probe
 from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.server.changes.kinds import overrides
-from controller.state import domains, ownership, validation
+from controller.state import dns_records, domains, ownership, validation
 from controller.state.admission.forecast import PlanForecast
 from controller.state.admission.usage import check_route_ports
 from controller.state.store import ControllerStore, event_put
@@ -98,6 +99,16 @@ async def probe_app(request: ApiRequest[None]) -> AppProbe:
     policy = await read_policy(backend.store.raw, app.id)
     obstacle = probe.find_obstacle(app.name, release, formation, routes, is_in_maintenance=policy.is_in_maintenance)
     return replace(result, obstacle=obstacle) if obstacle else result
+
+
+@endpoints.add(GET_DOMAIN_SETUP)
+async def get_domain_setup(request: ApiRequest[None]) -> DomainSetup:
+    """Get the DNS records that a route's domain needs, and whether ACME can issue its certificate."""
+    route = await _find_route(request.backend, request.app, request.http.path["route"])
+    if not route.domain:
+        raise InvalidRoute(f"route {route.id} has a port, but no domain", hint="use the address of any node")
+    checks_dns = request.http.query_flag("check")
+    return await dns_records.describe_domain(request.backend.store.raw, route.domain, checks_dns=checks_dns)
 
 
 @endpoints.add(ADD_ROUTE)
