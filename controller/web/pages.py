@@ -34,7 +34,7 @@ from discovery.wire.http.server import RequestContext, send_events
 
 FORM_MAX_BYTES = 64 * 1024
 APP_TABS = {
-    "Runtime": ("processes", "cron", "terminal"),
+    "Runtime": ("processes", "run", "cron", "terminal"),
     "Deploys": ("releases", "review-apps"),
     "Monitoring": ("logs", "metrics"),
     "Data": ("databases", "volumes", "history"),

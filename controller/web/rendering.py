@@ -10,6 +10,7 @@ from pathlib import Path
 import jinja2
 from markupsafe import Markup
 
+from controller.model.projects import deployed_project, is_source_app
 from controller.web.assets import StaticAssets
 from controller.web.pages import fill_path
 from discovery import clock
@@ -62,5 +63,6 @@ def create_templates(assets: StaticAssets) -> jinja2.Environment:
         utc=lambda timestamp: datetime.fromtimestamp(timestamp, UTC).strftime("%Y-%m-%d %H:%M:%S"),
     )
     templates.globals.update(static=assets.url, url=fill_path, new_request_id=partial(secrets.token_hex, 16))
+    templates.globals.update(project_of=deployed_project, is_source_app=is_source_app)
     templates.globals["ui"] = templates.get_template("ui.html").module
     return templates

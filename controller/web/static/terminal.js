@@ -1,4 +1,4 @@
-// Connect xterm.js to a shell in a job. discovery/wire/attach/frames.py defines the frames.
+// Connect xterm.js to a shell or a database client in a job. discovery/wire/attach/frames.py defines the frames.
 "use strict";
 
 {
@@ -82,7 +82,7 @@
     if (bytes[0] === DATA) {
       queueOutput(bytes.subarray(2), target);
     } else if (bytes[0] === EXIT) {
-      disconnect(`The shell exited with status ${new DataView(data).getInt32(1)}`, "neutral");
+      disconnect(`The ${part("form").dataset.program} exited with status ${new DataView(data).getInt32(1)}`, "neutral");
     } else if (bytes[0] === ERROR) {
       const { message, hint } = JSON.parse(new TextDecoder().decode(bytes.subarray(1)));
       disconnect(hint ? `${message} (${hint})` : message, "bad");
@@ -92,7 +92,7 @@
   // Only this form opens a shell. Neither a link nor a lost connection does.
   part("form").addEventListener("submit", (event) => {
     event.preventDefault();
-    const [{ value: job, text: label }] = event.target.job.selectedOptions;
+    const [{ value: choice, text: label }] = event.target.querySelector("select").selectedOptions;
     setActive(true);
     setStatus("Connecting…", "info");
     part("intro").hidden = true;
@@ -101,7 +101,7 @@
     while (backlog.length) takeOutput();
     terminal.reset();
     fit.fit();
-    socket = new WebSocket(`wss://${location.host}${location.pathname}/${job}?rows=${terminal.rows}&columns=${terminal.cols}`);
+    socket = new WebSocket(`wss://${location.host}${location.pathname}/${choice}?rows=${terminal.rows}&columns=${terminal.cols}`);
     socket.binaryType = "arraybuffer";
     socket.onmessage = onFrame;
     socket.onclose = () => disconnect("The connection was lost", "bad");

@@ -16,12 +16,15 @@ from controller.model.endpoints.jobs import LIST_JOBS, STOP_JOB
 from controller.model.endpoints.maintenance import GET_MAINTENANCE
 from controller.model.endpoints.routes import LIST_URLS
 from controller.model.endpoints.sleep import GET_SLEEP
-from controller.model.formations import PROCESS_COUNT_MAX, Scale
+from controller.model.formations import DEFAULT_SLEEP_AFTER_S, PROCESS_COUNT_MAX, Scale
+from controller.model.jobs import FAILURE_CAUSES, command_text
+from controller.model.limits import format_size
 from controller.model.names import is_web
 from controller.model.permissions import Permission
 from controller.model.releases import RELEASE_PROCESS
 from controller.web.history import AppHistory, is_building, migrating_release_id
 from controller.web.pages import PageGroup, PageRequest, fill_path
+from controller.web.views.app.process_settings import check_path, health_checks
 from controller.web.views.overview import if_available
 
 FAILURES_SHOWN_MAX = 5
@@ -58,6 +61,14 @@ async def show_processes(request: PageRequest) -> Response:
         sleeping_types=[type for type in processes if sleep.result().is_asleep and is_web(type)],
         waiting=waiting.result(),
         processes={type: process for type, process in processes.items() if type != RELEASE_PROCESS or counts.get(type)},
+        checks=await health_checks(request, history.current) if history.current and processes else {},
+        check_path=check_path,
+        command_text=command_text,
+        format_size=format_size,
+        out_of_memory=FAILURE_CAUSES["oom"],
+        sleep=sleep.result(),
+        can_sleep=any(map(is_web, processes)),
+        default_sleep_after_s=DEFAULT_SLEEP_AFTER_S,
         counts=counts,
         count_max=PROCESS_COUNT_MAX,
         up_counts=Counter(job.type for job in jobs if job.state == "up"),
@@ -92,4 +103,5 @@ async def restart(request: PageRequest) -> Response:
 @pages.add("POST", "/apps/{app}/jobs/{job}/stop", Permission.JOB_STOP)
 async def stop_job(request: PageRequest) -> Response:
     await request.api.send(STOP_JOB(request.app.id, request.http.path["job"]))
-    return request.redirect(fill_path("/apps/{}/processes", request.app.name), "Stopping the job.")
+    next_url = request.text("next") or fill_path("/apps/{}/processes", request.app.name)
+    return request.redirect(next_url, "Stopping the job.")

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
+from controller.model.config_patch import ConfigPatch, VolumeEdit, VolumeSizeEdit
 from controller.model.endpoints.apps import LIST_PENDING_SETTINGS
+from controller.model.endpoints.changes import PATCH_CONFIG
 from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.endpoints.volumes import (
     ENABLE_VOLUME_BACKUPS,
@@ -12,9 +14,14 @@ from controller.model.endpoints.volumes import (
     LIST_VOLUMES,
     REQUEST_VOLUME_BACKUP,
 )
+from controller.model.limits import parse_size_bytes
 from controller.model.permissions import Permission
+from controller.model.releases import RELEASE_PROCESS
 from controller.model.volume_backups import NewVolumeBackupPolicy
+from controller.model.volumes import VolumeResize
+from controller.web.changes import follow_change
 from controller.web.pages import PageGroup, PageRequest, fill_path
+from discovery.wire.errors import Invalid
 from hostd.limits import WARNING_PERCENT
 from hostd.types.volumes import VolumeMount
 
@@ -29,8 +36,10 @@ async def show_volumes(request: PageRequest) -> Response:
     reports = await api.send(LIST_VOLUME_BACKUPS(app.id))
     mounts: dict[str, list[tuple[str, VolumeMount]]] = {name: [] for name in volumes}
     global_names = set()
+    process_types = []
     if app.release_id:
         release = await api.send(GET_CURRENT_RELEASE(app.id, query={"redact": "1"}))
+        process_types = sorted(release.processes.keys() - {RELEASE_PROCESS})
         for process_type, process in sorted(release.processes.items()):
             for mount in process.volumes:
                 name = mount.name.removeprefix(f"{app.id}.")
@@ -45,8 +54,36 @@ async def show_volumes(request: PageRequest) -> Response:
         pending=[item for item in await api.send(LIST_PENDING_SETTINGS(app.id)) if item.kind == "volumes"],
         mounts=mounts,
         global_names=global_names,
+        process_types=process_types,
         reports={report.name: report for report in reports},
     )
+
+
+@pages.add("POST", "/apps/{app}/volumes", Permission.APP_UPDATE)
+async def add_volume(request: PageRequest) -> Response:
+    path = request.text("path").rstrip("/")
+    if not path.startswith("/"):
+        raise Invalid("the directory must be an absolute path other than /", hint="for example: /data")
+    edit = VolumeEdit(
+        name=request.text("name"), path=path, size_bytes=_size_bytes(request), process_type=request.text("type")
+    )
+    return await _deploy(request, ConfigPatch(request_id=request.request_id, volume=edit))
+
+
+@pages.add("POST", "/apps/{app}/volumes/{name}/size", Permission.VOLUME_RESIZE)
+async def resize_volume(request: PageRequest) -> Response:
+    resize = VolumeResize(size_bytes=_size_bytes(request), may_stop_jobs=bool(request.text("may_stop_jobs")))
+    edit = VolumeSizeEdit(name=request.http.path["name"], resize=resize)
+    return await _deploy(request, ConfigPatch(request_id=request.request_id, volume_size=edit))
+
+
+def _size_bytes(request: PageRequest) -> int:
+    return parse_size_bytes(request.text("size").replace(" ", ""))
+
+
+async def _deploy(request: PageRequest, patch: ConfigPatch) -> Response:
+    change = await request.api.send(PATCH_CONFIG(request.app.id, body=patch))
+    return follow_change(request, change, fill_path("/apps/{}/volumes", request.app.name))
 
 
 @pages.add("POST", "/apps/{app}/volumes/{name}/backup-policy", Permission.VOLUME_WRITE)
