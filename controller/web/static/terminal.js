@@ -92,7 +92,7 @@
   // Only this form opens a shell. Neither a link nor a lost connection does.
   part("form").addEventListener("submit", (event) => {
     event.preventDefault();
-    const [{ value: choice, text: label }] = event.target.querySelector("select").selectedOptions;
+    const [{ value: choice, text, dataset }] = event.target.querySelector("select").selectedOptions;
     setActive(true);
     setStatus("Connecting…", "info");
     part("intro").hidden = true;
@@ -106,7 +106,7 @@
     socket.onmessage = onFrame;
     socket.onclose = () => disconnect("The connection was lost", "bad");
     socket.onopen = () => {
-      setStatus(`Connected to ${label}`, "ok");
+      setStatus(`Connected to ${dataset.name ?? text}`, "ok");
       sendSize(terminal);
       terminal.focus();
     };

@@ -99,7 +99,7 @@ async def test_only_the_changed_limit_becomes_an_override(web: PageClient, clien
         assert (await web.post(APP + path, form)).status == 400
     first = await apply(web, path, memory="512 MB", cpu="", request_id="one")
     assert await apply(web, path, memory="512 MB", cpu="", request_id="one") == first
-    assert read_overrides(await client.app("example")).all_names == ["processes.web.limits.memory_bytes"]
+    assert read_overrides(await client.app("example")).names == {"processes.web.limits.memory_bytes"}
 
     await apply(web, path, memory="512M", cpu="0.5")
     limits = (await web_process(client)).resources
@@ -137,7 +137,7 @@ async def test_volume_is_added_and_resized(web: PageClient, client: FullControll
     (mount,) = (await web_process(client)).volumes
     assert (mount.path, mount.size_bytes) == ("/data", 2048 * MIB)
     assert not (await client.releases("example"))[0].processes["worker"].volumes
-    assert read_overrides(await client.app("example")).all_names == ["volumes.data"]
+    assert read_overrides(await client.app("example")).names == {"volumes.data"}
 
 
 async def test_repeated_form_runs_its_command_once(web: PageClient, host: FakeHost) -> None:
@@ -224,6 +224,7 @@ async def test_certificate_is_followed_until_it_is_valid(
         assert ("hx-trigger" in text) == (certificate is not valid)
 
 
+@pytest.mark.slow
 async def test_controls_in_a_browser(
     page: Page,
     client: FullControllerClient,
@@ -271,6 +272,17 @@ async def test_controls_in_a_browser(
     dns[DOMAIN] = (PUBLIC_ADDRESS,)
     await expect(page.locator("#domain-status")).to_contain_text("The DNS record is correct")
     await check_page(page, "domain")
+    await page.get_by_role("link", name="All routes").click()
+    await check_page(page, "routes")
+
+    await page.goto(f"{APP}/volumes")
+    await page.get_by_role("button", name="Add volume").click()
+    await dialog.get_by_label("Name").fill("data")
+    await dialog.get_by_label("Directory").fill("/data")
+    await dialog.get_by_role("button", name="Add and restart").click()
+    await page.get_by_role("link", name="Continue").click()
+    await expect(page.get_by_role("button", name="Resize data")).to_be_visible()
+    await check_page(page, "volumes")
 
 
 @pytest.mark.real_time
@@ -288,7 +300,7 @@ async def test_console_is_read_only_by_default_and_ends_with_its_page_or_session
             await report_ready(store)  # The server confirms the new login.
             await asyncio.sleep(0.05)
         await expect(page.locator(".xterm-rows")).to_contain_text("SELECT")
-        (spec,) = (job.spec for job in jobs)
+        (spec,) = (spec for spec in host.starts if spec.id == jobs[0].spec.id)
         return spec.id, msgspec.json.decode(spec.secrets[0].content, type=TaskRequest).url
 
     await controller.backend.resources.add(await client.app("example"), NewResource(provider="postgres"))
@@ -300,7 +312,7 @@ async def test_console_is_read_only_by_default_and_ends_with_its_page_or_session
         job_id, url = await open_console()
         assert url.startswith("postgres://reader_db_")
         await page.reload()
-        await async_wait_until("leaving ends the job", lambda: host.jobs[job_id].status in TERMINAL_JOB_STATUSES)
+        await async_wait_until("leaving ends the job", lambda: host.jobs[job_id].is_stop_requested)
 
         await page.route("**/live.js*", lambda route: route.fulfill(content_type="text/javascript"))  # No reload.
         await page.reload()
@@ -308,4 +320,4 @@ async def test_console_is_read_only_by_default_and_ends_with_its_page_or_session
         job_id, url = await open_console()
         assert url.startswith("postgres://db_")
         await controller.backend.directory.revoke_tokens(lambda token: True)
-        await async_wait_until("revocation ends the job", lambda: host.jobs[job_id].status in TERMINAL_JOB_STATUSES)
+        await async_wait_until("revocation ends the job", lambda: host.jobs[job_id].is_stop_requested)

@@ -146,7 +146,7 @@ async def test_reader_url_needs_the_right_to_read_secrets_and_is_audited(shop: S
 async def console_url(shop: Shop, *, is_read_only: bool) -> str:
     new = NewResourceJob(operation="console", is_read_only=is_read_only)
     job = await shop.client.send(RUN_RESOURCE_JOB("shop", SHARED, body=new))
-    (secret,) = shop.host.jobs[job.id].spec.secrets
+    (secret,) = next(spec.secrets for spec in shop.host.starts if spec.id == job.id)
     return msgspec.json.decode(secret.content, type=TaskRequest).url
 
 
