@@ -36,14 +36,14 @@ from discovery.wire.http.server import RequestContext, send_events
 
 FORM_MAX_BYTES = 64 * 1024
 APP_TABS = {
-    "Runtime": ("processes", "cron", "terminal"),
+    "Runtime": ("processes", "run", "cron", "terminal"),
     "Deploys": ("deploys", "review-apps"),
     "Monitoring": ("logs", "metrics"),
     "Data": ("databases", "volumes", "history"),
     "Configuration": ("variables", "routes", "members", "settings"),
 }
 """The groups of an app's pages, with the last segment of each page's path."""
-_TABS_OF_JOBS = frozenset({"processes", "cron", "terminal", "logs", "metrics", "databases", "volumes", "routes"})
+_TABS_OF_JOBS = frozenset({"processes", "run", "cron", "terminal", "logs", "metrics", "databases", "volumes", "routes"})
 """The pages that mean nothing for the source app of a project, which runs no jobs."""
 _NOTICE_COOKIE = "notice"
 
