@@ -168,7 +168,8 @@ def _roll_back_with_data(session: Session, new: NewDataRollback, *, is_dry_run: 
         subject = f"to v{plan.number}"
         event = "rollback" if plan.is_undo else "release command of"
         print(f"Rolling back {subject}, with the data from before the {event} v{plan.before_number}")
-        _print_differences(get_release(session, plan.base_id), get_release(session, plan.release_id))
+        own = session.for_app(plan.app_ids[0]) if plan.apps else session  # A project's source app has no releases.
+        _print_differences(get_release(own, plan.base_id), get_release(own, plan.release_id))
     print("These writes will be lost:")
     for item in plan.databases:
         since = f"{output.format_utc(item.since_at)} ({output.format_age(item.since_at)})"

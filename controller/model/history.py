@@ -23,7 +23,10 @@ class EntryKind(StrEnum):
     DATABASE = auto()
     """The variable `subject` began to refer to the database `value` (see `database_id`), or to none."""
     VOLUME = auto()
-    """The volume `subject` was replaced with its backup `value`, or with an empty one."""
+    """The volume `subject` was replaced with its backup `value`, or with an empty one.
+
+    After the undo of a restore, `value` is the ID of the copy that has returned, and names no backup.
+    """
     MIGRATION_START = auto()
     """The release command of the release `value` was started."""
     MIGRATION_END = auto()
@@ -32,7 +35,7 @@ class EntryKind(StrEnum):
     """The next entries switch databases and then the release, together.
 
     `value` names the restore point, and is empty if the app has kept its code. If other apps have switched too, their
-    entries have the same `subject`.
+    entries have the same `subject`. A restore to a time always has one.
     """
     RENAME = auto()
     """The app was renamed to `value`."""

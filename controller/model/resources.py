@@ -107,11 +107,14 @@ class WalPosition(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RollbackCopy(msgspec.Struct, frozen=True, kw_only=True):
-    """The change that restores a copy, and the place in its source's backups."""
+    """The change that restores a copy, and the place in its source's backups.
+
+    A restore to a time has no `position`. The copy's `source` has that time.
+    """
 
     change_id: str
     repository: str
-    position: WalPosition
+    position: WalPosition | msgspec.UnsetType = msgspec.UNSET
 
 
 class Resource(msgspec.Struct, frozen=True, kw_only=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Mapping
 
 import msgspec
@@ -140,6 +141,10 @@ class NewDataRollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         base_id: If set, the request is refused unless this is the ID of the current release.
         is_undo: Whether to return to the code and the data that the last rollback with data has replaced instead.
         app_ids: The other apps that the user knows to be affected. The request is refused if it affects any more.
+        target_at: Return only the data to this time, instead of code and data to a restore point. This covers the
+            databases of every engine, in the app or in its whole project.
+        resource: With `target_at`, the only database to restore.
+        plan_digest: If set, the request is refused unless this is the `digest` of its plan.
     """
 
     request_id: NameStr = ""
@@ -148,15 +153,25 @@ class NewDataRollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     base_id: NameStr = ""
     is_undo: bool | msgspec.UnsetType = msgspec.UNSET
     app_ids: NameList | msgspec.UnsetType = msgspec.UNSET
+    target_at: float | msgspec.UnsetType = msgspec.UNSET
+    resource: NameStr | msgspec.UnsetType = msgspec.UNSET
+    plan_digest: NameStr | msgspec.UnsetType = msgspec.UNSET
 
 
 class DatabaseRewind(msgspec.Struct, frozen=True, kw_only=True):
-    """A resource that a rollback replaces. It loses all writes since `since_at`. An undo returns to `kept_resource`."""
+    """A resource that a rollback replaces. It loses all writes since `since_at`. An undo returns to `kept_resource`.
+
+    Attributes:
+        app_id: For a restore to a time, the app whose history says which backups hold that time.
+        note: What that history says about these backups, for example that they are a snapshot.
+    """
 
     resource: str
     variable: str
     since_at: float
     kept_resource: str | msgspec.UnsetType = msgspec.UNSET
+    app_id: str | msgspec.UnsetType = msgspec.UNSET
+    note: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class AppRewind(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -165,7 +180,7 @@ class AppRewind(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     The releases are empty for an app that has no code or is in the trash. Only its variables change.
 
     Attributes:
-        keeps_code: It only shares a database with the deploy that is rolled back, and restarts with its current code.
+        keeps_code: It restarts with its current code, for example because it only shares a database with the deploy.
         loses_migration: It keeps its code, although a later migration of its own is rewound too.
     """
 
@@ -188,6 +203,8 @@ class DataRollbackPlan(msgspec.Struct, frozen=True, kw_only=True):
         earlier_numbers: The releases whose commands ran before that one on the same code's data, and are not undone.
         not_rewound: Descriptions of the apps' volumes and resources that keep their current data.
         apps: All affected apps, beginning with that of the request. Release 1.1.0 does not know this field.
+        target_at: Set for a restore to a time, which has no restore point and keeps the code of all apps.
+        left_out: For each database that cannot be restored to that time, its name and the reason.
     """
 
     base_id: str
@@ -200,6 +217,18 @@ class DataRollbackPlan(msgspec.Struct, frozen=True, kw_only=True):
     earlier_numbers: tuple[int, ...] = ()
     not_rewound: tuple[str, ...] = ()
     apps: tuple[AppRewind, ...] | msgspec.UnsetType = msgspec.UNSET
+    target_at: float | msgspec.UnsetType = msgspec.UNSET
+    left_out: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def digest(self) -> str:
+        """Changes with anything that the plan says, such as the current release of any of its apps."""
+        return hashlib.sha256(msgspec.json.encode(self)).hexdigest()[:32]
+
+    @property
+    def keeps_code(self) -> bool:
+        """Whether this is a restore to a time or the undo of one, which change only data."""
+        return not self.before_id and bool(self.apps) and all(item.keeps_code for item in self.apps or ())
 
     @property
     def app_ids(self) -> list[str]:

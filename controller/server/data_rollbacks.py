@@ -8,6 +8,9 @@ A rollback affects the apps of its restore point, and all other users of the dat
 several, the caller stops them before the switch and starts them afterwards (`controller.state.stopped_apps`). Otherwise
 one app could still be writing to the old data while another already writes to the copy. It also keeps their formations
 out of the transaction, whose size is limited.
+
+A restore to a time is a rollback in which every app keeps its code. Its copies come from
+`controller.server.time_restores` instead of a restore point. Its switch and its undo are the same.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from controller import tables
 from controller.model.apps import App
 from controller.model.errors import NoHosts, ReleaseNotFound, ReleaseOutdated
 from controller.model.history import EntryKind, HistoryEntry
+from controller.model.projects import is_source_app
 from controller.model.quotas import format_amount
 from controller.model.releases import Release, inherited_values
 from controller.model.resources import (
@@ -48,11 +52,13 @@ from controller.model.restore_points import (
     next_rank,
 )
 from controller.server.restore_points import kept_migrations_of
+from controller.server.time_restores import TimeRestores
 from controller.state import history_records, rollout, stopped_apps, validation
 from controller.state.admission.usage import check_database_ports
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.volumes import AppVolumes
 from controller.state.jobs.service import AppJobs
+from controller.state.projects import project_members
 from controller.state.rehearsals import code_ids
 from controller.state.resources import archiving, records
 from controller.state.resources.backup_stores import locate
@@ -113,13 +119,22 @@ class DataRollbacks:
         self._jobs = jobs
         self._inventory = InventoryStore(store.raw)
         self._history = HistoryService(store, hosts)
+        self._time_restores = TimeRestores(store, hosts, jobs)
 
     # Planning
 
     async def plan(self, app: App, new: NewDataRollback, check_access: AccessCheck) -> DataRollbackPlan:
         """Return what a rollback would do, or raise the reason why it cannot be done. Nothing is changed."""
+        _check_request(new)
+        if is_source_app(app):
+            app, new = await self._for_service(app, new, check_access)
         _check_base(app, new.base_id or app.release_id)
-        plan = await (self._plan_undo if new.is_undo else self._plan_rollback)(app, new, check_access)
+        if new.is_undo:
+            plan = await self._plan_undo(app, new, check_access)
+        elif new.target_at:
+            plan = await self._plan_time(app, new.target_at, new.resource or "", check_access)
+        else:
+            plan = await self._plan_rollback(app, new, check_access)
         if plan.other_apps:
             await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_2, "a rollback of several apps")
         if len(plan.app_ids) + len(plan.databases) > SWITCHED_MAX:
@@ -142,6 +157,64 @@ class DataRollbacks:
             await check_access(app)
             apps[app.id] = app
         return apps
+
+    async def _for_service(
+        self, source_app: App, new: NewDataRollback, check_access: AccessCheck
+    ) -> tuple[App, NewDataRollback]:
+        """Return the app and the request that stand in for those of a source app, which has neither code nor data."""
+        members = await project_members(self._store, source_app)
+        apps = await self.accessible_apps(check_access, (item.id for item in members if not is_source_app(item)))
+        if new.is_undo:
+            switches = [
+                (item.at, app_id) for app_id in apps for item in await self._entries(app_id, EntryKind.ROLLBACK)
+            ]
+            if not switches:
+                raise NotFound(f"{source_app.name} has no rollback with data to undo", hint="see `flynn history`")
+            _, app_id = max(switches)
+            return apps[app_id], new
+        if new.target_at:
+            inventory = await self._inventory.read()
+            users = (item for item in apps.values() if records.used_by(inventory, item.id))
+            return next(users, source_app), new
+        all_points = completed_points((await tables.RESTORE_POINTS.list(self._store.raw)).readable)
+        points = [point for point in all_points if point.bases.keys() & apps]
+        if new.before:
+            points = [point for point in points if new.before in (point.id, *point.releases.values())]
+        else:
+            points = _not_undone(points)
+        if not points:
+            raise _no_restore_point(source_app.name)
+        app_id = next(app_id for app_id in points[0].bases if app_id in apps)
+        return apps[app_id], replace(new, before=points[0].id)
+
+    async def _entries(self, app_id: str, kind: EntryKind) -> list[HistoryEntry]:
+        history = await tables.HISTORIES.get(self._store.raw, app_id)
+        return [item for item in history.entries if item.kind == kind] if history else []
+
+    async def _plan_time(self, app: App, target_at: float, name: str, check_access: AccessCheck) -> DataRollbackPlan:
+        """Plan the return of the databases of an app's project to a time, or only that of the database `name`."""
+        await cluster_version.require(self._store.raw, cluster_version.RELEASE_1_2, "a restore to a time")
+        member_ids = [item.id for item in await project_members(self._store, app)]
+        members = await self.accessible_apps(check_access, [app.id, *member_ids])
+        inventory = await self._inventory.read()
+        databases, left_out = await self._time_restores.plan(inventory, list(members.values()), target_at, name)
+        replaced = [inventory.resources[item.resource] for item in databases]
+        user_ids = [app_id for resource in replaced for app_id in resource.attachments]
+        apps = {app.id: app} | await self.accessible_apps(check_access, user_ids)
+
+        rewinds = []
+        for rewind in await self._rewinds(apps, {}, user_ids):
+            migrations = await self._entries(rewind.app_id, EntryKind.MIGRATION_START)
+            rewinds.append(replace(rewind, loses_migration=any(item.at > target_at for item in migrations)))
+        not_rewound = await self._not_rewound((members | apps).values(), inventory, replaced)
+        plan = _new_plan(rewinds, before_id="", before_number=0, databases=databases, not_rewound=not_rewound)
+        plan = replace(plan, target_at=target_at, left_out=tuple(left_out))
+
+        add_copies = await self._time_restores.addition(plan, "dryrun")
+        async with self._jobs.admission.changing_databases(plan.app_ids) as check:
+            add_copies(planned := await self._inventory.read())
+            check(planned)
+        return plan
 
     async def _plan_rollback(self, app: App, new: NewDataRollback, check_access: AccessCheck) -> DataRollbackPlan:
         inventory = await self._inventory.read()
@@ -208,8 +281,7 @@ class DataRollbacks:
             subject = f"v{before.number}"
             candidates = [point for point in points if point.releases.get(app.id) == before.id]
         if not candidates:
-            message = f"{subject} has no restore point; one is recorded before a migration if the app uses PostgreSQL"
-            raise NotFound(message, hint=_BY_HAND_HINT)
+            raise _no_restore_point(subject)
         if not new.release_id:
             return candidates[0], candidates[0].bases.get(app.id, app.release_id)
         target = await self._store.release(app.id, new.release_id)
@@ -443,15 +515,19 @@ class DataRollbacks:
         if plan.is_undo:
             return await self._start_kept(plan)
         inventory = await self._inventory.read()
-        point = await self._point(plan)
-        restores = _planned_restores(inventory, point, plan)
-        names = [derived_name(item.replaced.name, "restored", change_id) for item in restores]
+        point = None if plan.target_at else await self._point(plan)
+        _planned_replaced(inventory, point, plan)
+        names = [derived_name(item.resource, "restored", change_id) for item in plan.databases]
         if not any(_is_copy_of(inventory.resource(name), change_id) for name in names):
-            add_copies = await self._addition(plan.app_ids, inventory, restores, change_id)
+            if point:
+                restores = _restores(inventory, point)
+                add_copies = await self._addition(plan.app_ids, inventory, restores, change_id)
+            else:
+                add_copies = await self._time_restores.addition(plan, change_id)
             async with self._jobs.admission.changing_databases(plan.app_ids) as check:
 
                 def add_within_quota(current: Inventory) -> None:
-                    _planned_restores(current, point, plan)
+                    _planned_replaced(current, point, plan)
                     add_copies(current)
                     check(current)
 
@@ -504,6 +580,8 @@ class DataRollbacks:
             target = await self._store.release(app.id, item.release_id)
             base = await self._store.release(app.id, item.base_id)
             release = await self._admitted_release(app, target, base, release_ids[app.id])
+            if plan.target_at:
+                release = replace(release, reason=f"restore the data to {format_time(plan.target_at)}")
             releases[app.id] = await self._store.create_release(release)
         return releases
 
@@ -514,14 +592,17 @@ class DataRollbacks:
             DeploymentInProgress: A deployment is in progress.
             ReleaseOutdated: A current release is no longer that of the plan.
         """
-        point = await (self._find_point(plan.before_id, plan.app_ids) if plan.is_undo else self._point(plan))
+        if plan.is_undo:
+            point = await self._find_point(plan.before_id, plan.app_ids)
+        else:
+            point = None if plan.target_at else await self._point(plan)
 
         async def exchange(inventory: Inventory) -> None:
-            if point and not plan.is_undo:
-                restores = _planned_restores(inventory, point, plan)
-                pairs = [(_finished_copy(inventory, item.replaced, change_id), item.replaced) for item in restores]
-            else:
+            if plan.is_undo:
                 pairs = _planned_pairs(inventory, plan)
+            else:
+                resources = _planned_replaced(inventory, point, plan)
+                pairs = [(_finished_copy(inventory, item, change_id), item) for item in resources]
             for incoming, replaced in pairs:
                 _exchange(inventory, _first_user(replaced, plan.app_ids), incoming, replaced, change_id)
 
@@ -529,7 +610,8 @@ class DataRollbacks:
             await self.check_bases(plan)
             # An app's history needs its entries in this order: the rollback, the databases, the release.
             for item in plan.apps or ():
-                subject = change_id if plan.other_apps else ""
+                # Without a subject, an undo would assume that the app has returned to other code.
+                subject = change_id if plan.other_apps or plan.keeps_code else ""
                 entry = history_records.entry(EntryKind.ROLLBACK, subject, "" if item.keeps_code else plan.before_id)
                 await history_records.record(transaction, item.app_id, entry)
             await self._inventory.update_in(transaction, exchange)
@@ -602,6 +684,18 @@ def _new_plan(
         not_rewound=tuple(not_rewound),
         apps=tuple(rewinds),
     )
+
+
+def _check_request(new: NewDataRollback) -> None:
+    if new.target_at is not UNSET and (not new.target_at or new.is_undo or new.before or new.release_id):
+        raise Invalid("a restore to a time needs that time, and cannot name a release or be an undo")
+    if new.resource and not new.target_at:
+        raise Invalid("only a restore to a time can be limited to one database", hint="omit the resource")
+
+
+def _no_restore_point(subject: str) -> NotFound:
+    message = f"{subject} has no restore point; one is recorded before a migration if the app uses PostgreSQL"
+    return NotFound(message, hint=_BY_HAND_HINT)
 
 
 def _what_runs(release: Release) -> tuple[object, ...]:
@@ -748,10 +842,14 @@ def _planned_pairs(inventory: Inventory, plan: DataRollbackPlan) -> list[tuple[R
     return pairs
 
 
-def _planned_restores(inventory: Inventory, point: RestorePoint, plan: DataRollbackPlan) -> list[_Restore]:
-    restores = _restores(inventory, point)
-    _check_as_planned([item.replaced for item in restores], plan)
-    return restores
+def _planned_replaced(inventory: Inventory, point: RestorePoint | None, plan: DataRollbackPlan) -> list[Resource]:
+    """Return the resources that the copies replace. A restore to a time has no `point`."""
+    if point:
+        replaced = [item.replaced for item in _restores(inventory, point)]
+    else:
+        replaced = [records.find_resource(inventory, item.resource) for item in plan.databases]
+    _check_as_planned(replaced, plan)
+    return replaced
 
 
 def _stays_shared(inventory: Inventory, restore: _Restore) -> bool:

@@ -59,7 +59,8 @@ class DumpFallback:
     async def _seed(self, target: Resource, origin: Appliance, database: str) -> ApplianceSeed:
         """A live copy becomes a restore of the newest state, for which the original first archives its last commits."""
         assert target.source is not None
-        if rollback := target.rollback:
+        rollback = target.rollback
+        if rollback and rollback.position:
             return ApplianceSeed(repository=rollback.repository, position=rollback.position, database=database)
         history = reports.current_history(origin, await self._inventory.status(origin.id))
         if target.source.is_from_backup:

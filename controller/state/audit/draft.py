@@ -17,6 +17,7 @@ from discovery.wire.errors import Forbidden, Internal, ServiceError, Unauthorize
 _RECORDED_FIELDS = (
     *("name", "user", "team", "role", "app", "provider", "variable", "domain", "port", "service", "branch", "target"),
     *("host_id", "process_type", "is_enabled", "min_count", "max_count", "after_s", "operation", "can_read_secrets"),
+    *("is_undo", "target_at", "backup_id"),
 )
 """The only fields of request bodies that are recorded. A field that can hold a secret, a URL or a command is not."""
 _REFUSAL_STATUSES = (Unauthorized.http_status, Forbidden.http_status, 429)

@@ -179,7 +179,7 @@ class ResourceService:
             Invalid: An option is out of range, or the source has no backup of the requested time.
             Conflict: The variable or name is in use, the source cannot be copied, or the app has `attachments_max`.
         """
-        name = await self._update_within_quota([app.id], await self._addition(app, new, attachments_max))
+        name = await self._update_within_quota([app.id], await self.addition(app, new, attachments_max))
         await self._record_event("resource", app, name)
         if app.fork:  # A new server takes longer than the timeout, and the fork's other copies would wait for it.
             return await self.get(name)
@@ -190,7 +190,7 @@ class ResourceService:
         if new.name in forecast.resource_names:
             await self.check_attachment(app, new.name, NewAttachment(variable=new.variable), forecast)
             return
-        await self._predict([app.id], await self._addition(app, new, math.inf, forecast), forecast)
+        await self._predict([app.id], await self.addition(app, new, math.inf, forecast), forecast)
         if new.name:
             forecast.resource_names.add(new.name)
 
@@ -213,7 +213,7 @@ class ResourceService:
             check(inventory)
         forecast.inventory = inventory
 
-    async def _addition(
+    async def addition(
         self, app: App, new: NewResource, attachments_max: float, forecast: PlanForecast | None = None
     ) -> Callable[[Inventory], str]:
         """Check a request, and return the function that adds the resource to an inventory and returns its name."""

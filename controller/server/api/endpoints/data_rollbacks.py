@@ -24,7 +24,7 @@ async def plan_data_rollback(request: ApiRequest[NewDataRollback]) -> DataRollba
 
 @endpoints.add(ROLL_BACK_DATA)
 async def roll_back_data(request: ApiRequest[NewDataRollback]) -> Change:
-    """Start a change that returns code and PostgreSQL data to a restore point, in all apps that it affects."""
+    """Start a change that returns code and data to a restore point, or data to a time, in all affected apps."""
     from controller.server.changes.kinds.data_rollback import prepare_rollback
 
     request.check_stored_bytes(is_recovery=True)

@@ -9,7 +9,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.model.changes import Change
-from controller.model.endpoints.history import GET_HISTORY, PLAN_RESOURCE_RESTORE
+from controller.model.endpoints.history import GET_HISTORY, PLAN_APP_RESTORE, PLAN_RESOURCE_RESTORE
 from controller.model.endpoints.resources import (
     ADD_EXTENSIONS,
     ADD_LOGIN,
@@ -243,14 +243,23 @@ async def get_history(request: ApiRequest[None]) -> AppTimeline:
     return await request.backend.resources.history.timeline(request.app)
 
 
+@endpoints.add(PLAN_APP_RESTORE)
+async def plan_app_restore(request: ApiRequest[None]) -> RestorePlan:
+    """Show the release that served at a time, and the backups with the app's databases and volumes of that time."""
+    return await request.backend.resources.plan_restore(request.app, _target_at(request))
+
+
 @endpoints.add(PLAN_RESOURCE_RESTORE)
 async def plan_resource_restore(request: ApiRequest[None]) -> RestorePlan:
     """Show which backup a restore of an app's resource would read. It follows the app's history."""
+    return await request.backend.resources.plan_restore(request.app, _target_at(request), request.http.path["resource"])
+
+
+def _target_at(request: ApiRequest[None]) -> float:
     try:
-        target_at = float(request.http.query.get("at", 0))
+        return float(request.http.query.get("at", 0))
     except ValueError:
         raise Invalid("`at` is not a number", hint="pass a Unix time in seconds") from None
-    return await request.backend.resources.plan_restore(request.app, target_at, request.http.path["resource"])
 
 
 @endpoints.add(REQUEST_BACKUP)

@@ -1,4 +1,4 @@
-"""The change that rolls back the code of one or more apps together with their PostgreSQL data."""
+"""The change that rolls back the code of one or more apps with their data, or only the data to a time."""
 
 from __future__ import annotations
 
@@ -47,9 +47,14 @@ async def _check_access(api: CallerApi, app: App) -> None:
 async def prepare_rollback(rollbacks: DataRollbacks, app: App, new: NewDataRollback, api: CallerApi) -> NewChange:
     """Plan and authorize a rollback. The plan is the input of the change, so that it does only what was confirmed."""
     plan = await plan_rollback(rollbacks, app, new, api)
+    if new.plan_digest not in (UNSET, plan.digest):
+        raise Conflict("the plan has changed since it was shown", hint="review the new plan, and confirm that")
     await _authorize(rollbacks, api, plan)
-    if not plan.other_apps:  # During an update, a leader of release 1.1.0 would refuse the field `apps`.
-        return NewChange(summary=f"roll back to v{plan.number} with data", input=replace(plan, apps=UNSET), app=app)
+    if not plan.other_apps:
+        only_app = await api.store.app(plan.app_ids[0])  # For the source app of a project, this is a service.
+        # During an update, a leader of release 1.1.0 would refuse the field `apps`.
+        stored_plan = plan if plan.keeps_code else replace(plan, apps=UNSET)
+        return NewChange(summary=_summary(plan), input=stored_plan, app=only_app)
     if unknown_names := [item.name for item in plan.other_apps if item.app_id not in (new.app_ids or ())]:
         raise Conflict(
             f"the rollback also affects {join_first(unknown_names, _NAMES_MAX)}, which the request has not confirmed",
@@ -57,8 +62,17 @@ async def prepare_rollback(rollbacks: DataRollbacks, app: App, new: NewDataRollb
         )
     # Every viewer of a change's app can read its output, which here has the names and the logs of other apps. This
     # change therefore has no app, so that only its submitter and the roles on the whole cluster can read it.
-    summary = f"roll back {len(plan.app_ids)} apps with data"
-    return NewChange(summary=summary, input=plan, queues=tuple(plan.app_ids))
+    return NewChange(summary=_summary(plan), input=plan, queues=tuple(plan.app_ids))
+
+
+def _summary(plan: DataRollbackPlan) -> str:
+    if plan.target_at:
+        return f"restore the data to {format_time(plan.target_at)}"
+    if plan.keeps_code:
+        return "return to the data from before the last restore"
+    if plan.other_apps:
+        return f"roll back {len(plan.app_ids)} apps with data"
+    return f"roll back to v{plan.number} with data"
 
 
 async def _authorize(rollbacks: DataRollbacks, api: CallerApi, plan: DataRollbackPlan) -> None:
@@ -80,6 +94,8 @@ async def run_rollback(rollbacks: DataRollbacks, run: ChangeRun) -> None:
     name = (await run.api.send(GET_APP(plan.app_ids[0]))).name
     if plan.other_apps:
         description = f"switch it and {len(plan.other_apps)} more apps to the restored data"
+    elif plan.keeps_code:
+        description = "switch to the restored data"
     else:
         description = f"switch to v{plan.number} and its data"
     if await rollbacks.has_switched(release_ids):
@@ -95,8 +111,9 @@ async def run_rollback(rollbacks: DataRollbacks, run: ChangeRun) -> None:
         subject = f"{item.name} " if plan.other_apps else ""
         run.print(f"Switched {subject}to v{release.number}: the code of v{item.number} with the restored data")
     previous_code = "the previous code" if plan.other_apps else f"v{plan.base_number}"
+    previous_state = "it" if plan.keeps_code else f"it and to {previous_code}"
     advice = (
-        f"The replaced data is kept for {RETENTION_S / 86400:g} days. To switch back to it and to {previous_code}, "
+        f"The replaced data is kept for {RETENTION_S / 86400:g} days. To switch back to {previous_state}, "
         f"run: flynn -a {name} release rollback --undo"
     )
     run.print(advice)
@@ -109,6 +126,9 @@ async def run_rollback(rollbacks: DataRollbacks, run: ChangeRun) -> None:
                 error.hint = "\n".join(filter(None, [error.hint, state, advice]))
             raise
     await _check_result(run, plan, release_ids)
+    if plan.keeps_code:
+        run.print("Restored the data. The code is unchanged.")
+        return
     result = f"{len(plan.app_ids)} apps" if plan.other_apps else f"to v{plan.number}"
     run.print(f"Rolled back {result} with data")
     # A rollback goes back only one deploy by default, because every further one loses more writes.

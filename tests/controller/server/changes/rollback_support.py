@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -11,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from controller import tables
-from controller.model.apps import App, NewApp
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, App, NewApp
 from controller.model.changes import Change
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.releases import PLAN_DATA_ROLLBACK, ROLL_BACK_DATA
@@ -58,6 +59,7 @@ class Shop:
         self.archive_error, self.is_paused, self.confirmed_at = "", False, clock.now_s()
         self.restored_lsns: dict[str, int] = {}
         self.copy_status = 0
+        self.tasks: list[TaskRequest] = []
 
     @property
     def client(self) -> FullControllerClient:
@@ -74,6 +76,7 @@ class Shop:
                     (secret,) = next(spec.secrets for spec in self.host.starts if spec.id == job.spec.id)
                     request = msgspec.json.decode(secret.content, type=TaskRequest)
                     if not request.position or self.restores:
+                        self.tasks.append(request)
                         self.restored_lsns |= {"shared": request.position.lsn} if request.position else {}
                         status = self.copy_status if request.is_initial_copy else 0
                         self.host.end(job.spec.id, status="crashed" if status else "done", exit_status=status)
@@ -202,6 +205,15 @@ class Project:
             await client.send(ATTACH_RESOURCE(name, "shop-postgres", body=NewAttachment(variable=variable)))
         await self.deploy(await new_release(client, app), {"web": count} if count else {})
         return await client.app(name)
+
+    async def connect_source(self) -> App:
+        """Mark the apps as the services of the compose project `store`, and add its source app."""
+        for name in self.names:
+            meta = {COMPOSE_PROJECT_META_KEY: "store", COMPOSE_SERVICE_META_KEY: name}
+            await self.store.change_app((await self.store.app(name)).id, partial(replace, meta=meta))
+        app = await self.shop.client.create_app(NewApp(name="store"))
+        meta = {COMPOSE_PROJECT_META_KEY: "store", COMPOSE_SERVICE_META_KEY: ""}
+        return await self.store.change_app(app.id, partial(replace, meta=meta))
 
     async def deploy(self, release: Release, counts: dict[str, int] | None = None) -> None:
         new = NewDeployment(release_id=release.id, processes=counts or {})
