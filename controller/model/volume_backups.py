@@ -168,9 +168,14 @@ class NewVolumeBackupPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NewVolumeRestore(msgspec.Struct, frozen=True, kw_only=True):
-    """A request to restore a volume. `backup_id` may be a unique prefix. If it is empty, the newest backup is used."""
+    """A request to restore a volume. `backup_id` may be a unique prefix. If it is empty, the newest backup is used.
+
+    With `is_undo`, the copy that the last restore has replaced returns instead. `backup_id` must then be the whole ID
+    of the backup that this restore has used.
+    """
 
     backup_id: NameStr = ""
+    is_undo: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class VolumeBackupReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -185,6 +190,7 @@ class VolumeBackupReport(msgspec.Struct, frozen=True, kw_only=True):
         progress: How far a running restore or failover is, in restic's words.
         errors: The error of the last attempt of each operation that failed.
         notes: Sentences on the last restore or failover, and on the replaced copies.
+        undoable_restore: The last restore, if the copy that it has replaced is still on the volume's node.
     """
 
     name: str
@@ -204,6 +210,7 @@ class VolumeBackupReport(msgspec.Struct, frozen=True, kw_only=True):
     progress: str | msgspec.UnsetType = msgspec.UNSET
     errors: dict[VolumeRunKind, str] = {}
     notes: tuple[str, ...] = ()
+    undoable_restore: CompletedRestore | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def consistency(self) -> str:

@@ -13,6 +13,7 @@ from msgspec.structs import asdict, replace
 from controller import tables
 from controller.model.apps import App
 from controller.model.errors import AppNotFound, EngineFailed, VolumeNotFound
+from controller.model.history import EntryKind
 from controller.model.resources import Inventory, StoredBackup, VolumeBackupPolicy
 from controller.model.volume_backups import (
     NewVolumeBackupPolicy,
@@ -23,18 +24,19 @@ from controller.model.volume_backups import (
     VolumeBackupStatus,
     VolumeRun,
 )
+from controller.state import history_records
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.volumes import AppVolumes, new_volume_record, require_space
 from controller.state.resources.backup_stores import RepositoryLocation, locate
 from controller.state.resources.inventory import InventoryStore
-from controller.state.store import ControllerStore, require_app
+from controller.state.store import ControllerStore, event_put, require_app
 from controller.state.volume_backups import DEFAULT_INTERVAL_S, build_report, unsupported_reason, without_lost_copies
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from hostd.tables import VOLUMES
-from hostd.types.volumes import PAUSE_LIMIT_MAX_S
+from hostd.types.volumes import PAUSE_LIMIT_MAX_S, VolumeRecord
 
 _RESTORE_POLL_INTERVAL_S = 0.5
 _LOG_TIMEOUT_S = 2.0
@@ -78,6 +80,8 @@ class VolumeBackupService:
             if state.run and state.run.kind in {"restore", "failover"} & set(report.pending):
                 report = replace(report, progress=await self._progress(state.run) or UNSET)
             status = state.status(name)
+            if status.last_restore and name in volumes and _replaced_copy(volumes[name], status):
+                report = replace(report, undoable_restore=status.last_restore)
             locations = await self._locations(inventory, {repository, *status.repositories})
             if location := locations.get(repository):
                 lost = {key for key, other in locations.items() if other.loss}
@@ -162,6 +166,9 @@ class VolumeBackupService:
 
     async def restore(self, app: App, name: str, new: NewVolumeRestore) -> None:
         """Request a restore. Raises `NotFound` or `Invalid` for the backup, and `Conflict` if the volume is busy."""
+        if new.is_undo:
+            await self._undo_restore(app, name, new.backup_id)
+            return
         volume = (await self._store.volumes(app.id)).get(f"{app.id}.{name}")
         status = (await tables.VOLUME_BACKUPS.get(self._store.raw, app.id) or VolumeBackupState()).status(name)
         locations = await self._locations(await self._inventory.read(), status.repositories)
@@ -180,6 +187,43 @@ class VolumeBackupService:
             return state.with_status(name, pending_restore=PendingRestore(backup=backup, volume_id=volume.id))
 
         await self._change(app, name, change)
+
+    async def _undo_restore(self, app: App, name: str, backup_id: str) -> None:
+        """Exchange a volume with the copy that its last restore has replaced. Neither is deleted.
+
+        The scheduler then restarts the volume's jobs, as it does after a restore.
+        """
+        key = f"{app.id}.{name}"
+
+        async def exchange(transaction: Transaction) -> None:
+            await require_app(transaction, app.id)
+            volume = await transaction.get(VOLUMES, key)
+            state = await transaction.get(tables.VOLUME_BACKUPS, app.id) or VolumeBackupState()
+            status = state.status(name)
+            old = _replaced_copy(volume, status) if volume else None
+            if not (volume and old and status.last_restore and status.last_restore.backup.id == backup_id):
+                hint = "it has been undone or followed by another one, or the copy that it replaced is gone"
+                raise Conflict(f"that restore of volume {name[:80]} cannot be undone", hint=hint)
+            pending = build_report(name, None, state, clock.now_s()).pending
+            if volume.is_offline or "restore" in pending or "failover" in pending:
+                raise Conflict(f"volume {name} is being moved, enlarged or restored", hint="try again afterwards")
+            await self._check_exists(old)
+            copies = {copy: host_id for copy, host_id in status.replaced_copies.items() if copy != old.name_on_host}
+            copies[volume.name_on_host] = volume.host_id
+            state = state.with_status(name, last_restore=None, replaced_copies=copies)
+            await transaction.put(tables.VOLUME_BACKUPS, app.id, state)
+            await transaction.put(VOLUMES, key, old)
+            transaction.add(event_put("volume", app.id, name, old))
+            await history_records.record(transaction, app.id, history_records.entry(EntryKind.VOLUME, name, old.id))
+
+        await transact(self._store.raw, exchange)
+
+    async def _check_exists(self, copy: VolumeRecord) -> None:
+        """Ask the node, because an operator may have deleted the copy since the leader last listed it."""
+        if self._hosts.node_state(copy.host_id) != "up":
+            message = f"node {copy.host_id}, which has the replaced copy of volume {copy.name}, is down"
+            raise Conflict(message, hint="try again when it has returned")
+        await self._hosts.by_id[copy.host_id].client.get_volume(copy.name_on_host)
 
     # Restores into forks
 
@@ -262,6 +306,17 @@ class VolumeBackupService:
 
         await self._require_policy(app, name)
         await transact(self._store.raw, apply)
+
+
+def _replaced_copy(volume: VolumeRecord, status: VolumeBackupStatus) -> VolumeRecord | None:
+    """Return the record for the copy that the last restore has replaced, if that is kept on the volume's own node.
+
+    A copy on another node cannot simply return, because the volumes that are mounted with it may have moved too.
+    """
+    if status.last_restore is None or not volume.has_data:
+        return None
+    old = replace(volume, id=status.last_restore.old_volume_id, state="ready", error="")
+    return old if status.replaced_copies.get(old.name_on_host) == volume.host_id else None
 
 
 def _not_enabled(app: App, name: str) -> NotFound:

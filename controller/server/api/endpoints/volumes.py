@@ -105,5 +105,5 @@ async def request_volume_verification(request: ApiRequest[None]) -> None:
 
 @endpoints.add(REQUEST_VOLUME_RESTORE, takes_app_lock=True, despite=_REPAIRED_WORK)
 async def request_volume_restore(request: ApiRequest[NewVolumeRestore]) -> None:
-    """Request that a volume be replaced with one of its backups."""
+    """Request that a volume be replaced with one of its backups, or undo the last such restore."""
     await request.backend.volume_backups.restore(request.app, request.http.path["volume"], request.body)

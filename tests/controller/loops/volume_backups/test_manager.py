@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from controller import tables
 from controller.cli.main import flynn as flynn_command
 from controller.model.apps import App
-from controller.model.endpoints.volumes import LIST_VOLUME_BACKUPS
+from controller.model.endpoints.volumes import LIST_VOLUME_BACKUPS, REQUEST_VOLUME_RESTORE
 from controller.model.errors import VolumeNotFound
 from controller.model.recovery_kit import KitSettings
 from controller.model.resources import ImageStatus, VolumeBackupPolicy
@@ -90,6 +90,34 @@ async def test_restore_switches_only_after_success_and_keeps_the_old_copy(
     assert "hidden" not in repr(msgspec.structs.replace(spec, secrets=()))
     assert spec.id not in [job.id for job in await shop.client.jobs("shop")]
     assert await flynn("log", "-j", spec.id) == 66
+
+
+async def test_undo_of_a_restore_returns_the_replaced_copy_and_deletes_nothing(shop: BackedUpShop) -> None:
+    host = shop.cluster.two
+    (original,) = host.volumes
+    await shop.service.restore(shop.app, "data", NewVolumeRestore())
+    restored = (await shop.finish("restore")).volumes[0].name
+    await async_wait_until("the app uses the restored copy", lambda: restored in mounted_volumes(host))
+    restore = (await shop.report()).undoable_restore
+    assert restore
+
+    async def undo(backup_id: str) -> None:
+        new = NewVolumeRestore(backup_id=backup_id, is_undo=True)
+        await shop.client.send(REQUEST_VOLUME_RESTORE("shop", "data", body=new))
+
+    with pytest.raises(Conflict, match="cannot be undone"):
+        await undo("another")
+    host.volumes.remove(original)
+    with pytest.raises(NotFound):
+        await undo(restore.backup.id)
+    host.volumes.add(original)
+    await undo(restore.backup.id)
+    await async_wait_until("the app uses the original", lambda: set(mounted_volumes(host)) == {original})
+    await asyncio.sleep(60)
+    assert {original, restored} <= host.volumes
+    assert restored in " ".join((await shop.report()).notes)
+    with pytest.raises(Conflict, match="cannot be undone"):
+        await undo(restore.backup.id)
 
 
 async def test_running_restore_reports_its_progress(shop: BackedUpShop) -> None:
