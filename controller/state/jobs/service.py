@@ -57,7 +57,6 @@ USUAL_HOST_SHARE = 0.7
 _POLL_INTERVAL_S = 30.0
 _START_RETRY_DELAY_S = 0.25
 _HANGUP_TIMEOUT_S = 1.0
-_CLOSE_SERVICE_RESTART = 1012  # a WebSocket close code
 
 
 class AppJobs:
@@ -347,7 +346,7 @@ class AppJobs:
             raise NotFound(f"node {job.host_id} is no longer available")
         async with host.client.attach(job.spec.id, replay_log=replay_logs) as upstream:
             close_code = await relay(client, upstream, transport_of(client).is_closing)
-            if close_code in (None, _CLOSE_SERVICE_RESTART) or not job.spec.has_stdin:
+            if close_code in (None, frames.CLOSE_SERVICE_RESTART) or not job.spec.has_stdin:
                 return
             with suppress(OSError):  # The signal may be stuck behind input that the job does not read.
                 async with asyncio.timeout(_HANGUP_TIMEOUT_S):

@@ -21,6 +21,8 @@ import msgspec
 from discovery.wire.errors import ErrorBody, Invalid
 
 FRAME_MAX_BYTES = 64 * 1024 + 2
+CLOSE_SERVICE_RESTART = 1012
+"""The WebSocket close code after which the controller leaves a job running. After any other, it stops the job."""
 
 DATA, SIGNAL, RESIZE, EXIT, ERROR = range(5)
 STDIN, STDOUT, STDERR = range(3)

@@ -48,10 +48,10 @@ class ClientWebSocket:
             await self._read()
         return {"type": "websocket.receive", "bytes": self._protocol.messages.popleft()}
 
-    async def close(self) -> None:
+    async def close(self, code: int = 1000) -> None:
         """Send a close frame, without waiting for a server that is not reading."""
         if not self._protocol.is_closed:
-            self._protocol.send_close()
+            self._protocol.send_close(code)
             self._write()
 
     async def _send(self, data: bytes | str) -> None:

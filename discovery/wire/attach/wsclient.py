@@ -48,10 +48,10 @@ class WebSocketProtocol:
         """Queue a ping, to check that the server is alive."""
         self.outgoing += self._protocol.send(Ping())
 
-    def send_close(self) -> None:
+    def send_close(self, code: int = 1000) -> None:
         """Queue a close frame."""
         self.is_closed = True
-        self.outgoing += self._protocol.send(CloseConnection(code=1000))
+        self.outgoing += self._protocol.send(CloseConnection(code=code))
 
     def receive_data(self, data: bytes) -> None:
         """Process received bytes. Empty `data` means EOF.
