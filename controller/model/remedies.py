@@ -19,7 +19,7 @@ from discovery.wire.errors import Remedy, RemedyRequest
 AnyJsonEndpoint = JsonEndpoint[Any, Any, *tuple[Any, ...]]
 
 REMEDY_ENDPOINTS: tuple[AnyJsonEndpoint, ...] = (PATCH_CONFIG, ROLL_BACK_DATA)
-"""The endpoints that a remedy may call. The dashboard has one form handler for each."""
+"""The endpoints that a remedy may call. The dashboard has a form handler or a page for each."""
 
 
 def remedy_with_call(purpose: str, command: str, call: JsonCall[Any]) -> Remedy:

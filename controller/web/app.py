@@ -124,7 +124,7 @@ class WebFrontend:
             await request.viewer.require(request.api, page.permission, request.target_app or request.target_team)
         if page.kind == "websocket" and isinstance(http.raw, Request):
             raise Invalid("this address requires a WebSocket")  # A link must not reach the handler.
-        if page.method == "POST":
+        if page.method == "POST" and page.form_max_bytes:
             with self._unfinished_forms.count(network_of(client_address(http.raw))):
                 request.form = await _read_form(http, page.form_max_bytes)
         with self._pacer.open_stream(token) if request.viewer and page.kind != "page" else nullcontext():

@@ -158,6 +158,7 @@ class WebPage:
     handler: PageHandler
     kind: PageKind = "page"
     form_max_bytes: int = FORM_MAX_BYTES
+    """With 0, the body is not a form, and the handler reads it."""
     allows_inline_styles: bool = False
 
 

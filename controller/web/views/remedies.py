@@ -2,6 +2,8 @@
 
 Each endpoint that a remedy may call has its own form handler, with the endpoint's permission. The handler for
 `PATCH /apps/shop/config` is `POST /remedies/patch/apps/shop/config`.
+
+A rollback with data has no such handler, because it loses writes. Its button leads to the page with its plan.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from starlette.responses import Response
 
 from controller.model.changes import Change
 from controller.model.endpoints.base import JsonCall
+from controller.model.endpoints.releases import ROLL_BACK_DATA
 from controller.model.remedies import REMEDY_ENDPOINTS, AnyJsonEndpoint
 from controller.web.changes import follow_change
 from controller.web.pages import PageGroup, PageRequest, WebPage
@@ -44,4 +47,5 @@ def _decode_body(endpoint: AnyJsonEndpoint, request: PageRequest) -> object:
 pages = PageGroup(
     WebPage("POST", f"/remedies/{item.method.lower()}{item.path.template}", item.permission, partial(run_remedy, item))
     for item in REMEDY_ENDPOINTS
+    if item is not ROLL_BACK_DATA
 )

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import html
 import re
 from collections.abc import Mapping
 from contextlib import aclosing
+from urllib.parse import unquote
 
 import pytest
 from msgspec.json import encode
@@ -89,3 +91,26 @@ async def visit(web: PageClient, page: WebPage, headers: Mapping[str, str] = {},
     """Request a page with an empty form. A path parameter that is not in `objects` names nothing."""
     path = re.sub(r"\{(\w+)[^}]*\}", lambda match: objects.get(match[1], "1"), page.path)
     return await web.request(page.method, path, headers={**(UPGRADE if page.kind == "websocket" else {}), **headers})
+
+
+def plan_fields(page: str) -> dict[str, object]:
+    """Return the hidden fields of the form that confirms a page's plan."""
+    form = page.partition(' id="plan"')[2].partition("</form>")[0]
+    assert form, page
+    fields: dict[str, list[str]] = {}
+    for name, value in re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)"', form):
+        fields.setdefault(name, []).append(html.unescape(value))
+    return dict(fields)
+
+
+async def confirm(web: PageClient, path: str, name: str) -> str:
+    """Confirm the plan at `path` twice, as a double click does. Return the page that follows its change."""
+    form = plan_fields((await web.get(path)).text) | {"confirm": name}
+    (location,) = {(await web.post(path.partition("?")[0], form)).headers["Location"] for _ in range(2)}
+
+    async def has_ended() -> bool:
+        return "In progress" not in (await web.get(location)).text
+
+    await async_wait_until("the change has ended", has_ended, 300)
+    assert "Done." in (await web.get(location)).text
+    return (await web.get(unquote(location.partition("?next=")[2]))).text

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 
+import jinja2
 from msgspec.json import encode
 
 from controller.daemon import ControllerDaemon
 from controller.model.auth import RoleGrant
 from controller.model.config_patch import ConfigPatch, EnvEdit
 from controller.model.endpoints.changes import LIST_CHANGES
+from controller.model.endpoints.releases import ROLL_BACK_DATA
+from controller.model.remedies import remedy_with_call
+from controller.model.restore_points import NewDataRollback
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
@@ -28,6 +33,15 @@ async def test_remedy_that_is_sent_twice_starts_one_change(
     (location,) = {(await web.post(path, FORM)).headers["Location"] for _ in range(2)}
     await wait_for_text(web, location, "Done.")
     assert len(await client.send(LIST_CHANGES())) == 1
+
+
+def test_remedy_that_loses_data_leads_to_its_plan(templates: jinja2.Environment) -> None:
+    remedy = remedy_with_call("undo it", "flynn", ROLL_BACK_DATA("shop", body=NewDataRollback(before="point")))
+    template = templates.from_string(
+        '{% from "remedies.html" import remedy_buttons with context %}{{ remedy_buttons(all) }}'
+    )
+    text = template.render(all=[remedy], request=SimpleNamespace(can_run_remedy=lambda *_: True))
+    assert ('href="/apps/shop/rollback-with-data?before=point"' in text, "<form" in text) == (True, False)
 
 
 async def test_remedy_needs_the_permission_of_its_endpoint_and_a_valid_body(

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 import secrets
-from contextlib import suppress
+from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from functools import reduce
 
 from msgspec import UNSET
+from msgspec.structs import replace
 from starlette.responses import Response
 
 from controller.model.changes import Change
@@ -20,11 +21,13 @@ from controller.model.forks import FORK_KIND, FORK_USERNAME, NewFork
 from controller.model.history import AppTimeline, EntryKind, TimelineEvent, TimeSpan, nearest_times
 from controller.model.names import parse_app_name
 from controller.model.permissions import Permission
-from controller.model.resources import RETENTION_S, format_time
+from controller.model.projects import is_source_app
+from controller.model.resources import RETENTION_S
 from controller.web.changes import output_of, stream_change
 from controller.web.pages import PageGroup, PageRequest, fill_path
+from controller.web.recovery import parse_past_time, service_apps
 from discovery import clock
-from discovery.wire.errors import Forbidden, Invalid, NotFound
+from discovery.wire.errors import Forbidden, NotFound
 
 ROWS_SHOWN_MAX = 40
 CHART_S = 2 * RETENTION_S
@@ -39,7 +42,7 @@ pages = PageGroup()
 
 @dataclass(frozen=True)
 class HistoryRow:
-    """One event, or consecutive backups, newest first. `before_at` is the time to offer for a fork, or 0."""
+    """One event, or consecutive backups, newest first. `before_at` is the time to offer, or 0."""
 
     events: list[TimelineEvent]
     before_at: int
@@ -79,6 +82,26 @@ def rows_of(timeline: AppTimeline) -> list[HistoryRow]:
     return rows[::-1]
 
 
+def merged(timelines: Mapping[str, AppTimeline]) -> AppTimeline:
+    """Combine the time lines of a project's apps, given by name. A time is restorable if it is for all of them."""
+    if len(timelines) == 1:
+        (timeline,) = timelines.values()
+        return timeline
+    # Each app that uses a database lists its backups. The text of a backup names the database, so it needs no app.
+    events = {
+        event if event.kind == "backup" else replace(event, text=f"{name}: {event.text}"): None
+        for name, timeline in timelines.items()
+        for event in timeline.events
+    }
+    spans = reduce(_common_spans, [timeline.spans for timeline in timelines.values()]) if timelines else ()
+    return AppTimeline(events=tuple(sorted(events, key=lambda event: event.at)), spans=spans)
+
+
+def _common_spans(left: tuple[TimeSpan, ...], right: tuple[TimeSpan, ...]) -> tuple[TimeSpan, ...]:
+    overlaps = (TimeSpan(max(a.first_at, b.first_at), min(a.last_at, b.last_at)) for a in left for b in right)
+    return tuple(span for span in overlaps if span.first_at <= span.last_at)
+
+
 def chart_of(timeline: AppTimeline, now_at: float) -> HistoryChart:
     """Lay out the time since the first event, but at least a minute and at most `CHART_S`."""
     first_at = min((event.at for event in timeline.events), default=now_at)
@@ -100,33 +123,26 @@ def chart_of(timeline: AppTimeline, now_at: float) -> HistoryChart:
 @pages.add("GET", "/apps/{app}/history", Permission.RESOURCE_LIST)
 async def show_history(request: PageRequest) -> Response:
     """The page is not live, because the spans are expensive to compute."""
-    timeline = await request.api.send(GET_HISTORY(request.app.id))
+    apps = await service_apps(request) if is_source_app(request.app) else [request.app]
+    timeline = merged({app.name: await request.api.send(GET_HISTORY(app.id)) for app in apps})
     rows = rows_of(timeline)
+    switched_at = max((event.at for event in timeline.events if event.kind == EntryKind.ROLLBACK), default=0)
     return request.render(
         "app/history.html",
         chart=chart_of(timeline, clock.now_s()),
         spans=timeline.spans,
         rows=rows[: None if "all" in request.http.query else ROWS_SHOWN_MAX],
+        switched_at=switched_at if clock.now_s() - switched_at < RETENTION_S else 0,
         event_count=len(timeline.events),
         has_more_rows=len(rows) > ROWS_SHOWN_MAX and "all" not in request.http.query,
     )
-
-
-def _target_at(text: str) -> float:
-    """Parse an ISO 8601 time, in UTC unless it has a zone. Raises `Invalid`."""
-    with suppress(ValueError):
-        moment = datetime.fromisoformat(text)
-        target_at = moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
-        if 0 < target_at <= clock.now_s():
-            return target_at
-    raise Invalid(f"{text[:60]!r} is not a time in the past", hint=f"it is now {format_time(clock.now_s())}")
 
 
 def _new_fork(request: PageRequest, *, allows_partial: bool) -> NewFork:
     return NewFork(
         name=parse_app_name(request.text("name")),
         is_from_backup=True,
-        target_at=_target_at(request.text("at")),
+        target_at=parse_past_time(request.text("at")),
         allows_partial=allows_partial or UNSET,
         request_id=request.text("request_id"),
     )
