@@ -58,7 +58,7 @@ REMEDY_ENDPOINTS: tuple[AnyJsonEndpoint, ...] = (
     UNDRAIN_NODE,
     UPDATE_PROVIDER_IMAGE,
 )
-"""The endpoints that a remedy may call. The dashboard has one form handler for each."""
+"""The endpoints that a remedy may call. The dashboard has a form handler or a page for each."""
 
 
 def remedy_with_call(

@@ -57,7 +57,6 @@ USUAL_HOST_SHARE = 0.7
 _POLL_INTERVAL_S = 30.0
 _START_RETRY_DELAY_S = 0.25
 _HANGUP_TIMEOUT_S = 1.0
-_CLOSE_SERVICE_RESTART = 1012  # a WebSocket close code
 
 
 class AppJobs:
@@ -356,7 +355,7 @@ class AppJobs:
                 if is_console:
                     await self._hang_up(app, job, upstream)
                 raise
-            may_continue = close_code == _CLOSE_SERVICE_RESTART and not is_console
+            may_continue = close_code == frames.CLOSE_SERVICE_RESTART and not is_console
             if close_code is not None and job.spec.has_stdin and not may_continue:
                 await self._hang_up(app, job, upstream)
 

@@ -5,6 +5,8 @@ Each endpoint that a remedy may call has its own form handler, with the endpoint
 
 The path of a resource names no app, so that handler would admit only a role on the cluster. It therefore also exists
 below `/apps/APP`, where a role on that app is enough to reach the controller's own check.
+
+A rollback with data has no such handler, because it loses writes. Its button leads to the page with its plan.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from starlette.responses import Response
 
 from controller.model.changes import Change
 from controller.model.endpoints.base import JsonCall
+from controller.model.endpoints.releases import ROLL_BACK_DATA
 from controller.model.remedies import REMEDY_ENDPOINTS, AnyJsonEndpoint, concerns_resource
 from controller.model.sources import DeployAttempt
 from controller.web.changes import follow_change
@@ -52,5 +55,5 @@ def _page(endpoint: AnyJsonEndpoint, prefix: str = "") -> WebPage:
     return WebPage("POST", path, endpoint.permission, partial(run_remedy, endpoint))
 
 
-pages = PageGroup(_page(endpoint) for endpoint in REMEDY_ENDPOINTS)
+pages = PageGroup(_page(endpoint) for endpoint in REMEDY_ENDPOINTS if endpoint is not ROLL_BACK_DATA)
 pages += [_page(endpoint, "/apps/{app}") for endpoint in REMEDY_ENDPOINTS if concerns_resource(endpoint)]
